@@ -2,7 +2,7 @@
 //!
 //! A running replica and an offline replay apply committed values with the same code.
 
-use crate::replies::{READ_BYTES_MAX, Replies};
+use crate::replies::{PREPARED, READ_BYTES_MAX, Replies, next_items};
 use crate::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};
 use bytes::{Buf, Bytes};
 use quorate_consensus::batch::{
@@ -182,7 +182,11 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         let context = Context { slot: applied, time_ms, reply_bytes_max: REPLY_BYTES_MAX };
         let mut rest = queries;
         self.replies.reserve(64);
-        while let Some(query) = take_item(&mut rest) {
+        for index in 0usize.. {
+            if index.is_multiple_of(PREPARED) {
+                self.machine.prepare_queries(next_items(rest, &mut [&[]; PREPARED]));
+            }
+            let Some(query) = take_item(&mut rest) else { break };
             self.replies.add(READ_BYTES_MAX, &context, |context, reply| {
                 self.machine.query(context, query, reply)
             });

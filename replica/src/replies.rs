@@ -15,7 +15,7 @@ pub(crate) const READ_BYTES_MAX: usize = 2 << 20;
 const SHORT_REPLY_BYTES_MAX: usize = 1 << 10;
 
 /// Number of commands that the state machine prepares together.
-const PREPARED: usize = 32;
+pub(crate) const PREPARED: usize = 32;
 
 /// Collects replies as length-prefixed items. The buffers are reused.
 #[derive(Debug, Default)]
@@ -77,7 +77,7 @@ impl Replies {
         let mut commands = &group.commands[..];
         for index in 0..count {
             if (index as usize).is_multiple_of(PREPARED) {
-                prepare(machine, commands);
+                machine.prepare(next_items(commands, &mut [&[]; PREPARED]));
             }
             position(commands.len());
             let Some(command) = take_item(&mut commands) else { break };
@@ -91,17 +91,19 @@ impl Replies {
     }
 }
 
-/// Shows the state machine the next commands.
-fn prepare<M: StateMachine + ?Sized>(machine: &M, mut commands: &[u8]) {
-    let mut next: [&[u8]; PREPARED] = [&[]; PREPARED];
+/// The first items, as many as `next` holds.
+pub(crate) fn next_items<'a, 'b>(
+    mut items: &'a [u8],
+    next: &'b mut [&'a [u8]; PREPARED],
+) -> &'b [&'a [u8]] {
     let mut count = 0;
     while count < PREPARED
-        && let Some(command) = take_item(&mut commands)
+        && let Some(item) = take_item(&mut items)
     {
-        next[count] = command;
+        next[count] = item;
         count += 1;
     }
-    machine.prepare(&next[..count]);
+    &next[..count]
 }
 
 #[cfg(test)]

@@ -42,6 +42,9 @@ pub trait StateMachine: Send + 'static {
     /// memory once instead of once per command.
     fn prepare(&self, _commands: &[&[u8]]) {}
 
+    /// The same before [`StateMachine::query`].
+    fn prepare_queries(&self, _queries: &[&[u8]]) {}
+
     /// Runs a read-only query and appends the reply.
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut);
 

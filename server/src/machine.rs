@@ -141,6 +141,10 @@ impl StateMachine for KvMachine {
         self.read(|store| store.prepare(commands));
     }
 
+    fn prepare_queries(&self, queries: &[&[u8]]) {
+        self.prepare(queries);
+    }
+
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
         let Context { time_ms, reply_bytes_max, .. } = *context;
         self.read(|store| store.query_within(reply_bytes_max, time_ms, query, reply));

@@ -138,9 +138,15 @@ impl Page {
         self.number(COUNT) == 0 && self.large_entries().is_empty()
     }
 
-    /// The size of the allocation with the small entries.
-    pub(super) fn small_bytes(&self) -> usize {
-        self.small.len()
+    /// The bytes at which each lookup begins.
+    pub(super) fn front(&self) -> &[u8] {
+        &self.small
+    }
+
+    /// The bytes from the first small entry whose hash may be `hash`, without reading them.
+    pub(super) fn first_candidate(&self, hash: u64) -> &[u8] {
+        let slot = self.slots().iter().find(|slot| slot[0] == hash as u8);
+        slot.map_or(&[], |slot| &self.small[self.data_start() + offset(*slot)..])
     }
 
     /// The number of small entries and the length of their data.
@@ -192,7 +198,7 @@ impl Page {
     }
 
     /// The entries whose hash may be `hash`.
-    pub(super) fn candidates(&self, hash: u64) -> impl Iterator<Item = Entry<'_>> {
+    fn candidates(&self, hash: u64) -> impl Iterator<Item = Entry<'_>> {
         let small = self.slots().iter().filter(move |slot| slot[0] == hash as u8);
         let large = self.large_entries().iter().filter(move |entry| entry.hash == hash);
         small.map(|slot| self.small_entry(*slot)).chain(large.map(LargeEntry::entry))

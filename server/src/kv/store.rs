@@ -131,6 +131,9 @@ impl Store {
 
     /// Loads the keys of commands into the processor's cache.
     pub fn prepare(&self, commands: &[&[u8]]) {
+        if commands.len() < 2 {
+            return;
+        }
         // Most commands begin with a key. For others this reads something else, without effect.
         let keys = commands.iter().filter_map(|&command| take_bytes(&mut command.get(1..)?));
         self.table.prefetch(keys);

@@ -127,13 +127,16 @@ impl Table {
             count += 1;
         }
 
-        let pages = || hashes[..count].iter().map(|hash| (*hash, self.page(*hash)));
-        black_box(pages().map(|(_, page)| page.small_bytes()).sum::<usize>());
-        black_box(pages().map(|(_, page)| page.small_size().0).sum::<usize>());
-        let first_candidate = |(hash, page): (u64, &Page)| {
-            page.candidates(hash).next().map_or(0, |entry| entry.version)
-        };
-        black_box(pages().map(first_candidate).fold(0, u64::wrapping_add));
+        // Each search precedes all reads of its step: a mispredicted branch would cancel them.
+        let parts = &mut [&[][..]; PREFETCHED_MAX][..count];
+        for (part, hash) in parts.iter_mut().zip(hashes) {
+            *part = self.page(hash).front();
+        }
+        touch(parts);
+        for (part, hash) in parts.iter_mut().zip(hashes) {
+            *part = self.page(hash).first_candidate(hash);
+        }
+        touch(parts);
     }
 
     /// Inserts a key, or replaces its value and metadata. `replaced` receives the old entry.
@@ -289,6 +292,17 @@ impl Table {
         let [merged] = merged;
         *self.pages.get_mut(self.split) = merged;
     }
+}
+
+/// Reads the cache lines with the first 100 bytes of each part.
+fn touch(parts: &[&[u8]]) {
+    let mut sum = 0;
+    for part in parts {
+        for offset in [0, 50, 99] {
+            sum ^= part.get(offset).copied().unwrap_or(0);
+        }
+    }
+    black_box(sum);
 }
 
 /// A list of pages. Clones share it in chunks.
