@@ -94,6 +94,8 @@ pub(crate) struct Progress {
     pub(crate) incarnation: Incarnation,
     /// The follower's durable vote under the leader's ballot.
     pub(crate) matched: Slot,
+    /// Whether the last commit did not need the vote of the follower.
+    pub(crate) is_spare: bool,
     /// Whether completed writes to the follower count as its votes (rule B1).
     pub(crate) passive: bool,
     /// The newest read-index ping that the follower answered under the leader's ballot.
@@ -115,6 +117,7 @@ impl Progress {
             next: None,
             incarnation: Incarnation(0),
             matched: Slot::ZERO,
+            is_spare: false,
             passive: false,
             pong: 0,
             leased_at: None,

@@ -332,7 +332,7 @@ impl Log {
                 checked,
                 K5,
                 first.last_slot < below && first.number < self.current().number,
-                "a trimmed segment is below a checkpoint, and is not the current one"
+                "a trimmed segment is below the requested slot, and is not the current one"
             );
             retired.push(Retired { number: first.number, area });
             self.segments.pop_front();

@@ -74,6 +74,7 @@ pub struct Builder {
     adjustments: Adjustments,
     options: Option<NodeOptions>,
     leader_eligible: Option<LeaderEligibility>,
+    front_end: Option<Arc<dyn crate::FrontEnd>>,
 }
 
 type Adjustment = Box<dyn Fn(&mut NodeOptions) + Send + Sync>;
@@ -125,6 +126,7 @@ impl Replica {
             adjustments: Adjustments::default(),
             options: None,
             leader_eligible: None,
+            front_end: None,
         }
     }
 
@@ -356,6 +358,14 @@ impl Builder {
         self
     }
 
+    /// Runs an event loop for your clients on the replica's thread, which saves two thread switches
+    /// per command. Not available for a [`Builder::host`].
+    #[must_use]
+    pub fn front_end(mut self, front_end: Arc<dyn crate::FrontEnd>) -> Self {
+        self.front_end = Some(front_end);
+        self
+    }
+
     /// Sets all limits and timers at once; [`Builder::adjust`] changes some of them. The builder's
     /// ID, members and seed replace those in `options`.
     #[must_use]
@@ -389,7 +399,7 @@ impl Builder {
         Ok(Replica {
             #[cfg(feature = "client")]
             listener,
-            runner: Runner::start(node, spin)?,
+            runner: Runner::start_with(node, spin, self.front_end)?,
         })
     }
 
@@ -399,6 +409,9 @@ impl Builder {
     /// # Errors
     /// [`StartError`].
     pub fn host(self) -> Result<crate::Host, StartError> {
+        if self.front_end.is_some() {
+            return Err(StartError::Options("a host runs no front end: omit `front_end`".into()));
+        }
         crate::Host::start(self)
     }
 

@@ -42,6 +42,14 @@ pub struct Buckets {
 }
 
 impl Buckets {
+    pub(crate) fn record(&mut self, value: u64) {
+        self.sum = self.sum.saturating_add(value);
+        let bucket = BUCKET_BOUNDS.partition_point(|bound| *bound < value);
+        if let Some(count) = self.counts.get_mut(bucket) {
+            *count += 1;
+        }
+    }
+
     /// The values that were added since `earlier`.
     #[must_use]
     pub fn since(&self, earlier: &Self) -> Self {
@@ -90,11 +98,7 @@ impl Distribution {
     pub(crate) fn record(&mut self, value: u64) {
         let value = value.max(1);
         self.histogram.saturating_record(value);
-        self.buckets.sum = self.buckets.sum.saturating_add(value);
-        let bucket = BUCKET_BOUNDS.partition_point(|bound| *bound < value);
-        if let Some(count) = self.buckets.counts.get_mut(bucket) {
-            *count += 1;
-        }
+        self.buckets.record(value);
     }
 
     pub(crate) fn quantiles(&self) -> Quantiles {

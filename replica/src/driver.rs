@@ -1,11 +1,13 @@
 //! The threads that run replicas.
 //!
-//! The *main* thread runs turns and, between them, the tasks of the state machines. If a task takes
-//! long, a *standby* thread runs the turns meanwhile: the replicas vote, send heartbeats and reply
-//! to requests that need no state machine. As long as tasks are short, the standby thread only
-//! compares a counter some times per second, and not even that while the replicas are idle.
+//! The *main* thread runs turns and, between them, the tasks of the state machines and the front
+//! end. If a task takes long, a *standby* thread runs the turns meanwhile: the replicas vote, send
+//! heartbeats and reply to requests that need no state machine. As long as tasks are short, the
+//! standby thread only compares a counter some times per second, and not even that while the
+//! replicas are idle.
 
 use crate::clock::Clock;
+use crate::front_end::FrontEnd;
 use crate::node::Turn;
 use crate::state_machine;
 use quorate_transport::Wake;
@@ -60,6 +62,7 @@ pub(crate) trait Replicas: Send + 'static {
 struct Shared<R> {
     /// `None` once the replicas have stopped. Only the thread that holds the lock runs turns.
     replicas: Mutex<Option<R>>,
+    front_end: Option<Arc<dyn FrontEnd>>,
     /// Number of begun and ended tasks: odd while one runs.
     tasks: AtomicU64,
     /// The standby thread blocks until the next task.
@@ -85,12 +88,14 @@ impl Driver {
     pub(crate) fn start<R: Replicas>(
         name: &str,
         replicas: R,
+        front_end: Option<Arc<dyn FrontEnd>>,
         start: Instant,
         spin: Duration,
     ) -> std::io::Result<Self> {
         let shared = Arc::new(Shared {
             waker: replicas.waker(),
             replicas: Mutex::new(Some(replicas)),
+            front_end,
             tasks: AtomicU64::new(0),
             standby_is_idle: AtomicBool::new(false),
             start,
@@ -162,10 +167,8 @@ impl<R: Replicas> Shared<R> {
             let now = clock.now.0;
             let mut busy = replicas.begin_turn(clock);
 
-            while let Some(task) = held.as_mut().and_then(R::next_task) {
-                drop(held);
-                let task = self.execute(task, standby);
-                held = self.lock();
+            while let Some(mut task) = held.as_mut().and_then(R::next_task) {
+                held = self.execute(held, standby, || R::run(&mut task));
                 let Some(replicas) = held.as_mut() else { return };
                 replicas.complete(task);
                 busy = true;
@@ -180,7 +183,10 @@ impl<R: Replicas> Shared<R> {
                 replicas.stop();
                 return;
             }
-            if turn.busy {
+            if let Some(front_end) = self.front_end_with_work() {
+                held = self.execute(held, standby, || front_end.run());
+                worked_at = now;
+            } else if turn.busy {
                 worked_at = now;
             } else if now.saturating_sub(worked_at) >= spin {
                 replicas.park(self.until(turn), &|| false);
@@ -194,17 +200,27 @@ impl<R: Replicas> Shared<R> {
         Duration::from_nanos(turn.next.0.saturating_sub(self.start.elapsed().as_nanos() as u64))
     }
 
-    /// Runs a task under the eyes of the standby thread.
-    fn execute(&self, mut task: R::Task, standby: &std::thread::Thread) -> R::Task {
+    fn front_end_with_work(&self) -> Option<&dyn FrontEnd> {
+        self.front_end.as_deref().filter(|front_end| front_end.poll())
+    }
+
+    /// Runs a task without holding the replicas, so that the standby thread can take them.
+    fn execute(
+        &self,
+        held: MutexGuard<'_, Option<R>>,
+        standby: &std::thread::Thread,
+        task: impl FnOnce(),
+    ) -> MutexGuard<'_, Option<R>> {
+        drop(held);
         self.tasks.fetch_add(1, Ordering::SeqCst);
         if self.standby_is_idle.load(Ordering::SeqCst) {
             standby.unpark();
         }
-        R::run(&mut task);
+        task();
         self.tasks.fetch_add(1, Ordering::SeqCst);
         // The standby thread may hold the replicas, and wait for work.
         self.waker.wake();
-        task
+        self.lock()
     }
 
     /// The standby thread. It ends after the replicas.
@@ -256,7 +272,9 @@ impl<R: Replicas> Shared<R> {
                 drop(held);
                 return self.discard();
             }
-            if !turn.busy {
+            if let Some(front_end) = self.front_end_with_work() {
+                front_end.delegate();
+            } else if !turn.busy {
                 replicas.park(self.until(turn), &is_completed);
             }
         }

@@ -145,7 +145,7 @@ impl HostRunner {
             now: Nanos(0),
             stopping: Arc::clone(&stopping),
         };
-        let driver = Driver::start("quorate-host", host, start, spin)?;
+        let driver = Driver::start("quorate-host", host, None, start, spin)?;
         Ok(Self { multiplexer, ready, orders, wakers: Mutex::default(), stopping, driver })
     }
 

@@ -122,6 +122,11 @@ impl LocalSession {
         self.sent < self.submissions.len() || (!self.open && !self.open_sent)
     }
 
+    /// Arrival of the oldest commands that wait to be sent.
+    pub(crate) fn due_since(&self) -> Option<Nanos> {
+        self.submissions.get(self.sent).map(|submission| submission.submitted_at)
+    }
+
     /// Appends the next group to `out`, of about `bytes_max` at most. [`LocalSession::on_sent`]
     /// must follow once it was sent.
     pub(crate) fn take_due(&self, out: &mut BytesMut, bytes_max: usize) -> Taken {

@@ -194,6 +194,13 @@ impl Page {
             "Duration of an fsync of the log.",
             &latencies.log_fsync,
         );
+
+        let name = "quorate_stage_duration_seconds";
+        let help = "Time from the arrival of a sampled write at the leader to each of its stages.";
+        self.head(Kind::Histogram, name, help);
+        for (stage, latency) in &status.stages {
+            self.histogram(name, &format!("stage=\"{stage}\""), &latency.buckets, latency.count);
+        }
     }
 
     fn log(&mut self, status: &Status) {

@@ -54,7 +54,9 @@ pub struct NodeOptions {
     /// twice that is better. Equal on all replicas.
     pub ring_bytes: usize,
     /// Take a checkpoint after this many log bytes; 0 disables this trigger. A small state is
-    /// written earlier, and a large one after as many log bytes as it has.
+    /// written earlier, and a large one after as many log bytes as it has. A log in memory is
+    /// trimmed without checkpoints: it holds at most this size times `checkpoints_kept`, and the
+    /// tail.
     pub checkpoint_log_bytes: u64,
     /// Take a checkpoint after this many applied slots; 0 disables this trigger.
     pub checkpoint_slots: u64,
@@ -117,9 +119,16 @@ pub(crate) struct CheckpointPolicy {
     pub(crate) kept: usize,
     /// Log bytes to keep for lagging replicas.
     pub(crate) log_tail_bytes: u64,
+    /// The log is volatile: it is trimmed without checkpoints, which only peers need (rule K8).
+    pub(crate) on_demand: bool,
 }
 
 impl CheckpointPolicy {
+    /// Size of the log while no peer fetches a checkpoint.
+    pub(crate) fn usual_log_bytes(&self) -> u64 {
+        self.log_bytes.saturating_mul(self.kept as u64).saturating_add(self.log_tail_bytes)
+    }
+
     /// Log bytes after which a checkpoint is due, `elapsed` after the last one, which has
     /// `state_bytes`; 0 disables this trigger.
     ///
@@ -284,16 +293,18 @@ impl NodeOptions {
         Ok(())
     }
 
-    pub(crate) fn checkpoint_policy(&self) -> CheckpointPolicy {
+    pub(crate) fn checkpoint_policy(&self, durability: Durability) -> CheckpointPolicy {
         let policy = CheckpointPolicy {
             log_bytes: self.checkpoint_log_bytes,
             slots: self.checkpoint_slots,
             interval: nanos(self.checkpoint_interval),
             kept: self.checkpoints_kept,
             log_tail_bytes: self.log_tail_bytes,
+            on_demand: false,
         };
         if !self.role().is_witness() {
-            return policy;
+            let on_demand = durability == Durability::Volatile && policy.log_bytes > 0;
+            return CheckpointPolicy { on_demand, ..policy };
         }
 
         // No replica catches up from the log of a witness.
@@ -314,7 +325,8 @@ mod tests {
     #[test]
     fn small_states_are_written_early_and_large_ones_late() {
         const MIB: u64 = 1 << 20;
-        let policy = NodeOptions::new(NodeId(1), Vec::new(), 0).checkpoint_policy();
+        let policy =
+            NodeOptions::new(NodeId(1), Vec::new(), 0).checkpoint_policy(Durability::PowerFailure);
         let due = |state_bytes| policy.log_bytes_due(state_bytes, SMALL_STATE_INTERVAL) / MIB;
         assert_eq!([0, MIB, 4 * MIB, 100 * MIB, 500 * MIB].map(due), [16, 16, 64, 256, 500]);
 

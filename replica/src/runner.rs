@@ -2,6 +2,7 @@
 
 use crate::clock::Clock;
 use crate::driver::{Driver, Replicas};
+use crate::front_end::FrontEnd;
 use crate::handle::Handle;
 use crate::node::{Node, Task, Turn};
 use crate::request::Shared;
@@ -23,6 +24,21 @@ impl Runner {
     /// # Errors
     /// When the system cannot create a thread.
     pub fn start(node: Node, spin: Duration) -> std::io::Result<Self> {
+        Self::start_with(node, spin, None)
+    }
+
+    /// The same as [`Runner::start`], with an event loop that runs between the turns.
+    ///
+    /// # Errors
+    /// Also when the transport cannot wait for the descriptor of the front end.
+    pub fn start_with(
+        mut node: Node,
+        spin: Duration,
+        front_end: Option<Arc<dyn FrontEnd>>,
+    ) -> std::io::Result<Self> {
+        if let Some(front_end) = &front_end {
+            node.transport().wake_on(front_end.as_fd())?;
+        }
         let handle = node.handle();
         node.drive_checkpoints();
         let start = Instant::now();
@@ -30,7 +46,7 @@ impl Runner {
 
         let name = format!("quorate-{}", handle.status().node);
         let stop_guard = StopGuard(Arc::clone(node.shared()));
-        let driver = Driver::start(&name, Single { node, stop_guard }, start, spin)?;
+        let driver = Driver::start(&name, Single { node, stop_guard }, front_end, start, spin)?;
         Ok(Self { handle, driver })
     }
 

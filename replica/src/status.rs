@@ -3,6 +3,7 @@
 mod json;
 
 use crate::distribution::{Distribution, Quantiles};
+use crate::stages::{Stage, StageLatency};
 use quorate_consensus::{Ballot, Configuration, NodeId, RoleName, Slot};
 use quorate_pmem_log::{Durability, LogStatistics, MediumKind};
 use quorate_transport::LinkStatus;
@@ -103,6 +104,9 @@ pub struct Status {
     pub checkpoints: CheckpointStatus,
     /// Latencies since the start.
     pub latencies: Latencies,
+    /// Where the latency of writes went while this replica was leader.
+    #[serde(default)]
+    pub stages: BTreeMap<Stage, StageLatency>,
     /// Commands per proposed batch since the start.
     pub batch_commands: Quantiles,
 }

@@ -73,12 +73,13 @@ struct Cluster {
     network: MemoryNetwork,
     home: tempfile::TempDir,
     adjust: fn(&mut NodeOptions),
+    medium: MediumKind,
 }
 
 impl Cluster {
     fn new(seed: u64, adjust: fn(&mut NodeOptions)) -> Self {
         let home = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        Self { network: MemoryNetwork::new(seed), home, adjust }
+        Self { network: MemoryNetwork::new(seed), home, adjust, medium: MediumKind::Emulated }
     }
 
     fn directory(&self, node: u16) -> PathBuf {
@@ -95,7 +96,7 @@ impl Cluster {
 
     fn node(&self, node: u16, machine: impl StateMachine + 'static) -> Node {
         let mut start = Start::at_random(NodeId(node));
-        start.medium = open_medium(MediumKind::Emulated, &self.directory(node)).unwrap();
+        start.medium = open_medium(self.medium, &self.directory(node)).unwrap();
         start.segment_bytes = 64 << 10;
         let options = &mut start.options;
         options.command_bytes_max = 8 << 10;
@@ -309,6 +310,32 @@ fn a_replica_catches_up_with_one_checkpoint_however_much_is_written_meanwhile() 
         write();
         replicas[..2].iter().all(|replica| trimmed_beyond(replica, reached.0))
     });
+}
+
+// Rule K8.
+#[test]
+fn a_volatile_log_is_trimmed_without_checkpoints_until_a_peer_needs_one() {
+    let cluster = Cluster { medium: MediumKind::Memory, ..Cluster::new(9, small_log) };
+    let mut replicas: Vec<_> = (1..=3).map(|node| cluster.start(node)).collect();
+    let first = replicas[0].handle();
+    write(&first, 0, 1);
+
+    // In the second round, the log no longer reaches back to the checkpoint of the first one.
+    for round in 0..2 {
+        stop(&mut replicas[2]);
+        let stopped_at = first.applied_slot().0;
+        until("both logs are trimmed", || {
+            first.propose(&[b'x'; 4 << 10]).wait().unwrap();
+            replicas[..2].iter().all(|replica| trimmed_beyond(replica, stopped_at + 50))
+        });
+        assert!(first.status().checkpoints.taken <= round);
+
+        replicas[2] = cluster.start(3);
+        let third = replicas[2].handle();
+        until("it has caught up", || third.status().applied_slot >= first.applied_slot());
+        assert_eq!(read(&third), read(&first));
+        assert_eq!(third.status().checkpoints.received, 1);
+    }
 }
 
 #[test]

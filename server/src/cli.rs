@@ -240,6 +240,9 @@ pub struct StatusArgs {
     /// Print a JSON array with the status of each replica.
     #[arg(long)]
     pub json: bool,
+    /// Also show where the latency of recent writes went.
+    #[arg(long)]
+    pub stages: bool,
     /// The cluster.
     #[command(flatten)]
     pub cluster: ClusterAddressArgs,

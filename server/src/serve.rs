@@ -8,8 +8,8 @@ use crate::machine::{Keyspace, KvMachine};
 use crate::memory::default_limit;
 use crate::metrics::Monitored;
 use crate::pubsub::{self, Broker, Publisher};
-use crate::resp;
 use crate::resp::users::Users;
+use crate::resp::{self, EventLoop};
 use crate::tls::{CertificateFiles, Certificates};
 use anyhow::{Context, Result, bail};
 use quorate::connections::descriptors_for_clients;
@@ -83,12 +83,13 @@ async fn run(config: &Config, stop_with_stdin: bool) -> Result<()> {
             std::process::exit(0);
         }
     });
-    let settings = Arc::new(front_end_settings(config)?);
+    let event_loop = EventLoop::new(tokio::runtime::Handle::current())?;
+    let settings = Arc::new(front_end_settings(config, &event_loop)?);
     let (publisher, dispatcher) = pubsub::new();
     let broker = publisher.broker();
     tokio::spawn(dispatcher.run());
     let statistics = Arc::<resp::Statistics>::default();
-    let (listener, replica, keyspace) = start(config, publisher, &statistics).await?;
+    let (listener, replica, keyspace) = start(config, publisher, event_loop, &statistics).await?;
     is_starting.store(false, Ordering::Release);
 
     let handle = replica.handle();
@@ -122,6 +123,7 @@ fn notify_supervisor(state: NotifyState<'_>) {
 async fn start(
     config: &Config,
     publisher: Publisher,
+    event_loop: Arc<EventLoop>,
     statistics: &Arc<resp::Statistics>,
 ) -> Result<(TcpListener, Replica, Arc<Keyspace>)> {
     let Some(own) = config.member(config.replica.node) else {
@@ -146,7 +148,7 @@ async fn start(
     let machine = if has_leases { KvMachine::shared } else { KvMachine::new };
     let machine = machine(Limits::default()).with_publisher(publisher);
     let keyspace = machine.keyspace();
-    let replica = start_replica(config, machine)?;
+    let replica = start_replica(config, machine, event_loop)?;
     let handle = replica.handle();
     started.get_or_init(|| Monitored {
         replica: handle.clone(),
@@ -265,8 +267,13 @@ fn shared_memory_file() -> PathBuf {
     format!("/dev/shm/quorate-{user}-{namespace}").into()
 }
 
-fn start_replica(config: &Config, machine: KvMachine) -> Result<Replica> {
+fn start_replica(
+    config: &Config,
+    machine: KvMachine,
+    event_loop: Arc<EventLoop>,
+) -> Result<Replica> {
     let mut builder = network(config)
+        .front_end(event_loop)
         .medium(config.medium())
         .directory(&config.replica.directory)
         .segment_bytes(config.replica.segment_bytes)
@@ -348,7 +355,7 @@ fn connections_max(configured: usize, descriptors: u64) -> usize {
     configured.min(possible)
 }
 
-fn front_end_settings(config: &Config) -> Result<resp::Settings> {
+fn front_end_settings(config: &Config, event_loop: &Arc<EventLoop>) -> Result<resp::Settings> {
     let users = match &config.client.users {
         Some(file) => Arc::new(Users::open(file).map_err(anyhow::Error::msg)?),
         None => Arc::default(),
@@ -369,6 +376,7 @@ fn front_end_settings(config: &Config) -> Result<resp::Settings> {
         idle_timeout: Some(idle_timeout).filter(|timeout| !timeout.is_zero()),
         users,
         tls,
+        event_loop: Some(Arc::clone(event_loop)),
         ..resp::Settings::default()
     })
 }

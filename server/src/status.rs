@@ -20,6 +20,9 @@ pub fn run(args: &StatusArgs) -> Result<ExitCode> {
         println!("{}", json(&polls));
     } else {
         print!("{}", text(&polls));
+        if args.stages {
+            print!("\n{}", stages(&polls));
+        }
     }
     Ok(if problems(&polls).is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
@@ -62,6 +65,26 @@ pub fn text(polls: &[Poll]) -> String {
 
     out.push('\n');
     out.push_str(&findings(polls));
+    out
+}
+
+/// The stages of recent writes at the leader, in the order in which they were reached.
+pub(crate) fn stages(polls: &[Poll]) -> String {
+    let leader = admin::leader(polls).map(|(_, status)| status);
+    let Some(leader) = leader.filter(|leader| !leader.stages.is_empty()) else {
+        return "No stages: they are sampled from the writes at a leader.\n".into();
+    };
+    let mut stages: Vec<_> = leader.stages.iter().collect();
+    stages.sort_by_key(|(_, latency)| latency.p50);
+
+    let mut out = format!("Recent writes, in µs since replica {} received them:\n", leader.node);
+    let _ = writeln!(out, "{:<10} {:>8} {:>8} {:>8}", "stage", "p50", "step", "p99");
+    let mut before = 0;
+    for (stage, latency) in stages {
+        let step = format!("+{}", latency.p50 - before);
+        let _ = writeln!(out, "{stage:<10} {:>8} {step:>8} {:>8}", latency.p50, latency.p99);
+        before = latency.p50;
+    }
     out
 }
 

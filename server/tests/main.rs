@@ -11,6 +11,7 @@ mod process_cards;
 mod process_checkpoint;
 mod process_clients;
 mod process_disk;
+mod process_event_loop;
 mod process_kill;
 mod process_linearizability;
 mod process_log_command;

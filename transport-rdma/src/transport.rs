@@ -481,6 +481,10 @@ impl Transport for RdmaTransport {
         self.tcp.waker()
     }
 
+    fn wake_on(&mut self, source: std::os::fd::BorrowedFd<'_>) -> io::Result<()> {
+        self.tcp.wake_on(source)
+    }
+
     fn hints(&self) -> bool {
         false
     }

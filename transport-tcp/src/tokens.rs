@@ -9,7 +9,9 @@ pub(crate) const WAKER: Token = Token(0);
 pub(crate) const LISTENER: Token = Token(1);
 /// Descriptors that belong to the caller.
 pub(crate) const WATCHED: Token = Token(2);
-const FIRST_CHANNEL: usize = 3;
+/// The same for those that always end `park`, also that of a transport on top of this one.
+pub(crate) const WAKING: Token = Token(3);
+const FIRST_CHANNEL: usize = 4;
 /// Above the tokens of all channels of 65,535 replicas.
 const FIRST_PENDING: usize = 1 << 20;
 

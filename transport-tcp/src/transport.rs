@@ -22,7 +22,7 @@ use quorate_transport::{
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -294,7 +294,7 @@ impl TcpTransport {
                     self.unsettled |= self.resolver.is_some();
                 }
                 // The caller checks its own descriptors.
-                tokens::WATCHED => {}
+                tokens::WATCHED | tokens::WAKING => {}
                 tokens::LISTENER => {
                     self.acceptor.is_ready = true;
                     self.unsettled = true;
@@ -582,6 +582,11 @@ impl Transport for TcpTransport {
 
     fn waker(&self) -> Arc<dyn Wake> {
         Arc::new(TcpWake(Arc::clone(&self.poller.waker)))
+    }
+
+    fn wake_on(&mut self, source: BorrowedFd<'_>) -> io::Result<()> {
+        let registry = self.poller.poll.registry();
+        registry.register(&mut SourceFd(&source.as_raw_fd()), tokens::WAKING, Interest::READABLE)
     }
 
     fn hints(&self) -> bool {

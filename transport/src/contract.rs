@@ -20,6 +20,8 @@
 use bytes::Bytes;
 use quorate_consensus::{Incarnation, NodeId};
 use std::fmt;
+use std::io;
+use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -331,6 +333,15 @@ pub trait Transport: Send {
 
     /// A handle for waking this transport from other threads.
     fn waker(&self) -> Arc<dyn Wake>;
+
+    /// Makes [`Transport::park`] return whenever `source` has new input, until it is closed. The
+    /// caller reads it, after [`Transport::poll`] and before it parks.
+    ///
+    /// # Errors
+    /// `Unsupported` if the transport does not block on descriptors, or the error of the system.
+    fn wake_on(&mut self, _source: BorrowedFd<'_>) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
 
     /// Whether every write causes an [`Event::Written`]. If not, the caller must check its regions
     /// after each poll.

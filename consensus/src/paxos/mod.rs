@@ -57,6 +57,10 @@ use quiescence::Quiescence;
 use read_index::Reads;
 use row::OwnRow;
 
+/// Size of the window above which values that all peers have committed leave it. Their memory is
+/// then reused while it is still in the processor's cache.
+const SETTLED_BYTES_MAX: usize = 1 << 20;
+
 /// The state of a replica as its log restores it.
 #[derive(Clone, Debug)]
 pub struct Restored {
@@ -470,6 +474,11 @@ impl Paxos {
         let bytes_max = if evict_all { 0 } else { self.settings.cache_bytes_max };
         let slots_max = (self.settings.window_slots_max * 4) as usize;
         self.acceptor.window.shrink(self.applied_slot, bytes_max, slots_max);
+        if self.acceptor.window.bytes() > SETTLED_BYTES_MAX {
+            let commits = self.peers.iter().map(|peer| peer.row.commit_slot);
+            let everywhere = commits.fold(self.applied_slot, Slot::min);
+            self.acceptor.window.shrink(everywhere, SETTLED_BYTES_MAX, slots_max);
+        }
         self.configurations.forget_below(self.applied_slot);
         self.resume_catch_up();
         self.confirm_reads();

@@ -248,6 +248,19 @@ impl Paxos {
         Some(Shipment { ballot, first, last, commit_slot, full, digests: Vec::new() })
     }
 
+    /// Whether records for `peer` may wait for its next commit notice (rule L2), and travel
+    /// together: the last quorum did without it, and none of its clients waits.
+    #[must_use]
+    pub fn may_delay_shipment(&self, peer: NodeId) -> bool {
+        let (Some(leader), Some(state)) = (self.role.leader(), self.peers.get(peer)) else {
+            return false;
+        };
+        leader.transfer.is_none()
+            && leader.progress(peer).is_some_and(|progress| progress.is_spare)
+            && state.awaits_commit_notice()
+            && state.awaited_slot <= self.commit_slot
+    }
+
     /// The record up to `last` was sent to `peer`, with our commit slot.
     pub fn shipped(&mut self, peer: NodeId, last: Slot) {
         let Role::Leader(leader) = &mut self.role else { return };
@@ -332,11 +345,30 @@ impl Paxos {
         let before = core::mem::replace(&mut self.commit_slot, chosen);
         if let Role::Leader(leader) = &mut self.role {
             leader.bytes_in_flight -= bytes;
+            for progress in &mut leader.progress {
+                progress.is_spare = progress.matched < chosen;
+            }
         }
         self.announce_commit(before);
         self.on_commit_moved();
         self.finalize_change();
         self.step_down_if_removed();
+    }
+
+    /// The last slot of this replica's durable vote.
+    #[must_use]
+    pub fn durable_slot(&self) -> Slot {
+        self.acceptor.vote().1
+    }
+
+    /// The newest slot that was sent to any follower, and the newest with the vote of one. Zero
+    /// unless this replica leads.
+    #[must_use]
+    pub fn fastest_follower(&self) -> (Slot, Slot) {
+        let followers = self.role.leader().into_iter().flat_map(|leader| &leader.progress);
+        followers.fold((Slot::ZERO, Slot::ZERO), |(sent, voted), progress| {
+            (sent.max(progress.next.unwrap_or(Slot::ZERO).previous()), voted.max(progress.matched))
+        })
     }
 
     /// How far each follower is behind. Empty unless this replica leads.

@@ -17,6 +17,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 /// The smallest page size of any supported processor.
 const PAGE_BYTES: usize = 4096;
+/// Writes of this size bypass the cache also in volatile memory, which saves reading the old bytes.
+const UNCACHED_BYTES_MIN: usize = 32 << 10;
 
 /// A medium that is written by non-temporal stores: persistent memory, mapped files or private
 /// memory.
@@ -249,6 +251,10 @@ impl Area for MappedArea {
         }
         match self.persistent {
             true => cache::store_through(words, bytes),
+            false if bytes.len() >= UNCACHED_BYTES_MIN => {
+                cache::store_through(words, bytes);
+                cache::fence();
+            }
             false => cache::store(words, bytes),
         }
         Ok(())

@@ -37,6 +37,10 @@ pub(crate) const READER_TIMEOUT: Nanos = Nanos::from_millis(30_000);
 /// a tenth of the time of another thread.
 const NICE_INCREMENT: i32 = 10;
 
+/// Trimmed segments are removed at this multiple of the bandwidth limit, which must be faster than
+/// a log can grow.
+const REMOVAL_SPEEDUP: u64 = 64;
+
 /// Work for the worker. Jobs that may remove an old checkpoint carry the time, since one that a
 /// peer is fetching is kept for a while.
 pub(crate) enum Job {
@@ -105,8 +109,7 @@ struct Queue {
     summary: Summary,
     /// Bandwidth limit in bytes per second, if the worker has a thread; 0 for no limit.
     drive: Option<u64>,
-    /// Maintenance of the log: creates the next segment, and removes trimmed ones while there is no
-    /// other work.
+    /// Maintenance of the log: creates the next segment, and removes trimmed ones.
     maintenance: Option<Maintenance>,
     running: bool,
     thread: Option<JoinHandle<()>>,
@@ -228,12 +231,8 @@ impl CheckpointSteps {
         loop {
             let maintenance = self.shared.queue().maintenance.clone();
             maintenance.as_ref().map(Maintenance::prepare);
-            let mut moved = self.step();
-            if moved == 0
-                && let Some(maintenance) = maintenance
-            {
-                moved = maintenance.remove_one().unwrap_or(0);
-            }
+            let removed = maintenance.as_ref().and_then(Maintenance::remove_one).unwrap_or(0);
+            let moved = self.step() + removed / REMOVAL_SPEEDUP;
 
             let mut queue = self.shared.queue();
             if bytes_per_second > 0 && moved > 0 && !queue.stop {

@@ -92,14 +92,15 @@ impl Links {
         true
     }
 
-    /// Sends log records to the followers. Returns whether any were sent.
-    pub(crate) fn ship(&mut self, core: &mut Paxos) -> bool {
+    /// Sends log records to the followers. Returns whether any were sent. A `thrifty` leader
+    /// collects the records for followers that its quorum does not need (decision 36).
+    pub(crate) fn ship(&mut self, core: &mut Paxos, thrifty: bool) -> bool {
         let mut busy = false;
         for at in 0..self.channels.len() {
-            if !self.channels[at].data_up {
+            let peer = self.channels[at].peer;
+            if !self.channels[at].data_up || thrifty && core.may_delay_shipment(peer) {
                 continue;
             }
-            let peer = self.channels[at].peer;
             while let Some(shipped) = self.ship_record(core, at) {
                 match shipped {
                     Ok(last) => {

@@ -1,6 +1,6 @@
 //! The text format of Prometheus.
 
-use crate::distribution::{BUCKET_BOUNDS, Quantiles};
+use crate::distribution::{BUCKET_BOUNDS, Buckets, Quantiles};
 use std::fmt::Write;
 
 /// Microseconds per second.
@@ -63,23 +63,28 @@ impl Page {
     /// Writes a histogram of latencies, which are recorded in microseconds.
     pub fn latency(&mut self, name: &str, help: &str, latency: &Quantiles) {
         self.head(Kind::Histogram, name, help);
+        self.histogram(name, "", &latency.buckets, latency.count);
+    }
+
+    /// Writes the samples of a histogram of `total` values in microseconds.
+    pub(super) fn histogram(&mut self, name: &str, labels: &str, buckets: &Buckets, total: u64) {
         let bucket = format!("{name}_bucket");
+        let comma = if labels.is_empty() { "" } else { "," };
         let mut count = 0;
-        for (bound, in_bucket) in BUCKET_BOUNDS.iter().zip(latency.buckets.counts) {
+        for (bound, in_bucket) in BUCKET_BOUNDS.iter().zip(buckets.counts) {
             count += in_bucket;
-            let labels = format!("le=\"{}\"", *bound as f64 / MICROS);
+            let labels = format!("{labels}{comma}le=\"{}\"", *bound as f64 / MICROS);
             self.sample(&bucket, &labels, count as f64);
         }
 
-        let total = latency.count as f64;
-        self.sample(&bucket, "le=\"+Inf\"", total);
-        self.sample(&format!("{name}_sum"), "", latency.buckets.sum as f64 / MICROS);
-        self.sample(&format!("{name}_count"), "", total);
+        self.sample(&bucket, &format!("{labels}{comma}le=\"+Inf\""), total as f64);
+        self.sample(&format!("{name}_sum"), labels, buckets.sum as f64 / MICROS);
+        self.sample(&format!("{name}_count"), labels, total as f64);
     }
 
     // Writing to a string cannot fail.
 
-    fn head(&mut self, kind: Kind, name: &str, help: &str) {
+    pub(super) fn head(&mut self, kind: Kind, name: &str, help: &str) {
         let kind = match kind {
             Kind::Gauge => "gauge",
             Kind::Counter => "counter",

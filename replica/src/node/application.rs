@@ -8,6 +8,7 @@ use super::Node;
 use super::reads::Read;
 use crate::outcome::{Failure, Reason};
 use crate::replicated_state::{AppliedCommands, Outcomes, Position, ReplicatedState};
+use crate::stages::Stage;
 use crate::state_machine::{self, StateMachine};
 use bytes::Bytes;
 use quorate_consensus::batch::{GroupHeader, SessionCommand, take_item};
@@ -269,6 +270,7 @@ impl Node {
         if let Some((slot, _)) = value {
             // Must precede the replies, see `Handle::applied_slot`.
             self.note_applied(slot);
+            self.sample(&[Stage::Applied]);
             for outcome in machine.outcomes.drain(..) {
                 self.deliver(outcome, &machine.state.sessions);
             }

@@ -41,6 +41,8 @@ pub(crate) struct Checkpoints {
     requests_in_progress: Vec<CheckpointSender>,
     /// A peer needed a checkpoint, and there was no valid one that is new enough.
     peer_unserved: bool,
+    /// When a peer last requested blocks.
+    requested_at: Option<Nanos>,
     /// Peers that fetched a checkpoint from here, and its slot. They need the log after it.
     readers: Vec<(NodeId, Slot)>,
     /// When the last checkpoint was begun.
@@ -86,6 +88,7 @@ impl Checkpoints {
             requests: Vec::new(),
             requests_in_progress: Vec::new(),
             peer_unserved: false,
+            requested_at: None,
             readers: Vec::new(),
             started_at: Nanos(0),
             retry_at: Nanos(0),
@@ -179,10 +182,30 @@ impl Checkpoints {
         let after = |limit: u64, count: u64| limit > 0 && count >= limit;
         let newest_bytes = self.newest.map_or(0, |newest| newest.bytes);
         let elapsed = now.since(self.started_at);
-        self.transfer.is_none()
-            && (after(self.policy.log_bytes_due(newest_bytes, elapsed), bytes)
-                || after(slots, slot.0 - self.newest_slot().0)
-                || after(interval.0, elapsed.0))
+        let is_needed = if self.policy.on_demand {
+            self.peer_unserved
+        } else {
+            after(self.policy.log_bytes_due(newest_bytes, elapsed), bytes)
+                || after(interval.0, elapsed.0)
+        };
+        self.transfer.is_none() && (is_needed || after(slots, slot.0 - self.newest_slot().0))
+    }
+
+    /// A peer requests blocks. Returns the oldest slot at which a checkpoint is of use: a volatile
+    /// log, which starts at `log_first`, may have been trimmed beyond the newest one.
+    pub(super) fn on_peer_request(&mut self, log_first: Slot, now: Nanos) -> Slot {
+        self.requested_at = Some(now);
+        if self.policy.on_demand { log_first.previous() } else { Slot::ZERO }
+    }
+
+    /// Maximum size of a volatile log.
+    fn volatile_log_bytes_max(&self, now: Nanos) -> u64 {
+        match self.requested_at {
+            Some(at) if now.since(at) < READER_TIMEOUT => {
+                self.log_bytes_max(0).max(self.steps.summary().taken_bytes)
+            }
+            _ => self.policy.usual_log_bytes(),
+        }
     }
 
     /// The slot below which no checkpoint of this replica needs the log.
@@ -216,10 +239,8 @@ impl Checkpoints {
 
     /// Maximum size of a log that is kept for peers, if `free_bytes` are free on the disk.
     fn log_bytes_max(&self, free_bytes: u64) -> u64 {
-        let CheckpointPolicy { log_bytes, kept, log_tail_bytes, .. } = self.policy;
-        let usual = log_bytes.saturating_mul(kept as u64).saturating_add(log_tail_bytes);
         let state_bytes = self.newest.map_or(0, |newest| newest.bytes);
-        usual.saturating_mul(2).max(state_bytes).max(free_bytes)
+        self.policy.usual_log_bytes().saturating_mul(2).max(state_bytes).max(free_bytes)
     }
 
     pub(super) fn status(&self, log_first: Slot, log_disk_bytes: u64) -> CheckpointStatus {
@@ -249,7 +270,9 @@ impl Node {
     /// Gives the checkpoint worker a thread while it has work.
     pub(crate) fn drive_checkpoints(&self) {
         let steps = &self.checkpoints.steps;
-        steps.drive(self.options.checkpoint_bytes_per_second);
+        // The limit protects a disk. In memory it would only keep a peer from catching up.
+        let is_limited = !self.checkpoints.policy.on_demand;
+        steps.drive(if is_limited { self.options.checkpoint_bytes_per_second } else { 0 });
         // The worker also maintains the log, and the log wakes the worker. Stopping the worker
         // breaks this reference cycle.
         let worker = steps.clone();
@@ -428,8 +451,8 @@ impl Node {
     /// is fetching one.
     fn trim_log(&mut self) {
         let Some(mut below) = self.checkpoints.trim_slot() else { return };
-        if self.log.has_failed() {
-            return;
+        if self.checkpoints.policy.on_demand {
+            return self.report_log_start();
         }
 
         let log = &self.log.log;
@@ -441,11 +464,41 @@ impl Node {
             below = below.min(needed);
         }
 
-        let log_tail_bytes = self.checkpoints.policy.log_tail_bytes;
-        if let Err(error) = self.log.log.trim_keeping(below, log_tail_bytes) {
-            self.fail_log(&error);
+        self.trim_below(below, self.checkpoints.policy.log_tail_bytes);
+        self.report_log_start();
+    }
+
+    /// Removes the applied part of a volatile log, except for what lagging peers need, within a
+    /// limit (rule K8).
+    pub(super) fn trim_volatile_log(&mut self) {
+        let Checkpoints { policy, supported, .. } = self.checkpoints;
+        let Some(core) = self.core.as_ref().filter(|_| policy.on_demand && supported) else {
             return;
+        };
+
+        let applied = core.applied_slot();
+        let rows = self.links.peers().filter_map(|peer| core.peer_row(peer));
+        let in_contact = rows.filter(|(_, age)| *age < READER_TIMEOUT);
+        let everywhere = in_contact.map(|(row, _)| row.commit_slot).fold(applied, Slot::min);
+
+        let bytes_before = self.log.log.disk_bytes();
+        self.trim_below(everywhere.next(), policy.log_tail_bytes);
+        self.trim_below(applied.next(), self.checkpoints.volatile_log_bytes_max(self.clock.now));
+        if self.log.log.disk_bytes() < bytes_before {
+            self.report_log_start();
         }
+    }
+
+    fn trim_below(&mut self, below: Slot, tail_bytes: u64) {
+        if !self.log.has_failed()
+            && let Err(error) = self.log.log.trim_keeping(below, tail_bytes)
+        {
+            self.fail_log(&error);
+        }
+    }
+
+    /// Reports the first usable slot of the log to the core.
+    fn report_log_start(&mut self) {
         let first = self.log.log.first_slot().max(self.checkpoints.log_from);
         if let Some(core) = &mut self.core {
             core.on_log_trimmed(first);

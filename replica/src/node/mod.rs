@@ -32,6 +32,7 @@ use crate::outcome::Reason;
 use crate::replicated_time::ReplicatedTime;
 use crate::request::Shared;
 use crate::role::ReplicaRole;
+use crate::stages::{Stage, Stages};
 use crate::state_machine::StateMachine;
 use crate::status::{Counters, Histograms};
 use crate::witness_machine::WitnessMachine;
@@ -45,7 +46,7 @@ use log::ReplicaLog;
 use outbox::Outbox;
 use quorate_consensus::buggify::Point;
 use quorate_consensus::{BootstrapRecord, Nanos, Paxos};
-use quorate_pmem_log::{CheckpointStore, Log, LogError, Recovered};
+use quorate_pmem_log::{CheckpointStore, Log, LogError, MediumKind, Recovered};
 use quorate_transport::{RegionError, Transport};
 use reads::Reads;
 use std::sync::Arc;
@@ -122,6 +123,7 @@ fn role_mismatch(started_as_witness: bool) -> &'static str {
 struct Metrics {
     counters: Counters,
     histograms: Histograms,
+    stages: Stages,
     /// Time of the last published status.
     reported_at: Nanos,
 }
@@ -184,6 +186,7 @@ impl Node {
         let metrics = Metrics {
             counters: Counters::default(),
             histograms: Histograms::new(),
+            stages: Stages::default(),
             reported_at: Nanos(0),
         };
         let status = report::initial_status(&options, &log, &metrics);
@@ -246,6 +249,11 @@ impl Node {
         &self.shared
     }
 
+    /// The time within a turn. A replica without a thread of its own has only that of the turn.
+    fn precise_now(&self) -> Nanos {
+        self.shared.lease_reads.clock().unwrap_or(self.clock).now
+    }
+
     /// Whether the simulator injects a fault here.
     fn buggify(&self, point: Point) -> bool {
         self.options.consensus.buggify.has(point)
@@ -268,6 +276,7 @@ impl Node {
     pub fn begin_turn(&mut self, clock: Clock) -> bool {
         self.clock = clock;
         self.metrics.counters.steps += 1;
+        self.sample(&[Stage::Replied]);
         self.check_clocks();
         self.adjust_time();
         self.renew_apply_budget();
@@ -284,6 +293,7 @@ impl Node {
             busy |= self.process_effects();
             busy |= self.skip_committed();
         }
+        self.sample(&[Stage::Persisted, Stage::Voted, Stage::Committed]);
         busy
     }
 
@@ -294,6 +304,7 @@ impl Node {
         busy |= self.core.as_ref().is_some_and(|core| core.poll_timeout() <= soon);
 
         self.links.transport.flush();
+        self.sample(&[Stage::Shipped]);
         self.report();
         Turn { busy, next: self.next_turn() }
     }
@@ -329,6 +340,7 @@ impl Node {
             self.metrics.counters.requests_failed += self.clients.local.on_time(now);
             self.expire_requests();
             self.consider_checkpoint();
+            self.trim_volatile_log();
             self.fetch_snapshot();
             if self.record.is_some() {
                 self.links.reset_unidentified(now);
@@ -365,7 +377,9 @@ impl Node {
         }
         let mut busy = self.append();
         if let Some(core) = &mut self.core {
-            busy |= self.links.ship(core);
+            // It pays where each record costs system calls, and no fsync makes followers differ.
+            let thrifty = self.links.transport.hints() && self.log.log.medium() != MediumKind::File;
+            busy |= self.links.ship(core, thrifty);
         }
         busy |= self.flush();
         self.publish_lease();
@@ -446,11 +460,11 @@ fn open_checkpoints(
     links: &Links,
     supported: bool,
 ) -> Result<Checkpoints, NodeError> {
-    let store = CheckpointStore::open(log.shared_medium(), options.checkpoints_kept)
-        .map_err(NodeError::Checkpoints)?;
+    let policy = options.checkpoint_policy(log.durability());
+    let kept = if policy.on_demand { 1 } else { policy.kept };
+    let store = CheckpointStore::open(log.shared_medium(), kept).map_err(NodeError::Checkpoints)?;
     let log_from = store.log_from();
     let (steps, head) = CheckpointSteps::new(store, links.transport.waker());
-    let policy = options.checkpoint_policy();
     let mut checkpoints = Checkpoints::new(steps, policy, supported, log_from, head);
 
     // Above damage, the log may lack the newest accepted value of a slot. Slots that the checkpoint

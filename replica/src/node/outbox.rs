@@ -131,6 +131,7 @@ impl Node {
         self.clients.resend(self.clock.now);
         self.inbox.forwarded.clear();
         self.outbox.proposed.clear();
+        self.metrics.stages.abandon();
     }
 
     /// Whether `peer` receives the commands of this replica.
@@ -145,15 +146,16 @@ impl Node {
         while self.is_batch_due() {
             let short = self.buggify(Point::ShortBatch);
             let bytes_max = if short { 1 } else { self.options.batch_bytes_max };
-            // The turn may have begun long before these commands arrived. A replica without a
-            // thread of its own has no other clock than that of the turn.
-            let clock = self.shared.lease_reads.clock().unwrap_or(self.clock);
-            let time_ms = self.time.at(clock.now);
+            // The turn may have begun long before these commands arrived.
+            let now = self.precise_now();
+            let time_ms = self.time.at(now);
+            let received_at = self.clients.local.due_since().unwrap_or(self.clock.now);
             let forwarded = &mut self.inbox.forwarded;
             let batch = self.outbox.next_batch(&mut self.clients, forwarded, time_ms, bytes_max);
 
             let Some(core) = &mut self.core else { return };
             let Some(slot) = core.propose(batch.value) else { return };
+            self.metrics.stages.on_proposed(slot, received_at, now);
             if batch.local.commands > 0 {
                 self.clients.local.on_sent(batch.local, self.clock.now);
             }

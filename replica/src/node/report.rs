@@ -2,6 +2,7 @@
 
 use super::{Metrics, Node};
 use crate::options::NodeOptions;
+use crate::stages::Stage;
 use crate::status::{CheckpointStatus, PeerStatus, Status};
 use quorate_consensus::{Ballot, Configuration, Nanos, NodeId, RoleName, Row, RowFlags, Slot};
 use quorate_pmem_log::Log;
@@ -45,11 +46,31 @@ pub(super) fn initial_status(options: &NodeOptions, log: &Log, metrics: &Metrics
         log: log.statistics(),
         checkpoints: CheckpointStatus::default(),
         latencies: metrics.histograms.latencies(),
+        stages: metrics.stages.latencies.clone(),
         batch_commands: metrics.histograms.batch.quantiles(),
     }
 }
 
 impl Node {
+    /// Notes the time for those of `stages` that the sampled batch has reached.
+    pub(super) fn sample(&mut self, stages: &[Stage]) {
+        let (Some(slot), Some(core)) = (self.metrics.stages.slot(), &self.core) else { return };
+        let now = self.precise_now();
+        for &stage in stages {
+            let reached = match stage {
+                Stage::Proposed => core.last_slot(),
+                Stage::Shipped => core.fastest_follower().0,
+                Stage::Persisted => core.durable_slot(),
+                Stage::Voted => core.fastest_follower().1,
+                Stage::Committed => core.commit_slot(),
+                Stage::Applied | Stage::Replied => core.applied_slot(),
+            };
+            if reached >= slot {
+                self.metrics.stages.reach(stage, now);
+            }
+        }
+    }
+
     /// Publishes the status if it is due.
     pub(super) fn report(&mut self) {
         let is_due = self.clock.now.since(self.metrics.reported_at) >= REPORT_INTERVAL;

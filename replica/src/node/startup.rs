@@ -51,7 +51,7 @@ impl Node {
             promised = %restored.promised,
             commit_slot = %restored.commit_slot,
             accepted = restored.accepted.len(),
-            votes = restored.state_intact,
+            log_intact = restored.state_intact,
             durability = %self.log.log.durability(),
             "replica started"
         );

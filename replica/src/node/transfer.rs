@@ -105,6 +105,8 @@ impl Node {
         let Some(record) = &self.record else { return };
         let cluster = record.cluster;
         let id = CheckpointId { slot, digest, cluster };
+        let log_first = self.core.as_ref().map_or(Slot::ZERO, |core| core.log_first());
+        let at_least = at_least.max(self.checkpoints.on_peer_request(log_first, self.clock.now));
         // If the worker is busy it drops the request, and the peer repeats it.
         self.checkpoints.steps.submit(Job::Read {
             to: from,

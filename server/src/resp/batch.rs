@@ -7,6 +7,10 @@ use crate::kv::Command;
 use crate::pubsub::Kind;
 use bytes::BytesMut;
 
+/// Batches of store commands in a row after which a connection moves to the replica's thread. A
+/// move costs about as much as one batch gains.
+pub(super) const STREAK_MIN: u8 = 8;
+
 /// The source of a part of the batch's replies, in order.
 #[derive(Debug)]
 pub(super) enum Slot {
@@ -46,6 +50,8 @@ pub(super) struct Batch {
     pub(super) requests: usize,
     /// The number of errors among the local replies.
     pub(super) errors: u64,
+    /// Batches of store commands since the last other request.
+    pub(super) streak: u8,
 }
 
 impl Slot {
@@ -58,6 +64,16 @@ impl Slot {
 impl Batch {
     pub(super) fn has_commands(&self) -> bool {
         self.count > 0
+    }
+
+    /// Whether the connection belongs on the replica's thread.
+    pub(super) fn has_streak(&self) -> bool {
+        self.streak >= STREAK_MIN
+    }
+
+    /// Resets the streak. Returns whether the connection has to leave the replica's thread.
+    pub(super) fn end_streak(&mut self) -> bool {
+        std::mem::take(&mut self.streak) >= STREAK_MIN
     }
 
     /// Whether a command must wait for the next batch. The reads in a batch with a write go through

@@ -6,6 +6,7 @@
 
 use super::backend::{Backend, Freshness, SubmitError};
 use super::batch::Batch;
+use super::event_loop::Socket;
 use super::local;
 use super::parser::Parser;
 use super::renderer::Renderer;
@@ -19,6 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -63,6 +65,25 @@ impl From<Result<Bytes, SubmitError>> for Outcome {
     }
 }
 
+impl<B: Backend> Connection<TcpStream, B> {
+    /// The same as [`Connection::serve`], but on the replica's thread while the client sends only
+    /// store commands.
+    pub(super) async fn serve_plaintext(mut self) -> io::Result<()> {
+        let Some(event_loop) = self.settings.event_loop.clone() else { return self.serve().await };
+
+        while self.serve_while(|batch| !batch.has_streak()).await? {
+            let mut moved = self.convert(|stream| event_loop.adopt(stream))?;
+            let served = event_loop.spawn(async move {
+                let is_open = moved.serve_while(Batch::has_streak).await?;
+                io::Result::Ok(is_open.then_some(moved))
+            });
+            let Some(moved) = served.await? else { break };
+            self = moved.convert(Socket::release)?;
+        }
+        Ok(())
+    }
+}
+
 impl<S, B> Connection<S, B>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
@@ -92,8 +113,16 @@ where
     /// # Errors
     /// The error of the stream, or `TimedOut`.
     pub async fn serve(mut self) -> io::Result<()> {
-        loop {
+        self.serve_while(|_| true).await.map(drop)
+    }
+
+    /// Serves batches while `condition` holds. Returns whether the connection is still open.
+    async fn serve_while(&mut self, condition: fn(&Batch) -> bool) -> io::Result<bool> {
+        while condition(&self.batch) {
             let needs_input = self.fill_batch();
+            if self.batch.has_commands() && self.session.subscriber.is_none() {
+                self.batch.streak = self.batch.streak.saturating_add(1);
+            }
             self.execute_batch().await?;
             self.session.watch_changes(self.backend.broker(), &mut self.output).await;
             self.session.put_messages(&mut self.output)?;
@@ -109,15 +138,32 @@ where
             if self.session.closing {
                 self.input = BytesMut::new();
                 close(&mut self.stream, self.settings.max_request_bytes).await;
-                return Ok(());
+                return Ok(false);
             }
             if needs_input {
                 self.shrink();
                 if !self.read_input().await? {
-                    return Ok(());
+                    return Ok(false);
                 }
             }
         }
+        Ok(true)
+    }
+
+    /// The same connection over another type of stream.
+    fn convert<T>(self, convert: impl FnOnce(S) -> io::Result<T>) -> io::Result<Connection<T, B>> {
+        Ok(Connection {
+            stream: convert(self.stream)?,
+            backend: self.backend,
+            session: self.session,
+            settings: self.settings,
+            parser: self.parser,
+            input: self.input,
+            output: self.output,
+            batch: self.batch,
+            reserved: self.reserved,
+            shutdown: self.shutdown,
+        })
     }
 
     /// Parses the input into the batch. Returns whether the next request needs more input.

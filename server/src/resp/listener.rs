@@ -98,7 +98,7 @@ async fn serve_client<B: Backend>(
     // The client observes errors, too.
     let _: io::Result<()> = match accepted {
         Ok(Accepted::Plaintext(stream)) => {
-            Connection::new(stream, backend, session, stopped).serve().await
+            Connection::new(stream, backend, session, stopped).serve_plaintext().await
         }
         // Boxed, since a plaintext connection would otherwise take the memory of both.
         Ok(Accepted::Encrypted(stream)) => {

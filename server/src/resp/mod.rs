@@ -1,9 +1,8 @@
 //! The Redis front end: RESP2 and RESP3 over any byte stream, in front of any [`Backend`].
 //!
 //! The [`parser`] splits the input into requests. The table in [`commands`] identifies each one,
-//! and
-//! `arguments` turns it into an encoded [`Command`](crate::kv::Command); some commands are answered
-//! locally.
+//! and `arguments` turns it into an encoded [`Command`](crate::kv::Command); some commands are
+//! answered locally.
 //!
 //! The requests of one socket read form a batch: one backend call and one socket write. If a batch
 //! contains a write, its reads pass through the log as well, in order. A mixed pipeline therefore
@@ -18,6 +17,7 @@ mod cluster_protocol;
 pub mod commands;
 mod connection;
 mod errors;
+mod event_loop;
 mod handshake;
 mod info;
 mod keyword;
@@ -43,6 +43,7 @@ pub use backend::{Backend, Freshness, Memory, SubmitError};
 pub use cluster_protocol::ClusterProtocol;
 pub use connection::Connection;
 pub use errors::ErrorText;
+pub use event_loop::EventLoop;
 pub use handshake::{TLS_REQUIRED, Tls};
 pub use listener::serve;
 pub use session::Session;

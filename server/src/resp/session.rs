@@ -232,6 +232,10 @@ impl Session {
             Err(text) => return self.reject(batch, &text),
         };
 
+        // Only store commands have a limit of work, and never wait for the replica's thread.
+        if !matches!(spec.handler, Handler::Store(_)) && batch.end_streak() {
+            return Flow::Defer;
+        }
         match spec.handler {
             Handler::Control(control) => self.control(control, args, batch, backend),
             _ if self.transaction.is_some() => self.queue(spec, args, batch, backend),

@@ -1,5 +1,6 @@
 //! Limits of the front end.
 
+use super::event_loop::EventLoop;
 use super::handshake::Tls;
 use super::parser::ParserLimits;
 use super::scripts::Scripts;
@@ -32,6 +33,8 @@ pub struct Settings {
     pub scripts: Arc<Scripts>,
     /// TLS; `None` for plaintext only.
     pub tls: Option<Tls>,
+    /// Serves plaintext connections while they send only store commands.
+    pub event_loop: Option<Arc<EventLoop>>,
 }
 
 impl Default for Settings {
@@ -48,6 +51,7 @@ impl Default for Settings {
             users: Arc::default(),
             scripts: Arc::default(),
             tls: None,
+            event_loop: None,
         }
     }
 }

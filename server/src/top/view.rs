@@ -64,6 +64,10 @@ impl View {
         );
         text.push_line(header.underlined());
         text.extend(polls.iter().filter_map(Poll::reachable).map(|status| self.latencies(status)));
+        if admin::leader(polls).is_some_and(|(_, leader)| !leader.stages.is_empty()) {
+            text.push_line("");
+            text.extend(status::stages(polls).lines().map(str::to_owned));
+        }
         text
     }
 

@@ -6,7 +6,7 @@ use crate::medium::SimMedium;
 use crate::shape::Shape;
 use crate::spy::Spy;
 use quorate_consensus::{Ballot, Buggify, Configuration, Incarnation, Member, Nanos, NodeId, Slot};
-use quorate_pmem_log::SyncSteps;
+use quorate_pmem_log::{MediumKind, SyncSteps};
 use quorate_replica::{CheckpointSteps, Clock, Handle, Node, NodeOptions};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -228,8 +228,10 @@ pub(crate) fn options(
     options.consensus.window_bytes_max = shape.window_bytes_max;
     options.consensus.cache_bytes_max = shape.cache_bytes_max;
 
-    options.checkpoint_log_bytes = 0;
-    options.checkpoint_slots = shape.checkpoint_slots;
+    // Some volatile logs are trimmed without checkpoints (rule K8).
+    let on_demand = shape.profile.kind == MediumKind::Memory && shape.checkpoints_kept == 1;
+    options.checkpoint_log_bytes = u64::from(on_demand);
+    options.checkpoint_slots = if on_demand { 0 } else { shape.checkpoint_slots };
     options.checkpoint_interval = Duration::ZERO;
     options.checkpoints_kept = shape.checkpoints_kept;
     options.log_tail_bytes = shape.log_tail_bytes;

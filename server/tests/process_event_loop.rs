@@ -1,0 +1,109 @@
+//! Connections that move to the replica's thread and back.
+
+use crate::process::client::{Client, Reply, encode, read_reply};
+use crate::process::{Cluster, PATIENCE, quorate, wait};
+use quorate::Stage;
+use std::io::{BufReader, Read, Write};
+use std::net::{Shutdown, TcpStream};
+
+/// A connection that has sent enough store commands to be on the replica's thread.
+fn connect(address: &str) -> BufReader<TcpStream> {
+    let mut stream = BufReader::new(TcpStream::connect(address).unwrap());
+    stream.get_ref().set_read_timeout(Some(PATIENCE)).unwrap();
+    for _ in 0..20 {
+        stream.get_mut().write_all(b"EXISTS key\r\n").unwrap();
+        read_reply(&mut stream).unwrap();
+    }
+    stream
+}
+
+/// How often the threads of the runtime have blocked (proc_pid_status(5)).
+fn runtime_wake_ups(process: u32) -> u64 {
+    let threads = std::fs::read_dir(format!("/proc/{process}/task")).unwrap().flatten();
+    let texts = threads.filter_map(|at| std::fs::read_to_string(at.path().join("status")).ok());
+    let count = |text: String| {
+        let count = text.lines().find_map(|line| line.strip_prefix("voluntary_ctxt_switches:"));
+        count.unwrap().trim().parse::<u64>().unwrap()
+    };
+    texts.filter(|text| text.contains("quorate-client")).map(count).sum()
+}
+
+#[test]
+fn store_commands_need_no_second_thread_and_their_stages_are_reported() {
+    let cluster = Cluster::start("event-loop-stages", "memory");
+    let leader = cluster.leader();
+    let process = cluster.report(leader).unwrap().process;
+    let mut client = Client::new(&cluster.address(leader));
+
+    // Timers wake the runtime, too, so that a round on a starved machine proves nothing.
+    wait("200 commands with few wake-ups", PATIENCE, || {
+        let before = runtime_wake_ups(process);
+        (0..200).for_each(|_| drop(client.insist("INCR count")));
+        (runtime_wake_ups(process).saturating_sub(before) < 50).then_some(())
+    });
+
+    let stages = wait("all stages", PATIENCE, || {
+        client.insist("INCR count");
+        let output = quorate(&["status", "--stages", "--addr", &cluster.address(leader)]);
+        let is_printed = String::from_utf8_lossy(&output.stdout).contains("\nvoted  ");
+        Some(cluster.report(leader)?.stages).filter(|stages| is_printed && stages.len() == 7)
+    });
+    let path = [Stage::Proposed, Stage::Committed, Stage::Applied, Stage::Replied];
+    let medians = path.map(|stage| stages[&stage].p50);
+    assert!(medians.is_sorted() && medians[0] < medians[1], "{stages:?}");
+}
+
+#[test]
+fn replies_stay_in_order_while_connections_move_between_threads() {
+    for threads in [1, 3] {
+        let name = format!("event-loop-order-{threads}");
+        let mut cluster = Cluster::prepare(&name, "memory", |at| at.client.threads = threads);
+        cluster.start_all();
+        let address = cluster.address(cluster.leader());
+        Client::new(&address).insist("SET key value");
+
+        std::thread::scope(|scope| {
+            for client in 0..16 {
+                let address = &address;
+                scope.spawn(move || count_and_ping(address, client));
+            }
+        });
+    }
+}
+
+/// Sends pipelines of two writes, some with another command between them.
+fn count_and_ping(address: &str, client: i64) {
+    let mut stream = connect(address);
+    for round in 0..100 {
+        let pings = round % (7 + client) == 0;
+        let between = if pings { "PING\r\n" } else { "" };
+        let pipeline = format!("INCR {client}\r\n{between}INCR {client}\r\n");
+        stream.get_mut().write_all(pipeline.as_bytes()).unwrap();
+
+        assert_eq!(read_reply(&mut stream).unwrap(), Reply::Integer(2 * round + 1));
+        if pings {
+            assert_eq!(read_reply(&mut stream).unwrap(), Reply::Simple("PONG".into()));
+        }
+        assert_eq!(read_reply(&mut stream).unwrap(), Reply::Integer(2 * round + 2));
+    }
+}
+
+#[test]
+fn slow_reader_delays_no_other_client_and_receives_everything_after_it_closed_its_side() {
+    const VALUE_BYTES: usize = 1 << 20;
+    const READS: usize = 24;
+    let cluster = Cluster::start("event-loop-slow-reader", "memory");
+    let address = cluster.address(cluster.leader());
+    let mut slow = connect(&address);
+    slow.get_mut().write_all(&encode(&[b"SET", b"key", &vec![b'v'; VALUE_BYTES]])).unwrap();
+    assert!(read_reply(&mut slow).unwrap().is_ok());
+
+    // More replies than the buffers of a socket hold.
+    slow.get_mut().write_all(&b"GET key\r\n".repeat(READS)).unwrap();
+    slow.get_ref().shutdown(Shutdown::Write).unwrap();
+    count_and_ping(&address, 0);
+
+    let mut replies = Vec::new();
+    slow.read_to_end(&mut replies).unwrap();
+    assert_eq!(replies.len(), READS * (VALUE_BYTES + "$1048576\r\n\r\n".len()));
+}
