@@ -104,6 +104,8 @@ spec:
             - |
               node=$((${HOSTNAME##*-} + 1))
               sed "s/NODE/$node/" /config/replica.toml >/data/replica.toml
+              # Restores the vote after the loss of the volume. Otherwise it changes nothing.
+              until quorate member replace $node $node --addr 127.0.0.1:6379; do sleep 5; done &
               exec quorate serve --config /data/replica.toml
           ports:
             - {name: peer, containerPort: 7101}
