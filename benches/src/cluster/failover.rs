@@ -50,7 +50,7 @@ impl Acknowledgements {
 pub(crate) fn run(args: &FailoverArgs) -> Result<()> {
     let manifest = manifest(&args.cluster, &args.durability);
     let timers = settings(&manifest.timers);
-    let mut run = Run::start(Scratch::start(&args.cluster, manifest, "failover")?)?;
+    let mut run = Run::start(Scratch::start(&args.cluster, manifest)?)?;
     for _ in 0..args.rounds {
         if args.transfer {
             run.transfer_leadership()?;
@@ -165,7 +165,7 @@ impl Run {
         let leader = self.wait_until_stable()?;
         self.acknowledgements.with(Vec::clear);
         let killed = Instant::now();
-        self.cluster.processes.kill(leader)?;
+        self.cluster.replica(leader).kill();
 
         let mut gap = Duration::ZERO;
         for node in (1..=self.cluster.manifest.replicas).filter(|node| *node != leader) {
@@ -173,7 +173,7 @@ impl Run {
         }
         self.gaps.saturating_record(gap.as_micros() as u64);
 
-        self.cluster.processes.restart(leader, "warn")
+        self.cluster.replica(leader).restart()
     }
 
     /// When `node` acknowledged a write that was sent after `start`.

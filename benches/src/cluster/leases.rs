@@ -149,7 +149,7 @@ fn measure_resp(args: &LeaseArgs) -> Result<Rates> {
         let settings = settings(&manifest.timers);
         let lease_ms = if lease { settings.election_timeout_min.0 / 1_000_000 } else { 0 };
         manifest.timers.lease_ms = Some(lease_ms);
-        clusters.push(Scratch::start(&args.cluster, manifest, &format!("leases-{number}"))?);
+        clusters.push(Scratch::start(&args.cluster, manifest)?);
     }
 
     let runtime =

@@ -1,27 +1,45 @@
-//! Clients that speak the Redis protocol.
+//! The load generator. All clients share one thread, because they share the cores with the servers.
 
+use crate::machine::{cpu_seconds, settle};
 use anyhow::{Context, Result, bail};
 use hdrhistogram::Histogram;
+use std::cell::RefCell;
+use std::rc::Rc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::Builder;
+use tokio::task::{JoinSet, LocalSet};
 
 /// Time before the measurement starts.
-const WARM_UP: Duration = Duration::from_millis(700);
+const WARM_UP: Duration = Duration::from_millis(300);
+/// Further warm-up, in which etcd completes its HTTP/2 handshakes.
+const WARM_UP_PER_CONNECTION: Duration = Duration::from_millis(1);
+/// Time by which clients may exceed the duration of their load.
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum wait for the background work that a load leaves behind.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Keys are those of redis-benchmark: a prefix and digits.
 const PREFIX: &str = "key:";
 const DIGITS: usize = 12;
 
-/// The threads of the clients.
-pub(crate) fn runtime() -> Result<Runtime> {
-    let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    runtime.context("cannot start the client threads")
+/// The key with a number.
+pub(crate) fn key(number: u64) -> String {
+    format!("{PREFIX}{number:0DIGITS$}")
+}
+
+/// The receiver of a load.
+pub(crate) struct Server {
+    pub(crate) address: String,
+    /// The processes whose CPU time counts.
+    pub(crate) processes: Vec<u32>,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Operation {
     Set,
+    /// `SET` and `WAIT 1` in one packet: synchronous replication in Redis.
+    SetAndWait,
     Get,
 }
 
@@ -46,13 +64,16 @@ pub(crate) struct Load {
 }
 
 pub(crate) struct LoadResult {
-    /// Commands with a reply, warm-up included: the base of the CPU time per command.
-    pub(crate) total: u64,
-    /// Commands with a reply after the warm-up.
-    measured: u64,
+    /// Start of the measurement, after the warm-up.
+    from: Instant,
     time: Duration,
-    /// Microseconds from the first byte of a pipeline to its last reply.
-    pub(crate) latency: Histogram<u64>,
+    /// Commands with a reply, warm-up included: the base of the CPU time per command.
+    total: u64,
+    /// Commands with a reply during the measurement.
+    measured: u64,
+    /// Nanoseconds from the first byte of a pipeline to its last reply.
+    latency: Histogram<u64>,
+    cpu_seconds: f64,
 }
 
 impl LoadResult {
@@ -60,28 +81,86 @@ impl LoadResult {
     pub(crate) fn rate(&self) -> f64 {
         self.measured as f64 / self.time.as_secs_f64()
     }
+
+    pub(crate) fn latency_us(&self, quantile: f64) -> f64 {
+        self.latency.value_at_quantile(quantile) as f64 / 1e3
+    }
+
+    /// CPU time of the servers per command.
+    pub(crate) fn cpu_us(&self) -> f64 {
+        self.cpu_seconds * 1e6 / self.total as f64
+    }
+}
+
+/// The result that all clients of a load write to.
+#[derive(Clone)]
+pub(crate) struct Recorder(Rc<RefCell<LoadResult>>);
+
+impl Recorder {
+    fn start(&Load { time, connections, .. }: &Load) -> Result<Self> {
+        let latency = Histogram::new_with_max(TIMEOUT.as_nanos() as u64, 3)?;
+        let from = Instant::now() + WARM_UP + WARM_UP_PER_CONNECTION * connections as u32;
+        let result = LoadResult { from, time, total: 0, measured: 0, latency, cpu_seconds: 0.0 };
+        Ok(Self(Rc::new(RefCell::new(result))))
+    }
+
+    /// Records replies that have just arrived. Returns whether the measurement continues.
+    pub(crate) fn record(&self, sent: Instant, commands: usize) -> bool {
+        let (mut result, now) = (self.0.borrow_mut(), Instant::now());
+        let continues = now < result.from + result.time;
+        result.total += commands as u64;
+        if now >= result.from {
+            result.measured += if continues { commands as u64 } else { 0 };
+            result.latency.saturating_record((now - sent).as_nanos() as u64);
+        }
+        continues
+    }
 }
 
 impl Load {
-    pub(crate) async fn run(&self, address: &str) -> Result<LoadResult> {
-        let from = Instant::now() + WARM_UP;
-        let mut tasks = Vec::new();
-        for connection in 0..self.connections {
-            let stream = TcpStream::connect(address).await.context("cannot connect")?;
-            stream.set_nodelay(true)?;
-            let client = Client::new(*self, stream, connection as u64);
-            tasks.push(tokio::spawn(client.run(from, from + self.time)));
-        }
+    /// Runs the load with the Redis protocol.
+    pub(crate) fn run(&self, server: &Server) -> Result<LoadResult> {
+        self.run_with(server, |stream, number, recorder| {
+            Client::new(*self, stream, number).run(recorder)
+        })
+    }
 
-        let latency = Histogram::new_with_max(60_000_000, 3)?;
-        let mut sum = LoadResult { total: 0, measured: 0, time: self.time, latency };
-        for task in tasks {
-            let result = task.await.context("a client panicked")??;
-            sum.total += result.total;
-            sum.measured += result.measured;
-            sum.latency.add(&result.latency)?;
+    /// Runs one `client` for each numbered connection.
+    pub(crate) fn run_with<F: Future<Output = Result<()>> + 'static>(
+        &self,
+        server: &Server,
+        client: impl Fn(TcpStream, u64, Recorder) -> F,
+    ) -> Result<LoadResult> {
+        let runtime = Builder::new_current_thread().enable_all().build()?;
+        let streams = runtime.block_on(self.connect(&server.address))?;
+        let cpu_before = cpu_seconds(&server.processes);
+        let recorder = Recorder::start(self)?;
+
+        LocalSet::new().block_on(&runtime, async {
+            let mut clients = JoinSet::new();
+            for (number, stream) in (0..).zip(streams) {
+                clients.spawn_local(client(stream, number, recorder.clone()));
+            }
+            let outcomes = tokio::time::timeout(self.time + TIMEOUT, clients.join_all()).await;
+            outcomes.context("the server does not reply")?.into_iter().collect::<Result<()>>()
+        })?;
+
+        // Deferred work, such as a checkpoint, belongs to this load and not to the next one.
+        settle(&server.processes, SETTLE_TIMEOUT);
+        let mut result = Rc::into_inner(recorder.0).context("a client still runs")?.into_inner();
+        result.cpu_seconds = cpu_seconds(&server.processes) - cpu_before;
+        Ok(result)
+    }
+
+    async fn connect(&self, address: &str) -> Result<Vec<TcpStream>> {
+        let mut streams = Vec::new();
+        for _ in 0..self.connections {
+            let stream = TcpStream::connect(address).await;
+            let stream = stream.with_context(|| format!("cannot connect to {address}"))?;
+            stream.set_nodelay(true)?;
+            streams.push(stream);
         }
-        Ok(sum)
+        Ok(streams)
     }
 }
 
@@ -99,45 +178,39 @@ struct Client {
 impl Client {
     fn new(load: Load, stream: TcpStream, connection: u64) -> Self {
         let key_length = PREFIX.len() + DIGITS;
+        let value = format!("${}\r\n{}\r\n", load.value_bytes, "x".repeat(load.value_bytes));
         let (head, tail) = match load.operation {
             Operation::Get => ("*2\r\n$3\r\nGET", String::new()),
-            Operation::Set => {
-                let value = "x".repeat(load.value_bytes);
-                ("*3\r\n$3\r\nSET", format!("${}\r\n{value}\r\n", value.len()))
+            Operation::Set => ("*3\r\n$3\r\nSET", value),
+            Operation::SetAndWait => {
+                ("*3\r\n$3\r\nSET", value + "*3\r\n$4\r\nWAIT\r\n$1\r\n1\r\n$1\r\n0\r\n")
             }
         };
         let head = format!("{head}\r\n${key_length}\r\n{PREFIX}");
         let request = format!("{head}{}\r\n{tail}", "0".repeat(DIGITS));
         let state = match load.keys {
-            Keys::Random(_) => connection + 1,
+            Keys::Random(_) => fastrand::u64(1..),
             Keys::Each(_) => connection,
         };
         let pipeline = request.repeat(load.depth).into_bytes();
         Self { load, stream, pipeline, digits: head.len(), state }
     }
 
-    async fn run(mut self, from: Instant, until: Instant) -> Result<LoadResult> {
-        let latency = Histogram::new_with_max(60_000_000, 3)?;
-        let mut result = LoadResult { total: 0, measured: 0, time: self.load.time, latency };
-        let mut replies = vec![0; 64 << 10];
+    async fn run(mut self, recorder: Recorder) -> Result<()> {
+        let mut replies = vec![0; 16 << 10];
         loop {
-            let sent = Instant::now();
-            let is_done = match self.load.keys {
-                Keys::Random(_) => sent >= until,
-                Keys::Each(keys) => self.state >= keys,
-            };
-            if is_done {
-                return Ok(result);
-            }
-
             self.choose_keys();
+            let sent = Instant::now();
             self.stream.write_all(&self.pipeline).await?;
             self.read_replies(&mut replies).await?;
 
-            result.total += self.load.depth as u64;
-            if sent >= from {
-                result.measured += self.load.depth as u64;
-                result.latency.saturating_record(sent.elapsed().as_micros() as u64);
+            let has_time = recorder.record(sent, self.load.depth);
+            let continues = match self.load.keys {
+                Keys::Random(_) => has_time,
+                Keys::Each(keys) => self.state < keys,
+            };
+            if !continues {
+                return Ok(());
             }
         }
     }
@@ -175,7 +248,7 @@ impl Client {
     async fn read_replies(&mut self, buffer: &mut [u8]) -> Result<()> {
         let lines = match self.load.operation {
             Operation::Set => 1,
-            Operation::Get => 2,
+            Operation::Get | Operation::SetAndWait => 2,
         };
         let mut missing = self.load.depth * lines;
         while missing > 0 {
@@ -186,7 +259,9 @@ impl Client {
             }
             // No value contains it, and all keys that are read exist.
             if received.contains(&b'-') {
-                bail!("error reply: {}", received.escape_ascii());
+                let text = String::from_utf8_lossy(received);
+                let error = text.lines().find(|line| line.contains('-'));
+                bail!("error reply: {}", error.unwrap_or_default());
             }
             missing -= received.iter().filter(|byte| **byte == b'\n').count();
         }

@@ -6,11 +6,12 @@ mod failover;
 mod leases;
 mod load;
 mod machine;
-mod redis;
+mod process;
 mod scratch;
 mod throughput;
 
 use clap::{Args, Parser, Subcommand};
+use compare::{CompareArgs, Helper};
 use quorate_server::cli::{LogFormat, ServeArgs, Timers};
 use quorate_server::config::Config;
 use quorate_server::{logging, serve};
@@ -23,7 +24,7 @@ struct Cli {
     #[command(subcommand)]
     command: Command,
     /// Log level or filter.
-    #[arg(long, global = true, default_value = "warn", value_name = "FILTER")]
+    #[arg(long, global = true, default_value = "warn,openraft=error", value_name = "FILTER")]
     log: String,
 }
 
@@ -31,7 +32,7 @@ struct Cli {
 enum Command {
     /// Measure throughput and latency of writes.
     Bench(BenchArgs),
-    /// Compare with a Redis server on this machine, and with the targets of this project.
+    /// Compare with Redis, etcd and other peers, and with the targets of this project.
     Compare(CompareArgs),
     /// Measure how long writes are unavailable when the leader changes.
     Failover(FailoverArgs),
@@ -40,6 +41,9 @@ enum Command {
     /// Run one replica: this program is also that of its replicas.
     #[command(hide = true)]
     Serve(ServeArgs),
+    /// Run a child process of `compare`.
+    #[command(hide = true, subcommand)]
+    Helper(Helper),
 }
 
 /// Options of all benchmarks.
@@ -54,6 +58,12 @@ struct ClusterArgs {
     /// Directory for the data, on the disk under test [default: the temporary directory].
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
+    /// Run the servers from this `quorate` program [default: the built-in one].
+    #[arg(long, value_name = "PATH")]
+    program: Option<PathBuf>,
+    /// Set a configuration key of the servers, as in `replica.spin_us=20`. Can be repeated.
+    #[arg(long = "set", value_name = "TABLE.KEY=VALUE")]
+    settings: Vec<String>,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -70,22 +80,6 @@ struct BenchArgs {
     /// Seconds per measurement.
     #[arg(long, default_value_t = 4)]
     seconds: u64,
-    #[command(flatten)]
-    cluster: ClusterArgs,
-}
-
-#[derive(Clone, Debug, Args)]
-struct CompareArgs {
-    /// Turns of each side per measurement.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..))]
-    turns: u32,
-    /// Seconds per turn.
-    #[arg(long, default_value_t = 3)]
-    seconds: u64,
-    /// Keys of the large state.
-    #[arg(long, default_value_t = 5_000_000)]
-    #[arg(value_parser = clap::value_parser!(u64).range(10_000..))]
-    keys: u64,
     #[command(flatten)]
     cluster: ClusterArgs,
 }
@@ -126,6 +120,7 @@ fn main() -> anyhow::Result<()> {
         Command::Compare(args) => compare::run(args),
         Command::Failover(args) => failover::run(args),
         Command::Leases(args) => leases::run(args),
+        Command::Helper(helper) => helper.run(),
         Command::Serve(args) => serve::serve(&Config::read(&args.config)?, args.stop_with_stdin),
     }
 }

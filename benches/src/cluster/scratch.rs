@@ -1,17 +1,18 @@
 //! A cluster with its data in a temporary directory.
 
 use crate::ClusterArgs;
-use anyhow::{Context, Result};
+use crate::load::Server;
+use crate::process::{Process, ids, unused, wait_for};
+use anyhow::{Context, Result, bail};
 use quorate_consensus::{Incarnation, NodeId, Settings};
 use quorate_server::admin;
 use quorate_server::config::{Followers, TimerConfig, TransportKind};
 use quorate_server::manifest::Manifest;
-use quorate_server::processes::ClusterProcesses;
-use std::path::PathBuf;
-use std::time::Duration;
-
-/// Timeout for the first election.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::Command;
+use tempfile::TempDir;
+use toml::{Table, Value, toml};
 
 /// Describes a cluster of three replicas over TCP.
 pub(crate) fn manifest(args: &ClusterArgs, durability: &str) -> Manifest {
@@ -32,38 +33,103 @@ pub(crate) fn settings(timers: &TimerConfig) -> Settings {
     settings
 }
 
-/// A running cluster. Dropping it stops the processes and deletes the data.
+/// Creates a temporary directory on the disk under test.
+pub(crate) fn directory(args: &ClusterArgs) -> Result<TempDir> {
+    let base = std::path::absolute(args.dir.clone().unwrap_or_else(std::env::temp_dir))?;
+    fs::create_dir_all(&base)
+        .and_then(|()| TempDir::with_prefix_in("quorate-benches-", &base))
+        .with_context(|| format!("cannot create a directory in {}", base.display()))
+}
+
+/// A running cluster. Dropping it kills the processes and deletes the data.
 pub(crate) struct Scratch {
     pub(crate) manifest: Manifest,
-    pub(crate) processes: ClusterProcesses,
+    /// Sorted by replica ID, from 1.
+    pub(crate) replicas: Vec<Process>,
     /// Client address of the first leader.
     pub(crate) leader: String,
-    pub(crate) directory: PathBuf,
+    _directory: TempDir,
 }
 
 impl Scratch {
-    /// Starts a cluster and waits for a leader. `name` distinguishes clusters of this process.
-    pub(crate) fn start(args: &ClusterArgs, manifest: Manifest, name: &str) -> Result<Self> {
-        let base = match &args.dir {
-            Some(directory) => std::path::absolute(directory)?,
-            None => std::env::temp_dir(),
-        };
-        let directory = base.join(format!("quorate-benches-{}-{name}", std::process::id()));
-        std::fs::create_dir_all(&directory)
-            .with_context(|| format!("cannot create the directory {}", directory.display()))?;
+    /// Starts a cluster and waits for a leader.
+    pub(crate) fn start(args: &ClusterArgs, manifest: Manifest) -> Result<Self> {
+        let directory = directory(args)?;
+        let program = args.program.clone().map_or_else(std::env::current_exe, Ok)?;
+        let log_path = directory.path().join("replicas.log");
+        let log = File::create(&log_path)?;
 
-        let processes = ClusterProcesses::start(&manifest, &directory, "warn")?;
-        let mut cluster = Self { manifest, processes, leader: String::new(), directory };
-        let addresses = cluster.manifest.client_addresses();
-        cluster.leader = admin::wait_for_leader(&addresses, START_TIMEOUT)?;
-        Ok(cluster)
+        let mut replicas = Vec::new();
+        for node in 1..=manifest.replicas {
+            unused(manifest.client_address(node))?;
+            let data = directory.path().join(format!("replica-{node}"));
+            let path = data.with_extension("toml");
+            fs::write(&path, config(args, &manifest, node, &data)?.to_string())?;
+
+            let mut command = Command::new(&program);
+            command.args(["--log", "warn", "serve", "--stop-with-stdin", "--config"]).arg(path);
+            command.stdout(log.try_clone()?).stderr(log.try_clone()?);
+            replicas.push(Process::start(command)?);
+        }
+
+        let leader = wait_for("a leader", || match leader(&manifest) {
+            None if !replicas.iter_mut().any(Process::has_ended) => None,
+            outcome => Some(outcome),
+        })?;
+        let Some(leader) = leader else {
+            bail!("a replica did not start: {}", fs::read_to_string(log_path)?.trim());
+        };
+        Ok(Self { manifest, replicas, leader, _directory: directory })
+    }
+
+    pub(crate) fn replica(&mut self, node: u16) -> &mut Process {
+        &mut self.replicas[usize::from(node) - 1]
+    }
+
+    /// The cluster, with the address of its current leader.
+    pub(crate) fn server(&self) -> Result<Server> {
+        let address = wait_for("a leader", || leader(&self.manifest))?;
+        Ok(Server { address, processes: ids(&self.replicas) })
     }
 }
 
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        self.processes.stop();
-        // A leftover in the temporary directory is harmless.
-        let _ = std::fs::remove_dir_all(&self.directory);
+fn leader(manifest: &Manifest) -> Option<String> {
+    admin::leader(&admin::poll(&manifest.client_addresses())).map(|(address, _)| address.into())
+}
+
+/// The configuration of a replica. It omits all defaults, which depend on `--program`.
+fn config(args: &ClusterArgs, manifest: &Manifest, node: u16, data: &Path) -> Result<Table> {
+    let member = |node: u16| {
+        let (peer, client) = (manifest.peer_address(node), manifest.client_address(node));
+        toml! {
+            node = node
+            peer = peer
+            client = client
+        }
+    };
+    let members: Vec<Table> = (1..=manifest.replicas).map(member).collect();
+    let (data, durability) = (data.display().to_string(), manifest.durability.clone());
+    let mut config = toml! {
+        [replica]
+        node = node
+        directory = data
+        durability = durability
+    };
+    config.insert("member".into(), members.into());
+    config.insert("timers".into(), Value::try_from(&manifest.timers)?);
+
+    for setting in &args.settings {
+        set(&mut config, setting)
+            .with_context(|| format!("invalid --set {setting}: expected TABLE.KEY=VALUE"))?;
     }
+    Ok(config)
+}
+
+fn set(config: &mut Table, setting: &str) -> Option<()> {
+    let (name, value) = setting.split_once('=')?;
+    let (table, key) = name.split_once('.')?;
+    let table = config.entry(table).or_insert(Table::new().into()).as_table_mut()?;
+    // A string needs no quotes.
+    table.insert(key.into(), value.parse().unwrap_or_else(|_| value.into()));
+    Some(())
 }

@@ -1,8 +1,7 @@
 //! Throughput and latency of writes, by durability and number of commands in flight.
 
 use crate::BenchArgs;
-use crate::load::{Keys, Load, Operation, runtime};
-use crate::machine::cpu_seconds;
+use crate::load::{Keys, Load, Operation};
 use crate::scratch::{Scratch, manifest};
 use anyhow::Result;
 use std::time::Duration;
@@ -41,9 +40,7 @@ pub(crate) fn run(args: &BenchArgs) -> Result<()> {
 }
 
 fn measure(args: &BenchArgs, durability: &str) -> Result<()> {
-    let cluster = Scratch::start(&args.cluster, manifest(&args.cluster, durability), "throughput")?;
-    let processes: Vec<u32> = cluster.processes.replicas.iter().map(|one| one.id()).collect();
-    let runtime = runtime()?;
+    let cluster = Scratch::start(&args.cluster, manifest(&args.cluster, durability))?;
 
     let mut rates = Vec::new();
     for &in_flight in &args.in_flight {
@@ -58,19 +55,16 @@ fn measure(args: &BenchArgs, durability: &str) -> Result<()> {
             time: Duration::from_secs(args.seconds),
         };
 
-        let before = cpu_seconds(&processes);
-        let result = runtime.block_on(load.run(&cluster.leader))?;
-        let cpu = cpu_seconds(&processes) - before;
-
+        let result = load.run(&cluster.server()?)?;
         let rate = result.rate();
         rates.push((in_flight, rate));
         println!(
-            "{durability:<10} {in_flight:>9} {connections:>12} {rate:>12.0} {:>10} {:>10} {:>10} \
-             {:>14.2}",
-            result.latency.value_at_quantile(0.5),
-            result.latency.value_at_quantile(0.99),
-            result.latency.value_at_quantile(0.999),
-            cpu * 1e6 / result.total as f64,
+            "{durability:<10} {in_flight:>9} {connections:>12} {rate:>12.0} {:>10.0} {:>10.0} \
+             {:>10.0} {:>14.2}",
+            result.latency_us(0.5),
+            result.latency_us(0.99),
+            result.latency_us(0.999),
+            result.cpu_us(),
         );
     }
 

@@ -1,0 +1,45 @@
+//! Child processes that run this program.
+
+use super::{baselines, one_sided};
+use crate::process::Process;
+use anyhow::Result;
+use clap::Subcommand;
+use std::path::PathBuf;
+use std::process::{Command, Stdio};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Helper {
+    /// Lead the minimal replication.
+    Leader { directory: PathBuf, listen: String, followers: Vec<String> },
+    /// Follow in the minimal replication.
+    Follower { directory: PathBuf, listen: String },
+    /// Discard a TCP stream.
+    Sink { listen: String },
+    /// Run a replica over shared memory.
+    OneSided(one_sided::ReplicaArgs),
+}
+
+impl Helper {
+    pub(super) fn start(arguments: &[&str]) -> Result<Process> {
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args(["--log", "error", "helper"]).args(arguments).stdout(Stdio::piped());
+        Process::start(command)
+    }
+
+    pub(crate) fn run(&self) -> Result<()> {
+        // The standard input closes when the parent ends.
+        std::thread::spawn(|| {
+            let _ = std::io::read_to_string(std::io::stdin());
+            std::process::exit(0);
+        });
+
+        match self {
+            Self::Leader { directory, listen, followers } => {
+                baselines::lead(directory, listen, followers)
+            }
+            Self::Follower { directory, listen } => baselines::follow(directory, listen),
+            Self::Sink { listen } => baselines::discard(listen),
+            Self::OneSided(args) => one_sided::run_replica(args),
+        }
+    }
+}

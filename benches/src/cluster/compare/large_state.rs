@@ -1,0 +1,95 @@
+//! Rows 7, 8 and 14: speed, memory and restart with many keys.
+
+use super::redis::{Mode, Redis, call, first_write};
+use super::servers::{fill, rate, sets};
+use super::{Comparison, interleave};
+use crate::load::{Keys, Load};
+use crate::machine::{resident_bytes, settle};
+use crate::process::{Process, ids};
+use crate::scratch::Scratch;
+use anyhow::Result;
+use quorate_benches_report::Target::{AtMost, RatioAtMost};
+use quorate_benches_report::{Sample, Turn, Unit, Work};
+use quorate_server::checkpoint;
+use std::time::{Duration, Instant};
+
+/// Keys of a small state, which fits the caches of a processor.
+const FEW_KEYS: u64 = 10_000;
+/// A restart takes much longer than other turns.
+const RESTARTS_MAX: u32 = 3;
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) fn measure(run: &mut Comparison) -> Result<()> {
+    let (mut redis, mut cluster) = (Redis::start(run, Mode::Volatile)?, run.cluster("file")?);
+    let keys = run.args.keys;
+    let name = |what| format!("{}M keys: {what}", keys as f64 / 1e6);
+
+    let phase = |keys| Phase::measure(run, &cluster, &redis, keys);
+    let ((few, many), conditions) = run.observe(|| Ok((phase(FEW_KEYS)?, phase(keys)?)))?;
+    let work = Work::new(7, &name("slowdown"), "Redis", Unit::Factor, AtMost(1.5));
+    run.record(work, few.rates.iter().zip(&many.rates).map(slowdown).collect(), conditions);
+
+    let [ours, peer] = [0, 1].map(|side| {
+        let growth = many.resident_bytes[side].saturating_sub(few.resident_bytes[side]);
+        Sample::from(growth as f64 / (keys - FEW_KEYS) as f64)
+    });
+    let work = Work::new(8, &name("memory/key"), "Redis", Unit::Bytes, AtMost(228.0));
+    run.record(work, vec![Turn { ours, peer: Some(peer) }], conditions);
+
+    if run.includes(14) {
+        call(&redis.address, "SAVE", "+OK")?;
+        checkpoint::take(&cluster.manifest.client_addresses(), Duration::from_secs(300))?;
+        let ours = || restart(&mut cluster.replicas, &cluster.leader, keys);
+        let peer = || restart(&mut redis.processes, &redis.address, keys);
+        let (turns, conditions) =
+            run.observe(|| interleave(run.args.turns.min(RESTARTS_MAX), ours, peer))?;
+        let work = Work::new(14, &name("restart"), "Redis", Unit::Seconds, RatioAtMost(0.5));
+        run.record(work, turns, conditions);
+    }
+    Ok(())
+}
+
+/// Both sides with one number of keys.
+struct Phase {
+    rates: Vec<Turn>,
+    /// Of the largest replica and of Redis, after the load.
+    resident_bytes: [u64; 2],
+}
+
+impl Phase {
+    fn measure(run: &Comparison, cluster: &Scratch, redis: &Redis, keys: u64) -> Result<Self> {
+        let servers = [cluster.server()?, redis.server()];
+        for server in &servers {
+            fill(server, keys)?;
+            settle(&server.processes, SETTLE_TIMEOUT);
+        }
+
+        let load = Load { keys: Keys::Random(keys), ..sets(50, 64, run.args.time) };
+        let peer = || {
+            // A checkpoint of a large state outlasts the turn that caused it.
+            settle(&ids(&cluster.replicas), SETTLE_TIMEOUT);
+            load.run(&redis.server()).map(rate)
+        };
+        let rates = interleave(run.args.turns, || load.run(&cluster.server()?).map(rate), peer)?;
+        Ok(Self { rates, resident_bytes: servers.map(|server| resident_bytes(&server.processes)) })
+    }
+}
+
+fn slowdown((few, many): (&Turn, &Turn)) -> Turn {
+    let factor = |(few, many): (Sample, Sample)| Sample { value: few.value / many.value, ..many };
+    Turn { ours: factor((few.ours, many.ours)), peer: few.peer.zip(many.peer).map(factor) }
+}
+
+/// Kills all processes, and returns the seconds from their start to the first write.
+fn restart(processes: &mut [Process], address: &str, keys: u64) -> Result<Sample> {
+    processes.iter_mut().for_each(Process::kill);
+    let start = Instant::now();
+    processes.iter_mut().try_for_each(Process::restart)?;
+    first_write(address)?;
+    let time = start.elapsed();
+
+    // The first write has its own key.
+    call(address, "DBSIZE", &format!(":{}", keys + 1))?;
+    settle(&ids(processes), SETTLE_TIMEOUT);
+    Ok(time.as_secs_f64().into())
+}

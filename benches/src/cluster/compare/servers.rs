@@ -1,0 +1,113 @@
+//! Rows that measure servers with a small state.
+
+use super::baselines::{LARGE_VALUE_BYTES, MinimalCluster, Streams};
+use super::redis::{Mode, Redis, first_write};
+use super::{Comparison, start_cluster};
+use crate::load::{Keys, Load, LoadResult, Operation, Server};
+use crate::machine::used_cores;
+use crate::process::ids;
+use anyhow::Result;
+use quorate_benches_report::Target::{AtMost, RatioAtLeast, RatioAtMost};
+use quorate_benches_report::{Sample, Turn, Unit, Work};
+use std::time::Duration;
+
+pub(super) const KEYS: u64 = 100_000;
+/// Time after the last write in which a cluster can quiesce.
+const QUIESCE_TIME: Duration = Duration::from_secs(2);
+
+/// `SET` of 64 bytes to random keys.
+pub(super) fn sets(connections: usize, depth: usize, time: Duration) -> Load {
+    let keys = Keys::Random(KEYS);
+    Load { operation: Operation::Set, connections, depth, keys, value_bytes: 64, time }
+}
+
+pub(super) fn fill(server: &Server, keys: u64) -> Result<()> {
+    Load { keys: Keys::Each(keys), ..sets(50, 64, Duration::ZERO) }.run(server).map(drop)
+}
+
+pub(super) fn rate(result: LoadResult) -> Sample {
+    Sample { value: result.rate(), cpu_us: Some(result.cpu_us()) }
+}
+
+fn p50(result: LoadResult) -> Sample {
+    Sample { value: result.latency_us(0.5), cpu_us: Some(result.cpu_us()) }
+}
+
+pub(super) fn latency_in_memory(run: &mut Comparison) -> Result<()> {
+    let (redis, cluster) = (Redis::start(run, Mode::Replicated)?, run.cluster("memory")?);
+    let load = sets(1, 1, run.args.time);
+    run.compare(
+        Work::new(1, "SET p50, memory", "Redis+WAIT", Unit::Microseconds, RatioAtMost(0.8)),
+        || load.run(&cluster.server()?).map(p50),
+        || Load { operation: Operation::SetAndWait, ..load }.run(&redis.server()).map(p50),
+    )
+}
+
+pub(super) fn latency_on_file(run: &mut Comparison) -> Result<()> {
+    let (minimal, cluster) = (MinimalCluster::start(run)?, run.cluster("file")?);
+    let load = sets(1, 1, run.args.time);
+    run.compare(
+        Work::new(2, "SET p50, file", "bare I/O", Unit::Microseconds, RatioAtMost(1.1)),
+        || load.run(&cluster.server()?).map(p50),
+        || load.run(&minimal.server).map(p50),
+    )
+}
+
+pub(super) fn writes(
+    run: &mut Comparison,
+    row: u8,
+    durability: &str,
+    depth: usize,
+    ratio_min: f64,
+) -> Result<()> {
+    let (mode, against) = match durability {
+        "file" => (Mode::Synced, "Redis+fsync"),
+        _ => (Mode::Volatile, "Redis"),
+    };
+    let name = format!("SET 50×{depth}, {durability}");
+    let work = Work::new(row, &name, against, Unit::CommandsPerSecond, RatioAtLeast(ratio_min));
+    rates(run, work, durability, mode, sets(50, depth, run.args.time))
+}
+
+pub(super) fn reads(run: &mut Comparison) -> Result<()> {
+    let work = Work::new(9, "GET 50×16", "Redis", Unit::CommandsPerSecond, RatioAtLeast(1.0));
+    let load = Load { operation: Operation::Get, ..sets(50, 16, run.args.time) };
+    rates(run, work, "file", Mode::Volatile, load)
+}
+
+fn rates(run: &mut Comparison, work: Work, durability: &str, mode: Mode, load: Load) -> Result<()> {
+    let (redis, cluster) = (Redis::start(run, mode)?, run.cluster(durability)?);
+    fill(&cluster.server()?, KEYS)?;
+    fill(&redis.server(), KEYS)?;
+    let measure = |server| load.run(&server).map(rate);
+    run.compare(work, || measure(cluster.server()?), || measure(redis.server()))
+}
+
+pub(super) fn large_values(run: &mut Comparison) -> Result<()> {
+    let (mut streams, cluster) = (Streams::start(run)?, run.cluster("memory")?);
+    let time = run.args.time;
+    let load = Load { keys: Keys::Random(16), value_bytes: LARGE_VALUE_BYTES, ..sets(4, 1, time) };
+    let bytes = |rate: Sample| Sample { value: rate.value * LARGE_VALUE_BYTES as f64, ..rate };
+    run.compare(
+        Work::new(10, "SET 1 MiB, memory", "TCP", Unit::BytesPerSecond, RatioAtLeast(0.6)),
+        || load.run(&cluster.server()?).map(rate).map(bytes),
+        || streams.measure(time),
+    )
+}
+
+pub(super) fn idle(run: &mut Comparison) -> Result<()> {
+    for (name, heartbeats) in [("idle, quiescence off", 0), ("idle, quiescence on", 40)] {
+        let mut args = run.args.cluster.clone();
+        args.settings.push(format!("timers.quiesce_after_heartbeats={heartbeats}"));
+        let cluster = start_cluster(&args, "file")?;
+        first_write(&cluster.leader)?;
+        std::thread::sleep(QUIESCE_TIME);
+
+        // One long turn: a median would hide periodic work.
+        let time = run.args.time * run.args.turns;
+        let (cores, conditions) = run.observe(|| Ok(used_cores(&ids(&cluster.replicas), time)))?;
+        let work = Work::new(16, name, "", Unit::PercentOfCore, AtMost(0.5));
+        run.record(work, vec![Turn { ours: (cores * 100.0).into(), peer: None }], conditions);
+    }
+    Ok(())
+}
