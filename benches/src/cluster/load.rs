@@ -10,11 +10,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::runtime::Builder;
 use tokio::task::{JoinSet, LocalSet};
+use tokio::time::timeout;
 
 /// Time before the measurement starts.
 const WARM_UP: Duration = Duration::from_millis(300);
-/// Further warm-up, in which etcd completes its HTTP/2 handshakes.
-const WARM_UP_PER_CONNECTION: Duration = Duration::from_millis(1);
 /// Time by which clients may exceed the duration of their load.
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum wait for the background work that a load leaves behind.
@@ -97,9 +96,9 @@ impl LoadResult {
 pub(crate) struct Recorder(Rc<RefCell<LoadResult>>);
 
 impl Recorder {
-    fn start(&Load { time, connections, .. }: &Load) -> Result<Self> {
+    fn start(time: Duration) -> Result<Self> {
         let latency = Histogram::new_with_max(TIMEOUT.as_nanos() as u64, 3)?;
-        let from = Instant::now() + WARM_UP + WARM_UP_PER_CONNECTION * connections as u32;
+        let from = Instant::now() + WARM_UP;
         let result = LoadResult { from, time, total: 0, measured: 0, latency, cpu_seconds: 0.0 };
         Ok(Self(Rc::new(RefCell::new(result))))
     }
@@ -120,28 +119,30 @@ impl Recorder {
 impl Load {
     /// Runs the load with the Redis protocol.
     pub(crate) fn run(&self, server: &Server) -> Result<LoadResult> {
-        self.run_with(server, |stream, number, recorder| {
+        let handshake = async |stream| Ok(stream);
+        self.run_with(server, handshake, |stream, number, recorder| {
             Client::new(*self, stream, number).run(recorder)
         })
     }
 
-    /// Runs one `client` for each numbered connection.
-    pub(crate) fn run_with<F: Future<Output = Result<()>> + 'static>(
+    /// Runs one `client` for each numbered connection. The handshakes are not measured.
+    pub(crate) fn run_with<C, F: Future<Output = Result<()>> + 'static>(
         &self,
         server: &Server,
-        client: impl Fn(TcpStream, u64, Recorder) -> F,
+        handshake: impl AsyncFn(TcpStream) -> Result<C>,
+        client: impl Fn(C, u64, Recorder) -> F,
     ) -> Result<LoadResult> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
-        let streams = runtime.block_on(self.connect(&server.address))?;
+        let streams = runtime.block_on(self.connect(&server.address, handshake))?;
         let cpu_before = cpu_seconds(&server.processes);
-        let recorder = Recorder::start(self)?;
+        let recorder = Recorder::start(self.time)?;
 
         LocalSet::new().block_on(&runtime, async {
             let mut clients = JoinSet::new();
             for (number, stream) in (0..).zip(streams) {
                 clients.spawn_local(client(stream, number, recorder.clone()));
             }
-            let outcomes = tokio::time::timeout(self.time + TIMEOUT, clients.join_all()).await;
+            let outcomes = timeout(self.time + TIMEOUT, clients.join_all()).await;
             outcomes.context("the server does not reply")?.into_iter().collect::<Result<()>>()
         })?;
 
@@ -152,13 +153,17 @@ impl Load {
         Ok(result)
     }
 
-    async fn connect(&self, address: &str) -> Result<Vec<TcpStream>> {
+    async fn connect<C>(
+        &self,
+        address: &str,
+        handshake: impl AsyncFn(TcpStream) -> Result<C>,
+    ) -> Result<Vec<C>> {
         let mut streams = Vec::new();
         for _ in 0..self.connections {
             let stream = TcpStream::connect(address).await;
             let stream = stream.with_context(|| format!("cannot connect to {address}"))?;
             stream.set_nodelay(true)?;
-            streams.push(stream);
+            streams.push(timeout(TIMEOUT, handshake(stream)).await??);
         }
         Ok(streams)
     }

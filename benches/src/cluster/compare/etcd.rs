@@ -4,7 +4,7 @@ use super::servers::{KEYS, rate, sets};
 use super::{Comparison, interleave};
 use crate::load::{Load, Recorder, Server, key};
 use crate::process::{Process, ids, loopback, unused, wait_for};
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use bytes::{BufMut, Bytes};
 use h2::client::SendRequest;
 use http::{Request, Uri};
@@ -15,7 +15,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::net::TcpStream;
-use tokio::task::{JoinSet, spawn_local};
+use tokio::task::JoinSet;
 
 const IN_FLIGHT: usize = 1024;
 const VALUE: [u8; 256] = [b'x'; 256];
@@ -42,9 +42,9 @@ fn rates(
     let (etcd, cluster) = (Etcd::start(run)?, run.cluster("file")?);
     let depth = IN_FLIGHT / connections;
     let load = Load { value_bytes: VALUE.len(), ..sets(connections, depth, run.args.time) };
-    let client = |stream, _, recorder| run_connection(stream, depth, recorder);
+    let client = |sender, _, recorder| run_connection(sender, depth, recorder);
     let ours = || load.run(&cluster.server()?).map(rate);
-    let peer = || load.run_with(&etcd.server()?, client).map(rate);
+    let peer = || load.run_with(&etcd.server()?, handshake, client).map(rate);
     let (turns, conditions) = run.observe(|| interleave(run.args.turns, ours, peer))?;
 
     let name = format!("SET {connections}×{depth}, file");
@@ -102,12 +102,21 @@ fn is_leader(address: &str) -> Result<bool> {
     Ok(std::io::read_to_string(stream)?.contains("\netcd_server_is_leader 1"))
 }
 
-/// Keeps `depth` independent calls in flight, as etcd's own benchmark does.
-async fn run_connection(stream: TcpStream, depth: usize, recorder: Recorder) -> Result<()> {
-    let uri: Uri = format!("http://{}/etcdserverpb.KV/Put", stream.peer_addr()?).parse()?;
-    let (sender, connection) = h2::client::handshake(stream).await?;
-    spawn_local(connection);
+async fn handshake(stream: TcpStream) -> Result<SendRequest<Bytes>> {
+    let (sender, mut connection) = h2::client::handshake(stream).await?;
+    let mut pings = connection.ping_pong().context("the connection cannot send pings")?;
+    tokio::spawn(connection);
+    pings.ping(h2::Ping::opaque()).await?;
+    Ok(sender)
+}
 
+/// Keeps `depth` independent calls in flight, as etcd's own benchmark does.
+async fn run_connection(
+    sender: SendRequest<Bytes>,
+    depth: usize,
+    recorder: Recorder,
+) -> Result<()> {
+    let uri = Uri::from_static("http://localhost/etcdserverpb.KV/Put");
     let mut callers = JoinSet::new();
     for _ in 0..depth {
         let (sender, uri, recorder) = (sender.clone(), uri.clone(), recorder.clone());
