@@ -12,7 +12,7 @@
 //! Reads verify each block. If a checkpoint is damaged, the caller uses the previous one. After a
 //! failed sync the state of the blocks is unknown, so the whole checkpoint is discarded.
 //!
-//! `docs/log-format.md` describes the format.
+//! `pmem-log/checkpoint-format.md` describes the format.
 
 mod block;
 mod parts;

@@ -1,5 +1,5 @@
-//! The format of a checkpoint: head, sessions, then the state machine. `docs/log-format.md`
-//! specifies it.
+//! The format of a checkpoint: head, sessions, then the state machine.
+//! `pmem-log/checkpoint-format.md` specifies it.
 
 use crate::state_machine::CheckpointView;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
