@@ -228,8 +228,10 @@ pub(crate) fn options(
     options.consensus.window_bytes_max = shape.window_bytes_max;
     options.consensus.cache_bytes_max = shape.cache_bytes_max;
 
-    // Some volatile logs are trimmed without checkpoints (rule K8).
-    let on_demand = shape.profile.kind == MediumKind::Memory && shape.checkpoints_kept == 1;
+    // Some volatile logs are trimmed without checkpoints (rule K8). Not with leases: their faults
+    // restart followers with their logs, which no volatile medium permits.
+    let on_demand =
+        shape.profile.kind == MediumKind::Memory && shape.checkpoints_kept == 1 && shape.lease == 0;
     options.checkpoint_log_bytes = u64::from(on_demand);
     options.checkpoint_slots = if on_demand { 0 } else { shape.checkpoint_slots };
     options.checkpoint_interval = Duration::ZERO;
