@@ -176,8 +176,8 @@ fn quorum_loss_is_reported_with_the_number_of_missing_replicas() {
     let mut cluster = Cluster::start("status-leaderless", "file");
     cluster.kill(2);
     cluster.kill(3);
-    cluster.wait("a leaderless replica", || cluster.report(1)?.leader.is_none().then_some(()));
-    let output = cluster.status(false);
+    let is_leaderless = |output: &_| text(output).contains("NO LEADER");
+    let output = cluster.wait("the report", || Some(cluster.status(false)).filter(is_leaderless));
     let printed = text(&output);
     assert_eq!(output.status.code(), Some(1), "{printed}");
     assert!(printed.contains("NO LEADER: 1 of 3 replicas are up"), "{printed}");

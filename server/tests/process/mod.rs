@@ -10,7 +10,7 @@ pub mod network;
 pub mod stream;
 
 use network::Network;
-use quorate::{Configuration, RoleName, Status};
+use quorate::{Configuration, NodeId, RoleName, Status};
 use quorate_server::admin;
 use quorate_server::config::{
     Config, Followers, MemberConfig, MetricsConfig, ReplicaConfig, TransportKind,
@@ -235,7 +235,11 @@ impl Cluster {
     pub fn start(name: &str, durability: &str) -> Self {
         let mut cluster = Self::prepare(name, durability, |_| {});
         cluster.start_all();
-        cluster.leader();
+        cluster.wait("a leader that all replicas follow", || {
+            let leader = Some(NodeId(cluster.leader()));
+            let reports: Vec<Status> = cluster.reports().into_iter().collect::<Option<_>>()?;
+            reports.iter().all(|report| report.leader == leader).then_some(())
+        });
         cluster
     }
 
