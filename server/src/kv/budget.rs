@@ -8,8 +8,13 @@ const WORK_MAX: u64 = 40_000_000;
 /// Work for each key of a command. Most of it is waiting for memory.
 const READ_WORK: u64 = 400;
 const WRITE_WORK: u64 = 1_600;
-/// Work for a key that `KEYS` or `SCAN` visits.
+/// Work for a key that `KEYS`, `SCAN` or `RANDOMKEY` visits.
 const VISIT_WORK: u64 = 160;
+/// Work for sorting the first page of a range of hashes.
+const SEEK_WORK: u64 = 10_000;
+/// Work for the pages of a range, for each key that an even distribution would put there. A client
+/// can delete all of these keys, but the pages remain.
+const RANGE_WORK: u64 = 8;
 /// Work for one step of matching a pattern.
 const STEP_WORK: u64 = 4;
 /// Work for copying or clearing one byte.
@@ -46,9 +51,15 @@ impl Budget {
         commands.map(|command| items_work(&command)).sum::<u64>() < self.work
     }
 
-    /// Spends the work for visiting this number of keys.
-    pub(super) fn spend_visits(&mut self, count: usize) {
-        self.work = self.work.saturating_sub(count as u64 * VISIT_WORK);
+    /// Spends the work for hashing and sorting a key.
+    pub(super) fn spend_visit(&mut self, key: &[u8]) {
+        self.work = self.work.saturating_sub(VISIT_WORK + key.len() as u64 * BYTE_WORK);
+    }
+
+    /// Spends the work for traversing a range of `width` hashes in a table of `len` keys.
+    pub(super) fn spend_range(&mut self, width: u64, len: usize) {
+        let expected_keys = ((u128::from(width) * len as u128) >> u64::BITS) as u64;
+        self.work = self.work.saturating_sub(SEEK_WORK + expected_keys * RANGE_WORK);
     }
 
     /// Lets `match_pattern` spend steps of pattern matching.

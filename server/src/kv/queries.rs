@@ -12,9 +12,11 @@ use bytes::BytesMut;
 pub(super) const REPLY_TOO_LONG: &str = "ERR the reply exceeds the limit of the server";
 /// Total length of the visited keys after which a step of `SCAN` ends, whatever its `COUNT`.
 const SCAN_BYTES_MAX: usize = 1 << 20;
+/// A step of `SCAN` covers at most the range of hashes that has this number of keys on average.
+const SCAN_KEYS_MAX: u64 = 100_000;
 /// A cursor of `SCAN` has the leading bits of a hash. Clients that read it as a floating-point
 /// number keep it exact.
-const CURSOR_SHIFT: u32 = 16;
+const HASHES_PER_CURSOR: u64 = 1 << 16;
 /// Most entries that `RANDOMKEY` visits to find one that has not expired.
 const RANDOM_KEY_TRIES: usize = 100;
 
@@ -65,7 +67,9 @@ impl Store {
                 Token::Simple(name).encode(reply);
             }
 
-            Command::RandomKey { seed } => put_value(self.random_key(seed), max_bytes, reply),
+            Command::RandomKey { seed } => {
+                put_value(self.random_key(seed, budget), max_bytes, reply);
+            }
             Command::Keys { pattern } => self.keys(pattern, budget, reply),
             Command::Scan { cursor, count, pattern, strings } => {
                 self.scan((cursor, count), pattern, strings, budget, reply);
@@ -110,22 +114,30 @@ impl Store {
     }
 
     /// The first key at or behind a position that the seed chooses.
-    fn random_key(&self, seed: u64) -> Option<&[u8]> {
-        let pages = self.table.pages_from(seed).chain(self.table.pages_from(0));
-        let mut entries = pages.flat_map(|(entries, _)| entries).take(RANDOM_KEY_TRIES);
-        let found = entries.find(|(_, entry)| !self.is_past(entry.deadline_ms));
-        found.map(|(_, entry)| entry.key)
+    fn random_key(&self, seed: u64, budget: &mut Budget) -> Option<&[u8]> {
+        [seed, 0].into_iter().find_map(|first| {
+            let (mut found, mut tries) = (None, 0);
+            self.visit(first, u64::MAX, budget, |_, entry, _| {
+                found = (!self.is_past(entry.deadline_ms)).then_some(entry.key);
+                tries += 1;
+                found.is_none() && tries < RANDOM_KEY_TRIES
+            });
+            found
+        })
     }
 
     fn keys(&self, pattern: &[u8], budget: &mut Budget, reply: &mut BytesMut) {
         let mut keys = Vec::new();
-        for (entries, _) in self.table.pages_from(0) {
-            self.match_keys(entries, pattern, budget, &mut keys);
-            if budget.is_spent() {
-                return put_error(reply, TOO_MUCH_WORK);
+        self.visit(0, u64::MAX, budget, |_, entry, budget| {
+            if self.matches(entry, pattern, budget) {
+                keys.push(entry.key);
             }
-        }
+            !budget.is_spent()
+        });
 
+        if budget.is_spent() {
+            return put_error(reply, TOO_MUCH_WORK);
+        }
         put_keys(&keys, reply.len(), budget, reply);
     }
 
@@ -140,48 +152,63 @@ impl Store {
         budget: &mut Budget,
         reply: &mut BytesMut,
     ) {
-        let is_valid = cursor >> (u64::BITS - CURSOR_SHIFT) == 0;
+        // An invalid cursor ends the scan.
+        let first = cursor.saturating_mul(HASHES_PER_CURSOR);
+        let width = (u64::MAX / self.len().max(1) as u64).saturating_mul(SCAN_KEYS_MAX);
+        let last = first.saturating_add(width) | (HASHES_PER_CURSOR - 1);
+
         let work_left = budget.work / 2;
-        let (mut visited, mut bytes) = (0u64, 0);
-        let (mut keys, mut next_cursor) = (Vec::new(), 0);
-        for (entries, end) in self.table.pages_from(cursor << CURSOR_SHIFT).filter(|_| is_valid) {
-            visited += entries.len().max(1) as u64;
-            bytes += entries.iter().map(|(_, entry)| entry.key.len()).sum::<usize>();
+        let (mut keys, mut visited, mut bytes) = (Vec::new(), 0, 0);
+        let mut last_cursor = u64::MAX;
+        let stopped_at = self.visit(first, last, budget, |hash, entry, budget| {
+            if hash / HASHES_PER_CURSOR > last_cursor {
+                return false;
+            }
             // All values are strings: a scan for another type finds nothing.
-            if strings {
-                self.match_keys(entries, pattern, budget, &mut keys);
+            if strings && self.matches(entry, pattern, budget) {
+                keys.push(entry.key);
             }
-            if budget.is_spent() {
-                return put_error(reply, TOO_MUCH_WORK);
-            }
-            next_cursor = end.map_or(0, |hash| hash >> CURSOR_SHIFT);
+
+            // Keys with the same cursor belong to the same step.
+            visited += 1;
+            bytes += entry.key.len();
             if visited >= count || bytes >= SCAN_BYTES_MAX || budget.work < work_left {
-                break;
+                last_cursor = hash / HASHES_PER_CURSOR;
             }
+            !budget.is_spent()
+        });
+        if budget.is_spent() {
+            return put_error(reply, TOO_MUCH_WORK);
         }
 
+        let next_cursor = stopped_at.unwrap_or(last.wrapping_add(1)) / HASHES_PER_CURSOR;
         let start = reply.len();
         Token::Array(2).encode(reply);
         Token::Bulk(next_cursor.to_string().as_bytes()).encode(reply);
         put_keys(&keys, start, budget, reply);
     }
 
-    /// Appends the keys that match a glob pattern.
-    fn match_keys<'a>(
+    /// Passes the entries of a range of hashes to `visit` until it returns `false`, and returns the
+    /// hash of that entry. The work depends only on the keys, so it is equal on all replicas.
+    fn visit<'a>(
         &'a self,
-        entries: Vec<(u64, Entry<'a>)>,
-        pattern: &[u8],
+        first: u64,
+        last: u64,
         budget: &mut Budget,
-        keys: &mut Vec<&'a [u8]>,
-    ) {
-        budget.spend_visits(entries.len().max(1));
-        for (_, Entry { key, deadline_ms, .. }) in entries {
-            let matches = pattern == b"*"
-                || budget.spend_steps(|steps| glob::matches_within(pattern, key, false, steps));
-            if matches && !self.is_past(deadline_ms) {
-                keys.push(key);
-            }
-        }
+        mut visit: impl FnMut(u64, Entry<'a>, &mut Budget) -> bool,
+    ) -> Option<u64> {
+        let stopped_at = self.table.range(first, last).find_map(|(hash, entry)| {
+            budget.spend_visit(entry.key);
+            (!visit(hash, entry, budget)).then_some(hash)
+        });
+        budget.spend_range(stopped_at.unwrap_or(last) - first, self.len());
+        stopped_at
+    }
+
+    /// Whether a key exists and matches a glob pattern.
+    fn matches(&self, entry: Entry<'_>, pattern: &[u8], budget: &mut Budget) -> bool {
+        let glob = |steps: &mut u64| glob::matches_within(pattern, entry.key, false, steps);
+        !self.is_past(entry.deadline_ms) && (pattern == b"*" || budget.spend_steps(glob))
     }
 }
 

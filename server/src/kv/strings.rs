@@ -38,6 +38,10 @@ impl Store {
         budget: &mut Budget,
         reply: &mut BytesMut,
     ) {
+        if !command.is_write() {
+            return self.read(self.time_ms(), command, budget, reply);
+        }
+
         budget.spend_items(command);
         if budget.is_spent() {
             return put_error(reply, TOO_MUCH_WORK);
@@ -88,8 +92,7 @@ impl Store {
                 self.memory_max = Some(bytes);
                 Token::Ok.encode(reply);
             }
-            _ if command.is_write() => self.execute_on_keys(command, reply),
-            _ => self.read(self.time_ms(), command, budget, reply),
+            _ => self.execute_on_keys(command, reply),
         }
     }
 

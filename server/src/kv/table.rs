@@ -5,6 +5,9 @@
 //! so that no operation depends on the number of keys. A clone shares all pages; the first write to
 //! a shared page copies it, and the references to its neighbours.
 //!
+//! The pages of a restored table differ from those of the original. No reply and no count of work
+//! may therefore depend on their boundaries.
+//!
 //! Hashes are keyed: a client that does not know the key cannot choose keys that collide.
 
 use super::page::{Entry, NewValue, Page};
@@ -193,20 +196,12 @@ impl Table {
         chunks.flat_map(|chunk| chunk.iter()).flat_map(Page::entries)
     }
 
-    /// The entries from `hash` on, in the order of hashes, and then of keys. Each item is a page,
-    /// sorted, with the first hash behind it; `None` for the last page.
-    pub(super) fn pages_from(
-        &self,
-        hash: u64,
-    ) -> impl Iterator<Item = (Vec<(u64, Entry<'_>)>, Option<u64>)> {
-        let mut next = Some(hash);
-        std::iter::from_fn(move || {
-            let first = next?;
-            next = self.end_of_page(first);
-            let mut entries = self.sorted(self.page(first));
-            entries.retain(|(hash, _)| *hash >= first);
-            Some((entries, next))
-        })
+    /// The entries of a range of hashes, in the order of hashes, and then of keys.
+    pub(super) fn range(&self, first: u64, last: u64) -> impl Iterator<Item = (u64, Entry<'_>)> {
+        std::iter::successors(Some(first), |hash| self.end_of_page(*hash))
+            .take_while(move |hash| *hash <= last)
+            .flat_map(|hash| self.sorted(self.page(hash)))
+            .filter(move |(hash, _)| (first..=last).contains(hash))
     }
 
     /// Takes a group of pages out of this table; `None` behind the last group. The groups are in
@@ -378,7 +373,7 @@ mod tests {
 
     /// The keys of a table in its order.
     fn keys(table: &Table) -> Vec<Vec<u8>> {
-        let pages = table.pages_from(0).flat_map(|(entries, _)| entries);
+        let pages = table.range(0, u64::MAX);
         pages.map(|(_, entry)| entry.key.to_vec()).collect()
     }
 

@@ -457,6 +457,55 @@ fn command_beyond_the_limit_of_work_fails() {
 }
 
 #[test]
+fn visits_count_as_work_also_if_no_key_is_returned() {
+    let mut store = Store::default();
+    (0..1_000).for_each(|key| drop(apply(&mut store, 1, &set(&key.to_string(), "", Expiry::None))));
+
+    let other_type = Command::Scan { cursor: 0, count: 1_000, pattern: b"*", strings: false };
+    for commands in [vec![other_type; 1_000], vec![Command::RandomKey { seed: 0 }; 40_000]] {
+        let mut reply = BytesMut::new();
+        store.apply(1, &exec(&[], &commands), &mut reply);
+        assert!(show(&reply).contains("takes too long"), "{:?}", commands[0]);
+    }
+}
+
+#[test]
+fn restored_store_with_other_pages_has_the_same_replies_and_work() {
+    // A table shrinks later than it grows, but a restored one has the pages for its keys.
+    let mut store = Store::default();
+    let keys: Vec<String> = (0..4_000).map(|key| key.to_string()).collect();
+    keys.iter().for_each(|key| drop(apply(&mut store, 1, &set(key, "", Expiry::None))));
+    for key in &keys[1_100..] {
+        apply(&mut store, 1, &Command::GetDel { key: key.as_bytes() });
+    }
+    let (mut view, mut image) = (store.freeze().into_view(), BytesMut::new());
+    while view.next_piece(&mut image) {}
+    let mut restored = Store::restore(store.limits(), &image).expect("own image");
+
+    let scan = Command::Scan { cursor: 0, count: 3, pattern: b"*", strings: true };
+    for read in [scan, Command::RandomKey { seed: 1 << 60 }, Command::Keys { pattern: b"7" }] {
+        // The limit of work ends the increments at some point.
+        let commands = exec(&[], &[read, Command::IncrBy { key: b"n", by: 1 }].repeat(15_000));
+        let [one, two] = [&mut store, &mut restored].map(|store| {
+            let mut reply = BytesMut::new();
+            store.apply(1, &commands, &mut reply);
+            (store.digest(), reply)
+        });
+        assert!(one == two, "{read:?}");
+    }
+}
+
+#[test]
+fn admitted_transaction_has_work_left_for_its_last_write() {
+    let mut commands = vec![Command::Get { key: b"a" }; 90_000];
+    commands.push(set("a", "1", Expiry::None));
+
+    let mut store = Store::default();
+    store.apply(1, &exec(&[], &commands), &mut BytesMut::new());
+    assert_eq!(store.len(), 1);
+}
+
+#[test]
 fn image_of_the_first_format_is_restored() {
     let image = b"QKVIMG01\x05\x02\x02\x06\x01a\x011\x00\x01\x06\x01b\x012\x09\x02";
     let mut store = Store::restore(Limits::default(), image).expect("a valid image");

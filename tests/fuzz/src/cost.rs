@@ -304,7 +304,10 @@ impl Recipe {
             4 => Command::Del { keys: items },
             5 => Command::MSet { pairs: items, only_if_absent: self.pattern == 0 },
             6 => Command::Keys { pattern },
-            7 => Command::Scan { cursor: 0, count: self.count.into(), pattern, strings: true },
+            7 => {
+                let strings = self.seed.is_multiple_of(2);
+                Command::Scan { cursor: 0, count: self.count.into(), pattern, strings }
+            }
             8 => set(Condition::Always),
             9 => set(Condition::Equals(value)),
             10 => Command::Append { key, value: &value[..value.len().min(1_000)] },
