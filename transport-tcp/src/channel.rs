@@ -207,12 +207,15 @@ impl Peer {
     /// Rejects a second process with the ID of this peer. Otherwise the two would replace each
     /// other's connections, forever. The connections of a process that has ended are closed by its
     /// kernel, or by a timeout.
-    pub(crate) fn check_process(&self, process: u64) -> Result<(), String> {
+    ///
+    /// The error contains the address of the first process only if its reader `is_trusted`.
+    pub(crate) fn check_process(&self, process: u64, is_trusted: bool) -> Result<(), String> {
         let other = self.channels.iter().find_map(|slot| slot.other_process(process));
         other.map_or(Ok(()), |address| {
+            let place = if is_trusted { format!(", at {address}") } else { String::new() };
             Err(format!(
-                "another process uses the replica ID {}, at {address}: stop one of them, or give \
-                 it an ID of its own",
+                "another process uses the replica ID {}{place}: stop one of them, or give it an ID \
+                 of its own",
                 self.id
             ))
         })

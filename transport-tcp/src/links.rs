@@ -294,7 +294,8 @@ impl TcpTransport {
         if hello.from < self.local {
             return Err("the replica with the higher ID must dial".into());
         }
-        self.peers[index].check_process(hello.process)?;
+        // A rejection is sent before the peer has proved the secret.
+        self.peers[index].check_process(hello.process, self.secret.is_none())?;
         Ok(index)
     }
 
@@ -476,7 +477,7 @@ impl TcpTransport {
         }
 
         self.check_cluster(hello.cluster)?;
-        self.peers[index].check_process(hello.process)?;
+        self.peers[index].check_process(hello.process, true)?;
         self.prove(&mut greeting, &hello)?;
         let epoch = incarnation((self.local, greeting.nonce), (id, hello.nonce), channel);
         let Hello { cluster, process, .. } = hello;

@@ -41,6 +41,19 @@ fn a_peer_that_moved_is_found_at_its_configured_address() {
 
 #[test]
 fn a_second_process_with_the_same_id_is_rejected_while_the_first_is_connected() {
+    reject_second_process(None, "another process uses the replica ID 2, at 127.0.0.1:");
+}
+
+#[test]
+fn a_rejection_before_the_proof_of_the_secret_contains_no_address() {
+    reject_second_process(Some("secret"), "another process uses the replica ID 2: stop");
+}
+
+fn reject_second_process(secret: Option<&str>, expected: &str) {
+    let options = |node, peers: &[_], cluster| TcpOptions {
+        secret: secret.map(Secret::new),
+        ..options(node, peers, cluster)
+    };
     let mut a = Running::new(TcpTransport::bind(options(A, &[B], 7)).unwrap());
     let address = a.transport.local_addr().to_string();
     let dial = || {
@@ -62,7 +75,7 @@ fn a_second_process_with_the_same_id_is_rejected_while_the_first_is_connected() 
         a.transport.statistics().refused > 6
     });
     let error = second.transport.status(A).last_error;
-    assert!(error.contains("another process uses the replica ID 2, at 127.0.0.1:"), "{error}");
+    assert!(error.contains(expected), "{error}");
     assert_eq!((a.epochs().len(), first.epochs().len()), (2, 2), "the first one was disconnected");
 
     drop(first);
