@@ -9,7 +9,8 @@ use quorate_transport::memory::MemoryNetwork;
 use std::sync::{Arc, Condvar, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
-/// Executes `hold` until the gate opens, and panics on `panic`. Counts all other commands.
+/// Executes `hold` until the gate opens, `slow` for two seconds if it leads, and panics on `panic`.
+/// Counts all other commands.
 struct Machine {
     gate: Arc<Gate>,
     own: Arc<OnceLock<Handle>>,
@@ -34,6 +35,12 @@ impl StateMachine for Machine {
     fn apply(&mut self, _: &Context, command: &[u8], reply: &mut BytesMut) {
         match command {
             b"hold" => self.gate.pass(),
+            b"slow" => {
+                let status = self.own.get().unwrap().status();
+                if status.leader == Some(status.node) {
+                    std::thread::sleep(Duration::from_secs(2));
+                }
+            }
             b"panic" => panic!("a defect of the application"),
             b"ask" => {
                 let answer = self.own.get().unwrap().query(b"", Consistency::Stale).wait();
@@ -128,6 +135,29 @@ fn busy_state_machines_leave_the_leader_in_office() {
     assert_eq!(&held.wait().unwrap()[..], [1]);
     assert_eq!(&next.wait().unwrap()[..], [2]);
     assert_eq!(cluster.status(leader).ballot, ballot);
+}
+
+#[test]
+#[ignore = "takes 20 seconds"]
+fn followers_answer_reads_during_ten_slow_commands_of_the_leader() {
+    let cluster = Cluster::start();
+    let leader = cluster.leader();
+    let ballot = cluster.status(leader).ballot;
+    let is_busy = || cluster.status(leader).unhealthy_reason.contains("\"slow\"");
+
+    for _ in 0..10 {
+        let slow = cluster.replicas[leader].handle().propose(b"slow");
+        wait("a report of the command", || is_busy().then_some(()));
+        for follower in (0..3).filter(|at| *at != leader) {
+            let read = cluster.replicas[follower].handle().query(b"", Consistency::Linearizable);
+            assert_eq!(&read.wait().unwrap()[..], [1]);
+        }
+        assert!(is_busy(), "the reads waited for the command");
+
+        slow.wait().unwrap();
+        wait("the end of the report", || (!is_busy()).then_some(()));
+    }
+    assert!((0..3).all(|at| cluster.status(at).ballot == ballot));
 }
 
 #[test]

@@ -55,12 +55,9 @@ impl TypedStateMachine for Jobs {
                 Job { id: self.last_id, lease: context.time_ms, task }
             }
             Command::Take => {
-                let first = self.queue.first_entry()?;
-                let (lease, id) = *first.key();
-                if lease > context.time_ms {
-                    return None;
-                }
-                Job { id, lease: context.time_ms + LEASE_MS, task: first.remove() }
+                let due = ..=(context.time_ms, u64::MAX);
+                let ((_, id), task) = self.queue.extract_if(due, |_, _| true).next()?;
+                Job { id, lease: context.time_ms + LEASE_MS, task }
             }
             Command::Finish { id, lease } => {
                 let task = self.queue.remove(&(lease, id))?;
@@ -83,10 +80,8 @@ async fn execute(client: Client, command: Command) -> Result<Json<Job>, (StatusC
         Ok(Some(job)) => Ok(Json(job)),
         Ok(None) => Err((StatusCode::NOT_FOUND, "no such job".into())),
         // It had no effect: try again.
-        Err(error @ Failure::Rejected(_)) => {
-            Err((StatusCode::SERVICE_UNAVAILABLE, error.to_string()))
-        }
-        Err(error @ Failure::Unknown(_)) => Err((StatusCode::GATEWAY_TIMEOUT, error.to_string())),
+        Err(Failure::Rejected(why)) => Err((StatusCode::SERVICE_UNAVAILABLE, why.to_string())),
+        Err(Failure::Unknown(why)) => Err((StatusCode::GATEWAY_TIMEOUT, why.to_string())),
     }
 }
 
