@@ -373,13 +373,17 @@ impl<M: TypedStateMachine> TypedClient<M> {
     ///
     /// Fails with [`Reason::NotUpgraded`] while a member has not reported this version: it is
     /// offline, runs an older program, or its process has not created a [`TypedClient`] from its
-    /// [`Handle`].
+    /// [`Handle`]. It also fails before this replica has joined its cluster.
     #[must_use]
     pub fn activate(handle: &Handle) -> TypedPending<()> {
         let status = handle.status();
-        let is_member = |node| status.configuration.as_ref().is_some_and(|now| now.names(node));
+        let Some(members) = &status.configuration else {
+            return TypedPending::rejected(Reason::NotUpgraded(status.node));
+        };
         let is_old = |peer: &&PeerStatus| {
-            is_member(peer.node) && !peer.witness && (peer.outdated || peer.app_tag < M::VERSION)
+            members.names(peer.node)
+                && !peer.witness
+                && (peer.outdated || peer.app_tag < M::VERSION)
         };
         if let Some(old) = status.peers.iter().find(is_old) {
             return TypedPending::rejected(Reason::NotUpgraded(old.node));

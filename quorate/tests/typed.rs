@@ -204,6 +204,10 @@ fn new_commands_wait_until_every_replica_is_upgraded() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let addresses = loopback_addresses(3);
     let new = start::<2>(1, &addresses, directory.path());
+    let activate = |replica: &Replica| TypedClient::<Sum<2>>::activate(&replica.handle()).wait();
+    let not_upgraded = |node| Err(Failure::Rejected(Reason::NotUpgraded(NodeId(node))));
+    assert_eq!(activate(&new), not_upgraded(1), "before the bootstrap");
+
     let old = start::<1>(2, &addresses, directory.path());
     let third = start::<2>(3, &addresses, directory.path());
     assert_eq!(sum::<2>(&new).execute(&Command::Add(1)).wait().unwrap(), 1);
@@ -212,8 +216,8 @@ fn new_commands_wait_until_every_replica_is_upgraded() {
     assert_eq!(early, Failure::Rejected(Reason::Undecodable));
     assert_eq!(sum::<1>(&old).execute(&Command::Add(1)).wait().unwrap(), 4);
 
-    let activate = |replica: &Replica| TypedClient::<Sum<2>>::activate(&replica.handle()).wait();
-    assert_eq!(activate(&new), Err(Failure::Rejected(Reason::NotUpgraded(NodeId(2)))));
+    until("the status has the members", || new.status().configuration.is_some());
+    assert_eq!(activate(&new), not_upgraded(2));
 
     // If it is activated nevertheless, the old replica stops instead of reaching another state.
     new.handle().propose(b"\x01quorate activate\x02").wait().unwrap();
