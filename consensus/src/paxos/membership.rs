@@ -188,12 +188,13 @@ impl Paxos {
 
     /// Drops removed peers that know of their removal or whose grace period is over.
     pub(super) fn drop_removed_peers(&mut self) {
-        let is_expired = |peer: &super::peers::Peer| self.is_removal_complete(peer);
-        let expired: Vec<NodeId> =
-            self.peers.iter().filter(|peer| is_expired(peer)).map(|peer| peer.node).collect();
-        for node in expired {
+        while let Some(node) = self.removed_peer() {
             self.drop_peer(node);
         }
+    }
+
+    fn removed_peer(&self) -> Option<NodeId> {
+        self.peers.iter().find(|peer| self.is_removal_complete(peer)).map(|peer| peer.node)
     }
 
     fn is_removal_complete(&self, peer: &super::peers::Peer) -> bool {

@@ -136,12 +136,12 @@ impl Progress {
         }
 
         let payload = block.get(HEADER_BYTES..header.bytes()).ok_or("it is cut off")?;
-        if crc32c::crc32c(payload) != header.crc {
-            return Err("its contents do not match their checksum");
-        }
-
+        // A CRC is linear: the checksum of the image detects the same damage as that of the block.
         if crc32c::crc32c_append(self.crc, payload) != header.image_crc {
-            return Err("it continues another image");
+            return Err(match crc32c::crc32c(payload) == header.crc {
+                true => "it continues another image",
+                false => "its contents do not match their checksum",
+            });
         }
 
         self.next += 1;

@@ -107,9 +107,9 @@ impl Page {
     pub(super) fn with_room(entries: usize, bytes: usize) -> Self {
         let length = SLOTS + entries * SLOT_BYTES + bytes + ALLOCATION_OVERHEAD;
         let length = length.next_multiple_of(ALLOCATION_UNIT) - ALLOCATION_OVERHEAD;
-        let mut small = vec![0; length];
-        put_number(&mut small, ROOM, entries);
-        Self { small: small.into(), large: None }
+        let mut small: Arc<[u8]> = std::iter::repeat_n(0, length).collect();
+        put_number(Arc::make_mut(&mut small), ROOM, entries);
+        Self { small, large: None }
     }
 
     /// A page with these entries and their hashes; `None` if a key occurs twice.
@@ -119,8 +119,11 @@ impl Page {
         let (count, bytes) = small
             .fold((0, 0), |(count, sum), length| (count + 1, sum + ENTRY_HEADER_BYTES + length));
         let mut page = Self::with_room(count, bytes);
+
+        // An image is sorted, so that its keys are distinct without a search.
+        let are_distinct = entries.is_sorted_by(|(one, _), (two, _)| one < two);
         for (hash, entry) in entries {
-            if page.find(*hash, entry.key).is_some() {
+            if !are_distinct && page.find(*hash, entry.key).is_some() {
                 return None;
             }
             page.insert(
