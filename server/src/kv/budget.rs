@@ -2,16 +2,20 @@
 //! commands: none may occupy it for long, whatever a client sends.
 
 use super::command::Command;
+use super::store::Limits;
 
 /// Work of one request, in units of about a nanosecond. The same on all replicas.
-const WORK_MAX: u64 = 40_000_000;
+pub(crate) const WORK_MAX: u64 = 40_000_000;
 /// Work for each key of a command. Most of it is waiting for memory.
 const READ_WORK: u64 = 400;
 const WRITE_WORK: u64 = 1_600;
 /// Work for a key that `KEYS`, `SCAN` or `RANDOMKEY` visits.
 const VISIT_WORK: u64 = 160;
-/// Work for sorting the first page of a range of hashes.
-const SEEK_WORK: u64 = 10_000;
+/// Work for sorting the first page of a range of hashes. With the help of `SCAN`, a client can
+/// collect many keys for one page.
+const SEEK_WORK: u64 = 390_000;
+/// Work for `INCRBYFLOAT` with the longest numbers.
+const FLOAT_WORK: u64 = 39_000;
 /// Work for the pages of a range, for each key that an even distribution would put there. A client
 /// can delete all of these keys, but the pages remain.
 const RANGE_WORK: u64 = 8;
@@ -41,14 +45,14 @@ impl Budget {
         self.work == 0
     }
 
-    /// Spends the work for the keys of a command.
-    pub(super) fn spend_items(&mut self, command: &Command<'_>) {
-        self.work = self.work.saturating_sub(items_work(command));
+    /// Spends the work of a command that does not depend on the state.
+    pub(super) fn spend_command(&mut self, command: &Command<'_>) {
+        self.work = self.work.saturating_sub(fixed_work(command));
     }
 
-    /// Whether the keys of all these commands are affordable.
+    /// Whether the work of these commands that does not depend on the state is affordable.
     pub(super) fn affords<'a>(&self, commands: impl Iterator<Item = Command<'a>>) -> bool {
-        commands.map(|command| items_work(&command)).sum::<u64>() < self.work
+        commands.map(|command| fixed_work(&command)).sum::<u64>() < self.work
     }
 
     /// Spends the work for hashing and sorting a key.
@@ -59,7 +63,7 @@ impl Budget {
     /// Spends the work for traversing a range of `width` hashes in a table of `len` keys.
     pub(super) fn spend_range(&mut self, width: u64, len: usize) {
         let expected_keys = ((u128::from(width) * len as u128) >> u64::BITS) as u64;
-        self.work = self.work.saturating_sub(SEEK_WORK + expected_keys * RANGE_WORK);
+        self.work = self.work.saturating_sub(expected_keys * RANGE_WORK);
     }
 
     /// Lets `match_pattern` spend steps of pattern matching.
@@ -76,7 +80,26 @@ impl Budget {
     }
 }
 
-fn items_work(command: &Command<'_>) -> u64 {
-    let work = if command.is_write() { WRITE_WORK } else { READ_WORK };
-    command.item_count() as u64 * work
+fn fixed_work(command: &Command<'_>) -> u64 {
+    match *command {
+        Command::Keys { .. } | Command::Scan { .. } | Command::RandomKey { .. } => SEEK_WORK,
+        Command::IncrByFloat { .. } => FLOAT_WORK,
+        Command::SetRange { offset, .. } => {
+            WRITE_WORK + offset.min(Limits::default().max_value_bytes as u64) * BYTE_WORK
+        }
+        _ if command.is_write() => command.item_count() as u64 * WRITE_WORK,
+        _ => command.item_count() as u64 * READ_WORK,
+    }
+}
+
+/// The work to expect of a command without access to the state.
+pub(crate) fn estimated_work(command: &Command<'_>) -> u64 {
+    match command {
+        Command::Keys { .. } | Command::Scan { .. } => WORK_MAX,
+        Command::Transaction { commands, .. } => {
+            let inner = commands.iter().filter_map(Command::decode_inner);
+            fixed_work(command) + inner.map(|inner| estimated_work(&inner)).sum::<u64>()
+        }
+        _ => fixed_work(command),
+    }
 }

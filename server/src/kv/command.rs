@@ -6,7 +6,8 @@
 
 use super::code::Code;
 use super::frame::{
-    put_bytes, put_signed, put_varint, take_byte, take_bytes, take_signed, take_varint,
+    put_bytes, put_framed_at_least, put_signed, put_varint, take_byte, take_bytes, take_signed,
+    take_varint,
 };
 use super::items::Items;
 use bytes::{BufMut, BytesMut};
@@ -247,6 +248,29 @@ impl<'a> Command<'a> {
             Command::Transaction { watches, .. } => watches.len(),
             _ => 1,
         }
+    }
+
+    /// Decodes a command of a transaction. Nested ones are malformed, which bounds the depth.
+    pub(super) fn decode_inner(command: &'a [u8]) -> Option<Self> {
+        Self::decode(command).ok().filter(|inner| !matches!(inner, Command::Transaction { .. }))
+    }
+
+    /// The key of a write whose reply is the old value.
+    pub(super) fn returned_key(&self) -> Option<&'a [u8]> {
+        use Command::*;
+        match *self {
+            Set { key, get: true, .. } | GetEx { key, .. } | GetDel { key } => Some(key),
+            _ => None,
+        }
+    }
+
+    /// Appends the encoding as a frame. The value of `SET` is copied only once.
+    pub(crate) fn encode_framed(&self, out: &mut BytesMut) {
+        let bytes_min = match self {
+            Command::Set { key, value, .. } => key.len() + value.len(),
+            _ => 0,
+        };
+        put_framed_at_least(out, bytes_min, |out| self.encode(out));
     }
 
     /// Appends the encoding.

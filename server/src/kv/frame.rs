@@ -8,6 +8,8 @@ use bytes::{BufMut, BytesMut};
 
 /// The longest varint.
 const MAX_VARINT_BYTES: usize = 10;
+/// Room in a frame for the lengths and options of a command.
+const SLACK_BYTES: usize = 64;
 
 /// Appends a varint.
 pub fn put_varint(out: &mut BytesMut, mut value: u64) {
@@ -34,15 +36,30 @@ pub fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
 /// Contents below 128 bytes, the common case, are written in place. Longer ones are moved to make
 /// room for their length.
 pub fn put_framed(out: &mut BytesMut, write: impl FnOnce(&mut BytesMut)) {
-    let start = out.len();
-    out.put_u8(0);
+    put_framed_at_least(out, 0, write);
+}
+
+/// [`put_framed`] for a content of at least `bytes_min`. If it is only slightly longer, it is
+/// usually written in place, and `out` grows at most once.
+///
+/// # Panics
+/// If the content is shorter.
+pub(super) fn put_framed_at_least(
+    out: &mut BytesMut,
+    bytes_min: usize,
+    write: impl FnOnce(&mut BytesMut),
+) {
+    let (start, reserved) = (out.len(), varint_width(bytes_min as u64));
+    out.reserve(bytes_min + SLACK_BYTES);
+    out.put_bytes(0, reserved);
     write(out);
 
-    let length = out.len() - start - 1;
+    let length = out.len() - start - reserved;
+    assert!(length >= bytes_min, "a frame is shorter than announced");
     let width = varint_width(length as u64);
-    if width > 1 {
-        out.put_bytes(0, width - 1);
-        out.copy_within(start + 1..start + 1 + length, start + width);
+    if width > reserved {
+        out.put_bytes(0, width - reserved);
+        out.copy_within(start + reserved..start + reserved + length, start + width);
     }
 
     let mut rest = length as u64;
@@ -124,13 +141,15 @@ mod tests {
             put_varint(&mut out, value);
             put_signed(&mut out, signed);
             put_framed(&mut out, |out| out.put_slice(&body));
+            put_framed_at_least(&mut out, body.len() / 2, |out| out.put_slice(&body));
             put_bytes(&mut out, &body);
 
             let mut input = &out[..];
             prop_assert_eq!(take_varint(&mut input), Some(value));
             prop_assert_eq!(take_signed(&mut input), Some(signed));
-            prop_assert_eq!(take_bytes(&mut input), Some(&body[..]));
-            prop_assert_eq!(take_bytes(&mut input), Some(&body[..]));
+            for _ in 0..3 {
+                prop_assert_eq!(take_bytes(&mut input), Some(&body[..]));
+            }
             prop_assert!(input.is_empty());
         }
     }

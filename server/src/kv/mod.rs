@@ -29,6 +29,7 @@ mod table;
 mod tests;
 mod transaction;
 
+pub(crate) use budget::{WORK_MAX, estimated_work};
 pub use checkpoint::{FrozenStore, FrozenView};
 pub use command::{Command, Condition, ExpireOptions, Expiry, Malformed, SetForm, TtlForm};
 pub use events::{Change, Event, Recorded, TooManyEvents};

@@ -72,10 +72,10 @@ struct Decimal {
 
 impl Decimal {
     fn parse(text: &[u8]) -> Result<Decimal, FloatError> {
-        let text = std::str::from_utf8(text).map_err(|_| FloatError::NotANumber)?;
         if text.len() >= MAX_FLOAT_TEXT_BYTES {
             return Err(FloatError::NotANumber);
         }
+        let text = std::str::from_utf8(text).map_err(|_| FloatError::NotANumber)?;
 
         // Accepts a sign, digits with an optional point and exponent, `inf`, `infinity` and `nan`.
         let float: f64 = text.parse().map_err(|_| FloatError::NotANumber)?;

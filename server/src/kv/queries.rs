@@ -29,7 +29,7 @@ impl Store {
         budget: &mut Budget,
         reply: &mut BytesMut,
     ) {
-        budget.spend_items(command);
+        budget.spend_command(command);
         if budget.is_spent() {
             return put_error(reply, TOO_MUCH_WORK);
         }

@@ -42,16 +42,24 @@ impl Store {
             return self.read(self.time_ms(), command, budget, reply);
         }
 
-        budget.spend_items(command);
+        budget.spend_command(command);
         if budget.is_spent() {
             return put_error(reply, TOO_MUCH_WORK);
         }
         if self.is_full() && command.adds_data() {
             return put_error(reply, OUT_OF_MEMORY);
         }
-        if let Command::Set { key, get: true, .. }
-        | Command::GetEx { key, .. }
-        | Command::GetDel { key } = *command
+        self.write(command, budget, reply);
+    }
+
+    /// Executes a write that is within the limits of work and memory.
+    pub(super) fn write(
+        &mut self,
+        command: &Command<'_>,
+        budget: &mut Budget,
+        reply: &mut BytesMut,
+    ) {
+        if let Some(key) = command.returned_key()
             && self.value(key).is_some_and(|value| value.len() > budget.reply_bytes)
         {
             return put_error(reply, REPLY_TOO_LONG);
@@ -69,10 +77,8 @@ impl Store {
             Command::MSet { pairs, only_if_absent } => self.mset(pairs, only_if_absent, reply),
             Command::IncrBy { key, by } => self.incr_by(key, by, reply),
             Command::IncrByFloat { key, by } => self.incr_by_float(key, by, reply),
-            Command::Append { key, value } => self.append(key, value, budget, reply),
-            Command::SetRange { key, offset, value } => {
-                self.set_range(key, offset, value, budget, reply);
-            }
+            Command::Append { key, value } => self.append(key, value, reply),
+            Command::SetRange { key, offset, value } => self.set_range(key, offset, value, reply),
             Command::Transaction { writes: true, watches, commands } => {
                 self.transaction(watches, commands, budget, reply);
             }
@@ -195,7 +201,7 @@ impl Store {
         }
     }
 
-    fn append(&mut self, key: &[u8], value: &[u8], budget: &mut Budget, reply: &mut BytesMut) {
+    fn append(&mut self, key: &[u8], value: &[u8], reply: &mut BytesMut) {
         let Some(old) = self.value(key) else {
             self.put(key, value);
             self.notify("append", key);
@@ -205,8 +211,6 @@ impl Store {
             return put_error(reply, TOO_LONG);
         }
 
-        // A checkpoint may share the old value.
-        budget.spend_bytes(old.len());
         let length = self.grow(key, |bytes| {
             bytes.extend_from_slice(value);
             bytes.len()
@@ -215,14 +219,7 @@ impl Store {
         Token::Int(length as i64).encode(reply);
     }
 
-    fn set_range(
-        &mut self,
-        key: &[u8],
-        offset: u64,
-        value: &[u8],
-        budget: &mut Budget,
-        reply: &mut BytesMut,
-    ) {
+    fn set_range(&mut self, key: &[u8], offset: u64, value: &[u8], reply: &mut BytesMut) {
         if value.is_empty() {
             let length = self.value(key).map_or(0, <[u8]>::len);
             return Token::Int(length as i64).encode(reply);
@@ -233,7 +230,6 @@ impl Store {
             return put_error(reply, TOO_LONG);
         };
 
-        budget.spend_bytes(end.max(self.value(key).map_or(0, <[u8]>::len)));
         let length = self.grow(key, |bytes| {
             if bytes.len() < end {
                 bytes.resize(end, 0);

@@ -447,7 +447,8 @@ fn command_beyond_the_limit_of_work_fails() {
     let mut reply = BytesMut::new();
     store.apply(1, &exec(&[], &[grow; 100]), &mut reply);
     let replies = show(&reply);
-    assert!(replies.starts_with("*100 8388608 8388608") && replies.contains(TOO_MUCH));
+    assert!(replies.starts_with("-EXECABORT") && replies.contains("takes too long"));
+    assert_eq!(query(&store, 1, &get("b")), "nil");
 
     let many = vec![&b"k"[..]; 500_000];
     let names = packed(&many);
@@ -462,7 +463,7 @@ fn visits_count_as_work_also_if_no_key_is_returned() {
     (0..1_000).for_each(|key| drop(apply(&mut store, 1, &set(&key.to_string(), "", Expiry::None))));
 
     let other_type = Command::Scan { cursor: 0, count: 1_000, pattern: b"*", strings: false };
-    for commands in [vec![other_type; 1_000], vec![Command::RandomKey { seed: 0 }; 40_000]] {
+    for commands in [vec![other_type; 90], vec![Command::RandomKey { seed: 0 }; 200]] {
         let mut reply = BytesMut::new();
         store.apply(1, &exec(&[], &commands), &mut reply);
         assert!(show(&reply).contains("takes too long"), "{:?}", commands[0]);
@@ -484,8 +485,10 @@ fn restored_store_with_other_pages_has_the_same_replies_and_work() {
 
     let scan = Command::Scan { cursor: 0, count: 3, pattern: b"*", strings: true };
     for read in [scan, Command::RandomKey { seed: 1 << 60 }, Command::Keys { pattern: b"7" }] {
-        // The limit of work ends the increments at some point.
-        let commands = exec(&[], &[read, Command::IncrBy { key: b"n", by: 1 }].repeat(15_000));
+        // The reads at the end show how much work was left.
+        let mut commands = [read, Command::IncrBy { key: b"n", by: 1 }].repeat(90);
+        commands.extend(vec![get("n"); 11_800]);
+        let commands = exec(&[], &commands);
         let [one, two] = [&mut store, &mut restored].map(|store| {
             let mut reply = BytesMut::new();
             store.apply(1, &commands, &mut reply);
@@ -493,6 +496,21 @@ fn restored_store_with_other_pages_has_the_same_replies_and_work() {
         });
         assert!(one == two, "{read:?}");
     }
+}
+
+#[test]
+fn no_limit_takes_effect_between_the_writes_of_a_transaction() {
+    let mut store = Store::default();
+    apply(&mut store, 1, &Command::SetMemoryMax { bytes: 1 << 20 });
+
+    // The first write fills the store, and the reads spend all work.
+    let mut commands = vec![Command::SetRange { key: b"z", offset: 1 << 20, value: b"x" }];
+    commands.extend([get("z"), Command::Append { key: b"z", value: b"x" }].repeat(50));
+    commands.push(set("last", "1", Expiry::None));
+    store.apply(1, &exec(&[], &commands), &mut BytesMut::new());
+
+    assert_eq!(query(&store, 1, &Command::Strlen { key: b"z" }), ((1 << 20) + 51).to_string());
+    assert_eq!(query(&store, 1, &get("last")), "\"1\"");
 }
 
 #[test]

@@ -9,6 +9,7 @@ use super::reply::Token;
 use super::store::{Store, put_error};
 use super::strings::OUT_OF_MEMORY;
 use bytes::BytesMut;
+use std::collections::BTreeSet;
 
 /// Upper bound of what a transaction adds to its encoded commands and watched keys.
 pub const TRANSACTION_OVERHEAD_BYTES: usize = 40;
@@ -27,15 +28,7 @@ impl Store {
         if !self.watches_hold(watches) {
             return Token::NilArray.encode(reply);
         }
-        let decoded = || commands.iter().filter_map(decode_inner);
-        let obstacle = match budget.affords(decoded()) {
-            true if self.is_full() && decoded().any(|command| command.adds_data()) => {
-                Some(OUT_OF_MEMORY)
-            }
-            true => None,
-            false => Some(TOO_MUCH_WORK),
-        };
-        if let Some(obstacle) = obstacle {
+        if let Err(obstacle) = self.admit(commands, budget) {
             return put_error(reply, &format!("{TRANSACTION_REJECTED}{obstacle}"));
         }
 
@@ -44,12 +37,46 @@ impl Store {
         for command in commands.iter() {
             let before = reply.len();
             budget.reply_bytes = element_bytes_max(max_bytes, before - start);
-            match decode_inner(command) {
-                Some(command) => self.execute(&command, budget, reply),
+            match Command::decode_inner(command) {
+                Some(command) if command.is_write() => self.write(&command, budget, reply),
+                Some(command) => self.read(self.time_ms(), &command, budget, reply),
                 None => put_error(reply, "ERR malformed command"),
             }
             budget.spend_bytes(reply.len() - before);
         }
+    }
+
+    /// Checks the limits of work and memory for all writes at once, and spends their work. A limit
+    /// that took effect between two writes would break the atomicity.
+    fn admit(&self, commands: Items<'_>, budget: &mut Budget) -> Result<(), &'static str> {
+        let decoded = || commands.iter().filter_map(Command::decode_inner);
+        if !budget.affords(decoded()) {
+            return Err(TOO_MUCH_WORK);
+        }
+
+        let length = |key| self.value(key).map_or(0, <[u8]>::len);
+        let (mut changed, mut renamed) = (BTreeSet::new(), Vec::new());
+        for write in decoded().filter(Command::is_write) {
+            if self.is_full() && write.adds_data() {
+                return Err(OUT_OF_MEMORY);
+            }
+            budget.spend_command(&write);
+            budget.spend_bytes(write.returned_key().map_or(0, length));
+            match write {
+                Command::Append { key, .. } | Command::SetRange { key, .. } => {
+                    changed.insert(key);
+                }
+                Command::Rename { from, .. } => renamed.push(from),
+                _ => {}
+            }
+        }
+
+        // The first change in place copies a value that a checkpoint shares, under any name.
+        if !changed.is_empty() {
+            changed.extend(renamed);
+        }
+        budget.spend_bytes(changed.into_iter().map(length).sum());
+        if budget.is_spent() { Err(TOO_MUCH_WORK) } else { Ok(()) }
     }
 
     /// Runs a transaction of reads.
@@ -70,7 +97,7 @@ impl Store {
         for command in commands.iter() {
             let before = reply.len();
             budget.reply_bytes = element_bytes_max(max_bytes, before - start);
-            match decode_inner(command) {
+            match Command::decode_inner(command) {
                 Some(command) => self.read(now_ms, &command, budget, reply),
                 None => put_error(reply, "ERR malformed command"),
             }
@@ -91,10 +118,4 @@ impl Store {
 /// element that is no longer than the error always fits.
 fn element_bytes_max(max_bytes: usize, used: usize) -> usize {
     max_bytes.saturating_sub(used).max(REPLY_TOO_LONG.len())
-}
-
-/// Decodes a command of a transaction. Nested transactions are malformed, which bounds the depth.
-fn decode_inner(command: &[u8]) -> Option<Command<'_>> {
-    let command = Command::decode(command).ok()?;
-    (!matches!(command, Command::Transaction { .. })).then_some(command)
 }

@@ -3,7 +3,7 @@
 use super::owned_args::OwnedArgs;
 use super::transaction::Queued;
 use super::writer::Protocol;
-use crate::kv::Command;
+use crate::kv::{Command, WORK_MAX, estimated_work};
 use crate::pubsub::Kind;
 use bytes::BytesMut;
 
@@ -41,6 +41,8 @@ pub(super) struct Batch {
     pub(super) through_writes: usize,
     /// Whether a command of the batch visits keys that it does not name.
     pub(super) scans: bool,
+    /// The estimated work of the commands.
+    work: u64,
     /// Whether reads are linearizable, whatever the connection selected.
     pub(super) is_linearizable: bool,
     /// Local replies, encoded for the client.
@@ -66,6 +68,11 @@ impl Batch {
         self.count > 0
     }
 
+    /// Whether the batch must end, because other clients wait until all its commands have run.
+    pub(super) fn is_expensive(&self) -> bool {
+        self.work >= WORK_MAX
+    }
+
     /// Whether the connection belongs on the replica's thread.
     pub(super) fn has_streak(&self) -> bool {
         self.streak >= STREAK_MIN
@@ -89,6 +96,7 @@ impl Batch {
             self.through_writes = self.count;
         }
         self.scans |= command.is_scan();
+        self.work += estimated_work(command);
         self.requests += 1;
     }
 
@@ -122,6 +130,7 @@ impl Batch {
         self.errors = 0;
         self.through_writes = 0;
         self.scans = false;
+        self.work = 0;
         self.is_linearizable = false;
     }
 

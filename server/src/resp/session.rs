@@ -12,7 +12,6 @@ use super::subscriptions::{RequestedChanges, check_context};
 use super::transaction::{Queued, Transaction};
 use super::users::User;
 use super::writer::{Protocol, Writer};
-use crate::kv::frame::put_framed;
 use crate::kv::{Args, Command, Items, PackedItems, TRANSACTION_OVERHEAD_BYTES};
 use crate::pubsub::Subscriber;
 use bytes::{Bytes, BytesMut};
@@ -340,7 +339,7 @@ impl Session {
         }
 
         let start = batch.commands.len();
-        put_framed(&mut batch.commands, |out| command.encode(out));
+        command.encode_framed(&mut batch.commands);
         let length = batch.commands.len() - start;
         let limit = self.settings.max_command_bytes;
         if length > limit {
@@ -369,7 +368,7 @@ impl Session {
             Some(queue) => Slot::Exec { protocol, muted, queue },
         };
         batch.push_command(slot, command);
-        Flow::Continue
+        if batch.is_expensive() { Flow::Execute } else { Flow::Continue }
     }
 
     fn control<B: Backend>(
@@ -453,7 +452,7 @@ impl Session {
         }
 
         let (protocol, muted) = (self.protocol, self.take_muted());
-        put_framed(&mut batch.commands, |out| command.encode(out));
+        command.encode_framed(&mut batch.commands);
         batch.push_command(Slot::Watch { protocol, muted, keys: OwnedArgs::new(keys) }, &command);
         Flow::Execute
     }

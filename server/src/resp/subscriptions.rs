@@ -12,7 +12,6 @@ use super::owned_args::OwnedArgs;
 use super::session::{Flow, Session};
 use super::users::Access;
 use super::writer::{Protocol, Writer};
-use crate::kv::frame::put_framed;
 use crate::kv::{Args, Change, Command, glob, parse_integer};
 use crate::pubsub::{Broker, Compacted, Delivery, Kind, Subscriber};
 use bytes::{Bytes, BytesMut};
@@ -104,7 +103,7 @@ impl Session {
         // As in Redis, `CLIENT REPLY` does not affect the confirmations.
         self.take_muted();
         batch.is_linearizable = true;
-        put_framed(&mut batch.commands, |out| Command::DbSize.encode(out));
+        Command::DbSize.encode_framed(&mut batch.commands);
         let names = OwnedArgs::new(args.from(1));
         let slot = Slot::Subscribe { protocol: self.protocol, kind, names };
         batch.push_command(slot, &Command::DbSize);
@@ -182,7 +181,7 @@ impl Session {
         }
 
         self.take_muted();
-        put_framed(&mut batch.commands, |out| command.encode(out));
+        command.encode_framed(&mut batch.commands);
         let slot = Slot::WatchChanges { protocol, prefix: prefix.to_vec(), after };
         batch.push_command(slot, &command);
         Flow::Execute

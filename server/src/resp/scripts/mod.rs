@@ -268,7 +268,7 @@ async fn commit<B: Backend>(
         watches: watches.items(),
         commands: writes.items(),
     };
-    put_framed(&mut command, |out| transaction.encode(out));
+    transaction.encode_framed(&mut command);
     let replies = match has_writes {
         true => backend.write(1, command.freeze()).await?,
         false if watches.count() > 0 => backend.read(1, command.freeze(), freshness).await?,

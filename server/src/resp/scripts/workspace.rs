@@ -1,10 +1,10 @@
 //! The keys that a script uses, and the effect of its commands on them.
 
 use super::MEMORY_BYTES_MAX;
-use crate::kv::frame::{put_framed, take_bytes};
+use crate::kv::frame::take_bytes;
 use crate::kv::{
-    Args, Command, Condition, Expiry, PackedItems, SetForm, Store, TRANSACTION_OVERHEAD_BYTES,
-    Token, TtlForm,
+    Args, Command, Condition, ExpireOptions, Expiry, Items, PackedItems, SetForm, Store,
+    TRANSACTION_OVERHEAD_BYTES, Token, TtlForm,
 };
 use crate::resp::backend::{Backend, Freshness, SubmitError};
 use crate::resp::commands::{Handler, Local, accepts, lookup};
@@ -36,6 +36,22 @@ fn fix_deadline(command: &mut Command<'_>, now_ms: u64) {
         ..=0 => *expiry = Expiry::At(deadline.min(1)),
         remaining @ 1..NEAR_MS => *expiry = Expiry::In(remaining),
         _ => {}
+    }
+}
+
+/// A write with the same effect and a short reply. One whose reply exceeded the limit would have no
+/// effect, although the script has already succeeded.
+fn without_old_value<'a>(write: Command<'a>, args: Args<'a>) -> Command<'a> {
+    match write {
+        Command::Set { key, value, condition, expiry, form, .. } => {
+            Command::Set { key, value, condition, expiry, form, get: false }
+        }
+        Command::GetDel { .. } => Command::Del { keys: Items::Args(args.from(1)) },
+        Command::GetEx { key, expiry: Expiry::None } => Command::Persist { key },
+        Command::GetEx { key, expiry } => {
+            Command::Expire { key, expiry, options: ExpireOptions::default(), seconds: false }
+        }
+        _ => write,
     }
 }
 
@@ -119,7 +135,7 @@ impl<'a, B: Backend> Workspace<'a, B> {
         let before = state(&self.store);
         self.store.apply(self.time_ms, &encoded, reply);
         if state(&self.store) != before {
-            self.writes.push(|out| out.extend_from_slice(&encoded));
+            self.writes.push(|out| without_old_value(command, args).encode(out));
             self.check_size();
         }
         Ok(())
@@ -161,7 +177,7 @@ impl<'a, B: Backend> Workspace<'a, B> {
         // The versions come first: if a key changes meanwhile, its version is an old one, and the
         // transaction fails.
         let mut queries = BytesMut::new();
-        let mut push = |query: Command<'_>| put_framed(&mut queries, |out| query.encode(out));
+        let mut push = |query: Command<'_>| query.encode_framed(&mut queries);
         push(Command::Versions { keys: list.items() });
         push(Command::MGet { keys: list.items() });
         let form = TtlForm { absolute: false, milliseconds: true };

@@ -61,6 +61,17 @@ async fn scan_in_a_pipeline_with_writes_does_not_go_through_the_log() {
 }
 
 #[tokio::test]
+async fn expensive_commands_of_a_pipeline_run_in_separate_batches() {
+    let backend = Single::new(1);
+    let mut c = Client::connect(&backend);
+    c.send(&b"MULTI\r\nDEL k\r\nKEYS *\r\nEXEC\r\n".repeat(3)).await;
+    c.expect(&"+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:0\r\n*0\r\n".repeat(3)).await;
+    c.send(&b"KEYS *\r\n".repeat(4)).await;
+    c.expect(&"*0\r\n".repeat(4)).await;
+    assert_eq!(backend.take_calls(), (3, 4));
+}
+
+#[tokio::test]
 async fn transaction_with_an_unknown_command_is_aborted() {
     let mut c = Client::connect(&Single::new(1));
     let abort = "-EXECABORT Transaction discarded because of previous errors.\r\n";

@@ -243,3 +243,18 @@ async fn scripts_take_and_return_many_values() {
     eval(&mut c, "return #ARGV", &rest, ":20000\r\n").await;
     eval(&mut c, "return ARGV", &rest, "*20000\r\n$1\r\n0\r\n").await;
 }
+
+#[tokio::test]
+async fn script_that_succeeds_has_all_its_writes_also_with_large_values() {
+    let mut c = Client::connect(&Single::new(1));
+    c.check("SETRANGE z 999999 x", ":1000000\r\n").await;
+    let script = "for i = 1, 70 do redis.call('append', 'z', 'x') \
+                  redis.call('getex', 'z', 'ex', 100 + i) end \
+                  redis.call('getex', 'z', 'persist') redis.call('set', 'a', 1, 'get') \
+                  redis.call('set', 'b', 1) return redis.call('getdel', 'b')";
+    c.check(&format!("EVAL \"{script}\" 0"), "$1\r\n1\r\n").await;
+
+    c.check("STRLEN z", ":1000070\r\n").await;
+    c.check("TTL z", ":-1\r\n").await;
+    c.check("MGET a b", "*2\r\n$1\r\n1\r\n$-1\r\n").await;
+}
