@@ -9,6 +9,8 @@ pub(crate) const WORK_MAX: u64 = 40_000_000;
 /// Work for each key of a command. Most of it is waiting for memory.
 const READ_WORK: u64 = 400;
 const WRITE_WORK: u64 = 1_600;
+/// Work for decoding and checking a command of a transaction.
+const DECODE_WORK: u64 = 400;
 /// Work for a key that `KEYS`, `SCAN` or `RANDOMKEY` visits.
 const VISIT_WORK: u64 = 160;
 /// Work for sorting the first page of a range of hashes. With the help of `SCAN`, a client can
@@ -50,9 +52,15 @@ impl Budget {
         self.work = self.work.saturating_sub(fixed_work(command));
     }
 
+    /// Spends the work for decoding this number of commands.
+    pub(super) fn spend_decoding(&mut self, count: usize) {
+        self.work = self.work.saturating_sub(count as u64 * DECODE_WORK);
+    }
+
     /// Whether the work of these commands that does not depend on the state is affordable.
-    pub(super) fn affords<'a>(&self, commands: impl Iterator<Item = Command<'a>>) -> bool {
-        commands.map(|command| fixed_work(&command)).sum::<u64>() < self.work
+    pub(super) fn affords<'a>(&self, mut commands: impl Iterator<Item = Command<'a>>) -> bool {
+        let left = commands.try_fold(self.work, |left, next| left.checked_sub(fixed_work(&next)));
+        left.is_some_and(|left| left > 0)
     }
 
     /// Spends the work for hashing and sorting a key.

@@ -23,8 +23,10 @@ const EXPIRED_PER_STEP: usize = 1_000;
 const EXPIRED_BYTES_PER_STEP: usize = 1 << 20;
 /// Values of at least this length are freed after the command that removed them.
 const LARGE_VALUE_BYTES: usize = 64 << 10;
-/// The thread that applies commands frees less than this at once.
-const FREED_AT_ONCE_BYTES: usize = 1 << 20;
+/// The thread that applies commands frees less than this at once: of a table, and of large values,
+/// which are few allocations. Starting a thread costs more.
+const FREED_TABLE_BYTES: usize = 1 << 20;
+const FREED_VALUE_BYTES: usize = 16 << 20;
 /// Number of keys from which on a store keeps its hash function.
 const LARGE_TABLE: usize = 10_000;
 
@@ -290,7 +292,9 @@ impl Store {
         let empty = Table::new(self.table.hash_key());
         let table = std::mem::replace(&mut self.table, empty);
         let deadlines = std::mem::take(&mut self.deadlines);
-        free((table, deadlines), std::mem::take(&mut self.memory_bytes));
+        if std::mem::take(&mut self.memory_bytes) >= FREED_TABLE_BYTES {
+            free_in_background((table, deadlines));
+        }
     }
 
     /// The entry of a key.
@@ -401,9 +405,10 @@ impl Store {
 
     /// Frees the values that the last command removed.
     fn free_discarded(&mut self) {
-        if !self.discarded.is_empty() {
-            free(std::mem::take(&mut self.discarded), std::mem::take(&mut self.discarded_bytes));
+        if std::mem::take(&mut self.discarded_bytes) >= FREED_VALUE_BYTES {
+            free_in_background(std::mem::take(&mut self.discarded));
         }
+        self.discarded.clear();
     }
 
     /// Whether a deadline (0 for none) has passed.
@@ -412,12 +417,9 @@ impl Store {
     }
 }
 
-/// Frees data of a store. If there is much, another thread does it.
-fn free(data: impl Send + 'static, bytes: usize) {
-    if bytes >= FREED_AT_ONCE_BYTES {
-        // Without another thread it is freed here.
-        let _ = std::thread::Builder::new().name("free".into()).spawn(move || drop(data));
-    }
+fn free_in_background(data: impl Send + 'static) {
+    // Without another thread it is freed here.
+    let _ = std::thread::Builder::new().name("free".into()).spawn(move || drop(data));
 }
 
 /// What a key counts for in [`Store::memory_bytes`].

@@ -487,11 +487,12 @@ fn restored_store_with_other_pages_has_the_same_replies_and_work() {
     for read in [scan, Command::RandomKey { seed: 1 << 60 }, Command::Keys { pattern: b"7" }] {
         // The reads at the end show how much work was left.
         let mut commands = [read, Command::IncrBy { key: b"n", by: 1 }].repeat(90);
-        commands.extend(vec![get("n"); 11_800]);
+        commands.extend(vec![get("n"); 5_800]);
         let commands = exec(&[], &commands);
         let [one, two] = [&mut store, &mut restored].map(|store| {
             let mut reply = BytesMut::new();
             store.apply(1, &commands, &mut reply);
+            assert!(show(&reply).starts_with('*'), "it is admitted");
             (store.digest(), reply)
         });
         assert!(one == two, "{read:?}");
@@ -515,7 +516,7 @@ fn no_limit_takes_effect_between_the_writes_of_a_transaction() {
 
 #[test]
 fn admitted_transaction_has_work_left_for_its_last_write() {
-    let mut commands = vec![Command::Get { key: b"a" }; 90_000];
+    let mut commands = vec![Command::Get { key: b"a" }; 45_000];
     commands.push(set("a", "1", Expiry::None));
 
     let mut store = Store::default();

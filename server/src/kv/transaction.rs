@@ -50,6 +50,7 @@ impl Store {
     /// that took effect between two writes would break the atomicity.
     fn admit(&self, commands: Items<'_>, budget: &mut Budget) -> Result<(), &'static str> {
         let decoded = || commands.iter().filter_map(Command::decode_inner);
+        budget.spend_decoding(commands.len());
         if !budget.affords(decoded()) {
             return Err(TOO_MUCH_WORK);
         }
@@ -90,6 +91,9 @@ impl Store {
     ) {
         if !self.watches_hold(watches) {
             return Token::NilArray.encode(reply);
+        }
+        if let Err(obstacle) = self.admit(commands, budget) {
+            return put_error(reply, &format!("{TRANSACTION_REJECTED}{obstacle}"));
         }
 
         let (start, max_bytes) = (reply.len(), budget.reply_bytes);
