@@ -206,7 +206,7 @@ fn directory_of_another_replica_or_cluster_or_in_use_is_rejected() {
 
 #[test]
 fn garbage_on_peer_and_client_ports_has_no_effect() {
-    let cluster = Cluster::start_with_stable_leader("bad-bytes", "file");
+    let cluster = Cluster::start("bad-bytes", "file");
     let mut client = Client::new(&cluster.address(1));
     client.insist("SET key value");
     let before = cluster.leader();
@@ -347,10 +347,9 @@ fn memory_durability_restarted_replica_does_not_vote() {
     });
     assert!(!report.votes, "a replica that lost its state votes: {report:?}");
     assert!(client.insist("SET key other").is_ok());
-    let own = cluster.wait("the digest of the others", || {
-        let converged = cluster.converged();
-        cluster.report(victim).filter(|own| own.digest == converged.digest)
-    });
+    let converged = cluster.converged();
+    let own = cluster.report(victim).expect("it runs");
+    assert_eq!(own.digest, converged.digest, "it follows");
     assert_eq!(own.role, RoleName::Learner);
     let output = cluster.status(false);
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -393,11 +392,10 @@ fn replica_with_an_empty_disk_restarts_as_a_learner() {
     let directory = cluster.replica(victim).config.replica.directory.clone();
     fs::remove_dir_all(directory).expect("the disk is lost");
     cluster.restart(victim);
-    let own = cluster.wait("the applied slot of the others", || {
-        let converged = cluster.converged();
-        cluster.report(victim).filter(|own| own.applied_slot == converged.applied_slot)
-    });
+    let report = cluster.converged();
+    let own = cluster.report(victim).expect("it runs");
     assert!(!own.votes && own.role == RoleName::Learner, "{own:?}");
+    assert_eq!(own.applied_slot, report.applied_slot);
 }
 
 #[test]

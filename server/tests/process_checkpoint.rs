@@ -121,7 +121,7 @@ fn disk_usage_is_bounded_and_lagging_replicas_catch_up_with_a_checkpoint() {
 
 /// Writes values, so that a checkpoint takes seconds with the bandwidth limit of these tests.
 fn fill(address: &str, values: usize, bytes: usize) {
-    let mut client = Client::new(address).timeout(process::PATIENCE);
+    let mut client = Client::new(address);
     let value = vec![b'v'; bytes];
     for number in 0..values {
         let key = format!("filled-{number}");

@@ -126,7 +126,7 @@ impl Nemesis {
 #[test]
 fn history_is_linearizable_while_replicas_are_killed_and_paused() {
     let seconds = environment("QUORATE_SECONDS", 20);
-    let operations = environment("QUORATE_OPERATIONS", 6_000);
+    let operations = environment("QUORATE_OPERATIONS", 20_000);
     check_history_with_faults(Cluster::start("linearizability", "file"), seconds, operations);
 }
 

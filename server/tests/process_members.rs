@@ -211,7 +211,7 @@ fn membership_changes_under_load_lose_and_double_nothing() {
         cluster.restart(node);
     }
     cluster.leader();
-    cluster.wait("the same voters", || (voters(&cluster, stays)? == [1, 2, 3]).then_some(()));
+    assert_eq!(voters(&cluster, stays), Some(vec![1, 2, 3]));
     account.check(&cluster.address(stays));
     let rejected =
         cluster.member(&["replace", &stays.to_string(), "9", "127.0.0.1:1", "--timeout", "2"]);

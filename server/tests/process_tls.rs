@@ -337,7 +337,7 @@ fn replicas_encrypt_their_connections() {
     (config.tls_certificate, config.tls_key, config.tls_ca) = (certificate, key, ca);
     cluster.restart(3);
     let leader = cluster.leader();
-    let mut client = Client::new(&cluster.address(cluster.follower(&[]))).timeout(PATIENCE);
+    let mut client = Client::new(&cluster.address(cluster.follower(&[])));
     let value = "x".repeat(5 << 20);
     assert!(client.call(&[b"SET", b"large", value.as_bytes()]).is_ok());
     cluster.kill(leader);

@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 #[test]
 fn large_values_are_written_without_retries() {
-    let cluster = Cluster::start_with_stable_leader("values-half-megabyte", "file");
-    let mut client = Client::new(&cluster.address(cluster.leader())).timeout(PATIENCE);
+    let cluster = Cluster::start("values-half-megabyte", "file");
+    let mut client = Client::new(&cluster.address(cluster.leader()));
     let value = vec![b'v'; 512 << 10];
     let mut slowest = Duration::ZERO;
     for number in 0..150 {
@@ -32,7 +32,7 @@ fn value_above_the_limit_is_rejected_as_redis_does() {
     let leader = cluster.leader();
     for node in [leader, cluster.follower(&[])] {
         let address = cluster.address(node);
-        let mut client = Client::new(&address).timeout(Duration::from_secs(10));
+        let mut client = Client::new(&address);
         let value = vec![b'v'; LIMIT];
         let stored = wait("a value at the limit to be stored", PATIENCE, || {
             Some(client.call(&[b"SET", b"key", &value])).filter(Outcome::is_ok)

@@ -233,19 +233,7 @@ pub struct Cluster {
 impl Cluster {
     /// Starts three replicas and waits for a leader.
     pub fn start(name: &str, durability: &str) -> Self {
-        Self::start_with(name, durability, |_| {})
-    }
-
-    /// [`Cluster::start`] with election timeouts that a busy machine does not reach.
-    pub fn start_with_stable_leader(name: &str, durability: &str) -> Self {
-        Self::start_with(name, durability, |config| {
-            config.timers.election_timeout_min_ms = Some(1_000);
-            config.timers.election_timeout_max_ms = Some(2_000);
-        })
-    }
-
-    fn start_with(name: &str, durability: &str, adjust: impl Fn(&mut Config)) -> Self {
-        let mut cluster = Self::prepare(name, durability, adjust);
+        let mut cluster = Self::prepare(name, durability, |_| {});
         cluster.start_all();
         cluster.wait("a leader that all replicas follow", || {
             let leader = Some(NodeId(cluster.leader()));
@@ -455,12 +443,6 @@ impl Cluster {
 
     /// Waits until all initial members have the same applied slot and digest.
     pub fn converged(&self) -> Status {
-        // A status is renewed every 50 ms: old ones can be equal without the last writes.
-        let steps = |node| self.report(node).map(|report| report.counters.steps);
-        let before: Vec<_> = (1..=self.initial_members).map(|node| (node, steps(node))).collect();
-        for (node, old) in before {
-            self.wait("a renewed status", || steps(node).filter(|new| Some(*new) != old));
-        }
         self.wait("equal applied_slot and digest on all replicas", || {
             let reports: Vec<Status> = self.reports().into_iter().flatten().collect();
             let first = reports.first()?;
