@@ -138,7 +138,7 @@ fn busy_state_machines_leave_the_leader_in_office() {
 }
 
 #[test]
-#[ignore = "takes 20 seconds"]
+#[ignore = "20 seconds; before a release: cargo test -p quorate-replica -- --ignored ten_slow"]
 fn followers_answer_reads_during_ten_slow_commands_of_the_leader() {
     let cluster = Cluster::start();
     let leader = cluster.leader();

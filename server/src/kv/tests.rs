@@ -463,10 +463,12 @@ fn visits_count_as_work_also_if_no_key_is_returned() {
     (0..1_000).for_each(|key| drop(apply(&mut store, 1, &set(&key.to_string(), "", Expiry::None))));
 
     let other_type = Command::Scan { cursor: 0, count: 1_000, pattern: b"*", strings: false };
-    for commands in [vec![other_type; 90], vec![Command::RandomKey { seed: 0 }; 200]] {
+    let random = Command::RandomKey { seed: 0 };
+    for (commands, start) in [(vec![other_type; 90], "*90"), (vec![random; 200], "-EXECABORT")] {
         let mut reply = BytesMut::new();
         store.apply(1, &exec(&[], &commands), &mut reply);
-        assert!(show(&reply).contains("takes too long"), "{:?}", commands[0]);
+        let reply = show(&reply);
+        assert!(reply.starts_with(start) && reply.contains("takes too long"), "{reply}");
     }
 }
 
