@@ -25,11 +25,8 @@ impl Store {
         budget: &mut Budget,
         reply: &mut BytesMut,
     ) {
-        if !self.watches_hold(watches) {
-            return Token::NilArray.encode(reply);
-        }
-        if let Err(obstacle) = self.admit(commands, budget) {
-            return put_error(reply, &format!("{TRANSACTION_REJECTED}{obstacle}"));
+        if self.reject(watches, commands, budget, reply) {
+            return;
         }
 
         let (start, max_bytes) = (reply.len(), budget.reply_bytes);
@@ -44,6 +41,24 @@ impl Store {
             }
             budget.spend_bytes(reply.len() - before);
         }
+    }
+
+    /// Replies to a transaction that must not run. Returns whether this is one.
+    fn reject(
+        &self,
+        watches: Items<'_>,
+        commands: Items<'_>,
+        budget: &mut Budget,
+        reply: &mut BytesMut,
+    ) -> bool {
+        if !self.watches_hold(watches) {
+            Token::NilArray.encode(reply);
+            return true;
+        }
+
+        let Err(obstacle) = self.admit(commands, budget) else { return false };
+        put_error(reply, &format!("{TRANSACTION_REJECTED}{obstacle}"));
+        true
     }
 
     /// Checks the limits of work and memory for all writes at once, and spends their work. A limit
@@ -89,11 +104,8 @@ impl Store {
         budget: &mut Budget,
         reply: &mut BytesMut,
     ) {
-        if !self.watches_hold(watches) {
-            return Token::NilArray.encode(reply);
-        }
-        if let Err(obstacle) = self.admit(commands, budget) {
-            return put_error(reply, &format!("{TRANSACTION_REJECTED}{obstacle}"));
+        if self.reject(watches, commands, budget, reply) {
+            return;
         }
 
         let (start, max_bytes) = (reply.len(), budget.reply_bytes);
