@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 /// Timeout for the new leader to appear.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The leader abandons a transfer after one election timeout, so the request is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Runs the command.
@@ -30,10 +32,19 @@ pub fn run(args: &TransferArgs) -> Result<ExitCode> {
 
     let is_done = |leader: u16| args.to.map_or(leader != old, |to| leader == to);
     let deadline = Instant::now() + TRANSFER_TIMEOUT;
+    let mut requested_at = Instant::now();
     while Instant::now() < deadline {
-        if let Some((_, new)) = leader(&addresses).filter(|(_, node)| is_done(*node)) {
-            println!("leadership transferred from replica {old} to replica {new}");
-            return Ok(ExitCode::SUCCESS);
+        match leader(&addresses) {
+            Some((_, new)) if is_done(new) => {
+                println!("leadership transferred from replica {old} to replica {new}");
+                return Ok(ExitCode::SUCCESS);
+            }
+            Some((address, _)) if requested_at.elapsed() >= RETRY_INTERVAL => {
+                // The replica may have stepped down since the poll.
+                let _ = admin::transfer(&address, args.to);
+                requested_at = Instant::now();
+            }
+            _ => {}
         }
         std::thread::sleep(POLL_INTERVAL);
     }

@@ -211,7 +211,7 @@ fn membership_changes_under_load_lose_and_double_nothing() {
         cluster.restart(node);
     }
     cluster.leader();
-    assert_eq!(voters(&cluster, stays), Some(vec![1, 2, 3]));
+    cluster.wait("the same voters", || (voters(&cluster, stays)? == [1, 2, 3]).then_some(()));
     account.check(&cluster.address(stays));
     let rejected =
         cluster.member(&["replace", &stays.to_string(), "9", "127.0.0.1:1", "--timeout", "2"]);
@@ -298,4 +298,20 @@ fn fill(address: &str, mebibytes: u64) {
         // A slow disk can cause a failover: retry, which writes the same values again.
         wait("room for more", PATIENCE, || client.call(&command).is_ok().then_some(()));
     }
+}
+
+#[test]
+fn transfer_is_repeated_until_the_successor_can_lead() {
+    let mut cluster = Cluster::start("members-late-successor", "file");
+    let successor = cluster.follower(&[]);
+    let addresses = cluster.addresses().join(",");
+    cluster.kill(successor);
+
+    let command = std::thread::spawn(move || {
+        process::quorate(&["transfer", "--to", &successor.to_string(), "--addr", &addresses])
+    });
+    cluster.wait("the first attempt", || cluster.logs().contains("transfer").then_some(()));
+    cluster.restart(successor);
+    let output = command.join().expect("the command ends");
+    assert!(output.status.success(), "{output:?}");
 }

@@ -210,6 +210,7 @@ impl Node {
         match core.transfer(self.clock.now, to) {
             Ok(_) => self.clients.transfer = Some(reply),
             Err(error) => {
+                tracing::warn!(%error, "leadership transfer rejected");
                 let reason = Reason::NotTransferred(error.to_string());
                 let _ = reply.send(Err(Failure::Rejected(reason)));
             }
