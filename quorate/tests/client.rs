@@ -194,6 +194,8 @@ fn unsent_requests_are_rejected_and_commands_without_a_quorum_are_unknown() {
         options.timeout = timeout;
         Client::with_options(options).unwrap()
     };
+    // The first election can take longer than the timeout of these clients.
+    replicas[0].handle().propose(b"1").wait().unwrap();
     let client = quick(all);
     client.propose(b"1").wait().unwrap();
     let leader = replicas.remove(leader_of(&replicas));

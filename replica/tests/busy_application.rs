@@ -123,8 +123,8 @@ fn busy_state_machines_leave_the_leader_in_office() {
     }
 
     // A command is committed meanwhile, and a replica stops and releases its files.
-    let next = cluster.replicas[leader].handle().propose(b"x");
     let committed = cluster.status(leader).commit_slot;
+    let next = cluster.replicas[leader].handle().propose(b"x");
     wait("a commit", || (cluster.status(leader).commit_slot > committed).then_some(()));
     let follower = (leader + 1) % 3;
     cluster.replicas[follower].stop();

@@ -137,6 +137,7 @@ fn lease_reads_include_every_acknowledged_write() {
     // The follower acknowledges the write. A later read at the leader must include it, also if the
     // leader has changed meanwhile.
     for number in 0..300usize {
+        until("a leader", || leader(&replicas).is_some());
         let Some(leading) = leader(&replicas) else { continue };
         let writer = replicas[(leading + 1 + number % 2) % 3].handle();
         let length = writer.propose(b"w").wait().unwrap();
@@ -160,6 +161,7 @@ fn a_bounded_read_waits_only_for_its_slot() {
         })
     };
     let mut replicas: Vec<_> = (1..=3).map(start).collect();
+    until("a leader", || leader(&replicas).is_some());
     replicas[0].handle().propose(b"mine").wait().unwrap();
     let slot = replicas[0].handle().applied_slot();
     let at = |replica: &Runner, slot| {
@@ -377,6 +379,7 @@ fn a_replica_whose_machine_was_rebooted_follows_and_does_not_vote() {
     let handle = replicas[follower].handle();
     replicas[(follower + 1) % 3].handle().propose(b"after").wait().unwrap();
     assert_eq!(read(&handle), "before after ");
+    until("the status is current", || handle.status().leader.is_some());
     let status = handle.status();
     assert!(!status.votes, "its promise may be lost");
     assert!(status.unhealthy_reason.contains("was restarted"), "{}", status.unhealthy_reason);

@@ -79,6 +79,11 @@ fn run(host: &HostRunner, node: u16, shard: u16, members: &[u16], join: bool) ->
     host.run(ShardId(shard), start.node(transport, List::default()))
 }
 
+/// Waits until the replica serves. An election can take longer than the timeout of a request.
+fn until_ready(handle: &Handle) {
+    until("a read succeeds", || handle.query(b"", Consistency::Linearizable).wait().is_ok());
+}
+
 /// Changes the membership, and waits until the replicas in `of` show it.
 fn change(handles: &[Handle], change: &Change, of: &[usize]) {
     let done = |handle: &Handle| {
@@ -202,6 +207,7 @@ fn replacing_a_member_of_a_shard_does_not_affect_other_shards() {
     };
     let others = [start(0), start(2)];
     let mut moving = start(1);
+    until_ready(&moving[0]);
     let writers: Vec<Writer> = others.iter().map(|shard| Writer::start(shard.clone())).collect();
 
     // More than the log keeps after a checkpoint.
@@ -277,6 +283,7 @@ fn shards_have_different_members() {
 
     for (handles, members) in shards.iter().zip(sets) {
         for handle in handles {
+            until_ready(handle);
             handle.propose(&[9; 8]).wait().unwrap();
         }
         let own = handles[0].status().node;
@@ -296,6 +303,7 @@ fn a_readmitted_replica_votes_with_its_new_log() {
         hosts.map(|(host, node)| run(host, node, shard, &[1, 2, 3], false)).collect()
     };
     let (mut shard, other) = (start(0), start(1));
+    shard.iter().chain(&other).for_each(until_ready);
     shard[0].propose(&[1; 8]).wait().unwrap();
     other[0].propose(&[1; 8]).wait().unwrap();
 
@@ -303,6 +311,7 @@ fn a_readmitted_replica_votes_with_its_new_log() {
     until("it has stopped", || shard[2].is_stopped());
     // The log was in memory: the replica returns with an empty one.
     shard[2] = run(&hosts[2], 3, 0, &[1, 2, 3], false);
+    until_ready(&shard[1]);
     shard[1].propose(&[2; 8]).wait().unwrap();
     until("it follows", || shard[2].status().counters.commands_applied == 2);
     assert!(!shard[2].status().votes);
@@ -310,6 +319,8 @@ fn a_readmitted_replica_votes_with_its_new_log() {
     let readmit = Change { voters: nodes(&[1, 2, 3]), readmit: nodes(&[3]), ..Change::default() };
     change(&shard, &readmit, &[0, 1, 2]);
     hosts[0].stop_shard(ShardId(0));
+    until("it has stopped", || shard[0].is_stopped());
+    until_ready(&shard[2]);
     shard[2].propose(&[3; 8]).wait().unwrap();
     let list = shard[1].query(b"", Consistency::Linearizable).wait().unwrap();
     assert_eq!(list, [[1; 8], [2; 8], [3; 8]].concat());

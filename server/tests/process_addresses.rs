@@ -50,8 +50,10 @@ fn ensure_applies_the_file_and_redirects_follow_the_members() {
     assert!(printed.contains("replica 4 is a voter"), "{printed}");
     let printed = ran(&ensure);
     assert!(printed.contains("nothing to do: all 4 replicas are members"), "{printed}");
-    let members = cluster.report(four).and_then(|report| report.configuration).expect("members");
-    let before = members.id;
+    let before = cluster.wait("four voters at replica 4", || {
+        let members = cluster.report(four)?.configuration?;
+        (process::voters(&members)? == [1, 2, 3, 4]).then_some(members.id)
+    });
 
     // It becomes the leader, and the others redirect clients to it.
     let addresses = cluster.addresses().join(",");

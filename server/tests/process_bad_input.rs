@@ -347,9 +347,10 @@ fn memory_durability_restarted_replica_does_not_vote() {
     });
     assert!(!report.votes, "a replica that lost its state votes: {report:?}");
     assert!(client.insist("SET key other").is_ok());
-    let converged = cluster.converged();
-    let own = cluster.report(victim).expect("it runs");
-    assert_eq!(own.digest, converged.digest, "it follows");
+    let own = cluster.wait("the digest of the others", || {
+        let converged = cluster.converged();
+        cluster.report(victim).filter(|own| own.digest == converged.digest)
+    });
     assert_eq!(own.role, RoleName::Learner);
     let output = cluster.status(false);
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -392,10 +393,11 @@ fn replica_with_an_empty_disk_restarts_as_a_learner() {
     let directory = cluster.replica(victim).config.replica.directory.clone();
     fs::remove_dir_all(directory).expect("the disk is lost");
     cluster.restart(victim);
-    let report = cluster.converged();
-    let own = cluster.report(victim).expect("it runs");
+    let own = cluster.wait("the applied slot of the others", || {
+        let converged = cluster.converged();
+        cluster.report(victim).filter(|own| own.applied_slot == converged.applied_slot)
+    });
     assert!(!own.votes && own.role == RoleName::Learner, "{own:?}");
-    assert_eq!(own.applied_slot, report.applied_slot);
 }
 
 #[test]

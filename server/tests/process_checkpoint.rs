@@ -266,7 +266,12 @@ fn replica_that_restarts_often_takes_checkpoints() {
     // Each run of the victim writes less log than a checkpoint needs.
     for _ in 0..4 {
         (0..4).for_each(|_| assert!(client.insist(&format!("SET key {value}")).is_ok()));
-        cluster.converged();
+        // A follower applies before its own fsync. Its next run would write these records again.
+        let applied = cluster.converged().applied_slot;
+        cluster.wait("the vote of the victim", || {
+            let peers = cluster.reports().into_iter().flatten().flat_map(|report| report.peers);
+            peers.filter(|peer| peer.node.0 == victim).find(|peer| peer.vote.1 >= applied)
+        });
         let report = cluster.report(victim).expect("it answers");
         assert!(report.log.bytes_written < LOG_BYTES, "{}", report.log.bytes_written);
         cluster.kill(victim);

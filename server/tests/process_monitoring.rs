@@ -97,7 +97,10 @@ fn probes_and_metrics_follow_the_state_of_the_cluster() {
     wait("metrics without replica 3", process::PATIENCE, || (!shows_replica_3()).then_some(()));
 
     // The alert about a missing leader depends on `quorate_leader`.
-    assert_ne!(value(&get(&endpoint, "/metrics").1, "quorate_leader"), 0.0);
+    wait("a leader among the others", process::PATIENCE, || {
+        let leader = value(&get(&endpoint, "/metrics").1, "quorate_leader");
+        [1.0, 2.0].contains(&leader).then_some(())
+    });
     cluster.kill(2);
     wait("a replica without a majority", process::PATIENCE, || {
         let is_ready = get(&endpoint, "/ready").0 == 200;
@@ -119,7 +122,10 @@ fn metrics_count_clients_and_match_the_documentation_alerts_and_dashboard() {
     cluster.leader();
     let mut client = Client::new(&cluster.address(1));
     client.insist("SET key value");
-    let before = get(&endpoint, "/metrics").1;
+    let before = wait("the end of the connections for the status", process::PATIENCE, || {
+        let page = get(&endpoint, "/metrics").1;
+        (value(&page, "quorate_client_connections") <= 1.0).then_some(page)
+    });
 
     // An error of the front end, one of the store, and a failed login.
     let _other = TcpStream::connect(cluster.address(1)).expect("a connection");

@@ -119,19 +119,20 @@ fn new_cluster_starts_from_two_of_five_replicas_and_rejects_the_old_one() {
         (told.link.last_error.contains("lost its majority") && report.leader.is_none())
             .then_some(())
     });
-    let status = text(&cluster.status(false));
-    assert!(
-        status.contains("replica 2 (") && status.contains("was recovered as cluster"),
-        "{status}"
-    );
+    wait("a status that names replica 2 and the recovery", PATIENCE, || {
+        let status = text(&cluster.status(false));
+        let named = status.contains("replica 2 (") && status.contains("was recovered as cluster");
+        named.then_some(())
+    });
     for node in [2, 4] {
         cluster.kill(node);
         fs::remove_dir_all(directory(&cluster, node)).expect("its old disk goes");
     }
     // With empty disks they can join. Replica 3 has taken a checkpoint for them, since one of the
     // old cluster is not valid in the new one.
-    let report = cluster.report(3).expect("it answers");
-    assert!(report.checkpoints.taken > 0 && report.checkpoints.log_first.0 > 1, "{report:?}");
+    wait("a checkpoint and a trimmed log", PATIENCE, || {
+        cluster.report(3).filter(|it| it.checkpoints.taken > 0 && it.checkpoints.log_first.0 > 1)
+    });
     for node in [2, 4] {
         cluster.restart(node);
         let (peer, at) = (cluster.ports.peer(node), cluster.address(node));

@@ -150,7 +150,9 @@ fn current_members_are_judged_whichever_replicas_are_asked() {
 
     // The replaced replica is gone for good, and each of the others leads to all of them.
     let all = cluster.addresses().join(",");
-    let follower = cluster.address(cluster.follower(&[old]));
+    // The new member may lead, which `Cluster::follower` would not notice.
+    let follows = |node: &u16| cluster.report(*node).is_some_and(|it| it.role != RoleName::Leader);
+    let follower = cluster.address(cluster.wait("a follower", || (1..=3).find(follows)));
     for addresses in [&all, &follower, &client] {
         let printed = cluster.wait("a healthy cluster", || {
             let (code, printed) = status_at(addresses);

@@ -443,6 +443,12 @@ impl Cluster {
 
     /// Waits until all initial members have the same applied slot and digest.
     pub fn converged(&self) -> Status {
+        // A status is renewed every 50 ms: old ones can be equal without the last writes.
+        let steps = |node| self.report(node).map(|report| report.counters.steps);
+        let before: Vec<_> = (1..=self.initial_members).map(|node| (node, steps(node))).collect();
+        for (node, old) in before {
+            self.wait("a renewed status", || steps(node).filter(|new| Some(*new) != old));
+        }
         self.wait("equal applied_slot and digest on all replicas", || {
             let reports: Vec<Status> = self.reports().into_iter().flatten().collect();
             let first = reports.first()?;
