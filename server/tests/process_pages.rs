@@ -4,7 +4,7 @@
 //! - `console` blocks must print what they show; `…` stands for any text.
 //! - `toml` and `text` blocks that begin with a path are files on each machine.
 //! - Blocks with `no_run` need what this test does not have. The book marks them.
-//! - `rust` blocks are the code of an example.
+//! - `rust` blocks belong to the library's tutorial, which `.ci/tutorial` executes.
 //!
 //! `QUORATE_PAGE=backup` selects the pages with this word in their path.
 
@@ -18,13 +18,12 @@ use std::process::Command;
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// Programs whose commands cannot run here.
-const MISSING: [&str; 7] =
-    ["apt ", "cargo ", "kubectl ", "ndctl ", "rdma", "doctor --peer", "127.0.0.1:8001/jobs"];
+const MISSING: [&str; 5] = ["apt ", "cargo install ", "kubectl ", "ndctl ", "rdma"];
 
 /// The page with the configuration of the cluster that other pages use.
 const CLUSTER: &str = "docs/tutorials/server.md";
 
-/// The page whose Rust code is that of an example.
+/// The page that `.ci/tutorial` executes.
 const RUST: &str = "docs/tutorials/library.md";
 
 struct Block {
@@ -155,7 +154,7 @@ fn commands_on_the_pages_work() {
             let name = page.strip_prefix(ROOT).unwrap().display().to_string();
             let text = fs::read_to_string(&page).unwrap();
             let steps = steps(&blocks(&name, &text));
-            if steps.is_empty() || !name.contains(&only) {
+            if steps.is_empty() || name == RUST || !name.contains(&only) {
                 continue;
             }
             let uses_cluster = steps.contains("10.0.0.") || steps.contains("/quorate/");
