@@ -9,7 +9,7 @@ use std::sync::{Arc, PoisonError};
 use std::thread;
 use std::time::Instant;
 
-/// The largest group after which the next segment is filled with zeros.
+/// The largest mean size of groups at which the next segment is filled with zeros.
 ///
 /// One group in [`PREPARE_EVERY`] is followed by a step of filling, so that the next segment is
 /// ready when one of 64 MiB is full. Filling doubles the bytes that are written. For large groups
@@ -17,6 +17,8 @@ use std::time::Instant;
 /// 256 KiB and 1 MiB, but 50 percent slower at 4 KiB (ext4).
 const PREPARE_AFTER_BYTES_MAX: usize = 32 << 10;
 const PREPARE_EVERY: u64 = 4;
+/// A group has a weight of one in this number in the mean size.
+const RECENT_GROUPS: usize = 16;
 
 /// Callback of the sync thread for a finished sync.
 pub(crate) type Wake = Arc<dyn Fn() + Send + Sync>;
@@ -34,6 +36,8 @@ pub(crate) struct Worker {
     prepare: bool,
     /// The number of groups written.
     groups: u64,
+    /// Exponential moving average of their size.
+    mean_group_bytes: usize,
     /// Dropped with the worker, before waiting threads are notified.
     alive: Option<Arc<()>>,
 }
@@ -54,6 +58,7 @@ impl Worker {
             finished: 0,
             prepare: true,
             groups: 0,
+            mean_group_bytes: 0,
             alive: None,
         }
     }
@@ -64,12 +69,17 @@ impl Worker {
         messages.group.is_some()
             || !messages.retirements.is_empty()
             || messages.stop
-            || self.prepare
+            || self.should_prepare()
+    }
+
+    /// Large groups need the bandwidth of the disk, also if there are short pauses between them.
+    fn should_prepare(&self) -> bool {
+        self.prepare && self.mean_group_bytes <= PREPARE_AFTER_BYTES_MAX
     }
 
     /// Runs the next task, if there is one; returns whether the worker continues after it.
     pub(crate) fn step(&mut self) -> Option<bool> {
-        let task = self.mailbox.lock().next_task(self.prepare)?;
+        let task = self.mailbox.lock().next_task(self.should_prepare())?;
         Some(self.run_task(task))
     }
 
@@ -102,7 +112,7 @@ impl Worker {
     fn wait_for_task(&self) -> Task {
         let mut messages = self.mailbox.lock();
         loop {
-            if let Some(task) = messages.next_task(self.prepare) {
+            if let Some(task) = messages.next_task(self.should_prepare()) {
                 return task;
             }
             let waited = self.mailbox.changed.wait(messages);
@@ -142,8 +152,9 @@ impl Worker {
         // The next group waits for each step: see `PREPARE_AFTER_BYTES_MAX`.
         self.prepare |= self.current.0 != segment_before;
         self.groups += 1;
-        let small = bytes <= PREPARE_AFTER_BYTES_MAX;
-        if self.prepare && small && self.groups.is_multiple_of(PREPARE_EVERY) {
+        self.mean_group_bytes =
+            (self.mean_group_bytes * (RECENT_GROUPS - 1) + bytes) / RECENT_GROUPS;
+        if self.should_prepare() && self.groups.is_multiple_of(PREPARE_EVERY) {
             self.prepare = self.prepare_step();
         }
         true

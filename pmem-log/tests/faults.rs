@@ -103,6 +103,31 @@ fn preparing_segments_adds_no_syncs_to_large_groups_and_few_to_small_ones() {
 }
 
 #[test]
+fn pauses_between_large_groups_are_not_used_to_write_zeros() {
+    let medium = SimMedium::new(GROUPED);
+    let steps = SyncSteps::default();
+    let options = LogOptions { segment_bytes: 1 << 20, ..options() };
+    let (mut log, _) =
+        Log::open_stepped(Arc::clone(&medium) as _, &options, FRESH, &steps).unwrap();
+    let mut written_for = |slots: std::ops::Range<u64>, bytes| {
+        let before = medium.control.bytes_written.load(Ordering::SeqCst);
+        for slot in slots {
+            append(&mut log, slot, 1, bytes).unwrap();
+            log.flush().unwrap();
+            while steps.step() {}
+            assert_eq!(log.durable().unwrap(), Lsn(slot));
+        }
+        medium.control.bytes_written.load(Ordering::SeqCst) - before
+    };
+
+    written_for(1..20, 100_000);
+    let large = written_for(20..70, 100_000);
+    assert!(large < 5_500_000, "{large} bytes written for 5 MB");
+    let small = written_for(70..120, 100);
+    assert!(small > 1 << 20, "{small} bytes written: small groups need a prepared segment");
+}
+
+#[test]
 fn a_failed_sync_ends_all_acknowledgements() {
     for profile in PROFILES {
         let medium = SimMedium::new(profile);
