@@ -230,6 +230,9 @@ pub enum LogError {
         /// The largest size that fits.
         bytes_max: usize,
     },
+    /// [`crate::Log::try_read`] would have to wait for the disk. Retry later.
+    #[error("the entry is not in the page cache yet")]
+    WouldBlock,
     /// A read failed.
     #[error("cannot read the log: {what}")]
     Unreadable {
@@ -244,7 +247,7 @@ impl LogError {
     pub fn fault(&self) -> Fault {
         match self {
             Self::Full { .. } => Fault::Operator,
-            Self::Poisoned { .. } | Self::Unreadable { .. } => Fault::Device,
+            Self::Poisoned { .. } | Self::Unreadable { .. } | Self::WouldBlock => Fault::Device,
             Self::Damaged { .. } => Fault::Damage,
             Self::TooLarge { .. }
             | Self::OtherBootstrapRecord

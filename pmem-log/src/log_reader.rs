@@ -59,7 +59,8 @@ impl LogReader {
         out: &mut Vec<Entry>,
     ) -> Result<(), LogError> {
         let Contents { geometry, segments, index, .. } = &self.contents;
-        let source = EntrySource { geometry: *geometry, segments, index, log: None };
+        let source =
+            EntrySource { geometry: *geometry, segments, index, log: None, blocking: true };
         source.read(first, bytes_max, out)
     }
 

@@ -120,6 +120,14 @@ pub trait Area: Send + Sync + Debug {
     /// If a system call fails; `UnexpectedEof` beyond the end.
     fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()>;
 
+    /// As [`Area::read`], without waiting for a disk.
+    ///
+    /// # Errors
+    /// Also `WouldBlock`: the system then loads the bytes in the background.
+    fn try_read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
+        self.read(offset, into)
+    }
+
     /// Writes `bytes` at `offset`, which must be a multiple of 8. If their end is not, the bytes up
     /// to the next multiple of 8 may become zero.
     ///

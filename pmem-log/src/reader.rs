@@ -15,10 +15,11 @@ use crate::format::{Geometry, HEADER_BYTES, Header, Kind};
 use crate::index::{Index, Place};
 use crate::log::Log;
 use crate::recovery::Segment;
-use crate::scan::read_padded;
+use crate::scan::pad;
 use bytes::Bytes;
 use quorate_consensus::{Entry, Slot, Value};
 use std::collections::VecDeque;
+use std::io;
 
 /// The size of the read-ahead window, for media where each read is a system call.
 const WINDOW_BYTES: usize = 64 << 10;
@@ -40,13 +41,31 @@ impl Log {
         bytes_max: usize,
         out: &mut Vec<Entry>,
     ) -> Result<(), LogError> {
-        let source = EntrySource {
+        self.source().read(first, bytes_max, out)
+    }
+
+    /// As [`Log::read`], but also stops before an entry that is not in the page cache.
+    ///
+    /// # Errors
+    /// Also [`LogError::WouldBlock`] if that entry is `first`. If the disk cannot deliver it, only
+    /// [`Log::read`] reports that.
+    pub fn try_read(
+        &self,
+        first: Slot,
+        bytes_max: usize,
+        out: &mut Vec<Entry>,
+    ) -> Result<(), LogError> {
+        EntrySource { blocking: false, ..self.source() }.read(first, bytes_max, out)
+    }
+
+    fn source(&self) -> EntrySource<'_> {
+        EntrySource {
             geometry: self.geometry,
             segments: &self.segments,
             index: &self.index,
             log: Some(self),
-        };
-        source.read(first, bytes_max, out)
+            blocking: true,
+        }
     }
 }
 
@@ -58,6 +77,8 @@ pub(crate) struct EntrySource<'a> {
     pub(crate) index: &'a Index,
     /// An open log, which may hold records that are not written yet.
     pub(crate) log: Option<&'a Log>,
+    /// Whether reads wait for the disk.
+    pub(crate) blocking: bool,
 }
 
 impl EntrySource<'_> {
@@ -86,9 +107,7 @@ impl EntrySource<'_> {
             };
 
             let (entry, next) = match found {
-                Err(LogError::Damaged { .. } | LogError::Unreadable { .. }) if slot > first => {
-                    return Ok(());
-                }
+                Err(_) if slot > first => return Ok(()),
                 found => found?,
             };
 
@@ -197,7 +216,7 @@ impl Reader<'_> {
             into.copy_from_slice(&bytes);
             return Ok(());
         }
-        self.area(number, |area| read_padded(area, offset, into))
+        self.read_segment(number, offset, into)
     }
 
     /// The bytes of this range, if they are staged or in flight.
@@ -235,16 +254,12 @@ impl Reader<'_> {
         self.window = Bytes::new();
         let room = self.source.geometry.segment_bytes - offset;
         let mut window = vec![0; WINDOW_BYTES.min(usize::try_from(room).unwrap_or(usize::MAX))];
-        self.area(number, |area| read_padded(area, offset, &mut window))?;
+        self.read_segment(number, offset, &mut window)?;
         self.window = window.into();
         Ok(())
     }
 
-    fn area(
-        &self,
-        number: u64,
-        act: impl FnOnce(&dyn crate::medium::Area) -> std::io::Result<()>,
-    ) -> Result<(), LogError> {
+    fn read_segment(&self, number: u64, offset: u64, into: &mut [u8]) -> Result<(), LogError> {
         let first = self.source.segments.front().map_or(0, |segment| segment.number);
         let index = number.checked_sub(first).and_then(|index| usize::try_from(index).ok());
         let segment = index.and_then(|index| self.source.segments.get(index));
@@ -254,6 +269,13 @@ impl Reader<'_> {
         let area = segment.and_then(|segment| segment.area.as_ref());
         let unreadable = |what: String| LogError::Unreadable { what: what.into() };
         let area = area.ok_or_else(|| unreadable(format!("segment {number} is missing")))?;
-        act(area.as_ref()).map_err(|error| unreadable(error.to_string()))
+
+        let Some(into) = pad(area.as_ref(), offset, into) else { return Ok(()) };
+        let blocking = self.source.blocking;
+        let read = if blocking { area.read(offset, into) } else { area.try_read(offset, into) };
+        read.map_err(|error| match error.kind() {
+            io::ErrorKind::WouldBlock if !blocking => LogError::WouldBlock,
+            _ => unreadable(error.to_string()),
+        })
     }
 }

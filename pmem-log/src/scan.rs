@@ -513,7 +513,12 @@ fn read_or_zero(area: &dyn Area, offset: u64, into: &mut [u8]) -> io::Result<boo
 
 /// Reads from a segment file. Bytes behind the end of a short file are zero.
 pub(crate) fn read_padded(area: &dyn Area, offset: u64, into: &mut [u8]) -> io::Result<()> {
+    pad(area, offset, into).map_or(Ok(()), |into| area.read(offset, into))
+}
+
+/// Zeroes the part of `into` that lies behind the end of the file. Returns the rest, if any.
+pub(crate) fn pad<'a>(area: &dyn Area, offset: u64, into: &'a mut [u8]) -> Option<&'a mut [u8]> {
     let there = area.bytes().saturating_sub(offset).min(into.len() as u64) as usize;
     into[there..].fill(0);
-    if there == 0 { Ok(()) } else { area.read(offset, &mut into[..there]) }
+    (there > 0).then(|| &mut into[..there])
 }

@@ -4,7 +4,9 @@ use crate::process::client::{Client, Outcome};
 use crate::process::load::{Account, Load};
 use crate::process::{self, Cluster, PATIENCE, wait};
 use quorate::Status;
+use rustix::io::{ReadWriteFlags, preadv2};
 use std::fs;
+use std::io::IoSliceMut;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -278,13 +280,15 @@ fn fsync_errors_at_all_replicas_stop_writes_and_lose_nothing() {
 const FIRST_SEGMENT: &str = "segment-0000000000000001";
 
 /// Restarts `node` with read errors in its first log segment: `when` selects the reads, in all
-/// threads or only in the one that opens the log.
-fn reads_fail(cluster: &mut Cluster, node: u16, when: &str, in_all_threads: bool) {
+/// threads or only in the one that opens the log. `misses` selects the reads from the page cache
+/// that find nothing.
+fn reads_fail(cluster: &mut Cluster, node: u16, when: &str, misses: &str, in_all_threads: bool) {
     let directory = cluster.replica(node).config.replica.directory.clone();
     let segment = directory.join(FIRST_SEGMENT).display().to_string();
     let inject = format!("inject=pread64:error=EIO:when={when}");
     let mut arguments = vec!["-qq", "-o", "/dev/null", "-P", &segment];
-    arguments.extend(["-e", "trace=pread64", "-e", &inject]);
+    let miss = format!("inject=preadv2:error=EAGAIN:when={misses}");
+    arguments.extend(["-e", "trace=pread64,preadv2", "-e", &inject, "-e", &miss]);
     if in_all_threads {
         arguments.extend(["-f", "--seccomp-bpf"]);
     }
@@ -304,7 +308,7 @@ fn unreadable_log_records_stop_the_vote_until_they_are_repaired() {
     cluster.converged();
     arrange(&mut cluster, 1, false);
     cluster.kill(1);
-    reads_fail(&mut cluster, 1, "1..3", false);
+    reads_fail(&mut cluster, 1, "1..3", "1+", false);
     let report = restart_damaged(&mut cluster);
     println!("replica 1 reports: {}", report.unhealthy_reason);
     assert!(!report.votes, "it may have accepted what it cannot read: {report:?}");
@@ -325,17 +329,14 @@ fn unreadable_log_records_stop_the_vote_until_they_are_repaired() {
     account.check(&cluster.address(1));
 }
 
-#[test]
-fn read_errors_while_serving_a_peer_are_reported_and_send_no_wrong_data() {
-    if !strace_works() {
-        return;
-    }
-    let mut cluster = Cluster::prepare("disk-read-peer", "file", |config| {
+/// A cluster whose replica 3 needs the log of the others, where every read from the disk fails.
+fn start_with_lagging_replica(name: &str, misses: &str) -> Cluster {
+    let mut cluster = Cluster::prepare(name, "file", |config| {
         config.limits.cache_bytes_max = Some(1 << 20);
     });
     // A new log is read only when a peer needs entries that are not in memory.
-    reads_fail(&mut cluster, 1, "1+", true);
-    reads_fail(&mut cluster, 2, "1+", true);
+    reads_fail(&mut cluster, 1, "1+", misses, true);
+    reads_fail(&mut cluster, 2, "1+", misses, true);
     cluster.start_all();
     arrange(&mut cluster, 3, false);
     cluster.kill(3);
@@ -349,6 +350,30 @@ fn read_errors_while_serving_a_peer_are_reported_and_send_no_wrong_data() {
         });
     }
     cluster.restart(3);
+    cluster
+}
+
+#[test]
+fn lagging_peer_is_served_without_a_read_that_waits_for_the_disk() {
+    if !strace_works() {
+        return;
+    }
+    let cluster = start_with_lagging_replica("disk-read-miss", "1..20");
+
+    let file = tempfile::tempfile_in(cluster.root.path()).expect("a file");
+    let probe = preadv2(file, &mut [IoSliceMut::new(&mut [0])], 0, ReadWriteFlags::NOWAIT);
+    if let Err(error) = probe {
+        return println!("skipped: no RWF_NOWAIT here: {error}");
+    }
+    cluster.converged();
+}
+
+#[test]
+fn read_errors_while_serving_a_peer_are_reported_and_send_no_wrong_data() {
+    if !strace_works() {
+        return;
+    }
+    let mut cluster = start_with_lagging_replica("disk-read-peer", "1+");
     let (node, report) = cluster.wait("a replica that cannot read its log", || {
         let reports = [1, 2].map(|node| (node, cluster.report(node)));
         reports.into_iter().find_map(|(node, report)| {
@@ -367,7 +392,7 @@ fn read_errors_while_serving_a_peer_are_reported_and_send_no_wrong_data() {
     let mut client = Client::new(&cluster.address(3));
     for number in 0..100 {
         let reply = client.insist(&format!("STRLEN key-{number}"));
-        assert_eq!(reply, process::client::Reply::Integer(value.len() as i64), "{number}");
+        assert_eq!(reply, process::client::Reply::Integer(64 << 10), "{number}");
     }
 }
 

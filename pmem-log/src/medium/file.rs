@@ -5,8 +5,10 @@ use super::{Area, Medium, Profile};
 use crate::api::MediumKind;
 use crate::error::OpenError;
 use rustix::fs::Advice;
+use rustix::io::{Errno, ReadWriteFlags, preadv2};
 use std::fs::File;
-use std::io;
+use std::io::{self, IoSliceMut};
+use std::num::NonZeroU64;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,6 +16,8 @@ use std::sync::Arc;
 /// The page size of the page cache. Each batch begins on a new page, so that no write-back touches
 /// acknowledged bytes.
 const PAGE_BYTES: u64 = 4096;
+/// Bytes that are loaded after a read has missed the page cache.
+const READ_AHEAD_BYTES: u64 = 2 << 20;
 
 /// A locked directory of preallocated files. It survives power failures.
 #[derive(Debug)]
@@ -115,6 +119,21 @@ impl Area for FileArea {
 
     fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
         self.file.read_exact_at(into, offset)
+    }
+
+    /// See `RWF_NOWAIT` in preadv2(2).
+    fn try_read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
+        let length = into.len();
+        match preadv2(&self.file, &mut [IoSliceMut::new(into)], offset, ReadWriteFlags::NOWAIT) {
+            Ok(read) if read == length => Ok(()),
+            Ok(_) | Err(Errno::AGAIN) => {
+                let ahead = NonZeroU64::new(READ_AHEAD_BYTES.max(length as u64));
+                rustix::fs::fadvise(&self.file, offset, ahead, Advice::WillNeed)?;
+                Err(io::ErrorKind::WouldBlock.into())
+            }
+            // Some file systems do not support the flag.
+            Err(_) => self.read(offset, into),
+        }
     }
 
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {

@@ -50,7 +50,7 @@ impl Node {
                  the replica resumes by itself"
             ));
         }
-        let (slot, error) = self.log.unreadable.as_ref()?;
+        let (slot, error) = self.log.peer_reads.unreadable.as_ref()?;
         Some(format!(
             "{error} (slot {slot}): this replica still votes, and lagging peers use another log. \
              Check its disk; at the next start its peers repair the damaged part"

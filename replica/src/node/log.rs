@@ -1,6 +1,7 @@
 //! The durable log, and what the replica does when it is full or fails.
 
 use super::Node;
+use super::peer_reads::PeerReads;
 use crate::outcome::Reason;
 use quorate_consensus::buggify::Point;
 use quorate_consensus::{Entry, Nanos, Paxos, Persist, PersistNumber, Repair, Slot};
@@ -24,13 +25,19 @@ pub(crate) struct ReplicaLog {
     full: Option<(Nanos, Arc<str>)>,
     /// Why this replica no longer votes until its restart.
     pub(super) failure: Option<String>,
-    /// First slot and error of the last read for a peer that failed.
-    pub(super) unreadable: Option<(Slot, String)>,
+    pub(super) peer_reads: PeerReads,
 }
 
 impl ReplicaLog {
     pub(crate) fn new(log: Log, recovered: Recovered) -> Self {
-        Self { log, recovered, unappended: None, full: None, failure: None, unreadable: None }
+        Self {
+            log,
+            recovered,
+            unappended: None,
+            full: None,
+            failure: None,
+            peer_reads: PeerReads::default(),
+        }
     }
 
     pub(crate) fn has_failed(&self) -> bool {
@@ -69,31 +76,6 @@ impl ReplicaLog {
             return Err(error);
         }
         Ok(Some(bytes))
-    }
-
-    /// Reads the entries that the core requested for lagging peers.
-    pub(super) fn serve_reads(&mut self, core: &mut Paxos) {
-        while let Some(read) = core.poll_log_read() {
-            let mut entries = Vec::new();
-            let result = self.log.read(read.first, read.bytes_max as usize, &mut entries);
-            let last = entries.last().map_or(read.first, |entry| entry.slot);
-
-            match result {
-                Ok(_) => {
-                    let was_unreadable = self.unreadable.as_ref().map(|(slot, _)| *slot);
-                    if was_unreadable.is_some_and(|slot| read.first <= slot && slot <= last) {
-                        self.unreadable = None;
-                    }
-                }
-                Err(error) => {
-                    tracing::warn!(peer = %read.to, slot = %read.first, %error, "log read failed");
-                    if matches!(error, LogError::Unreadable { .. }) {
-                        self.unreadable = Some((read.first, error.to_string()));
-                    }
-                }
-            }
-            core.on_log_read(read, entries);
-        }
     }
 
     /// Reads all accepted entries above `slot`.

@@ -14,6 +14,7 @@ mod health;
 mod inbox;
 mod log;
 mod outbox;
+mod peer_reads;
 mod reads;
 mod report;
 mod startup;
@@ -389,7 +390,7 @@ impl Node {
         if let Some(core) = &mut self.core {
             self.links.send_rows(core, self.clock, stalled);
             self.links.send_messages(core);
-            self.log.serve_reads(core);
+            self.log.peer_reads.serve(&self.log.log, core, self.clock.now);
             self.links.send_messages(core);
             self.links.renew_fenced(core);
         }
@@ -428,6 +429,7 @@ impl Node {
         let idle = core.is_quiescent() && self.is_idle();
         let next = now + if idle { IDLE_INTERVAL } else { CHECK_INTERVAL };
         let next = next.min(core.poll_timeout());
+        let next = self.log.peer_reads.next_retry().map_or(next, |retry| retry.min(next));
 
         // The leader commits a time stamp at each deadline of the state machine.
         let deadline = self.application.summary.deadline_ms.filter(|_| core.is_leader());
