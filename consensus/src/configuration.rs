@@ -179,11 +179,12 @@ impl Configuration {
         self.electors().filter(|&member| has(member)).count() >= self.election_quorum()
     }
 
-    /// The highest slot that a quorum has reached. `reached` returns the last slot of a member.
-    pub fn quorum_slot(&self, mut reached: impl FnMut(Member) -> Slot) -> Slot {
+    /// The highest slot that a quorum has reached, or `at_least` if that is higher. `reached`
+    /// returns the last slot of a member.
+    pub fn quorum_slot(&self, at_least: Slot, mut reached: impl FnMut(Member) -> Slot) -> Slot {
         // With at most a dozen electors, counting for each candidate is faster than sorting, and
         // does not allocate.
-        let mut best = Slot::ZERO;
+        let mut best = at_least;
         for candidate in self.electors() {
             let slot = reached(candidate);
             if slot > best && self.is_quorum(|member| reached(member) >= slot) {
@@ -388,7 +389,9 @@ impl Configurations {
     /// Drops the configurations that decide no slot above `slot`.
     pub fn forget_below(&mut self, slot: Slot) {
         let first = self.index(slot.next());
-        self.in_force_from.drain(..first);
+        if first > 0 {
+            self.in_force_from.drain(..first);
+        }
     }
 
     /// The configurations in slots up to `slot` that a checkpoint or a restart at `slot` needs.
@@ -422,7 +425,7 @@ impl Configurations {
                 .in_force_from
                 .get(index + 1)
                 .map_or(Slot(u64::MAX), |(next, _)| next.previous());
-            let slot = self.in_force_from[index].1.quorum_slot(&mut reached).min(end);
+            let slot = self.in_force_from[index].1.quorum_slot(chosen, &mut reached).min(end);
             if slot <= chosen {
                 break;
             }
@@ -478,9 +481,9 @@ pub(crate) mod tests {
         assert!(!known.intersects_data_copies(one(1)) && known.intersects_data_copies(without(3)));
         // The slot that enough electors have reached, among them enough voters.
         let reached = [7, 4, 9, 0, 0];
-        assert_eq!(known.quorum_slot(slot_of(&reached)), Slot(7));
+        assert_eq!(known.quorum_slot(Slot::ZERO, slot_of(&reached)), Slot(7));
         known.min_data_copies = 2;
-        assert_eq!(known.quorum_slot(slot_of(&reached)), Slot(4));
+        assert_eq!(known.quorum_slot(Slot::ZERO, slot_of(&reached)), Slot(4));
         let alone =
             Configuration { voters: known.voters[..1].to_vec(), min_data_copies: 1, ..known };
         assert_eq!(
@@ -502,11 +505,11 @@ pub(crate) mod tests {
     #[test]
     fn quorum_slot_is_the_median() {
         let reached = [7u64, 3, 9, 1, 5];
-        let slot = of(5).quorum_slot(slot_of(&reached));
+        let slot = of(5).quorum_slot(Slot::ZERO, slot_of(&reached));
         assert_eq!(slot, Slot(5));
-        assert_eq!(of(3).quorum_slot(slot_of(&reached)), Slot(7));
-        assert_eq!(of(2).quorum_slot(slot_of(&reached)), Slot(3));
-        assert_eq!(of(1).quorum_slot(|_| Slot(4)), Slot(4));
+        assert_eq!(of(3).quorum_slot(Slot::ZERO, slot_of(&reached)), Slot(7));
+        assert_eq!(of(2).quorum_slot(Slot::ZERO, slot_of(&reached)), Slot(3));
+        assert_eq!(of(1).quorum_slot(Slot::ZERO, |_| Slot(4)), Slot(4));
     }
 
     #[test]
