@@ -45,7 +45,8 @@ impl Store {
                 put_value(Some(range(value, start, end)), max_bytes, reply);
             }
             Command::MGet { keys } => {
-                let values: Vec<_> = keys.iter().map(|key| self.value(key)).collect();
+                let keys = self.table.prefetched(keys.iter());
+                let values: Vec<_> = keys.map(|key| self.value(key)).collect();
                 let bytes = values.iter().flatten().map(|value| value.len()).sum();
                 if bytes > max_bytes {
                     return put_error(reply, REPLY_TOO_LONG);
@@ -58,7 +59,8 @@ impl Store {
             }
 
             Command::Exists { keys } => {
-                let count = keys.iter().filter(|key| self.contains(key)).count();
+                let keys = self.table.prefetched(keys.iter());
+                let count = keys.filter(|key| self.contains(key)).count();
                 Token::Int(count as i64).encode(reply);
             }
             Command::Ttl { key, form } => Token::Int(self.ttl(now_ms, key, form)).encode(reply),
@@ -77,7 +79,8 @@ impl Store {
             Command::DbSize => Token::Int(self.len() as i64).encode(reply),
             Command::Versions { keys } => {
                 Token::Array(keys.len() as u64).encode(reply);
-                keys.iter().for_each(|key| Token::Int(self.version(key) as i64).encode(reply));
+                let keys = self.table.prefetched(keys.iter());
+                keys.for_each(|key| Token::Int(self.version(key) as i64).encode(reply));
             }
 
             Command::Transaction { writes: false, watches, commands } => {

@@ -21,6 +21,8 @@ use std::sync::Arc;
 /// removed by the next steps; for every command they have expired already.
 const EXPIRED_PER_STEP: usize = 1_000;
 const EXPIRED_BYTES_PER_STEP: usize = 1 << 20;
+/// Pause between such steps without writes. Expiry must leave most of the processor to clients.
+const EXPIRY_PAUSE_MS: u64 = 4;
 /// Values of at least this length are freed after the command that removed them.
 const LARGE_VALUE_BYTES: usize = 64 << 10;
 /// The thread that applies commands frees less than this at once: of a table, and of large values,
@@ -173,10 +175,11 @@ impl Store {
     }
 
     /// When time must advance next, in milliseconds since the Unix epoch: at the earliest deadline
-    /// of a key, or at once while expired keys are left. The leader commits a timestamp at that
-    /// time, so that keys expire without traffic.
+    /// of a key, or soon while expired keys are left. The leader commits a timestamp at that time,
+    /// so that keys expire without traffic.
     pub fn next_deadline_ms(&self) -> Option<u64> {
-        self.deadlines.first().map(|(deadline, _)| deadline.max(self.time_ms + 1))
+        let (deadline, _) = self.deadlines.first()?;
+        Some(if self.is_past(deadline) { self.time_ms + EXPIRY_PAUSE_MS } else { deadline })
     }
 
     /// Advances the replicated time and removes keys that have expired, a bounded number in each

@@ -142,6 +142,21 @@ impl Table {
         touch(parts);
     }
 
+    /// Yields `keys`, and prefetches them in groups.
+    pub(super) fn prefetched<'a>(
+        &self,
+        keys: impl Iterator<Item = &'a [u8]> + Clone,
+    ) -> impl Iterator<Item = &'a [u8]> {
+        let has_several = keys.clone().nth(1).is_some();
+        let mut ahead = keys.clone();
+        keys.enumerate().map(move |(index, key)| {
+            if has_several && index.is_multiple_of(PREFETCHED_MAX) {
+                self.prefetch(ahead.by_ref());
+            }
+            key
+        })
+    }
+
     /// Inserts a key, or replaces its value and metadata. `replaced` receives the old entry.
     /// Returns the old value if it has an allocation of its own.
     pub(super) fn put(

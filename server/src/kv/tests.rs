@@ -551,6 +551,7 @@ fn mass_expiry_is_removed_in_steps_and_invisible_at_once() {
         assert_eq!(query(&store, now, &Command::RandomKey { seed: 7 }), "nil");
         assert_eq!(query(&store, now, &Command::Keys { pattern: b"*" }), "*0");
         (time, steps) = (store.next_deadline_ms(), steps + 1);
+        assert!(time.is_none_or(|next| next > now + 1), "no pause between two steps");
     }
     assert_eq!((steps, store.len(), store.memory_bytes()), (4, 0, 0));
 

@@ -9,7 +9,6 @@ use super::reply::Token;
 use super::store::{Store, put_error};
 use super::strings::OUT_OF_MEMORY;
 use bytes::BytesMut;
-use std::collections::BTreeSet;
 
 /// Upper bound of what a transaction adds to its encoded commands and watched keys.
 pub const TRANSACTION_OVERHEAD_BYTES: usize = 40;
@@ -71,7 +70,7 @@ impl Store {
         }
 
         let length = |key| self.value(key).map_or(0, <[u8]>::len);
-        let (mut changed, mut renamed) = (BTreeSet::new(), Vec::new());
+        let (mut changed, mut renamed) = (Vec::new(), Vec::new());
         for write in decoded().filter(Command::is_write) {
             if self.is_full() && write.adds_data() {
                 return Err(OUT_OF_MEMORY);
@@ -80,7 +79,7 @@ impl Store {
             budget.spend_bytes(write.returned_key().map_or(0, length));
             match write {
                 Command::Append { key, .. } | Command::SetRange { key, .. } => {
-                    changed.insert(key);
+                    changed.push(key);
                 }
                 Command::Rename { from, .. } => renamed.push(from),
                 _ => {}
@@ -91,7 +90,9 @@ impl Store {
         if !changed.is_empty() {
             changed.extend(renamed);
         }
-        budget.spend_bytes(changed.into_iter().map(length).sum());
+        changed.sort_unstable();
+        changed.dedup();
+        budget.spend_bytes(self.table.prefetched(changed.iter().copied()).map(length).sum());
         if budget.is_spent() { Err(TOO_MUCH_WORK) } else { Ok(()) }
     }
 

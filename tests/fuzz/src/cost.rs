@@ -16,6 +16,10 @@ use rustix::time::{ClockId, clock_gettime};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+/// That of the server.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Longest encoded command.
 const COMMAND_BYTES_MAX: usize = 8 << 20;
 /// Limit of the store's memory.
