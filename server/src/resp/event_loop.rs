@@ -21,7 +21,8 @@ use tokio::runtime::Handle;
 
 /// Maximum number of socket events per system call.
 const EVENTS_MAX: usize = 1024;
-/// Maximum size of a read. Its buffer is zeroed first, and should then still be in the cache.
+/// Range of the size of a read. Its buffer is zeroed first, and should then still be in the cache.
+const READ_BYTES_MIN: usize = 4 << 10;
 const READ_BYTES_MAX: usize = 256 << 10;
 /// The tokens of sockets are their descriptors.
 const WAKER: Token = Token(usize::MAX);
@@ -116,7 +117,7 @@ impl EventLoop {
         let interest = Interest::READABLE | Interest::WRITABLE;
         self.registry.register(&mut SourceFd(&descriptor), Token(index), interest)?;
         let registration = Registration { event_loop: Arc::clone(self), index };
-        Ok(Socket { registration, stream, must_yield: false })
+        Ok(Socket { registration, stream, must_yield: false, read_bytes: READ_BYTES_MAX })
     }
 }
 
@@ -203,6 +204,8 @@ pub(super) struct Socket {
     stream: TcpStream,
     /// Other tasks run between two reads, however fast the client sends.
     must_yield: bool,
+    /// Size of the next read. It follows the recent ones, so that few bytes are zeroed in vain.
+    read_bytes: usize,
 }
 
 impl Socket {
@@ -238,9 +241,11 @@ impl AsyncRead for Socket {
         }
 
         // After a short read the socket is empty, and new data causes an event.
-        let space = buffer.initialize_unfilled_to(buffer.remaining().min(READ_BYTES_MAX));
+        let space = buffer.initialize_unfilled_to(buffer.remaining().min(self.read_bytes));
         let length = std::task::ready!(pending_if_blocked(self.stream.read(space)))?;
         self.must_yield = length == space.len();
+        let next = (2 * length).max(self.read_bytes / 8 * 7);
+        self.read_bytes = next.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
         buffer.advance(length);
         Poll::Ready(Ok(()))
     }
