@@ -208,6 +208,7 @@ fn transports(quick: bool, found: &mut Findings) -> (Vec<String>, Result<String,
     }
 
     let mut supported = vec!["tcp".to_owned()];
+    supported.extend(cfg!(feature = "shm").then(|| "shm".to_owned()));
     supported.extend(diagnosis.usable.iter().map(|device| format!("rdma on {device}")));
     let passive = match (diagnosis.fenced.first(), diagnosis.usable.is_empty()) {
         _ if !cfg!(feature = "passive") => {

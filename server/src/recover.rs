@@ -44,9 +44,11 @@ pub fn run(args: &RecoverArgs) -> Result<ExitCode> {
     println!(
         "Done: cluster {:016x} has replica {node} as its only member, with all entries up to slot \
          {}. Next:\n  1. Start replica {node} with its own configuration. It serves at once.\n  \
-         2. Give every other replica an EMPTY directory, also if it survived. Start it, and run\n\
-         \x20    `quorate member add N PEER CLIENT` and `quorate member promote N`, one by one.",
-        done.cluster, done.through
+         2. Give every other replica an EMPTY directory, also if it survived. Start it.\n  \
+         3. Make them voters: quorate member ensure {}",
+        done.cluster,
+        done.through,
+        quoted(&args.config)
     );
     Ok(ExitCode::SUCCESS)
 }

@@ -296,7 +296,7 @@ fn no_leader(polls: &[Poll], newest: Option<&Status>) -> String {
         format!(
             "NO LEADER: {voting} of {total} replicas are up and can vote, {majority} are needed. \
              Reads and writes fail. Start the missing replicas with their own data directories; no \
-             acknowledged write is lost"
+             acknowledged write is lost. If their data is gone, see `quorate recover --help`"
         )
     } else if has_cause {
         "NO LEADER: reads and writes fail. The replicas report the reason".to_string()
