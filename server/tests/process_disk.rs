@@ -45,8 +45,14 @@ fn start(name: &str, nodes: &[u16], syscalls: &str, fault: &str) -> Cluster {
     for node in nodes {
         let trace = format!("trace={syscalls}");
         let inject = format!("inject={syscalls}:{fault}");
-        let arguments =
-            ["-f", "-qq", "--seccomp-bpf", "-o", "/dev/null", "-e", &trace, "-e", &inject];
+        let mut arguments =
+            vec!["-f", "-qq", "--seccomp-bpf", "-o", "/dev/null", "-e", &trace, "-e", &inject];
+
+        // Delays begin after a known number of flushes if the next segment's fsyncs do not count.
+        let segment = cluster.replica(*node).config.replica.directory.join(FIRST_SEGMENT);
+        if fault.starts_with("delay") {
+            arguments.extend(["-P", segment.to_str().expect("UTF-8")]);
+        }
         cluster.set_strace(*node, &arguments);
     }
     cluster.start_all();

@@ -169,7 +169,13 @@ fn mutate(operations: &mut [KvOperation], random: &mut Random) {
 
 fn config() -> ProptestConfig {
     // A failure prints its input, so no file of seeds is needed.
-    ProptestConfig { cases: 20_000, failure_persistence: None, ..ProptestConfig::default() }
+    ProptestConfig {
+        cases: 20_000,
+        failure_persistence: None,
+        // The default is slow without optimization.
+        rng_algorithm: proptest::test_runner::RngAlgorithm::XorShift,
+        ..ProptestConfig::default()
+    }
 }
 
 proptest! {
