@@ -21,10 +21,8 @@ pub(crate) struct Checkpoints {
     policy: CheckpointPolicy,
     /// Whether the state machine supports checkpoints.
     supported: bool,
-    /// A checkpoint is being taken. May overlap with `restoring`.
-    taking: bool,
-    /// The membership in that checkpoint, if a voter sent it to this witness.
-    membership: Option<MembershipSnapshot>,
+    /// May overlap with `restoring`.
+    taking: Option<Taking>,
     /// The state machine is with the worker: no command or query runs.
     restoring: bool,
     /// A checkpoint to restore at or above this slot, once the state machine has completed its
@@ -37,8 +35,6 @@ pub(crate) struct Checkpoints {
     pub(super) configurations: Option<(Slot, Configurations)>,
     /// Requests for the next checkpoint.
     requests: Vec<CheckpointSender>,
-    /// Requests for the checkpoint that is being taken.
-    requests_in_progress: Vec<CheckpointSender>,
     /// A peer needed a checkpoint, and there was no valid one that is new enough.
     peer_unserved: bool,
     /// When a peer last requested blocks.
@@ -54,6 +50,14 @@ pub(crate) struct Checkpoints {
     totals: Totals,
     /// Why the last checkpoint failed; empty if it succeeded.
     pub(super) error: String,
+}
+
+/// The checkpoint that is being taken.
+#[derive(Default)]
+struct Taking {
+    requests: Vec<CheckpointSender>,
+    /// Its membership, if a voter sent it to this witness.
+    membership: Option<MembershipSnapshot>,
 }
 
 /// Checkpoints since the start of the replica.
@@ -78,15 +82,13 @@ impl Checkpoints {
             steps,
             policy,
             supported,
-            taking: false,
-            membership: None,
+            taking: None,
             restoring: false,
             due_restore: None,
             newest,
             log_from,
             configurations: head.map(|head| (head.id.slot, head.configurations)),
             requests: Vec::new(),
-            requests_in_progress: Vec::new(),
             peer_unserved: false,
             requested_at: None,
             readers: Vec::new(),
@@ -100,7 +102,7 @@ impl Checkpoints {
     }
 
     pub(super) fn is_taking(&self) -> bool {
-        self.taking
+        self.taking.is_some()
     }
 
     pub(super) fn is_restoring(&self) -> bool {
@@ -124,11 +126,7 @@ impl Checkpoints {
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        !self.taking
-            && !self.restoring
-            && self.transfer.is_none()
-            && self.requests.is_empty()
-            && self.requests_in_progress.is_empty()
+        !self.is_taking() && !self.restoring && self.transfer.is_none() && self.requests.is_empty()
     }
 
     /// Slot of the newest checkpoint; 0 if there is none.
@@ -144,8 +142,7 @@ impl Checkpoints {
         source: Source,
         now: Nanos,
     ) {
-        self.taking = true;
-        self.membership = Some(membership);
+        self.taking = Some(Taking { requests: Vec::new(), membership: Some(membership) });
         self.steps.submit(Job::Take { id, source, now });
     }
 
@@ -357,9 +354,9 @@ impl Node {
 
         let now = self.clock.now;
         let checkpoints = &mut self.checkpoints;
-        checkpoints.taking = true;
+        let requests = std::mem::take(&mut checkpoints.requests);
+        checkpoints.taking = Some(Taking { requests, membership: None });
         checkpoints.started_at = now;
-        checkpoints.requests_in_progress.append(&mut checkpoints.requests);
         checkpoints.steps.submit(Job::Take { id, source, now });
         tracing::info!(%slot, "taking a checkpoint");
     }
@@ -392,9 +389,7 @@ impl Node {
 
     fn on_taken(&mut self, taken: Result<Checkpoint, CheckpointError>) {
         let checkpoints = &mut self.checkpoints;
-        checkpoints.taking = false;
-        let membership = checkpoints.membership.take();
-        let requests = std::mem::take(&mut checkpoints.requests_in_progress);
+        let Taking { requests, membership } = checkpoints.taking.take().unwrap_or_default();
         checkpoints.peer_unserved = false;
 
         let outcome = match taken {
