@@ -546,3 +546,31 @@ fn a_file_system_in_memory_is_rejected_for_the_file_medium() {
     assert!(matches!(refused, OpenError::WeakFileSystem { .. }), "{refused}");
     open_medium(MediumKind::Emulated, directory.path()).unwrap();
 }
+
+#[test]
+fn reads_without_waiting_load_entries_that_left_the_page_cache() {
+    let home = directory_for(MediumKind::File);
+    let options = LogOptions {
+        directory: home.path().join("log"),
+        medium: MediumKind::File,
+        node: NODE,
+        segment_bytes: 16 << 20,
+    };
+    let (mut log, _) = Log::open(&options, FRESH, Arc::new(|| ())).unwrap();
+    let written = [entry(1, 1, 100), entry(2, 1, 9 << 20), entry(3, 1, 40_000)];
+    for entry in &written {
+        log.append(&Record::Entry(entry.clone()), Slot::ZERO).unwrap();
+    }
+    log.wait_durable(log.appended()).unwrap();
+
+    let segment = std::fs::File::open(options.directory.join("segment-0000000000000001")).unwrap();
+    rustix::fs::fadvise(segment, 0, None, rustix::fs::Advice::DontNeed).unwrap();
+
+    let mut read = Vec::new();
+    eventually("all entries", || {
+        let result = log.try_read(Slot(read.len() as u64 + 1), 1 << 20, &mut read);
+        assert!(matches!(result, Ok(()) | Err(LogError::WouldBlock)), "{result:?}");
+        read.len() == written.len()
+    });
+    assert!(read == written);
+}

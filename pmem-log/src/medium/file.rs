@@ -126,9 +126,10 @@ impl Area for FileArea {
         let length = into.len();
         match preadv2(&self.file, &mut [IoSliceMut::new(into)], offset, ReadWriteFlags::NOWAIT) {
             Ok(read) if read == length => Ok(()),
-            Ok(_) | Err(Errno::AGAIN) => {
+            cached @ (Ok(_) | Err(Errno::AGAIN)) => {
+                let missing = offset + cached.unwrap_or(0) as u64;
                 let ahead = NonZeroU64::new(READ_AHEAD_BYTES.max(length as u64));
-                rustix::fs::fadvise(&self.file, offset, ahead, Advice::WillNeed)?;
+                rustix::fs::fadvise(&self.file, missing, ahead, Advice::WillNeed)?;
                 Err(io::ErrorKind::WouldBlock.into())
             }
             // Some file systems do not support the flag.

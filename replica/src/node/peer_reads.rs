@@ -15,66 +15,64 @@ const MISS_TIMEOUT: Nanos = Nanos::from_millis(2_000);
 #[derive(Default)]
 pub(super) struct PeerReads {
     /// At most one per peer.
-    deferred: Vec<LogRead>,
-    retry_at: Nanos,
-    /// Time of the first miss since the last hit.
-    missed_at: Option<Nanos>,
+    misses: Vec<Miss>,
     /// First slot and error of the last read that failed.
     pub(super) unreadable: Option<(Slot, String)>,
+}
+
+struct Miss {
+    read: LogRead,
+    /// Time of the first miss of this slot.
+    since: Nanos,
+    /// `None` while the core has the repeated request.
+    retry_at: Option<Nanos>,
 }
 
 impl PeerReads {
     /// Reads the entries that the core requested.
     pub(super) fn serve(&mut self, log: &Log, core: &mut Paxos, now: Nanos) {
-        if self.next_retry().is_some_and(|retry| now >= retry) {
-            for LogRead { to, first, bytes_max, .. } in self.deferred.drain(..) {
+        for miss in &mut self.misses {
+            if miss.retry_at.take_if(|at| now >= *at).is_some() {
+                let LogRead { to, first, bytes_max, .. } = miss.read;
                 core.on_message(now, to, Message::CatchUpRequest { first, bytes_max });
             }
         }
 
         while let Some(read) = core.poll_log_read() {
-            self.deferred.retain(|older| older.to != read.to);
-            let mut entries = Vec::new();
-            match self.read(log, &read, now, &mut entries) {
-                Ok(()) => {
-                    let last = entries.last().map_or(read.first, |entry| entry.slot);
-                    self.unreadable.take_if(|(slot, _)| (read.first..=last).contains(slot));
-                }
-                Err(LogError::WouldBlock) => {
-                    self.deferred.push(read);
-                    self.retry_at = now + RETRY_INTERVAL;
-                    continue;
-                }
-                Err(error) => {
-                    tracing::warn!(peer = %read.to, slot = %read.first, %error, "log read failed");
-                    if matches!(error, LogError::Unreadable { .. }) {
-                        self.unreadable = Some((read.first, error.to_string()));
-                    }
-                }
+            if let Some(entries) = self.read(log, read, now) {
+                core.on_log_read(read, entries);
             }
-            core.on_log_read(read, entries);
         }
     }
 
     pub(super) fn next_retry(&self) -> Option<Nanos> {
-        (!self.deferred.is_empty()).then_some(self.retry_at)
+        self.misses.iter().filter_map(|miss| miss.retry_at).min()
     }
 
-    fn read(
-        &mut self,
-        log: &Log,
-        read: &LogRead,
-        now: Nanos,
-        entries: &mut Vec<Entry>,
-    ) -> Result<(), LogError> {
-        let bytes_max = read.bytes_max as usize;
-        let result = log.try_read(read.first, bytes_max, entries);
-        if !matches!(result, Err(LogError::WouldBlock)) {
-            self.missed_at = None;
-            return result;
-        }
+    /// The entries for the reply; `None` after a miss.
+    fn read(&mut self, log: &Log, read: LogRead, now: Nanos) -> Option<Vec<Entry>> {
+        let LogRead { to, first, bytes_max, .. } = read;
+        let earlier = self.misses.extract_if(.., |miss| miss.read.to == to).next();
+        let since = earlier.filter(|miss| miss.read.first == first).map_or(now, |miss| miss.since);
+        let read_log = if now.since(since) < MISS_TIMEOUT { Log::try_read } else { Log::read };
 
-        let is_overdue = now.since(*self.missed_at.get_or_insert(now)) >= MISS_TIMEOUT;
-        if is_overdue { log.read(read.first, bytes_max, entries) } else { result }
+        let mut entries = Vec::new();
+        match read_log(log, first, bytes_max as usize, &mut entries) {
+            Ok(()) => {
+                let last = entries.last().map_or(first, |entry| entry.slot);
+                self.unreadable.take_if(|(slot, _)| (first..=last).contains(slot));
+            }
+            Err(LogError::WouldBlock) => {
+                self.misses.push(Miss { read, since, retry_at: Some(now + RETRY_INTERVAL) });
+                return None;
+            }
+            Err(error) => {
+                tracing::warn!(peer = %to, slot = %first, %error, "log read failed");
+                if matches!(error, LogError::Unreadable { .. }) {
+                    self.unreadable = Some((first, error.to_string()));
+                }
+            }
+        }
+        Some(entries)
     }
 }
