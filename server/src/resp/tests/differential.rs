@@ -223,6 +223,8 @@ const INTEGERS: &[&str] =
     &["1", "-1", "0", "100", "9223372036854775807", "-9223372036854775808", "1.5", "+1", " 1"];
 const FLOATS: &[&str] = &["0.5", "-1.25", "3", "1e3", "0", "inf", "-inf", "nan", "abc", "0.125"];
 const OFFSETS: &[&str] = &["0", "1", "3", "-1", "-2", "-9", "9", "20"];
+/// Templates that set a relative deadline if their argument happens to be valid.
+const RELATIVE: &[&str] = &["SET K V EX I", "SET K V EX V", "SETEX K V V", "EXPIRE K V"];
 
 pub(super) struct Generator {
     pub(super) random: Random,
@@ -244,6 +246,9 @@ impl Generator {
             false => GENERAL,
         };
         let template = self.random.pick(templates);
+        if self.absolute && RELATIVE.contains(&template) {
+            return self.command();
+        }
         match template.split(' ').next() {
             Some("WATCH") => self.watching = true,
             Some("EXEC" | "DISCARD" | "UNWATCH") => self.watching = false,
