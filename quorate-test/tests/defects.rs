@@ -74,7 +74,8 @@ struct Correct;
 impl Defect for Correct {}
 
 #[test]
-fn correct_state_machine_passes() {
+#[ignore = "over 15 seconds: `.ci/run long`"]
+fn long_correct_state_machine_passes() {
     check::<Correct>().unwrap();
 }
 

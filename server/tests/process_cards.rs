@@ -252,7 +252,8 @@ fn survives_all_faults(name: &str) {
 }
 
 #[test]
-fn service_continues_during_every_fault_of_mlx5() {
+#[ignore = "over 15 seconds: `.ci/run long`"]
+fn long_service_continues_during_every_fault_of_mlx5() {
     survives_all_faults("mlx5-roce");
 }
 

@@ -124,7 +124,8 @@ impl Nemesis {
 }
 
 #[test]
-fn history_is_linearizable_while_replicas_are_killed_and_paused() {
+#[ignore = "over 15 seconds: `.ci/run long`"]
+fn long_history_is_linearizable_while_replicas_are_killed_and_paused() {
     let seconds = environment("QUORATE_SECONDS", 20);
     let operations = environment("QUORATE_OPERATIONS", 20_000);
     check_history_with_faults(Cluster::start("linearizability", "file"), seconds, operations);

@@ -135,7 +135,8 @@ fn pages() -> Vec<PathBuf> {
 }
 
 #[test]
-fn commands_on_the_pages_work() {
+#[ignore = "over 15 seconds: `.ci/run long`"]
+fn long_commands_on_the_pages_work() {
     let namespaces = Command::new("unshare").args(NAMESPACES).arg("true").status();
     if !namespaces.is_ok_and(|status| status.success()) {
         // Directly to stderr, for CI: the test harness hides the output of passing tests.

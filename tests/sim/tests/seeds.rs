@@ -12,7 +12,8 @@ use std::sync::Arc;
 const KEPT: &str = include_str!("../regressions.txt");
 
 #[test]
-fn same_seed_gives_the_same_trace() {
+#[ignore = "over 15 seconds: `.ci/run long`"]
+fn long_same_seed_gives_the_same_trace() {
     for seed in 300..320 {
         let (first, second) = (run(seed, true), run(seed, true));
         assert_eq!(first.hash, second.hash, "seed {seed}");
@@ -61,7 +62,8 @@ fn different_seeds_give_different_runs() {
 }
 
 #[test]
-fn fixed_seeds_pass_and_cover_most_faults() {
+#[ignore = "over 15 seconds: `.ci/run long`"]
+fn long_fixed_seeds_pass_and_cover_most_faults() {
     let mut committed = 0;
     let mut coverage = Coverage::default();
     for seed in 1..=120 {
