@@ -1,16 +1,19 @@
-//! Fences of shared memory between two processes, of which one is stopped at random moments.
+//! Fences of shared memory between two processes, of which one is stopped or killed at random
+//! moments.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use quorate_ffi::memory::SharedMemory;
 use quorate_ffi::shm;
 use quorate_ffi::verbs::{
-    Access, Completion, CompletionQueue, Destination, Device, InitQueuePair, Path, Poster,
-    ProtectionDomain, QueueDepths, QueuePair, Remote, Status,
+    Access, Completion, CompletionQueue, Destination, Device, InitQueuePair, MemoryRegion, Path,
+    Poster, ProtectionDomain, QueueDepths, QueuePair, Remote, Status,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Lines, Write, stdin};
+use std::path::PathBuf;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 const DEPTHS: QueueDepths = QueueDepths { sends: 64, receives: 4, pieces: 4, inline_bytes: 256 };
@@ -19,7 +22,7 @@ const BYTES: usize = 1 << 20;
 const CONTROL_EVERY: u32 = 10;
 const VARIABLE: &str = "QUORATE_SHM_FILE";
 /// Marks the lines of the writer in the output of its test program.
-const MARK: &str = "queue pair ";
+const MARK: &str = "writer: ";
 const PAGE: usize = 4096;
 
 struct End {
@@ -57,7 +60,8 @@ impl End {
     }
 }
 
-/// The other process: it writes until its access ends, and then waits for the next region.
+/// The other process: it writes rising numbers until its access ends, prints the last one whose
+/// write has completed, and waits for the next region.
 #[test]
 #[ignore = "the process that the other tests of this file start"]
 fn writer() {
@@ -89,6 +93,7 @@ fn writer() {
             pair.post(chain).unwrap();
             end.queue.poll(&mut completions).unwrap();
         }
+        println!("{MARK}{}", number - 1);
     }
 }
 
@@ -100,12 +105,9 @@ struct Writer {
 }
 
 impl Writer {
-    /// Starts the process, under `launcher` if it is not empty.
-    fn start(file: &std::path::Path, launcher: &[&str]) -> Self {
-        let program = std::env::current_exe().unwrap();
-        let mut words = launcher.iter().map(std::ffi::OsStr::new).chain([program.as_os_str()]);
-        let mut command = Command::new(words.next().unwrap());
-        command.args(words).args(["writer", "--exact", "--ignored", "--nocapture"]);
+    fn start(file: &std::path::Path) -> Self {
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["writer", "--exact", "--ignored", "--nocapture"]);
         command.env(VARIABLE, file).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut child = command.spawn().unwrap();
         let input = child.stdin.take().unwrap();
@@ -113,9 +115,28 @@ impl Writer {
         Self { child, input, output }
     }
 
-    /// Lets the writer connect to this queue pair. Returns the number of its own.
-    fn connect(&mut self, pair: u32, to: Remote, length: usize) -> u32 {
-        writeln!(self.input, "{pair} {} {} {length}", to.address, to.key).unwrap();
+    /// Lets the writer write to the first `length` bytes of `memory`, and waits for a write.
+    fn connect(
+        &mut self,
+        end: &End,
+        memory: &Arc<SharedMemory>,
+        length: usize,
+    ) -> (MemoryRegion, QueuePair) {
+        let region = end.domain.register(memory, Access::RemoteWrite).unwrap();
+        let own = end.pair();
+        let (pair, key) = (own.destination(0).pair, region.remote_key());
+        writeln!(self.input, "{pair} {} {key} {length}", memory.address()).unwrap();
+        let pair = end.connect(own, self.next_number() as u32);
+
+        let (before, deadline) = (words(memory), Instant::now() + Duration::from_secs(60));
+        writeln!(self.input, "go").unwrap();
+        while words(memory) == before {
+            assert!(Instant::now() < deadline, "the other process does not write");
+        }
+        (region, pair)
+    }
+
+    fn next_number(&mut self) -> u64 {
         let mut lines = self.output.by_ref().map(Result::unwrap);
         lines.find_map(|line| line.split_once(MARK)?.1.parse().ok()).unwrap()
     }
@@ -137,47 +158,27 @@ fn words(memory: &SharedMemory) -> Vec<u64> {
     (0..BYTES).step_by(PAGE).map(|offset| memory.load(offset)).collect()
 }
 
-fn wait_for_a_write(memory: &SharedMemory) {
-    let (before, deadline) = (words(memory), Instant::now() + Duration::from_secs(60));
-    while words(memory) == before {
-        assert!(Instant::now() < deadline, "the other process does not write");
-    }
+/// One file for all tests of this process.
+fn file() -> PathBuf {
+    PathBuf::from(env!("CARGO_TARGET_TMPDIR")).join(format!("quorate-fence-{}", std::process::id()))
 }
 
-/// How a round interrupts the writer.
-#[derive(Clone, Copy, PartialEq)]
-enum Interruption {
-    /// By a signal, wherever it is.
-    Signal,
-    /// By `strace`, after it has checked its rights and before the kernel writes.
-    BeforeTheKernel,
+/// Whether the pages have the numbers of two writes.
+fn is_torn(words: &[u64]) -> bool {
+    words.iter().any(|word| *word != words[0])
 }
 
-/// Fences a process that writes, and checks that memory does not change afterwards.
-fn fence_repeatedly(interruption: Interruption, launcher: &[&str], rounds: u32) {
-    let writer_stops = interruption == Interruption::Signal;
-    // One file for all tests of this process.
-    let file = std::path::Path::new(env!("CARGO_TARGET_TMPDIR"));
-    let file = file.join(format!("quorate-fence-{}", std::process::id()));
-    let end = End::new(&file);
-    let mut writer = Writer::start(&file, launcher);
+#[test]
+fn a_fence_keeps_completed_writes_of_a_stopped_process_and_no_later_byte() {
+    let (end, mut writer) = (End::new(&file()), Writer::start(&file()));
     let memory = SharedMemory::new(BYTES).unwrap();
-    let mut late_without_a_fence = 0;
+    let (mut late_without_a_fence, mut interrupted_writes) = (0, 0);
 
-    for round in 0..rounds {
-        let region = end.domain.register(&memory, Access::RemoteWrite).unwrap();
-        let own = end.pair();
-        let to = Remote { address: memory.address(), key: region.remote_key() };
-        let length = if round % 3 == 0 { BYTES } else { 8 };
-        let peer = writer.connect(own.destination(0).pair, to, length);
-        let pair = end.connect(own, peer);
-        writeln!(writer.input, "go").unwrap();
-        wait_for_a_write(&memory);
-
+    for round in 0..200 {
+        let length = if round % 3 == 0 { 8 } else { BYTES };
+        let (region, pair) = writer.connect(&end, &memory, length);
         std::thread::sleep(Duration::from_micros(u64::from(round % 37) * 11));
-        if writer_stops {
-            writer.signal(Signal::STOP);
-        }
+        writer.signal(Signal::STOP);
         let (mut region, mut pair) = (Some(region), Some(pair));
         match round % CONTROL_EVERY {
             0 => {}
@@ -185,33 +186,50 @@ fn fence_repeatedly(interruption: Interruption, launcher: &[&str], rounds: u32) 
             _ => pair.take().unwrap().destroy().unwrap(),
         }
         let before = words(&memory);
-        if writer_stops {
-            writer.signal(Signal::CONT);
-        }
-        std::thread::sleep(Duration::from_millis(5));
-        let changed = words(&memory) != before;
+        writer.signal(Signal::CONT);
+
         if round % CONTROL_EVERY == 0 {
-            late_without_a_fence += u32::from(changed);
-        } else {
-            assert!(!changed, "round {round}: bytes arrived after the fence");
+            std::thread::sleep(Duration::from_millis(5));
+            late_without_a_fence += u32::from(words(&memory) != before);
+            drop((region, pair));
+            writer.next_number();
+            continue;
         }
+        let completed = writer.next_number();
+        assert!(words(&memory) == before, "round {round}: bytes arrived after the fence");
+        let written = &before[..length.div_ceil(PAGE)];
+        // The first write of a round may be the interrupted one.
+        let is_kept = written.iter().all(|word| *word >= completed);
+        assert!(is_kept || written[0] == completed + 1, "round {round}: {completed} is lost");
+        interrupted_writes += u32::from(is_torn(written));
     }
     assert!(late_without_a_fence > 0, "void: the writer did not continue");
+    assert!(interrupted_writes > 0, "void: the writer was never stopped during a write");
 }
 
+/// `QUORATE_KILLS` sets the number of kills that must interrupt a write.
 #[test]
-fn no_byte_of_a_stopped_process_arrives_after_a_fence() {
-    fence_repeatedly(Interruption::Signal, &[], 100);
-}
+fn memory_serves_the_next_writer_after_a_kill_in_the_middle_of_a_write() {
+    let kills: u32 = std::env::var("QUORATE_KILLS").map_or(20, |kills| kills.parse().unwrap());
+    let end = End::new(&file());
+    let memory = SharedMemory::new(BYTES).unwrap();
+    let mut interrupted_writes = 0;
 
-#[test]
-fn no_byte_arrives_that_was_checked_before_a_fence() {
-    let strace = ["strace", "-f", "-qq", "-o", "/dev/null", "-e", "trace=process_vm_writev"];
-    let works = Command::new("strace").args(&strace[1..]).arg("true").status();
-    if !works.is_ok_and(|status| status.success()) {
-        println!("skipped: strace is not installed, or may not trace here");
-        return;
+    for round in 0..100 * kills {
+        memory.copy_in(0, &vec![0; BYTES]);
+        let mut writer = Writer::start(&file());
+        let (region, pair) = writer.connect(&end, &memory, BYTES);
+        std::thread::sleep(Duration::from_micros(u64::from(round % 37) * 11));
+        drop(writer);
+
+        let before = words(&memory);
+        pair.destroy().unwrap();
+        region.deregister().unwrap();
+        assert!(words(&memory) == before, "round {round}: the fence changed the memory");
+        interrupted_writes += u32::from(is_torn(&before));
+        if interrupted_writes == kills {
+            return println!("{kills} of {} kills interrupted a write", round + 1);
+        }
     }
-    let delay = ["-e", "inject=process_vm_writev:delay_enter=1000"];
-    fence_repeatedly(Interruption::BeforeTheKernel, &[&strace[..], &delay].concat(), 60);
+    panic!("void: only {interrupted_writes} kills interrupted a write");
 }

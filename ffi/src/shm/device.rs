@@ -1,25 +1,17 @@
-//! What an open device does: it checks requests like the network cards of both ends, and moves
-//! their bytes.
+//! The objects of an open device: regions, completion queues and queue pairs.
 
-use super::table::{self, RECEIVES_MAX, Table, Writer};
-use super::window::Window;
+use super::pages;
+use super::peer::{Peer, Request, holds, notify};
+use super::table::{RECEIVES_MAX, Table, Writer};
 use crate::entry::Entry;
 use crate::sys::verbs as sys;
-use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::fd::{BorrowedFd, RawFd};
 use std::sync::atomic::Ordering::SeqCst;
 use sys::ibv_access_flags as a;
 use sys::ibv_qp_state as q;
 use sys::ibv_wc_status as s;
-
-type Status = sys::ibv_wc_status;
-
-thread_local! {
-    /// ID of this thread, which takes a system call to find.
-    static THREAD: u32 = rustix::thread::gettid().as_raw_nonzero().get() as u32;
-}
 
 /// Maximum number of pieces of a request.
 pub(super) const PIECES_MAX: usize = 32;
@@ -40,8 +32,8 @@ struct Region {
     access: u32,
     address: u64,
     length: u64,
-    /// Key and window for peers, if they may access the region.
-    shared: Option<(u32, Window)>,
+    /// The key for peers, if they may access the region.
+    key: Option<u32>,
 }
 
 #[derive(Debug)]
@@ -64,29 +56,9 @@ struct Pair {
     received: u32,
 }
 
-#[derive(Debug)]
-struct Peer {
-    number: u32,
-    process: u32,
-    /// Signals the completion channel of the peer.
-    channel: Option<OwnedFd>,
-}
-
 /// A completion queue had no room for a completion, or does not exist.
 #[derive(Debug)]
 pub(super) struct Overrun;
-
-/// A send request.
-pub(super) struct Request<'r> {
-    pub(super) id: u64,
-    pub(super) opcode: sys::ibv_wr_opcode,
-    pub(super) signaled: bool,
-    pub(super) inline: bool,
-    pub(super) remote: u64,
-    pub(super) key: u32,
-    pub(super) immediate: u32,
-    pub(super) pieces: &'r [sys::ibv_sge],
-}
 
 fn error(code: i32) -> io::Error {
     io::Error::from_raw_os_error(code)
@@ -107,12 +79,12 @@ impl Objects {
     /// Destroys all queue pairs and regions.
     #[cfg(feature = "fake-verbs")]
     pub(super) fn disassociate(&mut self) {
+        // The removal of a device reports no errors.
         for pair in self.pairs.keys().copied().collect::<Vec<_>>() {
-            // If a window cannot be renewed, its region is closed next.
             let _ = self.remove_pair(pair);
         }
         for region in self.regions.keys().copied().collect::<Vec<_>>() {
-            self.deregister(region);
+            let _ = self.deregister(region);
         }
     }
 
@@ -125,7 +97,7 @@ impl Objects {
     /// Returns the local key and the key for peers.
     ///
     /// # Safety
-    /// As for [`Window::open`].
+    /// The pages are mapped and belong to the caller as a whole, until the deregistration.
     pub(super) unsafe fn register(
         &mut self,
         domain: u32,
@@ -135,33 +107,37 @@ impl Objects {
     ) -> io::Result<(u32, u32)> {
         let remote = a::IBV_ACCESS_REMOTE_WRITE.0 | a::IBV_ACCESS_REMOTE_READ.0;
         let (start, bytes) = (address.expose_provenance() as u64, length as u64);
-        let shared = if access & remote == 0 {
-            None
-        } else {
+        let mut key = None;
+        if access & remote != 0 {
+            let new = *key.insert(self.table.add_region((domain, access), (start, bytes))?);
             // SAFETY: the caller passes on its promise.
-            let window = unsafe { Window::open(address, length) }?;
-            let (rights, range) = ((domain, access), (start, bytes));
-            Some((self.table.add_region(rights, range, window.address())?, window))
-        };
+            let shared = unsafe { pages::share(self.table, new, address, length) };
+            shared.inspect_err(|_| self.table.region_claim(new).release())?;
+        }
 
-        let (local, key) = (self.number(), shared.as_ref().map_or(0, |(key, _)| *key));
-        self.regions
-            .insert(local, Region { domain, access, address: start, length: bytes, shared });
-        Ok((local, key))
+        let local = self.number();
+        self.regions.insert(local, Region { domain, access, address: start, length: bytes, key });
+        Ok((local, key.unwrap_or(0)))
     }
 
-    /// Ends all access to a region. When this returns, no more bytes of peers arrive in it.
-    pub(super) fn deregister(&mut self, local: u32) {
-        let shared = self.regions.remove(&local).and_then(|region| region.shared);
-        let Some((key, window)) = shared else { return };
-        let Some(entry) = self.table.region(key) else { return };
-        entry.claim.withdraw();
-        window.close();
-        for writer in &self.table.writers {
-            // One that is stopped finds the window closed.
-            writer.wait(|writer| writer.region.load(SeqCst) == key);
+    /// Ends all access to a region. After a success, no more bytes of peers arrive in it.
+    pub(super) fn deregister(&mut self, local: u32) -> io::Result<()> {
+        if let Some(key) = self.regions.get(&local).and_then(|region| region.key) {
+            let claim = self.table.region_claim(key);
+            claim.withdraw();
+            self.fence(|_, region| region == key)?;
+            pages::release(key);
+            claim.release();
         }
-        entry.claim.release();
+        self.regions.remove(&local);
+        Ok(())
+    }
+
+    /// Ends the requests in progress that `concerns` selects by their queue pair and region key.
+    /// The rights for them must have been withdrawn.
+    fn fence(&self, concerns: impl Fn(u32, u32) -> bool) -> io::Result<()> {
+        let mut stalled = self.table.writers.iter().filter_map(|writer| writer.wait(&concerns));
+        stalled.try_for_each(|key| pages::abandon(self.table, key))
     }
 
     pub(super) fn add_queue(&mut self, depth: usize, channel: Option<RawFd>) -> u32 {
@@ -191,35 +167,15 @@ impl Objects {
         Ok(number)
     }
 
-    /// Destroys a queue pair. When this returns, no more bytes arrive through it.
+    /// Destroys a queue pair. After a success, no more bytes arrive through it.
     pub(super) fn remove_pair(&mut self, number: u32) -> io::Result<()> {
+        if self.pairs.contains_key(&number) {
+            let claim = self.table.pair_claim(number);
+            claim.withdraw();
+            self.fence(|pair, _| pair == number)?;
+            claim.release();
+        }
         self.pairs.remove(&number);
-        let Some(entry) = self.table.pair(number) else { return Ok(()) };
-        entry.claim.withdraw();
-        for writer in &self.table.writers {
-            if !writer.wait(|writer| writer.pair.load(SeqCst) == number) {
-                self.renew_window(writer.region.load(SeqCst))?;
-            }
-        }
-        entry.claim.release();
-        Ok(())
-    }
-
-    /// Moves a region's window: a writer that checked its rights before finds the old one closed.
-    fn renew_window(&mut self, key: u32) -> io::Result<()> {
-        let regions = self.regions.values_mut();
-        let region = regions.into_iter().find(|region| region.is_shared_as(key));
-        let Some(Region { address, length, shared: Some((_, window)), .. }) = region else {
-            return Ok(());
-        };
-        let start = core::ptr::with_exposed_provenance_mut(*address as usize);
-        // SAFETY: the region is registered, so that its pages are mapped and owned by the caller of
-        // `register`. They are shared since then, so that nothing is copied.
-        let new = unsafe { Window::open(start, *length as usize) }?;
-        if let Some(entry) = self.table.region(key) {
-            entry.window.store(new.address(), SeqCst);
-        }
-        std::mem::replace(window, new).close();
         Ok(())
     }
 
@@ -246,17 +202,12 @@ impl Objects {
         if gid != super::gid(self.table) {
             return Err(error(libc::EHOSTUNREACH));
         }
-        let found = self.table.pair(peer).ok_or_else(|| error(libc::ECONNREFUSED))?;
-        let process = found.claim.process();
-        let channel = match found.channel.load(SeqCst) {
-            -1 => None,
-            channel => Some(take_descriptor(process, channel)?),
-        };
+        let found = Peer::find(self.table, peer)?;
         if let Some(entry) = self.table.pair(number) {
             entry.peer.store(peer, SeqCst);
         }
         if let Some(pair) = self.pairs.get_mut(&number) {
-            pair.peer = Some(Peer { number: peer, process, channel });
+            pair.peer = Some(found);
         }
         Ok(())
     }
@@ -276,9 +227,16 @@ impl Objects {
     }
 
     /// Processes a send request at once.
-    pub(super) fn post_send(&mut self, number: u32, request: &Request<'_>) -> io::Result<()> {
+    ///
+    /// # Safety
+    /// The pieces of an inline request are readable.
+    pub(super) unsafe fn post_send(
+        &mut self,
+        number: u32,
+        request: &Request<'_>,
+    ) -> io::Result<()> {
         let invalid = || error(libc::EINVAL);
-        let pair = self.pairs.get(&number).ok_or_else(invalid)?;
+        let pair = self.pairs.get_mut(&number).ok_or_else(invalid)?;
         let full = self.queues.get(&pair.queue).map(|queue| queue.entries.len() == queue.depth);
         if full.ok_or_else(invalid)? {
             return Err(error(libc::ENOMEM));
@@ -288,9 +246,16 @@ impl Objects {
         }
 
         let queue = pair.queue;
-        let result = match pair.state {
-            q::IBV_QPS_RTS => self.transfer(number, pair, request),
-            q::IBV_QPS_ERR => s::IBV_WC_WR_FLUSH_ERR,
+        let is_allowed = may_access_pieces(&self.regions, pair.domain, request);
+        let result = match (pair.state, &mut pair.peer) {
+            (q::IBV_QPS_RTS, None) => s::IBV_WC_RETRY_EXC_ERR,
+            (q::IBV_QPS_RTS, _) if !is_allowed => s::IBV_WC_LOC_PROT_ERR,
+            // SAFETY: the pieces are inline data of a write, which the caller promises, or inside
+            // registered regions, which stay mapped and are shared memory.
+            (q::IBV_QPS_RTS, Some(peer)) => unsafe {
+                peer.execute((self.table, self.writer), number, request)
+            },
+            (q::IBV_QPS_ERR, _) => s::IBV_WC_WR_FLUSH_ERR,
             _ => return Err(invalid()),
         };
 
@@ -305,97 +270,6 @@ impl Objects {
             self.fail(number);
         }
         Ok(())
-    }
-
-    fn transfer(&self, number: u32, pair: &Pair, request: &Request<'_>) -> Status {
-        let Some(peer) = &pair.peer else { return s::IBV_WC_RETRY_EXC_ERR };
-        let write = request.opcode != sys::ibv_wr_opcode::IBV_WR_RDMA_READ;
-        if !request.inline && !self.may_access_pieces(pair.domain, request.pieces, write) {
-            return s::IBV_WC_LOC_PROT_ERR;
-        }
-
-        // The peer waits for this request before it ends its rights: see `Writer::wait`.
-        let writer = self.writer;
-        writer.thread.store(THREAD.with(|thread| *thread), SeqCst);
-        writer.region.store(request.key, SeqCst);
-        writer.pair.store(peer.number, SeqCst);
-        let result = self.access(number, peer, request, write);
-        writer.pair.store(0, SeqCst);
-        writer.region.store(0, SeqCst);
-
-        if matches!(result, s::IBV_WC_REM_ACCESS_ERR | s::IBV_WC_REM_INV_REQ_ERR)
-            && let Some(entry) = self.table.pair(peer.number)
-        {
-            entry.violated.store(1, SeqCst);
-            signal(entry, peer);
-        }
-        result
-    }
-
-    fn may_access_pieces(&self, domain: u32, pieces: &[sys::ibv_sge], write: bool) -> bool {
-        let sink = a::IBV_ACCESS_LOCAL_WRITE.0;
-        pieces.iter().filter(|piece| piece.length > 0).all(|piece| {
-            self.regions.get(&piece.lkey).is_some_and(|region| {
-                region.domain == domain
-                    && holds((region.address, region.length), piece.addr, piece.length.into())
-                    && (write || region.access & sink != 0)
-            })
-        })
-    }
-
-    /// Accesses the peer's memory, if its queue pair and its region allow it.
-    fn access(&self, number: u32, peer: &Peer, request: &Request<'_>, write: bool) -> Status {
-        let length: u64 = request.pieces.iter().map(|piece| u64::from(piece.length)).sum();
-        let wanted = if write { a::IBV_ACCESS_REMOTE_WRITE } else { a::IBV_ACCESS_REMOTE_READ };
-
-        // The region is read before the queue pair: `renew_window` relies on it.
-        let region = self.table.region(request.key).and_then(|region| {
-            let range = (region.address.load(SeqCst), region.length.load(SeqCst));
-            let allowed = region.claim.process() == peer.process
-                && region.access.load(SeqCst) & wanted.0 != 0
-                && holds(range, request.remote, length);
-            let offset = request.remote.wrapping_sub(range.0);
-            let place = || region.window.load(SeqCst) + offset;
-            allowed.then(|| (place(), region.domain.load(SeqCst)))
-        });
-
-        let Some(entry) = self.table.pair(peer.number) else {
-            return s::IBV_WC_RETRY_EXC_ERR;
-        };
-        if entry.peer.load(SeqCst) != number {
-            return s::IBV_WC_RETRY_EXC_ERR;
-        }
-        if entry.access.load(SeqCst) & wanted.0 == 0 {
-            return s::IBV_WC_REM_INV_REQ_ERR;
-        }
-
-        let carries = request.opcode == sys::ibv_wr_opcode::IBV_WR_RDMA_WRITE_WITH_IMM;
-        let consumed = entry.consumed.load(SeqCst);
-        if carries && consumed == entry.posted.load(SeqCst) {
-            return s::IBV_WC_RNR_RETRY_EXC_ERR;
-        }
-
-        if length > 0 {
-            match region {
-                Some((place, domain)) if domain == entry.domain.load(SeqCst) => {
-                    if let Err(error) = copy(peer.process, request.pieces, place, length, write) {
-                        return match error.raw_os_error() {
-                            Some(libc::EFAULT) => s::IBV_WC_REM_ACCESS_ERR,
-                            Some(libc::ESRCH) => s::IBV_WC_RETRY_EXC_ERR,
-                            _ => s::IBV_WC_REM_OP_ERR,
-                        };
-                    }
-                }
-                _ => return s::IBV_WC_REM_ACCESS_ERR,
-            }
-        }
-
-        if carries {
-            entry.immediates[consumed as usize % RECEIVES_MAX].store(request.immediate, SeqCst);
-            entry.consumed.store(consumed.wrapping_add(1), SeqCst);
-            signal(entry, peer);
-        }
-        s::IBV_WC_SUCCESS
     }
 
     /// Moves a queue pair to the error state, which flushes its receives.
@@ -478,67 +352,17 @@ impl Pair {
     }
 }
 
-impl Region {
-    fn is_shared_as(&self, key: u32) -> bool {
-        self.shared.as_ref().is_some_and(|(shared, _)| *shared == key)
+/// Whether the device may read the pieces of a write, or write those of a read.
+fn may_access_pieces(regions: &BTreeMap<u32, Region>, domain: u32, request: &Request<'_>) -> bool {
+    if request.inline {
+        return request.is_write();
     }
-}
 
-fn holds((start, bytes): (u64, u64), address: u64, length: u64) -> bool {
-    let end = address.checked_add(length);
-    address >= start && end.is_some_and(|end| end <= start + bytes)
-}
-
-/// Signals the channel of a peer that waits for a completion.
-fn signal(entry: &table::Pair, peer: &Peer) {
-    if entry.armed.swap(0, SeqCst) != 0
-        && let Some(channel) = &peer.channel
-    {
-        notify(channel.as_fd());
-    }
-}
-
-fn notify(channel: BorrowedFd<'_>) {
-    // It can only fail when the counter is at its maximum, and then the channel is readable.
-    let _ = rustix::io::write(channel, &1u64.to_ne_bytes());
-}
-
-/// A copy of another process's descriptor: pidfd_getfd(2).
-fn take_descriptor(process: u32, descriptor: RawFd) -> io::Result<OwnedFd> {
-    let pid = Pid::from_raw(process as i32).ok_or_else(|| error(libc::ESRCH))?;
-    let process = pidfd_open(pid, PidfdFlags::empty())?;
-    Ok(pidfd_getfd(process, descriptor, PidfdGetfdFlags::empty())?)
-}
-
-/// Copies between local pieces and another process, in one system call: process_vm_writev(2).
-fn copy(
-    process: u32,
-    pieces: &[sys::ibv_sge],
-    place: u64,
-    length: u64,
-    write: bool,
-) -> io::Result<()> {
-    let vector = |address: u64, length: usize| libc::iovec {
-        iov_base: core::ptr::with_exposed_provenance_mut(address as usize),
-        iov_len: length,
-    };
-    let mut local = [vector(0, 0); PIECES_MAX];
-    for (into, piece) in local.iter_mut().zip(pieces) {
-        *into = vector(piece.addr, piece.length as usize);
-    }
-    let remote = vector(place, length as usize);
-
-    let call = if write { libc::process_vm_writev } else { libc::process_vm_readv };
-    // SAFETY: the local pieces are inline data, which the caller of `post_send` borrows, or inside
-    // registered regions, which stay mapped and expect concurrent access. The kernel checks the
-    // remote range; peers open windows only to registered regions.
-    let moved = unsafe {
-        call(process as i32, local.as_ptr(), pieces.len() as u64, &raw const remote, 1, 0)
-    };
-    match u64::try_from(moved) {
-        Ok(moved) if moved == length => Ok(()),
-        // The rest is beyond the window.
-        Ok(_) => Err(error(libc::EFAULT)),
-        Err(_) => Err(io::Error::last_os_error()),
-    }
+    request.pieces.iter().filter(|piece| piece.length > 0).all(|piece| {
+        regions.get(&piece.lkey).is_some_and(|region| {
+            region.domain == domain
+                && holds((region.address, region.length), piece.addr, piece.length.into())
+                && (request.is_write() || region.access & a::IBV_ACCESS_LOCAL_WRITE.0 != 0)
+        })
+    })
 }

@@ -4,7 +4,8 @@
 //! [`crate::verbs`] have the same obligation to the real library, and their `SAFETY` comments
 //! discharge it.
 
-use super::device::{Objects, PIECES_MAX, Request};
+use super::device::{Objects, PIECES_MAX};
+use super::peer::Request;
 use super::table::{RECEIVES_MAX, Table};
 use crate::sys::verbs as sys;
 use rustix::event::{EventfdFlags, eventfd};
@@ -222,8 +223,8 @@ extern "C" fn reg_mr(
     // SAFETY: the domain came from `alloc_pd` and is not freed yet.
     let sys::ibv_pd { context, handle } = unsafe { *domain };
     let registered = with(context, |objects| {
-        // SAFETY: `register` requires whole pages that are mapped and not written meanwhile. The
-        // caller owns the memory, which starts at a page, and has not yet given it to others.
+        // SAFETY: `register` requires whole pages that stay mapped. The caller owns the memory,
+        // which starts at a page, and keeps it until the deregistration.
         unsafe { objects.register(handle, addr, length, access as u32) }
     });
     match registered {
@@ -235,9 +236,13 @@ extern "C" fn reg_mr(
 }
 
 extern "C" fn dereg_mr(region: *mut sys::ibv_mr) -> c_int {
-    // SAFETY: it came from `reg_mr`, and is freed once.
-    let region = unsafe { Box::from_raw(region) };
-    with(region.context, |objects| objects.deregister(region.lkey));
+    // SAFETY: it came from `reg_mr` and is not freed yet.
+    let sys::ibv_mr { context, lkey, .. } = unsafe { *region };
+    if let Err(error) = with(context, |objects| objects.deregister(lkey)) {
+        return code(&error);
+    }
+    // SAFETY: as above, and it is freed once.
+    drop(unsafe { Box::from_raw(region) });
     0
 }
 
@@ -440,7 +445,8 @@ extern "C" fn post_send(
         while !request.is_null() {
             // SAFETY: the caller passes a list of requests that ends with a null pointer.
             let send = unsafe { &*request };
-            if let Err(error) = objects.post_send(number, &read_request(send)) {
+            // SAFETY: the caller borrows inline data for this call.
+            if let Err(error) = unsafe { objects.post_send(number, &read_request(send)) } {
                 // SAFETY: the caller passes a valid pointer for the rejected request.
                 unsafe { bad.write(request) };
                 return code(&error);

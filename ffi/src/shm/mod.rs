@@ -1,16 +1,17 @@
 //! An RDMA device between processes of one machine, without hardware.
 //!
 //! It follows the rules of reliable connections: queue pairs with states, access rights, and fences
-//! that hold. A write takes one system call, process_vm_writev(2), and no processor time of the
-//! peer. The processes must run as the same user and share the PID namespace.
+//! that hold. A write is a copy into the peer's mapped memory, without a system call or processor
+//! time of the peer. The processes must run as the same user and share the PID namespace.
 //!
 //! Regions for peers must consist of whole pages. SEND, atomics, memory windows and asynchronous
 //! events do not exist: Quorate does not need them.
 
 mod device;
 mod functions;
+mod pages;
+mod peer;
 mod table;
-mod window;
 
 use crate::verbs::Library;
 use rustix::process::{PTracer, set_ptracer};
@@ -18,6 +19,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 use table::Table;
+
+/// Version of the format of the shared file. Programs with different ones need different files.
+pub const FORMAT: u16 = 2;
 
 /// The file of this process. All its devices use the same one.
 static TABLE: OnceLock<(PathBuf, &'static Table)> = OnceLock::new();

@@ -10,15 +10,19 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
-use std::sync::atomic::{AtomicI32, AtomicU32, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::Ordering::{Release, SeqCst};
+use std::sync::atomic::{AtomicI32, AtomicU32, AtomicU64};
+use std::time::{Duration, Instant};
 
-/// Changes with every change of [`Table`].
-const FORMAT: u64 = 0x7175_6f72_6174_0001;
+/// A magic number and [`super::FORMAT`].
+const FORMAT: u64 = 0x7175_6f72_6174_0000 | super::FORMAT as u64;
 const WRITERS: usize = 256;
 const PAIRS: usize = 1 << 12;
 const REGIONS: usize = 1 << 14;
 /// Maximum number of receives that a queue pair can have posted.
 pub(super) const RECEIVES_MAX: usize = 128;
+/// Time that a fence waits for a request in progress. Moving a ring of 16 MiB takes longer.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(2);
 
 /// The content of the file. All zeros are a table without entries.
 #[repr(C)]
@@ -44,15 +48,13 @@ pub(super) struct Claim {
     number: AtomicU32,
 }
 
-/// One for each open device, which writes one request at a time.
-#[repr(C)]
+/// One for each open device, which writes one request at a time. It has its own cache lines.
+#[repr(C, align(128))]
 pub(super) struct Writer {
     pub(super) claim: Claim,
-    /// The request being processed: number of the peer's queue pair, and key of its region.
-    pub(super) pair: AtomicU32,
-    pub(super) region: AtomicU32,
-    /// Thread that processes it.
-    pub(super) thread: AtomicU32,
+    /// The request in progress: number of the peer's queue pair in the high half, key of its region
+    /// in the low one. 0 if there is none.
+    request: AtomicU64,
 }
 
 /// A queue pair.
@@ -87,8 +89,9 @@ pub(super) struct Region {
     /// Address that peers use.
     pub(super) address: AtomicU64,
     pub(super) length: AtomicU64,
-    /// Address of the window in the owner's process that leads to the same memory.
-    pub(super) window: AtomicU64,
+    /// The file with the pages: its descriptor in the owner's process in the low half, and a number
+    /// that changes with the file in the high one. 0 while the memory moves to another file.
+    pub(super) file: AtomicU64,
 }
 
 impl Claim {
@@ -173,8 +176,7 @@ impl Table {
 
     pub(super) fn add_writer(&self) -> io::Result<&Writer> {
         let writer = &self.writers[claim(&self.writers, |writer| &writer.claim)?];
-        writer.pair.store(0, SeqCst);
-        writer.region.store(0, SeqCst);
+        writer.end();
         Ok(writer)
     }
 
@@ -194,7 +196,6 @@ impl Table {
         &self,
         (domain, access): (u32, u32),
         (address, length): (u64, u64),
-        window: u64,
     ) -> io::Result<u32> {
         let index = claim(&self.regions, |region| &region.claim)?;
         let region = &self.regions[index];
@@ -202,8 +203,18 @@ impl Table {
         region.access.store(access, SeqCst);
         region.address.store(address, SeqCst);
         region.length.store(length, SeqCst);
-        region.window.store(window, SeqCst);
+        region.file.store(0, SeqCst);
         Ok(region.claim.publish(index, REGION_BITS.0, REGION_BITS.1))
+    }
+
+    /// The slot of a queue pair, also after it was withdrawn.
+    pub(super) fn pair_claim(&self, number: u32) -> &Claim {
+        &self.pairs[number as usize % PAIRS].claim
+    }
+
+    /// The slot of a memory region, also after it was withdrawn.
+    pub(super) fn region_claim(&self, key: u32) -> &Claim {
+        &self.regions[key as usize % REGIONS].claim
     }
 
     /// The queue pair with this number, if it exists.
@@ -243,27 +254,33 @@ fn is_running(process: u32) -> bool {
 }
 
 impl Writer {
-    /// Waits until the request that the writer is processing is over, if `concerns` it.
-    ///
-    /// A writer that was stopped by a signal is not waited for: signals take effect between system
-    /// calls, so that it is not in the middle of one, but it may begin one later. Returns `false`
-    /// in this case.
-    pub(super) fn wait(&self, concerns: impl Fn(&Self) -> bool) -> bool {
-        while concerns(self) {
-            if !is_in_system_call(self.claim.process(), self.thread.load(SeqCst)) {
-                return false;
+    /// Publishes a request to a queue pair and a region of a peer.
+    pub(super) fn begin(&self, pair: u32, key: u32) {
+        self.request.store(u64::from(pair) << 32 | u64::from(key), SeqCst);
+    }
+
+    /// The request is over.
+    pub(super) fn end(&self) {
+        self.request.store(0, Release);
+    }
+
+    /// Waits for the end of the request in progress, if `concerns` its queue pair and region key.
+    /// Returns the key if it does not end in time: the writer may be stopped, or dead.
+    pub(super) fn wait(&self, concerns: impl Fn(u32, u32) -> bool) -> Option<u32> {
+        let mut deadline = None;
+        loop {
+            let request = self.request.load(SeqCst);
+            let (pair, key) = ((request >> 32) as u32, request as u32);
+            if !concerns(pair, key) {
+                return None;
+            }
+            let now = Instant::now();
+            if now >= *deadline.get_or_insert(now + REQUEST_TIMEOUT) {
+                return Some(key);
             }
             std::thread::yield_now();
         }
-        true
     }
-}
-
-fn is_in_system_call(process: u32, thread: u32) -> bool {
-    let stat = fs::read_to_string(format!("/proc/{process}/task/{thread}/stat"));
-    // proc_pid_stat(5): the state follows the name, which is in parentheses and may contain others.
-    let state = stat.ok().and_then(|stat| stat.rsplit(") ").next()?.chars().next());
-    !matches!(state, None | Some('T' | 't' | 'Z' | 'X'))
 }
 
 #[cfg(test)]

@@ -1,0 +1,127 @@
+//! The pages of registered memory: a file that peers map, and the fence that abandons it.
+//!
+//! A peer checks its rights and then stores. It can be stopped in between for any time, and its
+//! mapping cannot be taken away. A fence that finds such a peer therefore moves the memory to new
+//! pages, and the late store reaches the old ones (decision 35).
+
+use super::table::Table;
+use core::ffi::c_void;
+use rustix::fs::{MemfdFlags, ftruncate, memfd_create};
+use rustix::mm::{MapFlags, MremapFlags, ProtFlags, mmap, mremap_fixed};
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::ptr::null_mut;
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// All memory of this process that peers may access. Several devices can register the same.
+static SHARED: Mutex<Vec<Pages>> = Mutex::new(Vec::new());
+
+/// Memory whose pages are those of a file.
+#[derive(Debug)]
+struct Pages {
+    address: usize,
+    /// Whole pages, in bytes.
+    length: usize,
+    /// `None` until the first move.
+    file: Option<OwnedFd>,
+    /// Number of moves so far. It distinguishes files with the same descriptor.
+    moves: u32,
+    /// Keys of the regions that cover this memory.
+    keys: Vec<u32>,
+}
+
+fn shared() -> MutexGuard<'static, Vec<Pages>> {
+    SHARED.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Lets peers map the `length` bytes at `address` for the region `key`.
+///
+/// # Errors
+/// `EINVAL` unless `address` is the start of a page; out of memory or descriptors.
+///
+/// # Safety
+/// The pages are mapped and belong to the caller as a whole, until [`release`].
+pub(super) unsafe fn share(
+    table: &Table,
+    key: u32,
+    address: *mut c_void,
+    length: usize,
+) -> io::Result<()> {
+    let page = rustix::param::page_size();
+    let (address, length) = (address.expose_provenance(), length.next_multiple_of(page));
+    let mut shared = shared();
+    let known = shared.iter_mut().find(|pages| pages.address == address);
+    let has_other_length = known.as_ref().is_some_and(|pages| pages.length != length);
+    if !address.is_multiple_of(page) || length == 0 || has_other_length {
+        return Err(io::Error::from_raw_os_error(libc::EINVAL));
+    }
+
+    if let Some(pages) = known {
+        pages.keys.push(key);
+        pages.publish(table, pages.name());
+    } else {
+        let mut pages = Pages { address, length, file: None, moves: 0, keys: vec![key] };
+        pages.move_to_new_file(table)?;
+        shared.push(pages);
+    }
+    Ok(())
+}
+
+/// Cuts off all accesses in progress to the memory of the region `key`, if it is shared.
+///
+/// # Errors
+/// Out of memory or descriptors. The accesses may then still take effect.
+pub(super) fn abandon(table: &Table, key: u32) -> io::Result<()> {
+    let mut shared = shared();
+    let pages = shared.iter_mut().find(|pages| pages.keys.contains(&key));
+    pages.map_or(Ok(()), |pages| pages.move_to_new_file(table))
+}
+
+/// The region `key` no longer exists.
+pub(super) fn release(key: u32) {
+    shared().retain_mut(|pages| {
+        pages.keys.retain(|other| *other != key);
+        !pages.keys.is_empty()
+    });
+}
+
+impl Pages {
+    /// The value of [`super::table::Region::file`].
+    fn name(&self) -> u64 {
+        let name = |file: &OwnedFd| u64::from(self.moves) << 32 | file.as_raw_fd() as u64;
+        self.file.as_ref().map_or(0, name)
+    }
+
+    fn publish(&self, table: &Table, name: u64) {
+        for region in self.keys.iter().filter_map(|key| table.region(*key)) {
+            region.file.store(name, SeqCst);
+        }
+    }
+
+    /// Replaces the pages by those of a new file, with the same content. Other threads of this
+    /// process must not write meanwhile, or their bytes are lost.
+    fn move_to_new_file(&mut self, table: &Table) -> io::Result<()> {
+        let (old, length) = (core::ptr::with_exposed_provenance_mut(self.address), self.length);
+        let file = memfd_create("quorate-region", MemfdFlags::CLOEXEC)?;
+        ftruncate(&file, length as u64)?;
+        let rights = ProtFlags::READ | ProtFlags::WRITE;
+        let flags = MapFlags::SHARED | MapFlags::POPULATE;
+        // SAFETY: a new mapping at an address that the kernel chooses.
+        let new = unsafe { mmap(null_mut(), length, rights, flags, &file, 0) }?;
+
+        // A peer checks the name after its stores: either it fails, or the copy contains them.
+        self.publish(table, 0);
+        // SAFETY: both ranges are mapped and have this length, the old one by the promise of the
+        // caller of `share`. It is shared memory, which expects concurrent access.
+        unsafe { crate::memory::copy_racing(old, new.cast(), length) };
+        // SAFETY: the old range belongs to the caller of `share`. The new mapping takes its place
+        // in one step, so that other threads always find the same content there.
+        unsafe { mremap_fixed(new, length, length, MremapFlags::MAYMOVE, old.cast()) }?;
+
+        self.file = Some(file);
+        self.moves += 1;
+        self.publish(table, self.name());
+        Ok(())
+    }
+}
