@@ -53,6 +53,7 @@ mod api;
 mod boot;
 mod checkpoint;
 mod error;
+mod flush;
 mod format;
 mod group;
 mod index;
@@ -84,6 +85,7 @@ pub use checkpoint::{
     CheckpointReader, CheckpointReceiver, CheckpointStore, CheckpointWriter, Finished,
 };
 pub use error::{Fault, LogError, OpenError};
+pub use flush::Flush;
 pub use inspect::{
     Cut, RecordSummary, Report, Truncation, export, inspect, inspect_on, truncation, verify,
 };

@@ -4,6 +4,7 @@ mod superblock;
 
 use crate::api::{Durability, LogOptions, LogStatistics, Lsn, MediumKind, Record, Recovered};
 use crate::error::{LogError, OpenError};
+use crate::flush::Flush;
 use crate::format::{Geometry, Header, Kind, record_bytes};
 use crate::group::{Failure, Group, Outcome, STAGED_BYTES_MAX};
 use crate::index::{Index, Place};
@@ -25,6 +26,8 @@ use std::time::Instant;
 /// Without a sync thread only one flush in this number is timed: a flush takes less time than two
 /// clock reads.
 const FLUSHES_PER_SAMPLE: u64 = 16;
+/// Most staged bytes for [`Log::flush_in_place`].
+const IN_PLACE_BYTES_MAX: usize = 64 << 10;
 
 /// The durable log of one replica, for use by one thread. See the crate documentation.
 #[derive(Debug)]
@@ -259,6 +262,28 @@ impl Log {
                 self.advance()
             }
         }
+    }
+
+    /// As [`Log::flush`], but returns the work instead of waking the sync thread, if that is idle
+    /// and the staged records are at most 64 KiB in an existing segment.
+    ///
+    /// # Errors
+    /// As [`Log::flush`].
+    pub fn flush_in_place(&mut self) -> Result<Option<Flush>, LogError> {
+        self.check()?;
+        if let Writer::Grouped(grouped) = &mut self.writer
+            && grouped.thread.can_lend()
+            && grouped.staged.len() <= IN_PLACE_BYTES_MAX
+            && let [piece] = &grouped.staged.pieces[..]
+            && let Some(Segment { number, area: Some(area), .. }) = self.segments.back()
+            && piece.segment == *number
+        {
+            let (group, padding) = grouped.take_staged(self.geometry.alignment);
+            let flush = grouped.thread.lend(group, Arc::clone(area));
+            self.end_batch(padding);
+            return Ok(Some(flush));
+        }
+        self.flush().map(|()| None)
     }
 
     /// The last durable record. Never blocks. Starts the next sync if one was requested and the
@@ -601,12 +626,14 @@ impl Log {
         self.full = None;
         self.durable = self.appended;
         self.durable_end = self.end;
-        self.align();
+        self.end_batch(0);
         Ok(())
     }
 
-    /// The next batch begins on a boundary of the medium.
-    fn align(&mut self) {
+    /// Ends a batch with `padding` bytes. The next one begins on a boundary of the medium.
+    fn end_batch(&mut self, padding: u64) {
+        self.statistics.bytes_written += padding;
+        self.batch = None;
         self.offset = self.geometry.align_up(self.offset);
     }
 
@@ -621,10 +648,9 @@ impl Log {
         if grouped.flush_wanted && grouped.thread.is_idle() {
             grouped.flush_wanted = false;
             if !grouped.staged.is_empty() {
-                let padding = grouped.submit(self.geometry.alignment);
-                self.statistics.bytes_written += padding;
-                self.batch = None;
-                self.align();
+                let (group, padding) = grouped.take_staged(self.geometry.alignment);
+                grouped.thread.submit(group);
+                self.end_batch(padding);
             }
         }
 
@@ -752,12 +778,11 @@ impl Grouped {
         group.pad(crate::format::WORD_BYTES);
     }
 
-    /// Submits the staged group to the sync thread; returns the bytes of padding.
-    fn submit(&mut self, alignment: u64) -> u64 {
+    /// Pads the staged group and replaces it by an empty one. Also returns the bytes of padding.
+    fn take_staged(&mut self, alignment: u64) -> (Arc<Group>, u64) {
         let padding = self.staged_mut().pad(alignment);
         let empty = self.spare.take().unwrap_or_default();
-        self.thread.submit(std::mem::replace(&mut self.staged, empty));
-        padding
+        (std::mem::replace(&mut self.staged, empty), padding)
     }
 }
 

@@ -23,6 +23,8 @@ pub(crate) struct Messages {
     pub(crate) retirements: VecDeque<(u64, Vec<Retired>)>,
     /// The first failure to retire segments.
     pub(crate) retire_failure: Option<Arc<str>>,
+    /// Whether the log's thread blocks until there is an outcome.
+    pub(crate) is_awaited: bool,
     pub(crate) stop: bool,
 }
 
@@ -58,9 +60,13 @@ impl Mailbox {
 
     /// Publishes the outcome of a group.
     pub(crate) fn publish(&self, outcome: Outcome) {
-        self.lock().outcome = Some(outcome);
+        let mut messages = self.lock();
+        messages.outcome = Some(outcome);
         self.outcome_ready.store(true, Ordering::Release);
-        self.changed.notify_all();
+        // A notification is a system call, and would wake an idle worker.
+        if std::mem::take(&mut messages.is_awaited) {
+            self.changed.notify_all();
+        }
     }
 
     /// Takes the published outcome, if there is one.

@@ -1,5 +1,6 @@
 //! The log's handle of its sync worker, and the ways to run that worker.
 
+use crate::flush::Flush;
 use crate::group::{Failure, Group, Outcome};
 use crate::mailbox::Mailbox;
 use crate::medium::Area;
@@ -98,6 +99,18 @@ impl SyncThread {
         self.notify_worker();
     }
 
+    /// Whether [`SyncThread::lend`] is possible now.
+    pub(crate) fn can_lend(&self) -> bool {
+        self.thread.is_some() && self.is_idle()
+    }
+
+    /// Submits a group of one piece in `area` to the caller instead of the worker.
+    pub(crate) fn lend(&mut self, group: Arc<Group>, area: Arc<dyn Area>) -> Flush {
+        assert!(self.can_lend(), "one group at a time is in flight");
+        self.in_flight = Some(Arc::clone(&group));
+        Flush { group: Some(group), area, mailbox: Arc::clone(&self.mailbox) }
+    }
+
     fn notify_worker(&self) {
         match &self.pooled {
             Some(pooled) => pooled.wake(),
@@ -151,6 +164,7 @@ impl SyncThread {
 
         let mut messages = self.mailbox.lock();
         while self.in_flight.is_some() && messages.outcome.is_none() && !messages.stop {
+            messages.is_awaited = true;
             let waited = self.mailbox.changed.wait(messages);
             messages = waited.unwrap_or_else(PoisonError::into_inner);
         }
@@ -158,6 +172,10 @@ impl SyncThread {
 
     /// Ends the worker after the group in flight and all retirements.
     pub(crate) fn stop(&mut self) {
+        if self.thread.is_some() {
+            // The write of a `Flush` must not land in a log that has been opened again.
+            self.wait();
+        }
         self.mailbox.lock().stop = true;
         self.notify_worker();
 

@@ -206,11 +206,7 @@ impl Worker {
                 self.current = (piece.segment, area);
             }
 
-            let bytes = group.piece_bytes(piece);
-            let area = &self.current.1;
-            area.write(piece.offset, bytes).map_err(|error| Failure::of_write(&error))?;
-            let synced = area.persist(piece.offset, bytes.len() as u64);
-            synced.map_err(|error| Failure::of_sync(&error))?;
+            group.write_piece(piece, self.current.1.as_ref())?;
             self.finished += 1;
         }
         Ok(())

@@ -117,12 +117,14 @@ pub use quorate_replica::{
     Context, Counters, Failure, FrontEnd, GroupOutcome, Handle, Latencies, LeaderEligibility,
     NOTIFICATIONS_MAX, Node, NodeError, NodeOptions, Notification, PeerStatus, Pending,
     PendingGroup, Quantiles, Reason, RecoverError, RecoveredCluster, Recovery, Replay, ReplayError,
-    Replayed, Responder, RestoreError, RestoredCluster, Runner, Skip, Stage, StageLatency,
+    Replayed, Responder, RestoreError, RestoredCluster, Runner, SPIN, Skip, Stage, StageLatency,
     StateMachine, StateReader, Status, restore,
 };
 pub use quorate_transport::{self as transport, Transport};
 #[cfg(feature = "rdma")]
 pub use quorate_transport_rdma as rdma;
+#[cfg(feature = "shm")]
+pub use quorate_transport_rdma::shm::FORMAT as SHARED_MEMORY_FORMAT;
 #[cfg(feature = "client")]
 pub use remote::{CLIENTS_MAX, Client, ClientOptions, ConnectError, IN_FLIGHT_MAX};
 #[cfg(feature = "typed")]

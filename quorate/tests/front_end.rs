@@ -23,8 +23,8 @@ impl AsFd for Gated {
 }
 
 impl FrontEnd for Gated {
-    fn poll(&self) -> bool {
-        matches!((&self.socket).read(&mut [0]), Ok(1))
+    fn poll(&self, is_readable: bool) -> bool {
+        is_readable && matches!((&self.socket).read(&mut [0]), Ok(1))
     }
 
     fn run(&self) {

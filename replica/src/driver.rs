@@ -1,15 +1,18 @@
 //! The threads that run replicas.
 //!
-//! The *main* thread runs turns and, between them, the tasks of the state machines and the front
-//! end. If a task takes long, a *standby* thread runs the turns meanwhile: the replicas vote, send
-//! heartbeats and reply to requests that need no state machine. As long as tasks are short, the
-//! standby thread only compares a counter some times per second, and not even that while the
-//! replicas are idle.
+//! The *main* thread runs turns and, between them, the tasks of the state machines, the front end
+//! and some fsyncs. If one of these takes long, a *standby* thread runs the turns meanwhile: the
+//! replicas vote, send heartbeats and reply to requests that need no state machine. During an fsync
+//! it runs the tasks, too. As long as all is short, the standby thread only compares a counter some
+//! times per second, and not even that while the replicas are idle.
 
 use crate::clock::Clock;
 use crate::front_end::FrontEnd;
 use crate::node::Turn;
+use crate::options::nanos;
+use crate::spin::Spin;
 use crate::state_machine;
+use quorate_pmem_log::Flush;
 use quorate_transport::Wake;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -19,6 +22,8 @@ use std::time::{Duration, Instant};
 
 /// The standby thread takes over between one and two of these intervals after a task began.
 const WATCH_INTERVAL: Duration = Duration::from_millis(20);
+/// Longest time without a turn while the main thread is occupied.
+pub(crate) const TAKEOVER_MAX: Duration = WATCH_INTERVAL.saturating_mul(2);
 /// Number of intervals without a task after which the standby thread blocks until the next one.
 const WATCHES_MAX: u32 = 50;
 /// Time that tasks may take in one turn, before others have their turn.
@@ -44,6 +49,16 @@ pub(crate) trait Replicas: Send + 'static {
     /// Ends a turn. `busy` states whether it had work, tasks included.
     fn end_turn(&mut self, busy: bool) -> Turn;
 
+    /// The fsync that the last turn left to this thread.
+    fn take_flush(&mut self) -> Option<Flush> {
+        None
+    }
+
+    /// Whether the descriptor of the front end may have new input.
+    fn take_readable(&mut self) -> bool {
+        true
+    }
+
     /// Blocks until there is work, or until the timeout. Returns at once if `interrupted` holds;
     /// [`Replicas::waker`] must be called when it begins to hold.
     fn park(&mut self, timeout: Duration, interrupted: &dyn Fn() -> bool);
@@ -59,12 +74,16 @@ pub(crate) trait Replicas: Send + 'static {
 }
 
 /// What the two threads share.
-struct Shared<R> {
+struct Shared<R: Replicas> {
     /// `None` once the replicas have stopped. Only the thread that holds the lock runs turns.
     replicas: Mutex<Option<R>>,
     front_end: Option<Arc<dyn FrontEnd>>,
     /// Number of begun and ended tasks: odd while one runs.
     tasks: AtomicU64,
+    /// The main thread runs an fsync.
+    is_flushing: AtomicBool,
+    /// A task that the standby thread has run. The next turn takes it back, on either thread.
+    finished: Mutex<Option<R::Task>>,
     /// The standby thread blocks until the next task.
     standby_is_idle: AtomicBool,
     waker: Arc<dyn Wake>,
@@ -81,7 +100,7 @@ pub(crate) struct Driver {
 }
 
 impl Driver {
-    /// Starts the threads. The main one spins for `spin` after its last work before it blocks.
+    /// Starts the threads. For `spin`, see [`crate::NodeOptions::spin`].
     ///
     /// # Errors
     /// When the system cannot create a thread.
@@ -97,6 +116,8 @@ impl Driver {
             replicas: Mutex::new(Some(replicas)),
             front_end,
             tasks: AtomicU64::new(0),
+            is_flushing: AtomicBool::new(false),
+            finished: Mutex::new(None),
             standby_is_idle: AtomicBool::new(false),
             start,
             spin,
@@ -159,13 +180,12 @@ impl<R: Replicas> Shared<R> {
 
     /// The main thread.
     fn run(&self, standby: &std::thread::Thread) {
-        let spin = self.spin.as_nanos() as u64;
-        let mut worked_at = 0;
+        let mut spin = Spin::new(nanos(self.spin));
         let mut held = self.lock();
         while let Some(replicas) = held.as_mut() {
             let clock = Clock::read(self.start);
             let now = clock.now.0;
-            let mut busy = replicas.begin_turn(clock);
+            let mut busy = self.begin_turn(replicas, clock);
 
             while let Some(mut task) = held.as_mut().and_then(R::next_task) {
                 held = self.execute(held, standby, || R::run(&mut task));
@@ -183,25 +203,47 @@ impl<R: Replicas> Shared<R> {
                 replicas.stop();
                 return;
             }
-            if let Some(front_end) = self.front_end_with_work() {
+
+            // Replies precede the fsync.
+            let mut busy = turn.busy;
+            if let Some(front_end) = self.front_end_with_work(replicas) {
                 held = self.execute(held, standby, || front_end.run());
-                worked_at = now;
-            } else if turn.busy {
-                worked_at = now;
-            } else if now.saturating_sub(worked_at) >= spin {
-                replicas.park(self.until(turn), &|| false);
-            } else {
-                std::hint::spin_loop();
+                busy = true;
+            }
+            if let Some(flush) = held.as_mut().and_then(R::take_flush) {
+                self.is_flushing.store(true, Ordering::SeqCst);
+                held = self.execute(held, standby, || flush.run());
+                self.is_flushing.store(false, Ordering::SeqCst);
+                busy = true;
+            }
+
+            if busy {
+                spin.on_work(clock.now);
+            } else if spin.continues(clock.now) {
+                // The awaited client or peer may need this core.
+                std::thread::yield_now();
+            } else if let Some(replicas) = held.as_mut() {
+                replicas.park(self.until(turn), &|| self.finished().is_some());
             }
         }
+    }
+
+    fn finished(&self) -> MutexGuard<'_, Option<R::Task>> {
+        self.finished.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn begin_turn(&self, replicas: &mut R, clock: Clock) -> bool {
+        let busy = replicas.begin_turn(clock);
+        let finished = self.finished().take();
+        finished.map(|task| replicas.complete(task)).is_some() || busy
     }
 
     fn until(&self, turn: Turn) -> Duration {
         Duration::from_nanos(turn.next.0.saturating_sub(self.start.elapsed().as_nanos() as u64))
     }
 
-    fn front_end_with_work(&self) -> Option<&dyn FrontEnd> {
-        self.front_end.as_deref().filter(|front_end| front_end.poll())
+    fn front_end_with_work(&self, replicas: &mut R) -> Option<&dyn FrontEnd> {
+        self.front_end.as_deref().filter(|front_end| front_end.poll(replicas.take_readable()))
     }
 
     /// Runs a task without holding the replicas, so that the standby thread can take them.
@@ -261,20 +303,33 @@ impl<R: Replicas> Shared<R> {
     }
 
     /// Runs turns until the main thread has completed the task with this number.
-    fn take_over(&self, task: u64) {
-        let is_completed = || self.tasks.load(Ordering::SeqCst) != task;
-        let Ok(mut held) = self.replicas.try_lock() else { return };
-        while let Some(replicas) = held.as_mut().filter(|_| !is_completed()) {
-            let busy = replicas.begin_turn(Clock::read(self.start));
+    fn take_over(&self, number: u64) {
+        let is_completed = || self.tasks.load(Ordering::SeqCst) != number;
+        while !is_completed() {
+            let Ok(mut held) = self.replicas.try_lock() else { return };
+            let Some(replicas) = held.as_mut() else { return };
+            let busy = self.begin_turn(replicas, Clock::read(self.start));
             let turn = replicas.end_turn(busy);
             if replicas.is_stopping() {
                 replicas.stop();
                 drop(held);
                 return self.discard();
             }
-            if let Some(front_end) = self.front_end_with_work() {
-                front_end.delegate();
-            } else if !turn.busy {
+
+            // The sync thread takes over a flush that is dropped.
+            drop(replicas.take_flush());
+            let front_end = self.front_end_with_work(replicas);
+            front_end.inspect(|front_end| front_end.delegate());
+
+            // A disk that hangs must not stop the state machine: the other replicas commit.
+            if self.is_flushing.load(Ordering::SeqCst)
+                && let Some(mut task) = replicas.next_task()
+            {
+                drop(held);
+                R::run(&mut task);
+                *self.finished() = Some(task);
+                self.waker.wake();
+            } else if !turn.busy && front_end.is_none() {
                 replicas.park(self.until(turn), &is_completed);
             }
         }

@@ -11,7 +11,10 @@ use std::os::fd::AsFd;
 /// same thread.
 pub trait FrontEnd: AsFd + Debug + Send + Sync {
     /// Collects events without blocking. Returns whether there is work.
-    fn poll(&self) -> bool;
+    ///
+    /// `is_readable` is false if the descriptor has had no new input since the last call. That
+    /// saves a system call, unless the last call left input behind.
+    fn poll(&self, is_readable: bool) -> bool;
 
     /// Does some of the work on this thread. The next turn waits for it, so it should return within
     /// a millisecond.

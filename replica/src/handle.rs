@@ -167,6 +167,15 @@ impl Handle {
         self.shared.stopped.load(Ordering::Acquire)
     }
 
+    /// Resolves when the replica's thread has ended.
+    pub async fn stopped(&self) {
+        // Created before the check, so that no notification is missed.
+        let notified = self.shared.on_stop.notified();
+        if !self.is_stopped() {
+            notified.await;
+        }
+    }
+
     /// The known leader. Cheaper than [`Handle::status`].
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {

@@ -117,8 +117,8 @@ impl std::fmt::Debug for ShardWaker {
 }
 
 impl HostRunner {
-    /// Starts the thread over the links of `multiplexer`. It spins for `spin` after its last work
-    /// before it blocks.
+    /// Starts the thread over the links of `multiplexer`. For `spin`, see
+    /// [`crate::NodeOptions::spin`].
     ///
     /// # Errors
     /// When the system cannot create a thread.

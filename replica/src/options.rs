@@ -9,6 +9,8 @@ use std::time::Duration;
 
 /// Default of [`NodeOptions::requests_max`].
 pub const REQUESTS_MAX: usize = 65_536;
+/// Default of [`NodeOptions::spin`].
+pub const SPIN: Duration = Duration::from_micros(100);
 
 /// Largest value of `clock_drift_ppm`.
 const CLOCK_DRIFT_PPM_MAX: u32 = 500_000;
@@ -70,9 +72,9 @@ pub struct NodeOptions {
     /// Bandwidth limit for checkpoints in bytes per second, reads and writes together; 0 for no
     /// limit.
     pub checkpoint_bytes_per_second: u64,
-    /// Time that the replica's thread spins after its last work before it blocks. The default suits
-    /// a library whose user has dedicated a core; `quorate serve` sets 0, since its replicas
-    /// usually share their cores.
+    /// Longest time that the replica's thread polls for work before it blocks; zero disables
+    /// polling. The thread yields its core meanwhile, and blocks at once while most waits are
+    /// longer.
     pub spin: Duration,
 }
 
@@ -172,7 +174,7 @@ impl NodeOptions {
             checkpoints_kept: 2,
             log_tail_bytes: 64 << 20,
             checkpoint_bytes_per_second: 64 << 20,
-            spin: Duration::from_micros(20),
+            spin: SPIN,
         }
     }
 

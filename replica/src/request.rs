@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{
     AtomicBool, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence,
 };
-use tokio::sync::broadcast;
+use tokio::sync::{Notify, broadcast};
 
 /// Maximum number of payload bytes in the request queue.
 pub const REQUEST_BYTES_MAX: usize = 512 << 20;
@@ -160,6 +160,8 @@ pub(crate) struct Shared {
     pub(crate) parked: AtomicBool,
     pub(crate) stopping: AtomicBool,
     pub(crate) stopped: AtomicBool,
+    /// Notifies all waiters when `stopped` is set.
+    pub(crate) on_stop: Notify,
     /// Newest slot whose replies clients may have seen.
     pub(crate) applied: AtomicU64,
     /// Application tag in the rows of this replica.
@@ -198,6 +200,7 @@ impl Shared {
             parked: AtomicBool::new(false),
             stopping: AtomicBool::new(false),
             stopped: AtomicBool::new(false),
+            on_stop: Notify::new(),
             applied: AtomicU64::new(0),
             app_tag: AtomicU32::new(0),
             leader: AtomicU16::new(0),
@@ -257,6 +260,7 @@ impl Shared {
             ..before
         });
         self.stopped.store(true, Ordering::Release);
+        self.on_stop.notify_waiters();
         self.reject_queued();
     }
 

@@ -1,11 +1,13 @@
 //! A replica with threads of its own.
 
 use crate::clock::Clock;
-use crate::driver::{Driver, Replicas};
+use crate::driver::{Driver, Replicas, TAKEOVER_MAX};
 use crate::front_end::FrontEnd;
 use crate::handle::Handle;
 use crate::node::{Node, Task, Turn};
+use crate::options::nanos;
 use crate::request::Shared;
+use quorate_pmem_log::Flush;
 use quorate_transport::Wake;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -19,7 +21,7 @@ pub struct Runner {
 }
 
 impl Runner {
-    /// Starts the threads. The main one spins for `spin` after its last work before it blocks.
+    /// Starts the threads. For `spin`, see [`crate::NodeOptions::spin`].
     ///
     /// # Errors
     /// When the system cannot create a thread.
@@ -41,6 +43,7 @@ impl Runner {
         }
         let handle = node.handle();
         node.drive_checkpoints();
+        node.allow_flush_in_place(nanos(TAKEOVER_MAX));
         let start = Instant::now();
         node.shared().lease_reads.set_start(start);
 
@@ -115,6 +118,14 @@ impl Replicas for Single {
     fn end_turn(&mut self, busy: bool) -> Turn {
         let turn = self.node.end_turn(busy);
         Turn { busy: turn.busy || !self.stop_guard.0.requests.is_empty(), ..turn }
+    }
+
+    fn take_flush(&mut self) -> Option<Flush> {
+        self.node.take_flush()
+    }
+
+    fn take_readable(&mut self) -> bool {
+        self.node.transport().take_readable()
     }
 
     fn park(&mut self, timeout: Duration, interrupted: &dyn Fn() -> bool) {

@@ -80,7 +80,8 @@ pub(crate) struct Stages {
     next_at: Nanos,
     /// Microseconds, in the order of [`Stage::ALL`].
     recent: [VecDeque<u64>; Stage::ALL.len()],
-    pub(crate) latencies: BTreeMap<Stage, StageLatency>,
+    /// Without the percentiles.
+    totals: BTreeMap<Stage, StageLatency>,
 }
 
 impl Stages {
@@ -114,6 +115,19 @@ impl Stages {
         self.sample = None;
     }
 
+    /// The latencies of the stages that a sample has reached.
+    pub(crate) fn latencies(&self) -> BTreeMap<Stage, StageLatency> {
+        let mut latencies = self.totals.clone();
+        for (stage, latency) in &mut latencies {
+            let mut recent = Vec::from(self.recent[*stage as usize].clone());
+            let count = recent.len();
+            let rank = |percent: usize| (count * percent).div_ceil(100) - 1;
+            latency.p50 = *recent.select_nth_unstable(rank(50)).1;
+            latency.p99 = *recent.select_nth_unstable(rank(99)).1;
+        }
+        latencies
+    }
+
     fn record(&mut self) {
         let Some(sample) = self.sample.take() else { return };
         for (stage, reached_at) in Stage::ALL.into_iter().zip(sample.reached_at) {
@@ -124,13 +138,7 @@ impl Stages {
             recent.truncate(RECENT_SAMPLES - 1);
             recent.push_front(micros);
 
-            let sorted = &mut [0; RECENT_SAMPLES][..recent.len()];
-            sorted.copy_from_slice(recent.make_contiguous());
-            sorted.sort_unstable();
-            let percentile = |percent: usize| sorted[(sorted.len() * percent).div_ceil(100) - 1];
-
-            let latency = self.latencies.entry(stage).or_default();
-            (latency.p50, latency.p99) = (percentile(50), percentile(99));
+            let latency = self.totals.entry(stage).or_default();
             latency.count += 1;
             latency.buckets.record(micros);
         }
@@ -156,9 +164,9 @@ mod tests {
         (0..2_000).for_each(|millis| write(&mut stages, millis, 900));
         (2_000..3_000).for_each(|millis| write(&mut stages, millis, millis / 10));
 
-        let persisted = stages.latencies[&Stage::Persisted];
+        let persisted = stages.latencies()[&Stage::Persisted];
         assert_eq!((persisted.count, persisted.p50, persisted.p99), (300, 249, 298));
-        assert_eq!(stages.latencies[&Stage::Replied].p99, 20);
-        assert!(!stages.latencies.contains_key(&Stage::Voted));
+        assert_eq!(stages.latencies()[&Stage::Replied].p99, 20);
+        assert!(!stages.latencies().contains_key(&Stage::Voted));
     }
 }

@@ -7,7 +7,7 @@ mod busy_application;
 mod checkpoint;
 mod cluster;
 mod commit_notice;
-mod full_disk;
+mod disk;
 mod host;
 mod host_members;
 mod new_leader;

@@ -67,10 +67,8 @@ pub struct ReplicaConfig {
     pub tls_key: Option<PathBuf>,
     /// PEM file with the CAs that sign the certificates of the replicas.
     pub tls_ca: Option<PathBuf>,
-    /// Microseconds that the replica's thread spins before it blocks: 20 to 50 for low latency on
-    /// a dedicated core. The default is 0, unlike that of [`NodeOptions::spin`], since the replicas
-    /// of a server usually share their cores.
-    #[serde(default)]
+    /// [`NodeOptions::spin`] in microseconds.
+    #[serde(default = "default_spin_us")]
     pub spin_us: u64,
     /// Join an existing cluster instead of bootstrapping one. The replica is idle until it is added
     /// with `quorate member add`. `members` lists it and some members of that cluster.
@@ -303,6 +301,12 @@ fn is_false(value: &bool) -> bool {
 
 fn default_durability() -> String {
     "file".into()
+}
+
+/// The default of [`ReplicaConfig::spin_us`].
+#[must_use]
+pub const fn default_spin_us() -> u64 {
+    quorate::SPIN.as_micros() as u64
 }
 
 fn default_segment_bytes() -> u64 {

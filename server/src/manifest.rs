@@ -148,7 +148,7 @@ impl Manifest {
                 tls_certificate: None,
                 tls_key: None,
                 tls_ca: None,
-                spin_us: 0,
+                spin_us: crate::config::default_spin_us(),
                 join: false,
                 witness: false,
                 segment_bytes: quorate::SEGMENT_BYTES,

@@ -101,7 +101,7 @@ async fn run(config: &Config, stop_with_stdin: bool) -> Result<()> {
     let stop = async {
         tokio::select! {
             _ = stop => {}
-            () = failure(&handle) => {}
+            () = handle.stopped() => tracing::error!("the replica's thread ended"),
         }
         notify_supervisor(NotifyState::Stopping);
     };
@@ -258,13 +258,14 @@ pub(crate) fn replicate_over(
 }
 
 /// The file that all replicas of this user share. Its name has the PID namespace, since processes
-/// of another one, such as a container, cannot be reached.
+/// of another one, such as a container, cannot be reached. It has the format, since the file
+/// outlasts an upgrade; replicas with different files use TCP.
 #[cfg(feature = "shm")]
 fn shared_memory_file() -> PathBuf {
     use std::os::unix::fs::MetadataExt;
     let user = rustix::process::getuid().as_raw();
     let namespace = std::fs::metadata("/proc/self/ns/pid").map_or(0, |file| file.ino());
-    format!("/dev/shm/quorate-{user}-{namespace}").into()
+    format!("/dev/shm/quorate-{user}-{namespace}-{}", quorate::SHARED_MEMORY_FORMAT).into()
 }
 
 fn start_replica(
@@ -412,14 +413,6 @@ fn stop_request(stop_with_stdin: bool) -> io::Result<impl Future<Output = ()>> {
     })
 }
 
-/// Waits for a panic of the replica's thread.
-async fn failure(handle: &Handle) {
-    while !handle.is_stopped() {
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    tracing::error!("the replica's thread ended");
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -449,9 +442,7 @@ mod tests {
         finish(start(|| true)).await.expect("a replica that runs can be stopped");
 
         let replica = start(|| panic!("a defect"));
-        while !replica.handle().is_stopped() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        replica.handle().stopped().await;
         let error = finish(replica).await.expect_err("its thread is gone");
         assert!(error.to_string().contains("panicked"), "{error}");
     }

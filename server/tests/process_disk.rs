@@ -154,6 +154,8 @@ fn write_times(name: &str, slow: &[u16]) -> Vec<Duration> {
         let mut client = Client::new(&cluster.address(1));
         wait("slow disks", PATIENCE, || {
             assert!(client.insist("SET warm up").is_ok());
+            // With reads in between, all fsyncs are those of one thread.
+            client.insist("GET warm");
             // On a busy machine, a healthy fsync can be slow too: the count must also be reached.
             let begun = |node: &u16| {
                 let report = cluster.report(*node);

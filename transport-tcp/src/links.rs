@@ -35,6 +35,29 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
 impl TcpTransport {
+    pub(crate) fn dial_soon(&mut self, index: usize) {
+        if self.local < self.peers[index].id {
+            return;
+        }
+        for channel in CHANNELS {
+            let slot = self.peers[index].channel(channel);
+            if slot.connection.is_none() && slot.ready.is_none() {
+                slot.dial = Dial::Waiting(Instant::now());
+            }
+        }
+        self.unsettled = true;
+    }
+
+    /// Restarts pending name resolutions after peers were added or removed: their answers identify
+    /// peers by index.
+    pub(crate) fn restart_resolutions(&mut self) {
+        for slot in self.peers.iter_mut().flat_map(|peer| &mut peer.channels) {
+            if let Dial::Resolving(_) = slot.dial {
+                slot.dial = Dial::Waiting(Instant::now());
+            }
+        }
+    }
+
     /// Brings up the channels whose greeting was completed in an earlier poll, and reports them.
     pub(crate) fn promote(&mut self, events: &mut Vec<Event>) {
         for peer in &mut self.peers {

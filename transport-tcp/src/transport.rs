@@ -7,7 +7,7 @@ use crate::receiver::ReceiveError;
 use crate::resolver::Resolver;
 use crate::wire::{HEADER_BYTES, SIDE_MESSAGE_BYTES_MAX};
 use crate::{BindError, Secret, Statistics, TcpOptions, Tls, tokens};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use mio::net::TcpListener;
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll};
@@ -28,6 +28,9 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of readiness events per system call.
 const EVENTS_MAX: usize = 256;
+/// Time after an event in which one poll needs no system call. It follows the turn that processed
+/// the event, and rarely finds another.
+const RECENT_EVENT: Duration = Duration::from_micros(100);
 /// Maximum length of a write: the capacity of a send queue.
 const WRITE_BYTES_MAX: usize = SEND_QUEUE_BYTES_MAX - HEADER_BYTES;
 
@@ -41,6 +44,18 @@ pub(crate) struct Poller {
     polled: bool,
     /// All of these events concerned watched descriptors.
     only_watched: bool,
+    /// When the last system call returned events, unless a poll has relied on that already.
+    event_at: Option<Instant>,
+    /// See [`Transport::take_readable`].
+    source_is_readable: bool,
+}
+
+impl Poller {
+    /// Whether this poll must collect readiness events.
+    fn take_due(&mut self) -> bool {
+        !std::mem::take(&mut self.polled)
+            && self.event_at.take().is_none_or(|at| at.elapsed() >= RECENT_EVENT)
+    }
 }
 
 /// The listener, and connections of peers that are not identified yet.
@@ -125,6 +140,8 @@ impl TcpTransport {
                 waker,
                 polled: false,
                 only_watched: false,
+                event_at: None,
+                source_is_readable: false,
             },
             acceptor: Acceptor {
                 listener,
@@ -253,29 +270,6 @@ impl TcpTransport {
         self.peers.iter().position(|entry| entry.id == peer)
     }
 
-    fn dial_soon(&mut self, index: usize) {
-        if self.local < self.peers[index].id {
-            return;
-        }
-        for channel in CHANNELS {
-            let slot = self.peers[index].channel(channel);
-            if slot.connection.is_none() && slot.ready.is_none() {
-                slot.dial = Dial::Waiting(Instant::now());
-            }
-        }
-        self.unsettled = true;
-    }
-
-    /// Restarts pending name resolutions after peers were added or removed: their answers identify
-    /// peers by index.
-    fn restart_resolutions(&mut self) {
-        for slot in self.peers.iter_mut().flat_map(|peer| &mut peer.channels) {
-            if let Dial::Resolving(_) = slot.dial {
-                slot.dial = Dial::Waiting(Instant::now());
-            }
-        }
-    }
-
     /// Collects readiness events from the system.
     fn wait(&mut self, timeout: Duration) {
         self.poller.only_watched = false;
@@ -287,6 +281,7 @@ impl TcpTransport {
         let readiness = std::mem::replace(&mut self.poller.readiness, Events::with_capacity(0));
         let watched = |event: &mio::event::Event| event.token() == tokens::WATCHED;
         self.poller.only_watched = !readiness.is_empty() && readiness.iter().all(watched);
+        self.poller.event_at = (!readiness.is_empty()).then(Instant::now);
         for event in &readiness {
             match event.token() {
                 tokens::WAKER => {
@@ -294,7 +289,8 @@ impl TcpTransport {
                     self.unsettled |= self.resolver.is_some();
                 }
                 // The caller checks its own descriptors.
-                tokens::WATCHED | tokens::WAKING => {}
+                tokens::WATCHED => {}
+                tokens::WAKING => self.poller.source_is_readable = true,
                 tokens::LISTENER => {
                     self.acceptor.is_ready = true;
                     self.unsettled = true;
@@ -478,6 +474,10 @@ impl Transport for TcpTransport {
         self.regions.copy_out(region, offset, into);
     }
 
+    fn append_out(&self, region: RegionId, offset: usize, length: usize, into: &mut BytesMut) {
+        self.regions.append_out(region, offset, length, into);
+    }
+
     fn load(&self, region: RegionId, offset: usize) -> u64 {
         self.regions.load(region, offset)
     }
@@ -539,7 +539,7 @@ impl Transport for TcpTransport {
             self.promote(events);
         }
 
-        if !std::mem::take(&mut self.poller.polled) {
+        if self.poller.take_due() {
             self.wait(Duration::ZERO);
         }
 
@@ -587,6 +587,10 @@ impl Transport for TcpTransport {
     fn wake_on(&mut self, source: BorrowedFd<'_>) -> io::Result<()> {
         let registry = self.poller.poll.registry();
         registry.register(&mut SourceFd(&source.as_raw_fd()), tokens::WAKING, Interest::READABLE)
+    }
+
+    fn take_readable(&mut self) -> bool {
+        std::mem::take(&mut self.poller.source_is_readable)
     }
 
     fn hints(&self) -> bool {

@@ -17,7 +17,7 @@
 //!   still arrive late and overwrite newer bytes: a writer must detect that a record is not
 //!   consumed.
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use quorate_consensus::{Incarnation, NodeId};
 use std::fmt;
 use std::io;
@@ -296,6 +296,14 @@ pub trait Transport: Send {
     /// If the range is not inside the region.
     fn copy_out(&self, region: RegionId, offset: usize, into: &mut [u8]);
 
+    /// As [`Transport::copy_out`], but appends `length` bytes to `into`. A transport may override
+    /// it to avoid zeroing them first.
+    fn append_out(&self, region: RegionId, offset: usize, length: usize, into: &mut BytesMut) {
+        let start = into.len();
+        into.resize(start + length, 0);
+        self.copy_out(region, offset, &mut into[start..]);
+    }
+
     /// Loads an aligned little-endian word with acquire ordering: bytes that the same channel wrote
     /// before the word are visible to later reads.
     ///
@@ -341,6 +349,12 @@ pub trait Transport: Send {
     /// `Unsupported` if the transport does not block on descriptors, or the error of the system.
     fn wake_on(&mut self, _source: BorrowedFd<'_>) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
+    }
+
+    /// Whether a source of [`Transport::wake_on`] may have had new input since the last call, as
+    /// far as [`Transport::poll`] and [`Transport::park`] have seen.
+    fn take_readable(&mut self) -> bool {
+        true
     }
 
     /// Whether every write causes an [`Event::Written`]. If not, the caller must check its regions

@@ -8,8 +8,19 @@ pub use quorate_consensus::prng::Prng as Randomness;
 /// the channel do not match: this implements contract TC5.
 #[must_use]
 pub fn seeded_crc(incarnation: Incarnation, parts: &[&[u8]]) -> u32 {
-    let seed = crc32c::crc32c(&incarnation.0.to_le_bytes());
-    parts.iter().fold(seed, |crc, part| crc32c::crc32c_append(crc, part))
+    // Each call of the library costs more than the copy of a row or a header.
+    let mut start = [0; 128];
+    start[..8].copy_from_slice(&incarnation.0.to_le_bytes());
+    let (mut length, mut rest) = (8, parts);
+    while let [part, others @ ..] = rest
+        && let Some(place) = start.get_mut(length..length + part.len())
+    {
+        place.copy_from_slice(part);
+        (length, rest) = (length + part.len(), others);
+    }
+
+    let crc = crc32c::crc32c(&start[..length]);
+    rest.iter().fold(crc, |crc, part| crc32c::crc32c_append(crc, part))
 }
 
 /// Hashes three words into one: the finalizer of `SplitMix64` (Steele, Lea, Flood, "Fast splittable
@@ -36,4 +47,19 @@ pub(crate) fn word64(bytes: &[u8], at: usize) -> u64 {
     let mut word = [0; 8];
     word.copy_from_slice(&bytes[at..at + 8]);
     u64::from_le_bytes(word)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seeded_checksum_is_that_of_all_bytes_wherever_they_are_split() {
+        let bytes: Vec<u8> = (0..=255).collect();
+        let incarnation = Incarnation(word64(&bytes, 0));
+        for split in 8..bytes.len() {
+            let parts = [&bytes[8..split], &bytes[split..255], &bytes[255..]];
+            assert_eq!(seeded_crc(incarnation, &parts), crc32c::crc32c(&bytes), "{split}");
+        }
+    }
 }

@@ -1,6 +1,7 @@
 //! Regions in ordinary memory, for transports whose receiving end copies the bytes itself.
 
 use crate::{RegionError, RegionId};
+use bytes::BytesMut;
 use memmap2::MmapMut;
 use quorate_consensus::NodeId;
 use std::collections::BTreeMap;
@@ -194,6 +195,21 @@ impl RegionTable {
         match self.memory(region) {
             Memory::Own(bytes) => into.copy_from_slice(&bytes[offset..offset + into.len()]),
             Memory::Lent(memory) => memory.copy_out(offset, into),
+        }
+    }
+
+    /// See [`crate::Transport::append_out`].
+    ///
+    /// # Panics
+    /// If the range is not inside the region.
+    pub fn append_out(&self, region: RegionId, offset: usize, length: usize, into: &mut BytesMut) {
+        match self.memory(region) {
+            Memory::Own(bytes) => into.extend_from_slice(&bytes[offset..offset + length]),
+            Memory::Lent(memory) => {
+                let start = into.len();
+                into.resize(start + length, 0);
+                memory.copy_out(offset, &mut into[start..]);
+            }
         }
     }
 

@@ -11,6 +11,7 @@ mod checkpoints;
 mod clients;
 mod events;
 mod health;
+mod in_place;
 mod inbox;
 mod log;
 mod outbox;

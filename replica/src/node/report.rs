@@ -46,7 +46,7 @@ pub(super) fn initial_status(options: &NodeOptions, log: &Log, metrics: &Metrics
         log: log.statistics(),
         checkpoints: CheckpointStatus::default(),
         latencies: metrics.histograms.latencies(),
-        stages: metrics.stages.latencies.clone(),
+        stages: metrics.stages.latencies(),
         batch_commands: metrics.histograms.batch.quantiles(),
     }
 }

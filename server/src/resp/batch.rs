@@ -10,6 +10,9 @@ use bytes::BytesMut;
 /// Batches of store commands in a row after which a connection moves to the replica's thread. A
 /// move costs about as much as one batch gains.
 pub(super) const STREAK_MIN: u8 = 8;
+/// Longest batch of a streak. To receive and copy more takes much longer than a thread switch, and
+/// other threads do it while the replica's thread continues.
+const STREAK_BYTES_MAX: usize = 256 << 10;
 
 /// The source of a part of the batch's replies, in order.
 #[derive(Debug)]
@@ -76,6 +79,12 @@ impl Batch {
     /// Whether the connection belongs on the replica's thread.
     pub(super) fn has_streak(&self) -> bool {
         self.streak >= STREAK_MIN
+    }
+
+    /// Counts this batch of store commands. A long one ends the streak.
+    pub(super) fn extend_streak(&mut self) {
+        let is_short = self.commands.len() <= STREAK_BYTES_MAX;
+        self.streak = if is_short { self.streak.saturating_add(1) } else { 0 };
     }
 
     /// Resets the streak. Returns whether the connection has to leave the replica's thread.

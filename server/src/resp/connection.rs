@@ -121,7 +121,7 @@ where
         while condition(&self.batch) {
             let needs_input = self.fill_batch();
             if self.batch.has_commands() && self.session.subscriber.is_none() {
-                self.batch.streak = self.batch.streak.saturating_add(1);
+                self.batch.extend_streak();
             }
             self.execute_batch().await?;
             self.session.watch_changes(self.backend.broker(), &mut self.output).await;

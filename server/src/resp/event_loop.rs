@@ -39,7 +39,7 @@ thread_local! {
 /// Connections on the replica's thread.
 #[derive(Debug)]
 pub struct EventLoop {
-    poller: Mutex<(mio::Poll, Events)>,
+    poller: Mutex<Poller>,
     registry: Registry,
     waker: mio::Waker,
     /// Indexed by descriptor.
@@ -47,6 +47,14 @@ pub struct EventLoop {
     /// Tasks that can continue, at most one per connection.
     ready: Mutex<VecDeque<Runnable>>,
     runtime: Handle,
+}
+
+#[derive(Debug)]
+struct Poller {
+    poll: mio::Poll,
+    events: Events,
+    /// The last system call may have left events behind.
+    has_more: bool,
 }
 
 /// What the events of a socket have reported.
@@ -68,11 +76,11 @@ impl EventLoop {
     /// # Errors
     /// If the process has no descriptors left.
     pub fn new(runtime: Handle) -> io::Result<Arc<Self>> {
-        let poll = mio::Poll::new()?;
+        let (poll, events) = (mio::Poll::new()?, Events::with_capacity(EVENTS_MAX));
         Ok(Arc::new(Self {
             registry: poll.registry().try_clone()?,
             waker: mio::Waker::new(poll.registry(), WAKER)?,
-            poller: Mutex::new((poll, Events::with_capacity(EVENTS_MAX))),
+            poller: Mutex::new(Poller { poll, events, has_more: false }),
             sockets: Mutex::default(),
             ready: Mutex::default(),
             runtime,
@@ -128,7 +136,7 @@ impl AsFd for EventLoop {
 }
 
 impl FrontEnd for EventLoop {
-    fn poll(&self) -> bool {
+    fn poll(&self, is_readable: bool) -> bool {
         POLLS.set(true);
         let mut sockets = lock(&self.sockets);
         // A follower may never have a client.
@@ -136,15 +144,18 @@ impl FrontEnd for EventLoop {
             return false;
         }
 
-        let (poll, events) = &mut *lock(&self.poller);
-        let is_interrupted = poll.poll(events, Some(Duration::ZERO)).is_err();
-        for event in events.iter() {
-            let Some(socket) = sockets.get_mut(event.token().0) else { continue };
-            socket.is_readable |= event.is_readable();
-            socket.is_closed |= event.is_read_closed() || event.is_error();
-            socket.task.iter().for_each(Waker::wake_by_ref);
+        let Poller { poll, events, has_more } = &mut *lock(&self.poller);
+        if is_readable || *has_more {
+            let is_interrupted = poll.poll(events, Some(Duration::ZERO)).is_err();
+            *has_more = is_interrupted || events.iter().count() == EVENTS_MAX;
+            for event in events.iter() {
+                let Some(socket) = sockets.get_mut(event.token().0) else { continue };
+                socket.is_readable |= event.is_readable();
+                socket.is_closed |= event.is_read_closed() || event.is_error();
+                socket.task.iter().for_each(Waker::wake_by_ref);
+            }
         }
-        is_interrupted || !events.is_empty() || !lock(&self.ready).is_empty()
+        *has_more || !lock(&self.ready).is_empty()
     }
 
     fn run(&self) {

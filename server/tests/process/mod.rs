@@ -525,7 +525,7 @@ pub fn config(ports: &Ports, home: &Path, node: u16, durability: &str) -> Config
             tls_certificate: None,
             tls_key: None,
             tls_ca: None,
-            spin_us: 0,
+            spin_us: quorate_server::config::default_spin_us(),
             join: false,
             witness: false,
             segment_bytes: 16 << 20,

@@ -7,7 +7,7 @@ use std::path::Path;
 
 /// The calls in the source: file, call, number of calls, and their sites.
 const CALLS: [(&str, &str, usize, &[&str]); 14] = [
-    ("worker.rs", ".persist(", 1, &["a batch"]),
+    ("group.rs", ".persist(", 1, &["a batch"]),
     ("log.rs", ".persist(", 1, &["a batch"]),
     // The default implementation of `adopt`.
     ("medium.rs", ".persist(", 1, &[]),
@@ -65,7 +65,8 @@ fn every_call_that_makes_something_durable_is_a_site_of_the_explorer() {
 }
 
 #[test]
-fn no_crash_recovers_to_a_wrong_log_and_every_mutant_does() {
+#[ignore = "over 15 seconds: `.ci/run long`"]
+fn long_no_crash_recovers_to_a_wrong_log_and_every_mutant_does() {
     let listed: BTreeSet<_> = CALLS.iter().flat_map(|call| call.3).copied().collect();
     let mut met = BTreeSet::new();
     for (subject, operations, nest_every) in

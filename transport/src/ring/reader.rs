@@ -240,8 +240,8 @@ impl RingReader {
         }
 
         if length >= OWN_MEMORY_BYTES {
-            let mut own = BytesMut::zeroed(length);
-            transport.copy_out(self.region, offset, &mut own);
+            let mut own = BytesMut::with_capacity(length);
+            transport.append_out(self.region, offset, length, &mut own);
             return own.freeze();
         }
 
@@ -250,8 +250,7 @@ impl RingReader {
             self.arena = BytesMut::with_capacity(ARENA_CHUNK_BYTES);
         }
 
-        self.arena.resize(length, 0);
-        transport.copy_out(self.region, offset, &mut self.arena);
+        transport.append_out(self.region, offset, length, &mut self.arena);
         self.arena.split().freeze()
     }
 

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 const DIMENSIONS: [(&str, &[u64]); 4] = [
     ("limits.batch_bytes_max", &[4 << 10, 32 << 10, 1 << 20]),
     ("limits.window_bytes_max", &[64 << 10, 1 << 20]),
-    ("replica.spin_us", &[10, 50]),
+    ("replica.spin_us", &[0, 30, 300]),
     ("client.threads", &[1, 2, 4]),
 ];
 /// Fewer turns than for a row leave time for more configurations.
