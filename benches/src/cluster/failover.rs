@@ -192,7 +192,8 @@ impl Run {
 
     fn transfer_leadership(&mut self) -> Result<()> {
         let leader = self.wait_until_stable()?;
-        self.acknowledgements.with(Vec::clear);
+        // The last one remains: a gap may have begun already.
+        self.acknowledgements.with(|all| drop(all.drain(..all.len().saturating_sub(1))));
         thread::sleep(SPAN + Duration::from_millis(20));
 
         let to = leader % self.cluster.manifest.replicas + 1;
