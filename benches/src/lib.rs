@@ -10,7 +10,8 @@ pub mod log;
 use bytes::Bytes;
 use quorate_consensus::{Accept, Nanos, Paxos, PersistNumber, Value, ValueKind};
 
-/// Three cores that exchange messages without delay. Every persist completes at once.
+/// Three cores that exchange messages without delay. Every persist completes at once. No
+/// time passes after the election, so that no timer runs.
 #[derive(Debug)]
 pub struct CorePump {
     cores: Vec<Paxos>,
@@ -37,6 +38,7 @@ impl CorePump {
             Self { persisted: vec![0; 3], cores, now: Nanos(0), accept: Accept::default() };
 
         for _ in 0..10_000 {
+            pump.cores.iter_mut().for_each(|core| core.on_time(pump.now));
             pump.step();
             if pump.cores[0].is_leader() && pump.cores[0].can_propose() {
                 return pump;
@@ -70,7 +72,6 @@ impl CorePump {
     /// Runs each core once and delivers its messages.
     fn step(&mut self) {
         for index in 0..self.cores.len() {
-            self.cores[index].on_time(self.now);
             self.persist(index);
             self.deliver(index);
             while let Some((slot, _)) = self.cores[index].next_to_apply() {

@@ -84,6 +84,8 @@ pub(crate) struct Shared<'a> {
     pub(crate) statistics: &'a mut Statistics,
     /// A request without a completion for this long ends the epoch.
     pub(crate) stall_timeout: Duration,
+    /// A recent reading of the clock, for timeouts.
+    pub(crate) now: Instant,
 }
 
 /// Buffers that are reused by every call.
@@ -248,7 +250,7 @@ impl Link {
         let peer_state = self.mailbox.memory().load(mailbox::STATE);
         let may_wake = self.wakeups.peer_accepts(peer_state);
         let wakeup_due = may_wake && self.wakeups.unannounced_writes();
-        let idle = self.in_flight.is_empty() && self.idle_since.elapsed() >= PULSE_INTERVAL;
+        let idle = self.in_flight.is_empty() && shared.now - self.idle_since >= PULSE_INTERVAL;
         if self.sends.is_empty() && !wakeup_due && !self.wakeups.state_due() && !idle {
             return Ok(());
         }
@@ -371,7 +373,7 @@ impl Link {
             }
         }
 
-        let oldest = self.in_flight.front().map(|posted| posted.at.elapsed());
+        let oldest = self.in_flight.front().map(|posted| shared.now - posted.at);
         if let Some(age) = oldest.filter(|age| *age >= shared.stall_timeout) {
             return Err(Failure::unreachable(format!(
                 "no response from the peer's device for {} ms: check that UDP port 4791 (RoCE v2) \

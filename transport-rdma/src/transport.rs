@@ -23,9 +23,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// While no channel is being set up, TCP and device events are checked on one in this many polls:
-/// each check is a system call, and a completion queue needs none.
-const POLLS_PER_FULL_POLL: u32 = 16;
+/// The clock is read on one in this many polls.
+const POLLS_PER_CLOCK: u32 = 16;
+/// While no channel is being set up, TCP and device events are checked at most this often: each
+/// check is a system call, and a completion queue needs none.
+const FULL_POLL_INTERVAL: Duration = Duration::from_micros(25);
 /// Number of polls without `park` after which the peers are informed that this end does not block.
 const BUSY_POLLS: u32 = 256;
 /// Maximum duration of `park`: peers check that this event loop turns.
@@ -55,6 +57,8 @@ pub struct RdmaTransport {
     pub(crate) side_messages: Vec<(NodeId, Bytes)>,
 
     polls: u32,
+    /// Time of the last full poll, or of the last step of `park`.
+    now: Instant,
     polls_since_park: u32,
     /// The next poll must check everything, not only completions.
     pub(crate) full_poll: bool,
@@ -92,6 +96,7 @@ impl RdmaTransport {
             side_messages: Vec::new(),
 
             polls: 0,
+            now: Instant::now(),
             polls_since_park: 0,
             full_poll: true,
         };
@@ -257,6 +262,7 @@ impl RdmaTransport {
                 staging,
                 statistics: &mut self.statistics,
                 stall_timeout: self.stall_timeout,
+                now: self.now,
             };
             let peer = &mut self.peers[index];
             let id = peer.id;
@@ -294,6 +300,12 @@ impl RdmaTransport {
                 self.fail(index, &failure);
             }
         }
+    }
+
+    fn is_full_poll_due(&self) -> bool {
+        self.full_poll
+            || self.polls.is_multiple_of(POLLS_PER_CLOCK)
+                && self.now.elapsed() >= FULL_POLL_INTERVAL
     }
 
     fn next_deadline(&self) -> Option<Instant> {
@@ -401,6 +413,7 @@ impl Transport for RdmaTransport {
                 staging,
                 statistics: &mut self.statistics,
                 stall_timeout: self.stall_timeout,
+                now: self.now,
             };
             let Some(link) = self.peers[index].link_mut() else { continue };
             if let Err(failure) = link.pump(&mut shared) {
@@ -417,8 +430,9 @@ impl Transport for RdmaTransport {
         self.begin_poll();
 
         self.polls = self.polls.wrapping_add(1);
-        if self.full_poll || self.polls.is_multiple_of(POLLS_PER_FULL_POLL) {
+        if self.is_full_poll_due() {
             let now = Instant::now();
+            self.now = now;
             self.tcp.poll(&mut self.tcp_events);
             self.process_tcp_events(now, events);
             let had_messages = self.process_side_messages(now, events);
@@ -458,6 +472,7 @@ impl Transport for RdmaTransport {
             // state of this end to the peers. Its completion ends `park`, so that the caller checks
             // the regions a last time before it blocks.
             let mut events = std::mem::take(&mut self.events);
+            self.now = Instant::now();
             done |= self.turn_links(&mut events);
             self.events = events;
             self.request_grants();

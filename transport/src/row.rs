@@ -147,6 +147,11 @@ impl RowReader {
 
     /// Returns the row and the ring position that the peer consumed, if the row is valid and new.
     pub fn poll(&mut self, transport: &dyn Transport) -> Option<(Row, u64)> {
+        // Most polls find nothing, and a word is cheaper to read than the row.
+        if transport.load(self.region, 8) <= self.sequence {
+            return None;
+        }
+
         let mut bytes = [0; ROW_BYTES];
         transport.copy_out(self.region, 0, &mut bytes);
         let (first, second) = bytes.split_at(LINE_BYTES);

@@ -173,7 +173,6 @@ impl Paxos {
         }
         let slot = self.append(value);
         self.acceptor.mark();
-        self.advance_commit();
         Some(slot)
     }
 
@@ -309,6 +308,10 @@ impl Paxos {
     /// leader's ballot (rule C2).
     pub(super) fn advance_commit(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
+        if leader.newest_slot() == self.commit_slot {
+            return self.confirm_reads();
+        }
+
         let (own_ballot, own_slot) = self.acceptor.vote();
         let own = if own_ballot == leader.ballot { own_slot } else { Slot::ZERO };
         let chosen = self.configurations.chosen_through(self.commit_slot, |member| {

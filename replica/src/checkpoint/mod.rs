@@ -18,6 +18,7 @@ use quorate_consensus::{Message, Nanos, NodeId, Slot};
 use quorate_pmem_log::{Checkpoint, CheckpointError, CheckpointId, CheckpointStore, Maintenance};
 use quorate_transport::Wake;
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -126,6 +127,8 @@ impl Queue {
 
 struct Shared {
     queue: Mutex<Queue>,
+    /// Whether the queue has results, so that most turns need no lock. Written under the lock.
+    has_results: AtomicBool,
     stopped: Condvar,
     wake: Arc<dyn Wake>,
 }
@@ -134,6 +137,14 @@ impl Shared {
     fn queue(&self) -> MutexGuard<'_, Queue> {
         // Poison can be ignored: a panic cannot leave the queue half-updated.
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn report(&self, done: Done) {
+        let mut queue = self.queue();
+        queue.done.push_back(done);
+        self.has_results.store(true, Ordering::Release);
+        drop(queue);
+        self.wake.wake();
     }
 }
 
@@ -156,8 +167,8 @@ impl CheckpointSteps {
         let read = |found| read_head(&mut store.reader(found).ok()?).ok();
         let head = store.installed().iter().rev().find_map(read);
 
-        let queue = Mutex::new(Queue::default());
-        let shared = Arc::new(Shared { queue, stopped: Condvar::new(), wake });
+        let (queue, has_results) = Default::default();
+        let shared = Arc::new(Shared { queue, has_results, stopped: Condvar::new(), wake });
         let worker = Worker::new(store, Arc::clone(&shared));
         (Self { shared, worker: Arc::new(Mutex::new(worker)) }, head)
     }
@@ -269,8 +280,13 @@ impl CheckpointSteps {
 
     /// The next result.
     pub(crate) fn poll(&self) -> Option<Done> {
+        if !self.shared.has_results.load(Ordering::Acquire) {
+            return None;
+        }
+
         let mut queue = self.shared.queue();
         let done = queue.done.pop_front();
+        self.shared.has_results.store(!queue.done.is_empty(), Ordering::Release);
         if let Some(Done::Blocks { .. }) = done {
             queue.reads -= 1;
         }

@@ -360,8 +360,7 @@ impl Worker {
     /// Publishes a result, after the new contents of the store.
     fn report(&self, done: Done) {
         self.publish_summary();
-        self.shared.queue().done.push_back(done);
-        self.shared.wake.wake();
+        self.shared.report(done);
     }
 
     fn publish_summary(&self) {

@@ -121,7 +121,18 @@ impl Links {
                 }
             }
         }
+        if busy {
+            self.ring_doorbell();
+        }
         busy
+    }
+
+    /// Starts one-sided writes now, so that the peer works during the rest of this turn. Where a
+    /// flush is a system call, one at the end of the turn is cheaper.
+    fn ring_doorbell(&mut self) {
+        if !self.transport.hints() {
+            self.transport.flush();
+        }
     }
 
     /// Sends the next record to a follower, if there is one, and returns its last slot.
@@ -157,12 +168,17 @@ impl Links {
     /// Sends this replica's row to each peer for which it is due.
     pub(crate) fn send_rows(&mut self, core: &mut Paxos, clock: Clock, stalled: bool) {
         let ring_bytes = self.options.ring_bytes;
+        let mut is_sent = false;
         for at in 0..self.channels.len() {
             let channels = &self.channels[at];
             let is_due = core.row_due(channels.peer) || channels.is_credit_due(ring_bytes);
             if channels.data_up && is_due {
                 self.send_row(core, at, clock, stalled);
+                is_sent = true;
             }
+        }
+        if is_sent {
+            self.ring_doorbell();
         }
     }
 

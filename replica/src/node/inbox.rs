@@ -99,7 +99,8 @@ impl Inbox {
 impl Node {
     /// Takes requests from the clients' queue, as many as there is room for.
     pub(super) fn take_requests(&mut self) {
-        while self.inbox.len() < WAITING_MAX {
+        // To pop from an empty queue costs a memory fence.
+        while self.inbox.len() < WAITING_MAX && !self.shared.requests.is_empty() {
             let Some(request) = self.shared.requests.pop() else { break };
             if self.role.is_witness() && !matches!(request, Request::Checkpoint { .. }) {
                 self.shared.request_bytes.fetch_sub(request.length(), Ordering::Relaxed);

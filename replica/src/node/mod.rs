@@ -374,15 +374,14 @@ impl Node {
         // The repair of a log is recorded before any row carries its vote.
         self.process_notices();
         self.publish_lease();
+        let mut busy = false;
         if let Some(core) = &mut self.core {
             self.links.send_heartbeats(core, self.clock, self.log.is_full());
-        }
-        let mut busy = self.append();
-        if let Some(core) = &mut self.core {
             // It pays where each record costs system calls, and no fsync makes followers differ.
             let thrifty = self.links.transport.hints() && self.log.log.medium() != MediumKind::File;
-            busy |= self.links.ship(core, thrifty);
+            busy = self.links.ship(core, thrifty);
         }
+        busy |= self.append();
         busy |= self.flush();
         self.publish_lease();
         self.process_notices();
