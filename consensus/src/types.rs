@@ -106,6 +106,10 @@ pub struct Value {
 }
 
 impl Value {
+    /// Length from which a payload has a buffer of its own, of at most twice its size. A log in
+    /// memory and a state machine may keep such a payload instead of a copy (decision 40).
+    pub const LARGE_BYTES: usize = 256 << 10;
+
     /// A value without content. The CRC-32C of no bytes is 0.
     #[must_use]
     pub const fn noop() -> Self {

@@ -17,6 +17,7 @@ use crate::segments::{SegmentAllocator, ZeroFill, segment_name};
 use crate::staging::Staging;
 use crate::sync_thread::{Driver, SyncSteps, SyncThread};
 use crate::worker::Wake;
+use bytes::Bytes;
 use quorate_consensus::buggify::Point;
 use quorate_consensus::{Ballot, Buggify, Incarnation, Slot, ensures, requires};
 use std::collections::VecDeque;
@@ -200,11 +201,11 @@ impl Log {
     pub fn append(&mut self, record: &Record, commit_slot: Slot) -> Result<Lsn, LogError> {
         self.check()?;
         let (kind, slot, ballot, checksum, payload) = match record {
-            Record::Promise(ballot) => (Kind::Promise, self.last_slot, *ballot, 0, &[] as &[u8]),
+            Record::Promise(ballot) => (Kind::Promise, self.last_slot, *ballot, 0, &Bytes::new()),
             Record::Entry(entry) => {
                 let value = &entry.value;
                 let kind = Kind::Entry(value.kind);
-                (kind, entry.slot, entry.ballot, value.checksum, value.bytes.as_ref())
+                (kind, entry.slot, entry.ballot, value.checksum, &value.bytes)
             }
         };
 
@@ -561,7 +562,7 @@ impl Log {
         slot: Slot,
         ballot: Ballot,
         value_checksum: u32,
-        payload: &[u8],
+        payload: &Bytes,
     ) -> Result<u64, LogError> {
         let number = self.current().number;
         let begins = self.batch.is_none();

@@ -21,11 +21,13 @@ mod directory;
 mod file;
 mod mapped;
 mod mapping;
+mod payloads;
 mod prefill;
 
 use crate::api::{Durability, MediumKind};
 use crate::boot::Boot;
 use crate::error::OpenError;
+use bytes::Bytes;
 use std::fmt::Debug;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -134,6 +136,14 @@ pub trait Area: Send + Sync + Debug {
     /// # Errors
     /// If a system call fails.
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()>;
+
+    /// As [`Area::write`]. An area in the memory of the process may keep a reference instead.
+    ///
+    /// # Errors
+    /// If a system call fails.
+    fn write_shared(&self, offset: u64, bytes: &Bytes) -> io::Result<()> {
+        self.write(offset, bytes)
+    }
 
     /// Makes earlier writes to this range durable.
     ///

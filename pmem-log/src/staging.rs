@@ -6,6 +6,7 @@
 
 use crate::format::{HEADER_BYTES, WORD_BYTES};
 use crate::medium::Area;
+use bytes::Bytes;
 use std::io;
 
 /// Payloads of at least this size are stored immediately. Copying them costs more than it saves.
@@ -32,7 +33,7 @@ impl Staging {
         area: &dyn Area,
         offset: u64,
         header: &[u8; HEADER_BYTES],
-        payload: &[u8],
+        payload: &Bytes,
     ) -> io::Result<()> {
         if self.bytes.len() >= STAGED_BYTES_MAX {
             self.store(area)?;
@@ -53,7 +54,7 @@ impl Staging {
         }
 
         let stored = self.store(area);
-        let stored = stored.and_then(|()| area.write(offset + HEADER_BYTES as u64, payload));
+        let stored = stored.and_then(|()| area.write_shared(offset + HEADER_BYTES as u64, payload));
 
         // After an error the staged bytes still end before this record.
         self.bytes.truncate(before);
@@ -87,7 +88,8 @@ mod tests {
         let mut staging = Staging::default();
         let mut expected = Vec::new();
         for (number, size) in [10, 100, 5000, 8, 4096, 0, 4095].into_iter().enumerate() {
-            let (header, payload) = ([number as u8; HEADER_BYTES], vec![number as u8 + 100; size]);
+            let header = [number as u8; HEADER_BYTES];
+            let payload = Bytes::from(vec![number as u8 + 100; size]);
             let offset = 64 + expected.len() as u64;
             staging.put(area.as_ref(), offset, &header, &payload).expect("room");
             let large = size >= LARGE_BYTES;

@@ -113,12 +113,12 @@ pub use quorate_consensus::{
 };
 pub use quorate_pmem_log::{self as log, Durability, LogOptions, MediumKind};
 pub use quorate_replica::{
-    BUCKET_BOUNDS, Buckets, CheckpointStatus, CheckpointTaken, CheckpointView, Consistency,
-    Context, Counters, Failure, FrontEnd, GroupOutcome, Handle, Latencies, LeaderEligibility,
-    NOTIFICATIONS_MAX, Node, NodeError, NodeOptions, Notification, PeerStatus, Pending,
-    PendingGroup, Quantiles, Reason, RecoverError, RecoveredCluster, Recovery, Replay, ReplayError,
-    Replayed, Responder, RestoreError, RestoredCluster, Runner, SPIN, Skip, Stage, StageLatency,
-    StateMachine, StateReader, Status, restore,
+    BUCKET_BOUNDS, Buckets, CheckpointStatus, CheckpointTaken, CheckpointView, Commands,
+    Consistency, Context, Counters, Failure, FrontEnd, GroupOutcome, Handle, Latencies,
+    LeaderEligibility, NOTIFICATIONS_MAX, Node, NodeError, NodeOptions, Notification, PeerStatus,
+    Pending, PendingGroup, Quantiles, Reason, RecoverError, RecoveredCluster, Recovery, Replay,
+    ReplayError, Replayed, Responder, RestoreError, RestoredCluster, Runner, SPIN, Skip, Stage,
+    StageLatency, StateMachine, StateReader, Status, restore,
 };
 pub use quorate_transport::{self as transport, Transport};
 #[cfg(feature = "rdma")]

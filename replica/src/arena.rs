@@ -1,14 +1,61 @@
 //! Chunked buffers. Batches, replies and messages are slices of a chunk, without an allocation
 //! each.
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
+use quorate_consensus::Value;
 
-/// Size of a chunk.
-const CHUNK_BYTES: usize = 256 << 10;
+/// Size of a chunk. A large value fits none with other bytes.
+const CHUNK_BYTES: usize = Value::LARGE_BYTES;
 
-/// Makes room for `needed` more bytes, by a new chunk if necessary.
+/// Makes room for `needed` more bytes, by a new chunk if necessary. A larger buffer has at most
+/// twice the size of its contents.
 pub(crate) fn reserve(arena: &mut BytesMut, needed: usize) {
-    if arena.capacity() - arena.len() < needed {
-        arena.reserve(needed.max(CHUNK_BYTES));
+    let used = arena.len();
+    if arena.capacity() - used >= needed {
+        return;
+    }
+
+    let capacity = (used + needed).max(2 * used).max(CHUNK_BYTES);
+    if capacity > CHUNK_BYTES || !arena.try_reclaim(capacity - used) {
+        let before = std::mem::replace(arena, BytesMut::with_capacity(capacity));
+        arena.extend_from_slice(&before);
+    }
+}
+
+/// Takes the contents. Large ones take their buffer with them.
+pub(crate) fn take(arena: &mut BytesMut) -> Bytes {
+    let contents = if arena.len() < CHUNK_BYTES { arena.split() } else { std::mem::take(arena) };
+    contents.freeze()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_contents_have_a_buffer_of_their_own() {
+        let mut arena = BytesMut::new();
+        let lengths: [&[usize]; 6] = [
+            &[8, 100],
+            &[8, 16 * CHUNK_BYTES],
+            &[8, CHUNK_BYTES],
+            &[CHUNK_BYTES, 1],
+            &[CHUNK_BYTES / 2, CHUNK_BYTES / 2],
+            &[CHUNK_BYTES / 3; 20],
+        ];
+        for pieces in lengths {
+            for length in pieces {
+                reserve(&mut arena, *length);
+                assert!(arena.capacity() - arena.len() >= *length);
+                arena.resize(arena.len() + length, 7);
+            }
+
+            let contents = take(&mut arena);
+            assert_eq!(contents.len(), pieces.iter().sum::<usize>());
+            if contents.len() >= Value::LARGE_BYTES {
+                let buffer = contents.try_into_mut().expect("no other reference");
+                assert!(buffer.capacity() <= 2 * buffer.len(), "{pieces:?}");
+            }
+        }
     }
 }

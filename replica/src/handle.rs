@@ -1,6 +1,7 @@
 //! The interface for clients in the same process.
 
 use crate::clock::Clock;
+use crate::commands::Commands;
 use crate::metrics::Page;
 use crate::pending::{Pending, PendingCheckpoint, PendingGroup};
 use crate::request::{Consistency, Notification, Request, Shared};
@@ -10,6 +11,9 @@ use quorate_consensus::{Change, NodeId, Slot, batch};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::{broadcast, oneshot};
+
+/// The longest prefix of an item.
+const LENGTH_BYTES_MAX: usize = 5;
 
 /// Sends requests to the local replica. Clones share the replica. All methods may be called from
 /// any thread, inside or outside an async runtime.
@@ -23,16 +27,18 @@ impl Handle {
     /// and applied here.
     #[must_use]
     pub fn propose(&self, command: &[u8]) -> Pending {
-        self.propose_items(1, item(command)).single()
+        let capacity = command.len() + LENGTH_BYTES_MAX;
+        let commands = Commands::encode(capacity, |out| batch::put_item(out, command));
+        self.propose_items(1, commands).single()
     }
 
     /// Proposes `count` commands, each a length-prefixed item (see [`batch::put_item`]). They are
     /// applied in this order, after everything that this handle and its clones proposed before.
     /// Resolves to one reply per command, again as items.
     #[must_use]
-    pub fn propose_items(&self, count: u32, commands: Bytes) -> Pending {
+    pub fn propose_items(&self, count: u32, commands: impl Into<Commands>) -> Pending {
         let (reply, receiver) = oneshot::channel();
-        self.shared.submit(Request::Propose { count, commands, reply });
+        self.shared.submit(Request::Propose { count, commands: commands.into(), reply });
         Pending::receiving(receiver)
     }
 
@@ -204,7 +210,7 @@ impl Handle {
 
 /// `bytes` as a length-prefixed item.
 fn item(bytes: &[u8]) -> Bytes {
-    let mut item = BytesMut::with_capacity(bytes.len() + 5);
+    let mut item = BytesMut::with_capacity(bytes.len() + LENGTH_BYTES_MAX);
     batch::put_item(&mut item, bytes);
     item.freeze()
 }

@@ -17,6 +17,7 @@ mod arena;
 mod bootstrap;
 mod checkpoint;
 mod clock;
+mod commands;
 mod distribution;
 mod driver;
 mod front_end;
@@ -49,6 +50,7 @@ mod witness_machine;
 
 pub use checkpoint::{CheckpointSteps, IMAGE_PIECE_BYTES};
 pub use clock::Clock;
+pub use commands::Commands;
 pub use distribution::{BUCKET_BOUNDS, Buckets, Quantiles};
 pub use front_end::FrontEnd;
 pub use handle::Handle;

@@ -4,6 +4,7 @@
 //! replies when this replica applies them.
 
 use crate::arena;
+use crate::commands::Commands;
 use crate::outcome::{Failure, Reason};
 use crate::pending::ReplySender;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -33,7 +34,7 @@ struct Submission {
     /// Sequence number of the first command.
     first: u64,
     count: u32,
-    commands: Bytes,
+    commands: Commands,
     /// `None` after a timeout. The commands remain in flight, or the session would have a gap.
     reply: Option<ReplySender>,
     submitted_at: Nanos,
@@ -106,7 +107,13 @@ impl LocalSession {
     }
 
     /// Assigns sequence numbers to commands.
-    pub(crate) fn submit(&mut self, count: u32, commands: Bytes, reply: ReplySender, now: Nanos) {
+    pub(crate) fn submit(
+        &mut self,
+        count: u32,
+        commands: Commands,
+        reply: ReplySender,
+        now: Nanos,
+    ) {
         if self.submissions.is_empty() {
             self.progressed_at = now;
         }
@@ -151,18 +158,40 @@ impl LocalSession {
         }
 
         arena::reserve(out, GROUP_HEADER_BYTES + length);
-        let header = GroupHeader {
-            session: self.id,
-            first_sequence: self.submissions[self.sent].first,
-            acknowledged_below: self.submissions[0].first,
-            count: taken.commands,
-            length: length as u32,
-        };
-        header.encode(out);
+        let header = self.next_header();
+        GroupHeader { count: taken.commands, length: length as u32, ..header }.encode(out);
         for submission in self.submissions.range(self.sent..self.sent + taken.submissions) {
             out.put_slice(&submission.commands);
         }
         taken
+    }
+
+    /// The next submission as a whole batch with this time stamp, if that needs no copy.
+    /// [`LocalSession::on_sent`] must follow once it was sent.
+    pub(crate) fn take_in_place(&mut self, stamp_ms: u64) -> Option<(Bytes, Taken)> {
+        if !self.open || self.sent == self.submissions.len() {
+            return None;
+        }
+
+        let header = self.next_header();
+        let batch = self.submissions[self.sent].commands.prepend_headers(|| {
+            let mut headers = BytesMut::from(&stamp_ms.to_le_bytes()[..]);
+            header.encode(&mut headers);
+            headers
+        })?;
+        Some((batch, Taken { submissions: 1, commands: header.count }))
+    }
+
+    /// The header of a group that contains only the next submission to send.
+    fn next_header(&self) -> GroupHeader {
+        let next = &self.submissions[self.sent];
+        GroupHeader {
+            session: self.id,
+            first_sequence: next.first,
+            acknowledged_below: self.submissions[0].first,
+            count: next.count,
+            length: next.commands.len() as u32,
+        }
     }
 
     fn put_open_command(&self, out: &mut BytesMut) {
@@ -351,8 +380,8 @@ mod tests {
         let mut session = open_session();
         let (first, mut first_reply) = oneshot::channel();
         let (second, mut second_reply) = oneshot::channel();
-        session.submit(2, items(&["a", "b"]), first, Nanos(0));
-        session.submit(1, items(&["c"]), second, Nanos(0));
+        session.submit(2, items(&["a", "b"]).into(), first, Nanos(0));
+        session.submit(1, items(&["c"]).into(), second, Nanos(0));
 
         let mut out = BytesMut::new();
         assert_eq!(session.take_due(&mut out, 1 << 20), taken(2, 3));
@@ -367,13 +396,35 @@ mod tests {
         assert_eq!(session.in_flight(), 0);
     }
 
+    #[test]
+    fn large_submission_becomes_a_batch_in_its_own_buffer() {
+        let mut session = open_session();
+        let command = vec![7; Commands::LARGE_BYTES];
+        let commands = Commands::encode(command.len() + 5, |out| put_item(out, &command));
+        let end = commands.as_ptr_range().end;
+        session.submit(1, commands, oneshot::channel().0, Nanos(0));
+
+        let mut copied = BytesMut::from(&700u64.to_le_bytes()[..]);
+        assert_eq!(session.take_due(&mut copied, 1), taken(1, 1));
+        let (batch, in_place) = session.take_in_place(700).unwrap();
+        assert!(batch == copied && in_place == taken(1, 1));
+        assert_eq!(batch.as_ptr_range().end, end);
+
+        // A proposed value never changes.
+        session.on_sent(in_place, Nanos(0));
+        session.resend(Nanos(0));
+        assert!(session.take_in_place(800).is_none() && batch == copied);
+        drop(batch);
+        assert_eq!(session.take_in_place(800).unwrap().0[..8], 800u64.to_le_bytes());
+    }
+
     // Rule S3.
     #[test]
     fn lost_commands_are_resent_in_order() {
         let mut session = open_session();
         for text in ["a", "b", "c"] {
             let (reply, _) = oneshot::channel();
-            session.submit(1, items(&[text]), reply, Nanos(0));
+            session.submit(1, items(&[text]).into(), reply, Nanos(0));
         }
         let mut out = BytesMut::new();
         assert_eq!(session.take_due(&mut out, 1), taken(1, 1), "at least one, whatever the limit");
@@ -392,7 +443,7 @@ mod tests {
     fn a_timed_out_command_stays_in_flight() {
         let mut session = open_session();
         let (reply, mut receiver) = oneshot::channel();
-        session.submit(1, items(&["a"]), reply, Nanos(0));
+        session.submit(1, items(&["a"]).into(), reply, Nanos(0));
         session.on_sent(taken(1, 1), Nanos(0));
 
         assert_eq!(session.on_time(Nanos::from_millis(101)), 1);

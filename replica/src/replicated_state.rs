@@ -41,6 +41,16 @@ impl Position {
     }
 }
 
+/// Where a group is in the log.
+#[derive(Clone, Copy)]
+struct Place {
+    slot: Slot,
+    /// Length of the value in that slot.
+    value_bytes: usize,
+    /// Bytes of the value behind the group.
+    bytes_after: usize,
+}
+
 /// Whether a replica that supports protocol versions up to `newest` may apply `value` and later
 /// slots. After a configuration that activates a newer version, commands may be unknown here, and
 /// skipping them would lead to another state than that of the other replicas (rule V3).
@@ -115,27 +125,19 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         }
 
         while let Some(group) = take_group(&mut bytes) {
-            self.apply_group(slot, &group, bytes.len(), outcomes);
+            let place = Place { slot, value_bytes: value.bytes.len(), bytes_after: bytes.len() };
+            self.apply_group(place, &group, outcomes);
         }
     }
 
-    /// Applies a group that precedes `after` bytes of its value.
-    fn apply_group(
-        &mut self,
-        slot: Slot,
-        group: &Group,
-        after: usize,
-        outcomes: &mut impl Outcomes,
-    ) {
+    fn apply_group(&mut self, place: Place, group: &Group, outcomes: &mut impl Outcomes) {
         let header = &group.header;
         if header.session == CONTROL_SESSION {
-            return self.apply_session_commands(slot, group, outcomes);
+            return self.apply_session_commands(place.slot, group, outcomes);
         }
 
-        match self.sessions.admit(slot, header) {
-            Admission::Apply { known } => {
-                self.apply_commands(slot, group, known, after, outcomes);
-            }
+        match self.sessions.admit(place.slot, header) {
+            Admission::Apply { known } => self.apply_commands(place, group, known, outcomes),
             Admission::Duplicate => outcomes.on_duplicate(header),
             Admission::Gap { expected } => return outcomes.on_gap(header, expected),
             Admission::NoSession => return outcomes.on_no_session(header.session),
@@ -145,15 +147,16 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
 
     fn apply_commands(
         &mut self,
-        slot: Slot,
+        Place { slot, value_bytes, bytes_after }: Place,
         group: &Group,
         duplicates: u32,
-        after: usize,
         outcomes: &mut impl Outcomes,
     ) {
         let context = Context { slot, time_ms: self.time_ms, reply_bytes_max: REPLY_BYTES_MAX };
-        let position = |rest: usize| self.position.set(after + rest);
-        let replies = self.replies.apply(&mut *self.machine, &context, group, duplicates, position);
+        let position = |rest: usize| self.position.set(bytes_after + rest);
+        let machine = &mut *self.machine;
+        let replies =
+            self.replies.apply(machine, &context, group, duplicates, value_bytes, position);
         self.extend_digest(u64::from(crc32c::crc32c(&replies)));
 
         let session = group.header.session;

@@ -53,6 +53,11 @@ pub(crate) struct ReplicatedTime {
 }
 
 impl ReplicatedTime {
+    /// Whether to adjust the time. Once per millisecond, the unit of time stamps, is enough.
+    pub(crate) fn is_due(&self, now: Nanos) -> bool {
+        !self.has_majority() || now.since(self.adjusted_at) >= Nanos::MILLISECOND
+    }
+
     /// Adjusts the time by the newest applied time stamp and by the wall clocks of the voters
     /// (`None` for an unknown clock). If a majority is later, time steps forward. If a majority is
     /// earlier, time runs slower.

@@ -3,6 +3,7 @@
 use crate::arena;
 use crate::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};
 use bytes::{Bytes, BytesMut};
+use quorate_consensus::Value;
 use quorate_consensus::batch::{Group, put_item, take_item};
 
 /// Size of the replies to a group from which on only short ones are kept. All replicas copy and
@@ -63,16 +64,19 @@ impl Replies {
 
     /// Applies the commands of `group`, except the first `duplicates`, and takes their replies.
     /// Calls `position` before each one, with the distance of its item from the end of the group.
+    /// The value that contains the group has `value_bytes`.
     pub(crate) fn apply<M: StateMachine + ?Sized>(
         &mut self,
         machine: &mut M,
         context: &Context,
         group: &Group,
         duplicates: u32,
+        value_bytes: usize,
         position: impl Fn(usize),
     ) -> Bytes {
         let count = group.header.count;
         self.reserve(16 * count as usize);
+        let shared_bytes_min = Value::LARGE_BYTES.max(value_bytes - value_bytes / 8);
 
         let mut commands = &group.commands[..];
         for index in 0..count {
@@ -83,7 +87,11 @@ impl Replies {
             let Some(command) = take_item(&mut commands) else { break };
             if index >= duplicates {
                 self.add(GROUP_BYTES_MAX, context, |context, reply| {
-                    machine.apply(context, command, reply);
+                    if command.len() >= shared_bytes_min {
+                        machine.apply_shared(context, group.commands.slice_ref(command), reply);
+                    } else {
+                        machine.apply(context, command, reply);
+                    }
                 });
             }
         }

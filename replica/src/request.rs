@@ -1,5 +1,6 @@
 //! The queue between clients of this process and the replica's thread.
 
+use crate::commands::Commands;
 use crate::lease_reads::LeaseReads;
 use crate::options::NodeOptions;
 use crate::outcome::{Failure, Reason};
@@ -77,7 +78,7 @@ pub enum Notification {
 /// A client's request to the replica's thread.
 #[derive(Debug)]
 pub(crate) enum Request {
-    Propose { count: u32, commands: Bytes, reply: ReplySender },
+    Propose { count: u32, commands: Commands, reply: ReplySender },
     Read { count: u32, queries: Bytes, consistency: Consistency, reply: ReplySender },
     Group { bytes: Bytes, reply: GroupSender },
     Checkpoint { reply: CheckpointSender },

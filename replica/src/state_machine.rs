@@ -1,6 +1,6 @@
 //! [`StateMachine`]: the interface that applications implement.
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use quorate_consensus::Slot;
 use std::cell::Cell;
 use std::io::{self, Read};
@@ -36,6 +36,13 @@ pub trait StateMachine: Send + 'static {
     /// invalid command gets an error reply in the application's own format. A reply beyond
     /// [`Context::reply_bytes_max`] is lost.
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut);
+
+    /// Called instead of [`StateMachine::apply`] for a command of at least 256 KiB that fills seven
+    /// eighths of its log entry. The state machine may keep it instead of a copy: it shares the
+    /// buffer in which the entry was received, which has at most twice the entry's size.
+    fn apply_shared(&mut self, context: &Context, command: Bytes, reply: &mut BytesMut) {
+        self.apply(context, &command, reply);
+    }
 
     /// Called with the next commands before [`StateMachine::apply`] gets them one by one. A state
     /// machine with a large state can read here what they will need: the processor then waits for

@@ -10,6 +10,7 @@ mod commit_notice;
 mod disk;
 mod host;
 mod host_members;
+mod large_values;
 mod new_leader;
 mod passive;
 mod recovery;

@@ -5,8 +5,8 @@ use crate::machine::Keyspace;
 use crate::pubsub::Broker;
 use crate::resp::{Backend, ClusterProtocol, Freshness, Memory, SubmitError};
 use quorate::{
-    Bytes, Consistency, Failure, Handle, LATE_SLOTS, NodeId, Pending, Reason, ReconfigurationError,
-    RoleName, Slot,
+    Bytes, Commands, Consistency, Failure, Handle, LATE_SLOTS, NodeId, Pending, Reason,
+    ReconfigurationError, RoleName, Slot,
 };
 use std::fmt::Write;
 use std::sync::Arc;
@@ -122,7 +122,7 @@ fn rejection_code(reason: &Reason) -> &'static str {
 }
 
 impl Backend for ReplicaBackend {
-    async fn write(&self, count: usize, commands: Bytes) -> Result<Bytes, SubmitError> {
+    async fn write(&self, count: usize, commands: Commands) -> Result<Bytes, SubmitError> {
         self.check_loaded().await?;
         self.check_leader()?;
         Self::outcome(self.handle.propose_items(count as u32, commands)).await

@@ -3,7 +3,7 @@
 use crate::kv::{FrozenView, Limits, Store};
 use crate::pubsub::Publisher;
 use crate::resp::Memory;
-use quorate::{BytesMut, CheckpointView, Context, StateMachine, StateReader};
+use quorate::{Bytes, BytesMut, CheckpointView, Context, StateMachine, StateReader};
 use std::io::{self, Read};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -135,6 +135,11 @@ impl StateMachine for KvMachine {
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         let Context { time_ms, reply_bytes_max, .. } = *context;
         self.change(|store| store.apply_within(reply_bytes_max, time_ms, command, reply));
+    }
+
+    fn apply_shared(&mut self, context: &Context, command: Bytes, reply: &mut BytesMut) {
+        let Context { time_ms, reply_bytes_max, .. } = *context;
+        self.change(|store| store.apply_shared(reply_bytes_max, time_ms, &command, reply));
     }
 
     fn prepare(&self, commands: &[&[u8]]) {

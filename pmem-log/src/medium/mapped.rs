@@ -2,11 +2,14 @@
 
 use super::directory::{Directory, file_system, io_error};
 use super::mapping::Mapping;
+use super::payloads::Payloads;
 use super::prefill::Prefill;
 use super::{Area, Boot, Medium, Profile};
 use crate::api::MediumKind;
 use crate::error::OpenError;
 use crate::format::WORD_BYTES;
+use bytes::Bytes;
+use quorate_consensus::Value;
 use quorate_ffi::cache;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -89,7 +92,7 @@ impl MappedMedium {
             MediumKind::Dax => Mapping::synchronous(file)?,
             _ => Mapping::cached(file)?,
         };
-        Ok(Arc::new(MappedArea { map, persistent: true, prefill }))
+        Ok(Arc::new(MappedArea { map, payloads: None, prefill }))
     }
 }
 
@@ -181,7 +184,8 @@ impl Medium for MappedMedium {
             Location::Memory(areas) => {
                 let length = usize::try_from(bytes).map_err(|_| io::ErrorKind::StorageFull)?;
                 let map = Mapping::anonymous(length)?;
-                let area = Arc::new(MappedArea { map, persistent: false, prefill: None });
+                let payloads = Some(Payloads::default());
+                let area = Arc::new(MappedArea { map, payloads, prefill: None });
                 Self::with_memory(areas, |areas| areas.insert(name.to_owned(), Arc::clone(&area)));
                 Ok(area)
             }
@@ -213,13 +217,18 @@ impl Medium for MappedMedium {
 #[derive(Debug)]
 struct MappedArea {
     map: Mapping,
-    /// Whether the contents survive the process.
-    persistent: bool,
+    /// For private memory.
+    payloads: Option<Payloads>,
     /// For a new file in the page cache.
     prefill: Option<Prefill>,
 }
 
 impl MappedArea {
+    /// Whether the contents survive the process.
+    fn is_persistent(&self) -> bool {
+        self.payloads.is_none()
+    }
+
     fn range(&self, offset: u64, bytes: usize) -> io::Result<&[AtomicU64]> {
         debug_assert!(offset.is_multiple_of(WORD_BYTES), "unaligned access at {offset}");
         let first = usize::try_from(offset / WORD_BYTES).unwrap_or(usize::MAX);
@@ -237,9 +246,15 @@ impl Area for MappedArea {
 
     fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
         let words = self.range(offset, into.len())?;
-        for (chunk, word) in into.chunks_mut(size_of::<AtomicU64>()).zip(words) {
-            let bytes = word.load(Ordering::Relaxed).to_ne_bytes();
-            chunk.copy_from_slice(&bytes[..chunk.len()]);
+        let read_mapped = |into: &mut [u8]| {
+            for (chunk, word) in into.chunks_mut(size_of::<AtomicU64>()).zip(words) {
+                let bytes = word.load(Ordering::Relaxed).to_ne_bytes();
+                chunk.copy_from_slice(&bytes[..chunk.len()]);
+            }
+        };
+        match &self.payloads {
+            Some(payloads) => payloads.read(offset, into, read_mapped),
+            None => read_mapped(into),
         }
         Ok(())
     }
@@ -249,7 +264,10 @@ impl Area for MappedArea {
         if let Some(prefill) = &self.prefill {
             prefill.fill_to(offset + bytes.len() as u64)?;
         }
-        match self.persistent {
+        if let Some(payloads) = &self.payloads {
+            payloads.remove(offset, bytes.len());
+        }
+        match self.is_persistent() {
             true => cache::store_through(words, bytes),
             false if bytes.len() >= UNCACHED_BYTES_MIN => {
                 cache::store_through(words, bytes);
@@ -260,11 +278,19 @@ impl Area for MappedArea {
         Ok(())
     }
 
+    fn write_shared(&self, offset: u64, bytes: &Bytes) -> io::Result<()> {
+        let payloads = self.payloads.as_ref().filter(|_| bytes.len() >= Value::LARGE_BYTES);
+        let Some(payloads) = payloads else { return self.write(offset, bytes) };
+        self.range(offset, bytes.len())?;
+        payloads.insert(offset, bytes.clone());
+        Ok(())
+    }
+
     /// Issues a fence. All writes used non-temporal stores.
     fn persist(&self, offset: u64, bytes: u64) -> io::Result<()> {
         let length = usize::try_from(bytes).map_err(|_| io::ErrorKind::UnexpectedEof)?;
         self.range(offset, length)?;
-        if self.persistent {
+        if self.is_persistent() {
             cache::fence();
         }
         Ok(())
@@ -276,7 +302,7 @@ impl Area for MappedArea {
             // An error occurs again, and is reported, in `write`.
             let _ = prefill.fill_to(self.bytes());
         }
-        if self.persistent {
+        if self.is_persistent() {
             for word in self.map.words().iter().step_by(PAGE_BYTES / size_of::<AtomicU64>()) {
                 word.store(0, Ordering::Relaxed);
             }
@@ -286,7 +312,7 @@ impl Area for MappedArea {
     fn adopt(&self, offset: u64, bytes: u64) -> io::Result<()> {
         let length = usize::try_from(bytes).map_err(|_| io::ErrorKind::UnexpectedEof)?;
         let words = self.range(offset, length)?;
-        if self.persistent {
+        if self.is_persistent() {
             cache::write_back(words);
             cache::fence();
         }

@@ -6,7 +6,7 @@ use super::clients::Clients;
 use super::inbox::Forwarded;
 use crate::arena;
 use crate::local_session::Taken;
-use bytes::{BufMut, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 use quorate_consensus::batch::BATCH_HEADER_BYTES;
 use quorate_consensus::buggify::Point;
 use quorate_consensus::{Ballot, Message, Nanos, NodeId, Slot, Value, ValueKind};
@@ -36,6 +36,13 @@ struct Batch {
     proxied: u64,
 }
 
+impl Batch {
+    fn new(bytes: Bytes, local: Taken, proxied: u64) -> Self {
+        let checksum = crc32c::crc32c(&bytes);
+        Self { value: Value { kind: ValueKind::Commands, checksum, bytes }, local, proxied }
+    }
+}
+
 impl Outbox {
     /// Builds a batch of about `bytes_max`: a time stamp, then groups of the local session, of
     /// followers and of remote clients.
@@ -48,6 +55,10 @@ impl Outbox {
     ) -> Batch {
         // Rule T1.
         self.stamp_ms = self.stamp_ms.max(time_ms);
+        if let Some((bytes, local)) = clients.local.take_in_place(self.stamp_ms) {
+            return Batch::new(bytes, local, 0);
+        }
+
         arena::reserve(&mut self.buffer, BATCH_HEADER_BYTES);
         self.buffer.put_u64_le(self.stamp_ms);
 
@@ -69,9 +80,7 @@ impl Outbox {
             proxied += u64::from(count);
         }
 
-        let bytes = self.buffer.split().freeze();
-        let checksum = crc32c::crc32c(&bytes);
-        Batch { value: Value { kind: ValueKind::Commands, checksum, bytes }, local, proxied }
+        Batch::new(arena::take(&mut self.buffer), local, proxied)
     }
 
     /// Whether `length` more bytes fit the batch. An empty batch accepts any length.
@@ -88,7 +97,9 @@ impl Outbox {
 impl Node {
     /// Adjusts replicated time by the newest applied time stamp and the wall clocks of all voters.
     pub(super) fn adjust_time(&mut self) {
-        let Some(core) = &self.core else { return };
+        let Some(core) = self.core.as_ref().filter(|_| self.time.is_due(self.clock.now)) else {
+            return;
+        };
         self.links.compare_clocks(self.clock.now);
         let offset = |node| {
             let is_own = node == self.options.consensus.node;
@@ -188,8 +199,8 @@ impl Node {
     /// Whether a deadline of the state machine has passed that no time stamp covers.
     fn tick_is_due(&self) -> bool {
         let deadline = self.application.summary.deadline_ms;
-        let now_ms = self.time.at(self.clock.now);
-        deadline.is_some_and(|due| due <= now_ms && self.outbox.stamp_ms < due)
+        deadline
+            .is_some_and(|due| self.outbox.stamp_ms < due && due <= self.time.at(self.clock.now))
     }
 
     /// Forwards waiting commands to `target`. What cannot be sent now remains due.
@@ -200,7 +211,7 @@ impl Node {
         while self.clients.local.is_due() {
             let buffer = &mut self.outbox.buffer;
             let taken = self.clients.local.take_due(buffer, self.options.batch_bytes_max);
-            let message = Message::Forward { groups: buffer.split().freeze() };
+            let message = Message::Forward { groups: arena::take(buffer) };
             if self.links.send(target, &message).is_err() {
                 return;
             }
@@ -220,7 +231,6 @@ impl Node {
 mod tests {
     use super::*;
     use crate::local_session::LocalSession;
-    use bytes::Bytes;
 
     // Rule T1.
     #[test]

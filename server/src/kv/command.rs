@@ -266,11 +266,15 @@ impl<'a> Command<'a> {
 
     /// Appends the encoding as a frame. The value of `SET` is copied only once.
     pub(crate) fn encode_framed(&self, out: &mut BytesMut) {
-        let bytes_min = match self {
+        put_framed_at_least(out, self.bytes_min(), |out| self.encode(out));
+    }
+
+    /// A lower bound for the length of the encoding. It is close for `SET`, and 0 otherwise.
+    pub(crate) fn bytes_min(&self) -> usize {
+        match self {
             Command::Set { key, value, .. } => key.len() + value.len(),
             _ => 0,
-        };
-        put_framed_at_least(out, bytes_min, |out| self.encode(out));
+        }
     }
 
     /// Appends the encoding.

@@ -8,6 +8,7 @@
 //! slots. The slots follow, then the data. All numbers are little endian. A slot is the offset of
 //! an entry in the data and, in its lowest byte, eight bits of the key's hash.
 
+use bytes::Bytes;
 use std::sync::Arc;
 
 /// Longest key and value, together, of an entry without allocations of its own.
@@ -50,7 +51,7 @@ pub(super) struct Entry<'a> {
 struct LargeEntry {
     hash: u64,
     key: Arc<[u8]>,
-    value: Arc<Vec<u8>>,
+    value: Bytes,
     deadline_ms: u64,
     version: u64,
 }
@@ -67,8 +68,8 @@ impl LargeEntry {
 pub(super) enum NewValue<'a> {
     /// Bytes to copy.
     Copied(&'a [u8]),
-    /// A value of another key, or one that was changed in place.
-    Moved(Arc<Vec<u8>>),
+    /// A value of another key, one that was changed in place, or a part of a shared command.
+    Moved(Bytes),
 }
 
 impl NewValue<'_> {
@@ -79,9 +80,9 @@ impl NewValue<'_> {
         }
     }
 
-    fn into_shared(self) -> Arc<Vec<u8>> {
+    fn into_shared(self) -> Bytes {
         match self {
-            NewValue::Copied(bytes) => Arc::new(bytes.to_vec()),
+            NewValue::Copied(bytes) => Bytes::copy_from_slice(bytes),
             NewValue::Moved(bytes) => bytes,
         }
     }
@@ -229,7 +230,7 @@ impl Page {
         value: NewValue<'_>,
         deadline_ms: u64,
         version: u64,
-    ) -> Option<Arc<Vec<u8>>> {
+    ) -> Option<Bytes> {
         let is_small = self.has_small(key, &value);
         let mut replaced = None;
         match self.find(hash, key) {
@@ -277,11 +278,11 @@ impl Page {
     }
 
     /// Removes a key. Returns its value if `keep` is set, or if it has an allocation of its own.
-    pub(super) fn remove(&mut self, hash: u64, key: &[u8], keep: bool) -> Option<Arc<Vec<u8>>> {
+    pub(super) fn remove(&mut self, hash: u64, key: &[u8], keep: bool) -> Option<Bytes> {
         match self.find(hash, key)? {
             Place::Small(index) => {
                 let value = self.small_entry(self.slots()[index]).value;
-                let value = keep.then(|| Arc::new(value.to_vec()));
+                let value = keep.then(|| Bytes::copy_from_slice(value));
                 self.remove_small(index);
                 value
             }
@@ -410,7 +411,7 @@ impl Page {
         Arc::make_mut(self.large.get_or_insert_default())
     }
 
-    fn remove_large(&mut self, index: usize) -> Arc<Vec<u8>> {
+    fn remove_large(&mut self, index: usize) -> Bytes {
         let entry = self.large_entries_mut().swap_remove(index);
         if self.large_entries().is_empty() {
             self.large = None;
@@ -454,7 +455,7 @@ mod tests {
                     let removed = page.remove(hash, &key, keeps);
                     let old: Option<(Vec<u8>, u64)> = expected.remove(&key);
                     if keeps {
-                        prop_assert_eq!(removed.as_deref(), old.as_ref().map(|(value, _)| value));
+                        prop_assert_eq!(removed.as_deref(), old.as_ref().map(|(value, _)| &value[..]));
                     }
                 } else {
                     let value = vec![name ^ 0xff; length];

@@ -12,10 +12,9 @@ use super::page::{Entry, NewValue};
 use super::queries::REPLY_TOO_LONG;
 use super::reply::Token;
 use super::table::{HashKey, Table};
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use siphasher::sip::SipHasher13;
 use std::hash::Hasher;
-use std::sync::Arc;
 
 /// Most keys that one step of time removes, and their length after which it ends. The others are
 /// removed by the next steps; for every command they have expired already.
@@ -68,8 +67,10 @@ pub struct Store {
     /// Number of key modifications and removals so far. Key versions are taken from it.
     pub(super) modifications: u64,
     pub(super) events: Events,
+    /// The command of [`Store::apply_shared`], while it runs.
+    shared_command: Option<Bytes>,
     /// Removed values and their total length.
-    discarded: Vec<Arc<Vec<u8>>>,
+    discarded: Vec<Bytes>,
     discarded_bytes: usize,
 }
 
@@ -96,6 +97,7 @@ impl Store {
             time_ms: 0,
             modifications: 0,
             events: Events::default(),
+            shared_command: None,
             discarded: Vec::new(),
             discarded_bytes: 0,
         }
@@ -131,6 +133,20 @@ impl Store {
         if !command.is_write() && max_bytes < self.limits.max_reply_bytes {
             truncate_if_too_long(start, reply);
         }
+    }
+
+    /// As [`Store::apply_within`]. A value that fills seven eighths of `command` is not copied: the
+    /// store keeps a reference.
+    pub fn apply_shared(
+        &mut self,
+        max_reply_bytes: usize,
+        now_ms: u64,
+        command: &Bytes,
+        reply: &mut BytesMut,
+    ) {
+        self.shared_command = Some(command.clone());
+        self.apply_within(max_reply_bytes, now_ms, command, reply);
+        self.shared_command = None;
     }
 
     /// Loads the keys of commands into the processor's cache.
@@ -343,10 +359,12 @@ impl Store {
     }
 
     /// Changes the value of a key in place. An absent key starts with an empty value.
-    pub(super) fn grow<R>(&mut self, key: &[u8], change: impl FnOnce(&mut Vec<u8>) -> R) -> R {
-        let (mut value, deadline_ms) = self.take(key).unwrap_or_default();
-        let result = change(Arc::make_mut(&mut value));
-        self.put_until(key, NewValue::Moved(value), deadline_ms);
+    pub(super) fn grow<R>(&mut self, key: &[u8], change: impl FnOnce(&mut BytesMut) -> R) -> R {
+        let (value, deadline_ms) = self.take(key).unwrap_or_default();
+        // This copies only a value that has other references.
+        let mut value = BytesMut::from(value);
+        let result = change(&mut value);
+        self.put_until(key, NewValue::Moved(value.freeze()), deadline_ms);
         result
     }
 
@@ -365,7 +383,7 @@ impl Store {
     }
 
     /// Removes a key, and returns its value and deadline.
-    pub(super) fn take(&mut self, key: &[u8]) -> Option<(Arc<Vec<u8>>, u64)> {
+    pub(super) fn take(&mut self, key: &[u8]) -> Option<(Bytes, u64)> {
         let (value, deadline_ms) = self.remove_entry(key, true);
         self.notify_replaced(key, deadline_ms.unwrap_or(0));
         value.zip(deadline_ms).filter(|(_, deadline_ms)| !self.is_past(*deadline_ms))
@@ -373,7 +391,7 @@ impl Store {
 
     /// Removes a key, and returns its deadline. The value is there if `keep` is set, or if it is
     /// large.
-    fn remove_entry(&mut self, key: &[u8], keep: bool) -> (Option<Arc<Vec<u8>>>, Option<u64>) {
+    fn remove_entry(&mut self, key: &[u8], keep: bool) -> (Option<Bytes>, Option<u64>) {
         let (deadlines, memory_bytes) = (&mut self.deadlines, &mut self.memory_bytes);
         let mut deadline_ms = None;
         let value = self.table.remove(key, keep, |hash, entry| {
@@ -386,6 +404,7 @@ impl Store {
 
     #[inline]
     fn insert(&mut self, key: &[u8], value: NewValue<'_>, deadline_ms: u64, version: u64) {
+        let value = self.share(value.bytes()).map_or(value, NewValue::Moved);
         let (deadlines, memory_bytes) = (&mut self.deadlines, &mut self.memory_bytes);
         *memory_bytes += entry_bytes(key, value.bytes());
         let mut old_ms = 0;
@@ -398,8 +417,16 @@ impl Store {
         self.discard(old);
     }
 
+    /// A reference to `value`, if it is most of the shared command.
+    fn share(&self, value: &[u8]) -> Option<Bytes> {
+        let command = self.shared_command.as_ref()?;
+        let is_most = value.len() >= command.len() - command.len() / 8;
+        let is_part = command.as_ptr_range().contains(&value.as_ptr());
+        (is_most && is_part).then(|| command.slice_ref(value))
+    }
+
     /// Keeps a value to free it after the command.
-    fn discard(&mut self, value: Option<Arc<Vec<u8>>>) {
+    fn discard(&mut self, value: Option<Bytes>) {
         if let Some(value) = value.filter(|value| value.len() >= LARGE_VALUE_BYTES) {
             self.discarded_bytes += value.len();
             self.discarded.push(value);

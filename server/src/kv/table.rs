@@ -11,6 +11,7 @@
 //! Hashes are keyed: a client that does not know the key cannot choose keys that collide.
 
 use super::page::{Entry, NewValue, Page};
+use bytes::Bytes;
 use siphasher::sip::SipHasher13;
 use std::hint::black_box;
 use std::sync::{Arc, LazyLock};
@@ -166,7 +167,7 @@ impl Table {
         deadline_ms: u64,
         version: u64,
         replaced: impl FnOnce(u64, Option<Entry<'_>>),
-    ) -> Option<Arc<Vec<u8>>> {
+    ) -> Option<Bytes> {
         let hash = self.hasher.hash(key);
         let page = self.page_mut(hash);
         let old = page.get(hash, key);
@@ -188,7 +189,7 @@ impl Table {
         key: &[u8],
         keep: bool,
         removed: impl FnOnce(u64, Entry<'_>),
-    ) -> Option<Arc<Vec<u8>>> {
+    ) -> Option<Bytes> {
         let hash = self.hasher.hash(key);
         removed(hash, self.page(hash).get(hash, key)?);
         let value = self.page_mut(hash).remove(hash, key, keep);
@@ -408,7 +409,7 @@ mod tests {
         let frozen = table.clone();
         for number in (0..KEYS).filter(|number| number % 100 != 0) {
             let removed = table.remove(&key(number), true, |_, _| {});
-            assert_eq!(removed.as_deref(), Some(&value(number)), "{number}");
+            assert_eq!(removed.as_deref(), Some(&value(number)[..]), "{number}");
         }
         assert_eq!((table.len(), table.page_count()), (KEYS / 100, 1 << DEPTH_MIN));
 

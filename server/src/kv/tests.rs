@@ -664,3 +664,21 @@ proptest! {
         prop_assert_eq!((one.len(), one.expiring_len(), one.memory_bytes()), (0, 0, 0));
     }
 }
+
+#[test]
+fn value_shares_its_command_only_if_it_is_most_of_it() {
+    let mut store = Store::default();
+    let (value, long_key) = ("v".repeat(8_000), "k".repeat(2_000));
+    for (key, is_shared) in [("k", true), (&long_key, false)] {
+        let encoded = encode(&set(key, &value, Expiry::None));
+        let command = bytes::Bytes::copy_from_slice(&encoded);
+        store.apply_shared(100, 1, &command, &mut BytesMut::new());
+        assert_eq!(command.is_unique(), !is_shared);
+
+        // A change in place leaves the command as it is, and releases it.
+        let change = Command::SetRange { key: key.as_bytes(), offset: 0, value: b"w" };
+        assert_eq!(apply(&mut store, 1, &change), "8000");
+        assert_eq!(query(&store, 1, &get(key)), format!("\"w{}\"", &value[1..]));
+        assert!(command == encoded && command.is_unique());
+    }
+}

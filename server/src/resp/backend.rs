@@ -3,7 +3,7 @@
 use super::cluster_protocol::ClusterProtocol;
 use crate::pubsub::Broker;
 use bytes::Bytes;
-use quorate::PROTOCOL_NEWEST;
+use quorate::{Commands, PROTOCOL_NEWEST};
 use std::future::Future;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -36,7 +36,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn write(
         &self,
         count: usize,
-        commands: Bytes,
+        commands: Commands,
     ) -> impl Future<Output = Result<Bytes, SubmitError>> + Send;
 
     /// Answers reads with the given freshness.

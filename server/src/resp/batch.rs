@@ -6,6 +6,7 @@ use super::writer::Protocol;
 use crate::kv::{Command, WORK_MAX, estimated_work};
 use crate::pubsub::Kind;
 use bytes::BytesMut;
+use quorate::Commands;
 
 /// Batches of store commands in a row after which a connection moves to the replica's thread. A
 /// move costs about as much as one batch gains.
@@ -38,7 +39,9 @@ pub(super) enum Slot {
 pub(super) struct Batch {
     /// Commands for the backend, as consecutive frames.
     pub(super) commands: BytesMut,
-    /// The number of frames in `commands`.
+    /// A large `SET` instead of `commands`, in the buffer that becomes its log entry.
+    pub(super) large: Option<Commands>,
+    /// The number of frames in both.
     pub(super) count: usize,
     /// The number of frames up to the last write. The reads behind them can be repeated.
     pub(super) through_writes: usize,
@@ -71,9 +74,10 @@ impl Batch {
         self.count > 0
     }
 
-    /// Whether the batch must end, because other clients wait until all its commands have run.
-    pub(super) fn is_expensive(&self) -> bool {
-        self.work >= WORK_MAX
+    /// Whether the batch must end, because it is large, or because other clients wait until all its
+    /// commands have run.
+    pub(super) fn is_complete(&self) -> bool {
+        self.large.is_some() || self.work >= WORK_MAX
     }
 
     /// Whether the connection belongs on the replica's thread.
@@ -83,7 +87,7 @@ impl Batch {
 
     /// Counts this batch of store commands. A long one ends the streak.
     pub(super) fn extend_streak(&mut self) {
-        let is_short = self.commands.len() <= STREAK_BYTES_MAX;
+        let is_short = self.large.is_none() && self.commands.len() <= STREAK_BYTES_MAX;
         self.streak = if is_short { self.streak.saturating_add(1) } else { 0 };
     }
 

@@ -220,7 +220,11 @@ where
             _ => {
                 let outcome = Outcome::from(match self.session.script.take() {
                     Some(call) => call.execute(&self.backend, self.session.freshness).await,
-                    None => self.backend.write(count, commands.clone()).await,
+                    None => {
+                        let large = self.batch.large.take();
+                        let commands = large.unwrap_or_else(|| commands.clone().into());
+                        self.backend.write(count, commands).await
+                    }
                 });
                 self.reserved = Reserved::new(&self.session.statistics, outcome.replies.len());
                 outcome

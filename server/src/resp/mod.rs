@@ -46,6 +46,7 @@ pub use errors::ErrorText;
 pub use event_loop::EventLoop;
 pub use handshake::{TLS_REQUIRED, Tls};
 pub use listener::serve;
+pub use quorate::Commands;
 pub use session::Session;
 pub use settings::Settings;
 pub use statistics::Statistics;

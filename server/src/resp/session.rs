@@ -15,7 +15,7 @@ use super::writer::{Protocol, Writer};
 use crate::kv::{Args, Command, Items, PackedItems, TRANSACTION_OVERHEAD_BYTES};
 use crate::pubsub::Subscriber;
 use bytes::{Bytes, BytesMut};
-use quorate::PROTOCOL_FIRST;
+use quorate::{Commands, PROTOCOL_FIRST};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -339,8 +339,13 @@ impl Session {
         }
 
         let start = batch.commands.len();
-        command.encode_framed(&mut batch.commands);
-        let length = batch.commands.len() - start;
+        let is_large = start == 0 && command.bytes_min() >= Commands::LARGE_BYTES;
+        let large = is_large.then(|| Commands::encode(0, |out| command.encode_framed(out)));
+        if !is_large {
+            command.encode_framed(&mut batch.commands);
+        }
+
+        let length = large.as_ref().map_or(batch.commands.len() - start, |large| large.len());
         let limit = self.settings.max_command_bytes;
         if length > limit {
             batch.commands.truncate(start);
@@ -367,8 +372,9 @@ impl Session {
             },
             Some(queue) => Slot::Exec { protocol, muted, queue },
         };
+        batch.large = large;
         batch.push_command(slot, command);
-        if batch.is_expensive() { Flow::Execute } else { Flow::Continue }
+        if batch.is_complete() { Flow::Execute } else { Flow::Continue }
     }
 
     fn control<B: Backend>(

@@ -6,7 +6,7 @@ use quorate_server::kv::{Limits, Store, frame};
 use quorate_server::pubsub::{self, Broker, Publisher};
 use quorate_server::resp::parser::{Parser, ParserLimits};
 use quorate_server::resp::{
-    Backend, Connection, Freshness, Session, Settings, Statistics, SubmitError,
+    Backend, Commands, Connection, Freshness, Session, Settings, Statistics, SubmitError,
 };
 use std::cell::OnceCell;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -82,7 +82,7 @@ impl Single {
 }
 
 impl Backend for Single {
-    async fn write(&self, count: usize, commands: Bytes) -> Result<Bytes, SubmitError> {
+    async fn write(&self, count: usize, commands: Commands) -> Result<Bytes, SubmitError> {
         self.run((count, &commands), |store, command, out| {
             let now = store.time_ms() + 1;
             self.publisher.observe(store, |store| store.apply(now, command, out));

@@ -241,6 +241,10 @@ impl Cursor {
             if crc32c::crc32c(&bytes) != checksum {
                 return Err(DecodeError::ValueChecksum(slot));
             }
+
+            // A large value must not keep the whole message in memory.
+            let is_shared = length >= Value::LARGE_BYTES && self.message.len() > 2 * length;
+            let bytes = if is_shared { Bytes::copy_from_slice(&bytes) } else { bytes };
             entries.push(Entry { slot, ballot, value: Value { kind, checksum, bytes } });
         }
 

@@ -235,3 +235,16 @@ fn values_are_slices_of_the_message() {
     let Message::Values { entries, .. } = decode(message.clone()).unwrap() else { panic!() };
     assert!(range.contains(&entries[0].value.bytes.as_ptr()));
 }
+
+#[test]
+fn large_value_shares_a_message_only_if_it_is_half_of_it() {
+    let bytes = Bytes::from(vec![7; Value::LARGE_BYTES]);
+    let value = Value { kind: ValueKind::Commands, checksum: crc32c::crc32c(&bytes), bytes };
+    for count in [1, 2] {
+        let sent = vec![Entry { slot: Slot(1), ballot: Ballot::ZERO, value: value.clone() }; count];
+        let message = encoded(&Message::Values { ballot: Ballot::ZERO, entries: sent.clone() });
+        let Message::Values { entries, .. } = decode(message.clone()).unwrap() else { panic!() };
+        assert!(entries == sent);
+        assert_eq!(message.as_ptr_range().contains(&entries[0].value.bytes.as_ptr()), count == 1);
+    }
+}

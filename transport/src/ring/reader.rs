@@ -139,6 +139,11 @@ impl RingReader {
         into: &mut Accept,
     ) -> Result<Step, RingError> {
         let offset = (self.position % self.ring_length as u64) as usize;
+        // Most polls find nothing, and a word is cheaper to read than the header.
+        if transport.load(self.region, offset + 8) != self.sequence {
+            return Ok(Step::Nothing);
+        }
+
         let mut header = [0; HEADER_BYTES];
         transport.copy_out(self.region, offset, &mut header);
         // Rejects old laps, old epochs and incomplete headers.
@@ -195,9 +200,8 @@ impl RingReader {
         }
 
         self.check_table(payload)?;
-        let bytes = self.copy_payload(transport, table_at + self.table.len(), payload);
         into.values.clear();
-        if !self.cut_values(&bytes, &mut into.values) {
+        if !self.copy_values(transport, table_at + self.table.len(), &mut into.values) {
             return self.mismatch(now);
         }
 
@@ -254,18 +258,23 @@ impl RingReader {
         self.arena.split().freeze()
     }
 
-    /// Splits `bytes` into values; returns `false` if a checksum does not match.
-    fn cut_values(&self, bytes: &Bytes, values: &mut Vec<Value>) -> bool {
-        let mut at = 0;
-        for entry in self.table.chunks_exact(TABLE_ENTRY_BYTES) {
+    /// Copies the values that begin at `offset`. Returns `false` if a checksum does not match.
+    fn copy_values(
+        &mut self,
+        transport: &dyn Transport,
+        mut offset: usize,
+        values: &mut Vec<Value>,
+    ) -> bool {
+        for at in (0..self.table.len()).step_by(TABLE_ENTRY_BYTES) {
+            let entry = &self.table[at..];
             let kind = ValueKind::from_u8(entry[0]).expect("the table was checked");
             let (length, checksum) = (word32(entry, 4) as usize, word32(entry, 8));
-            let value = bytes.slice(at..at + length);
-            if crc32c::crc32c(&value) != checksum {
+            let bytes = self.copy_payload(transport, offset, length);
+            if crc32c::crc32c(&bytes) != checksum {
                 return false;
             }
-            values.push(Value { kind, checksum, bytes: value });
-            at += length;
+            values.push(Value { kind, checksum, bytes });
+            offset += length;
         }
         true
     }

@@ -289,9 +289,9 @@ fn payloads_are_shared_with_the_transport_and_copied_once_by_the_reader() {
     rig.turn();
     assert!(rig.take());
     assert_eq!(rig.accept.values, values);
-    // Both values are slices of one copy.
-    let first = rig.accept.values[0].bytes.as_ptr_range().end;
-    assert_eq!(first, rig.accept.values[1].bytes.as_ptr());
+    // The large value has a buffer of its own.
+    let large = rig.accept.values.pop().unwrap().bytes.try_into_mut().unwrap();
+    assert_eq!(large.capacity(), 70_000);
 }
 
 #[test]

@@ -270,7 +270,7 @@ async fn commit<B: Backend>(
     };
     transaction.encode_framed(&mut command);
     let replies = match has_writes {
-        true => backend.write(1, command.freeze()).await?,
+        true => backend.write(1, command.freeze().into()).await?,
         false if watches.count() > 0 => backend.read(1, command.freeze(), freshness).await?,
         false => Bytes::new(),
     };

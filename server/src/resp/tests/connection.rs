@@ -35,6 +35,24 @@ async fn pipeline_that_exceeds_a_batch_is_answered_in_order() {
 }
 
 #[tokio::test]
+async fn large_set_is_a_batch_of_its_own() {
+    let backend = Single::new(1);
+    let length = Commands::LARGE_BYTES;
+    let set =
+        |length| format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${length}\r\n{}\r\n", "x".repeat(length));
+    let settings = Settings { max_command_bytes: length + 100, ..Settings::default() };
+    let mut c = Client::connect_with(&backend, settings, 4 * length);
+
+    c.send(format!("{}APPEND k y\r\n", set(length)).as_bytes()).await;
+    c.expect(&format!("+OK\r\n:{}\r\n", length + 1)).await;
+    assert_eq!(backend.take_calls(), (2, 0));
+
+    c.send(format!("{}STRLEN k\r\n", set(length + 100)).as_bytes()).await;
+    c.expect("-ERR command of 262256 bytes exceeds the limit of 262244 bytes\r\n").await;
+    c.expect(&format!(":{}\r\n", length + 1)).await;
+}
+
+#[tokio::test]
 async fn transaction_is_one_command_with_local_replies_inside() {
     let backend = Single::new(1);
     let mut c = Client::connect(&backend);

@@ -120,7 +120,7 @@ impl Single {
 }
 
 impl Backend for Single {
-    async fn write(&self, count: usize, commands: Bytes) -> Result<Bytes, SubmitError> {
+    async fn write(&self, count: usize, commands: Commands) -> Result<Bytes, SubmitError> {
         self.0.writes.fetch_add(1, Ordering::SeqCst);
         self.run(count, &commands, |store, now, command, out| {
             self.0.publisher.observe(store, |store| store.apply(now, command, out));
