@@ -126,13 +126,13 @@ impl Run {
         })
     }
 
-    /// Waits until all replicas are connected, caught up and follow the same leader. A kill in
-    /// another state would measure a second fault. Returns the leader.
+    /// Waits until all replicas are connected, have applied their logs and follow the same leader.
+    /// A kill in another state would measure a second fault. Returns the leader.
     fn wait_until_stable(&self) -> Result<u16> {
         let addresses = self.cluster.manifest.client_addresses();
         let deadline = Instant::now() + TIMEOUT;
         // Newest commit slot by time. A status is slightly old, so a replica counts as caught up
-        // when it has the slot that was the newest one status age ago.
+        // when it has applied the slot that was the newest one status age ago.
         let mut newest_slots: Vec<(Instant, Slot)> = Vec::new();
 
         while Instant::now() < deadline {
@@ -147,7 +147,7 @@ impl Run {
             let is_stable = |status: &&Status| {
                 status.leader == leader
                     && status.peers.iter().all(|peer| peer.link.control_up && peer.link.data_up)
-                    && caught_up.is_some_and(|(_, slot)| status.commit_slot >= slot)
+                    && caught_up.is_some_and(|(_, slot)| status.applied_slot >= slot)
             };
             if let Some(leader) = leader
                 && replicas.len() == addresses.len()
