@@ -455,7 +455,8 @@ mod tests {
                     let removed = page.remove(hash, &key, keeps);
                     let old: Option<(Vec<u8>, u64)> = expected.remove(&key);
                     if keeps {
-                        prop_assert_eq!(removed.as_deref(), old.as_ref().map(|(value, _)| &value[..]));
+                        let old = old.as_ref().map(|(value, _)| &value[..]);
+                        prop_assert_eq!(removed.as_deref(), old);
                     }
                 } else {
                     let value = vec![name ^ 0xff; length];
