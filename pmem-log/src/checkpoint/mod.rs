@@ -369,8 +369,20 @@ impl CheckpointStore {
             self.damaged.pop();
         }
 
-        let surplus = self.installed.len().saturating_sub(self.keep);
-        let gone: Vec<Slot> = self.installed[..surplus]
+        self.remove_oldest(self.installed.len().saturating_sub(self.keep), pinned)
+    }
+
+    /// Removes all usable checkpoints except those in `pinned`. Only for a log that no restart
+    /// reads: the trimmed slots are lost.
+    ///
+    /// # Errors
+    /// If the medium fails.
+    pub fn remove_unpinned(&mut self, pinned: &[Slot]) -> io::Result<()> {
+        self.remove_oldest(self.installed.len(), pinned)
+    }
+
+    fn remove_oldest(&mut self, count: usize, pinned: &[Slot]) -> io::Result<()> {
+        let gone: Vec<Slot> = self.installed[..count]
             .iter()
             .map(|installed| installed.id.slot)
             .filter(|slot| !pinned.contains(slot))

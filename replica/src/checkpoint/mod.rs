@@ -162,14 +162,19 @@ impl std::fmt::Debug for CheckpointSteps {
 }
 
 impl CheckpointSteps {
-    /// Also returns the head of the newest readable checkpoint.
-    pub(crate) fn new(store: CheckpointStore, wake: Arc<dyn Wake>) -> (Self, Option<Head>) {
+    /// Also returns the head of the newest readable checkpoint. With `on_demand`, checkpoints are
+    /// taken for peers and backups only (rule K8).
+    pub(crate) fn new(
+        store: CheckpointStore,
+        on_demand: bool,
+        wake: Arc<dyn Wake>,
+    ) -> (Self, Option<Head>) {
         let read = |found| read_head(&mut store.reader(found).ok()?).ok();
         let head = store.installed().iter().rev().find_map(read);
 
         let (queue, has_results) = Default::default();
         let shared = Arc::new(Shared { queue, has_results, stopped: Condvar::new(), wake });
-        let worker = Worker::new(store, Arc::clone(&shared));
+        let worker = Worker::new(store, on_demand, Arc::clone(&shared));
         (Self { shared, worker: Arc::new(Mutex::new(worker)) }, head)
     }
 

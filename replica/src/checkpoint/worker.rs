@@ -15,8 +15,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum number of old checkpoints kept for peers. The peer that read first loses its own.
-const PINS_MAX: usize = 2;
 /// Pause before a checkpoint is read again, if the process has no file descriptors or memory left.
 const SHORTAGE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -26,13 +24,23 @@ struct Taking {
     writer: CheckpointWriter,
 }
 
+/// The checkpoint that a peer or a backup read last. It is not removed for a while.
+struct Pin {
+    /// `None` for a backup.
+    reader: Option<NodeId>,
+    slot: Slot,
+    read_at: Nanos,
+}
+
 pub(super) struct Worker {
     store: CheckpointStore,
+    /// Whether checkpoints are taken for peers and backups only, and no restart reads them.
+    on_demand: bool,
     shared: Arc<Shared>,
     taking: Option<Taking>,
     receiving: Option<CheckpointReceiver>,
-    /// Checkpoints that peers read from, with the time of the last read.
-    pins: Vec<(Slot, Nanos)>,
+    /// At most one per reader.
+    pins: Vec<Pin>,
     /// The newest time in a job.
     now: Nanos,
     piece: BytesMut,
@@ -47,9 +55,10 @@ fn catch<T>(call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
 }
 
 impl Worker {
-    pub(super) fn new(store: CheckpointStore, shared: Arc<Shared>) -> Self {
+    pub(super) fn new(store: CheckpointStore, on_demand: bool, shared: Arc<Shared>) -> Self {
         let worker = Self {
             store,
+            on_demand,
             shared,
             taking: None,
             receiving: None,
@@ -80,6 +89,7 @@ impl Worker {
             Job::Take { id, source, now } => {
                 self.now = self.now.max(now);
                 self.set_receiver_aside();
+                self.make_room();
                 match self.store.create(id) {
                     Ok(writer) => self.taking = Some(Taking { source, writer }),
                     Err(error) => self.report(Done::Taken(Err(error))),
@@ -156,14 +166,21 @@ impl Worker {
         log_from: Slot,
     ) -> Result<Checkpoint, CheckpointError> {
         let installed = self.store.install(finished, log_from)?;
-
-        let now = self.now;
-        self.pins.retain(|(_, read_at)| now.since(*read_at) < READER_TIMEOUT);
-        let pinned: Vec<Slot> = self.pins.iter().map(|(slot, _)| *slot).collect();
+        let pinned = self.pinned();
         if let Err(error) = self.store.prune(&pinned) {
             tracing::warn!(%error, "an old checkpoint cannot be removed; retrying later");
         }
         Ok(installed)
+    }
+
+    /// Removes checkpoints in memory before the next one is written: each is a copy of the state.
+    fn make_room(&mut self) {
+        let pinned = self.pinned();
+        if self.on_demand
+            && let Err(error) = self.store.remove_unpinned(&pinned)
+        {
+            tracing::warn!(%error, "an old checkpoint cannot be removed; retrying later");
+        }
     }
 
     /// Writes blocks that a peer sent. Returns the checkpoint if it is complete.
@@ -211,6 +228,7 @@ impl Worker {
             let what = "a peer's checkpoint is received instead".into();
             self.report(Done::Taken(Err(CheckpointError::Failed { what })));
         }
+        self.make_room();
         self.receiving = Some(self.store.receive(id)?);
         Ok(())
     }
@@ -231,12 +249,16 @@ impl Worker {
         want: Option<(CheckpointId, u64)>,
         bytes_max: usize,
     ) -> u64 {
+        if want.is_none() {
+            self.pins.retain(|pin| pin.reader != Some(to));
+        }
+
         while let Some((checkpoint, first)) = self.choose(cluster, at_least, want) {
             let slot = checkpoint.id.slot;
             match self.store.blocks(&checkpoint, first, bytes_max) {
                 Ok(bytes) => {
                     let moved = bytes.len() as u64;
-                    self.pin(slot);
+                    self.pin(Some(to), slot);
                     let (digest, blocks) = (checkpoint.id.digest, checkpoint.blocks);
                     let bytes = bytes.into();
                     let message = Message::SnapshotReply { slot, digest, blocks, first, bytes };
@@ -274,7 +296,7 @@ impl Worker {
             self.store.mark_damaged(slot);
             unreadable(error.to_string())
         })?;
-        self.pin(slot);
+        self.pin(None, slot);
         Ok(blocks.into())
     }
 
@@ -298,12 +320,15 @@ impl Worker {
         wanted.or(newest.map(|newest| (*newest, 0)))
     }
 
-    fn pin(&mut self, slot: Slot) {
-        self.pins.retain(|(pinned, _)| *pinned != slot);
-        self.pins.push((slot, self.now));
-        if self.pins.len() > PINS_MAX {
-            self.pins.remove(0);
-        }
+    fn pin(&mut self, reader: Option<NodeId>, slot: Slot) {
+        self.pins.retain(|pin| pin.reader != reader);
+        self.pins.push(Pin { reader, slot, read_at: self.now });
+    }
+
+    /// The slots of the checkpoints that were read recently.
+    fn pinned(&mut self) -> Vec<Slot> {
+        self.pins.retain(|pin| self.now.since(pin.read_at) < READER_TIMEOUT);
+        self.pins.iter().map(|pin| pin.slot).collect()
     }
 
     /// Restores the state machine from the newest checkpoint that is valid and that it accepts.
@@ -418,49 +443,84 @@ mod tests {
         Source::new(head, SessionTable::restored((0, 0)), Box::new(Empty))
     }
 
+    /// A worker whose jobs return the slots of the installed checkpoints.
+    struct Rig(CheckpointSteps);
+
+    impl Rig {
+        fn new(keep: usize, on_demand: bool) -> Self {
+            let store = CheckpointStore::open(Arc::new(MappedMedium::memory()), keep).unwrap();
+            Self(CheckpointSteps::new(store, on_demand, Arc::new(NoWake)).0)
+        }
+
+        fn installed(&self) -> Vec<u64> {
+            self.0.summary().installed.iter().map(|found| found.id.slot.0).collect()
+        }
+
+        fn begin(&self, job: Job) -> Vec<u64> {
+            assert!(self.0.submit(job));
+            self.0.step();
+            self.installed()
+        }
+
+        fn finish(&self) -> Vec<u64> {
+            while self.0.is_due() {
+                self.0.step();
+            }
+            while self.0.poll().is_some() {}
+            self.installed()
+        }
+
+        fn begin_taking(&self, slot: u64, now_ms: u64) -> Vec<u64> {
+            let now = Nanos::from_millis(now_ms);
+            self.begin(Job::Take { id: id(slot), source: source(slot), now })
+        }
+
+        fn take(&self, slot: u64, now_ms: u64) -> Vec<u64> {
+            self.begin_taking(slot, now_ms);
+            self.finish()
+        }
+
+        /// Peer `node` requests the newest checkpoint, if that has reached slot `at_least`.
+        fn read(&self, node: u16, at_least: u64, now_ms: u64) {
+            let (to, at_least, now) = (NodeId(node), Slot(at_least), Nanos::from_millis(now_ms));
+            self.begin(Job::Read { to, cluster: 7, at_least, want: None, bytes_max: 1 << 20, now });
+            self.finish();
+        }
+    }
+
     #[test]
     fn a_checkpoint_in_transfer_is_kept_for_30_seconds() {
-        let store = CheckpointStore::open(Arc::new(MappedMedium::memory()), 2).unwrap();
-        let (steps, _) = CheckpointSteps::new(store, Arc::new(NoWake));
-        let run = |job| {
-            assert!(steps.submit(job));
-            while steps.is_due() {
-                steps.step();
-            }
-            let kept: Vec<u64> =
-                steps.summary().installed.iter().map(|found| found.id.slot.0).collect();
-            kept
-        };
+        let rig = Rig::new(2, false);
+        rig.take(10, 1_000);
+        rig.read(2, 10, 2_000);
+        rig.take(20, 3_000);
+        assert_eq!(rig.take(30, 4_000), [10, 20, 30]);
+        assert_eq!(rig.take(40, 33_000), [30, 40]);
 
-        let take = |slot, now| {
-            run(Job::Take { id: id(slot), source: source(slot), now: Nanos::from_millis(now) })
-        };
-        let read = |slot, now| {
-            run(Job::Read {
-                to: NodeId(2),
-                cluster: 7,
-                at_least: Slot(1),
-                want: Some((id(slot), 0)),
-                bytes_max: 1 << 20,
-                now: Nanos::from_millis(now),
-            })
-        };
-
-        take(10, 1_000);
-        assert_eq!(read(10, 2_000), [10]);
-        take(20, 3_000);
-        assert_eq!(take(30, 4_000), [10, 20, 30]);
-        // The last read was more than 30 s ago.
-        assert_eq!(take(40, 33_000), [30, 40]);
-
-        // Only the last two that peers read from are kept in addition.
-        for slot in [50, 60, 70, 80] {
-            take(slot, 34_000);
-            read(slot, 34_000);
+        // Each peer keeps one.
+        for (node, slot) in [(3, 50), (2, 60), (2, 70)] {
+            rig.take(slot, 34_000);
+            rig.read(node, slot, 34_000);
         }
-        assert_eq!(take(90, 34_000), [70, 80, 90]);
-        assert_eq!(take(100, 34_000), [70, 80, 90, 100]);
-        assert_eq!(take(110, 34_000), [70, 80, 100, 110]);
+        rig.take(80, 34_000);
+        assert_eq!(rig.take(90, 34_000), [50, 70, 80, 90]);
+    }
+
+    // Rule K8.
+    #[test]
+    fn a_checkpoint_in_memory_is_removed_before_the_next_one_unless_it_is_being_read() {
+        let rig = Rig::new(1, true);
+        rig.take(10, 1_000);
+        rig.read(2, 10, 1_000);
+        assert_eq!(rig.take(20, 1_000), [10, 20]);
+
+        // The peer has restored the first one, and is too far behind again.
+        rig.read(2, 30, 1_000);
+        assert_eq!(rig.begin_taking(30, 1_000), []);
+        assert_eq!(rig.finish(), [30]);
+
+        let (blocks, commit_slot, now) = (Bytes::new(), Slot(30), Nanos(0));
+        assert_eq!(rig.begin(Job::Write { id: id(40), blocks, commit_slot, now }), []);
     }
 
     // Rule K6.
@@ -478,7 +538,7 @@ mod tests {
         // The receiver crashes before it writes the certificate.
         let here = memory();
         store(&here).receive(id(12)).unwrap().take(&blocks).unwrap();
-        let (steps, _) = CheckpointSteps::new(store(&here), Arc::new(NoWake));
+        let (steps, _) = CheckpointSteps::new(store(&here), false, Arc::new(NoWake));
         let begun = steps.summary().partial;
         assert_eq!(begun, Some((id(12), checkpoint.blocks)), "all blocks are here");
 

@@ -134,6 +134,10 @@ impl Checkpoints {
         self.newest.map_or(Slot::ZERO, |newest| newest.id.slot)
     }
 
+    fn newest_bytes(&self) -> u64 {
+        self.newest.map_or(0, |newest| newest.bytes)
+    }
+
     /// Persists a membership that a voter sent to this witness.
     pub(super) fn take_membership(
         &mut self,
@@ -177,12 +181,11 @@ impl Checkpoints {
     fn is_due_by_policy(&self, now: Nanos, slot: Slot, bytes: u64) -> bool {
         let CheckpointPolicy { slots, interval, .. } = self.policy;
         let after = |limit: u64, count: u64| limit > 0 && count >= limit;
-        let newest_bytes = self.newest.map_or(0, |newest| newest.bytes);
         let elapsed = now.since(self.started_at);
         let is_needed = if self.policy.on_demand {
             self.peer_unserved
         } else {
-            after(self.policy.log_bytes_due(newest_bytes, elapsed), bytes)
+            after(self.policy.log_bytes_due(self.newest_bytes(), elapsed), bytes)
                 || after(interval.0, elapsed.0)
         };
         self.transfer.is_none() && (is_needed || after(slots, slot.0 - self.newest_slot().0))
@@ -197,11 +200,12 @@ impl Checkpoints {
 
     /// Maximum size of a volatile log.
     fn volatile_log_bytes_max(&self, now: Nanos) -> u64 {
+        let usual = self.policy.usual_log_bytes();
         match self.requested_at {
             Some(at) if now.since(at) < READER_TIMEOUT => {
-                self.log_bytes_max(0).max(self.steps.summary().taken_bytes)
+                usual.max(self.newest_bytes()).max(self.steps.summary().taken_bytes)
             }
-            _ => self.policy.usual_log_bytes(),
+            _ => usual,
         }
     }
 
@@ -236,8 +240,7 @@ impl Checkpoints {
 
     /// Maximum size of a log that is kept for peers, if `free_bytes` are free on the disk.
     fn log_bytes_max(&self, free_bytes: u64) -> u64 {
-        let state_bytes = self.newest.map_or(0, |newest| newest.bytes);
-        self.policy.usual_log_bytes().saturating_mul(2).max(state_bytes).max(free_bytes)
+        self.policy.usual_log_bytes().saturating_mul(2).max(self.newest_bytes()).max(free_bytes)
     }
 
     pub(super) fn status(&self, log_first: Slot, log_disk_bytes: u64) -> CheckpointStatus {
@@ -248,7 +251,7 @@ impl Checkpoints {
             kept: summary.installed.len(),
             bad: summary.bad,
             newest_slot: self.newest_slot(),
-            newest_bytes: self.newest.map_or(0, |newest| newest.bytes),
+            newest_bytes: self.newest_bytes(),
             oldest_slot: summary.installed.first().map_or(Slot::ZERO, |oldest| oldest.id.slot),
             taking_bytes: self.is_taking().then_some(summary.taken_bytes),
             restoring: self.is_restoring(),

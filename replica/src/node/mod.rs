@@ -466,7 +466,9 @@ fn open_checkpoints(
     let kept = if policy.on_demand { 1 } else { policy.kept };
     let store = CheckpointStore::open(log.shared_medium(), kept).map_err(NodeError::Checkpoints)?;
     let log_from = store.log_from();
-    let (steps, head) = CheckpointSteps::new(store, links.transport.waker());
+    // Periodic checkpoints would remove each other before a peer has asked again.
+    let on_demand = policy.on_demand && policy.slots == 0;
+    let (steps, head) = CheckpointSteps::new(store, on_demand, links.transport.waker());
     let mut checkpoints = Checkpoints::new(steps, policy, supported, log_from, head);
 
     // Above damage, the log may lack the newest accepted value of a slot. Slots that the checkpoint
