@@ -1,4 +1,4 @@
-//! Fills a new file with zeros through the page cache, prefill of stores through a mapping.
+//! Fills a new file with zeros through the page cache, ahead of stores through a mapping.
 
 use std::fs::File;
 use std::io;
@@ -13,7 +13,7 @@ static ZEROS: [u8; STEP_BYTES as usize] = [0; STEP_BYTES as usize];
 /// The state of filling a mapped file with zeros, from its beginning.
 ///
 /// A store to a page that was never written makes the kernel read the page first, together with the
-/// device's read-prefill (8 MiB on one machine), and zero all of it. That takes up to 25 ms, during
+/// device's read-ahead (8 MiB on one machine), and zero all of it. That takes up to 25 ms, during
 /// which a kernel without preemption runs nothing else on that processor. A write affects only the
 /// pages that it covers, at half the cost per page.
 #[derive(Debug)]

@@ -516,11 +516,11 @@ mod tests {
 
         // The peer has restored the first one, and is too far behind again.
         rig.read(2, 30, 1_000);
-        assert_eq!(rig.begin_taking(30, 1_000), []);
+        assert!(rig.begin_taking(30, 1_000).is_empty());
         assert_eq!(rig.finish(), [30]);
 
         let (blocks, commit_slot, now) = (Bytes::new(), Slot(30), Nanos(0));
-        assert_eq!(rig.begin(Job::Write { id: id(40), blocks, commit_slot, now }), []);
+        assert!(rig.begin(Job::Write { id: id(40), blocks, commit_slot, now }).is_empty());
     }
 
     // Rule K6.
