@@ -15,6 +15,8 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
+/// Maximum number of old checkpoints kept for readers: those that were read last.
+const PINS_MAX: usize = 2;
 /// Pause before a checkpoint is read again, if the process has no file descriptors or memory left.
 const SHORTAGE_RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -328,7 +330,13 @@ impl Worker {
     /// The slots of the checkpoints that were read recently.
     fn pinned(&mut self) -> Vec<Slot> {
         self.pins.retain(|pin| self.now.since(pin.read_at) < READER_TIMEOUT);
-        self.pins.iter().map(|pin| pin.slot).collect()
+        let mut slots = Vec::new();
+        for pin in self.pins.iter().rev() {
+            if slots.len() < PINS_MAX && !slots.contains(&pin.slot) {
+                slots.push(pin.slot);
+            }
+        }
+        slots
     }
 
     /// Restores the state machine from the newest checkpoint that is valid and that it accepts.
@@ -504,6 +512,11 @@ mod tests {
         }
         rig.take(80, 34_000);
         assert_eq!(rig.take(90, 34_000), [50, 70, 80, 90]);
+
+        // Only the two that were read last are kept.
+        rig.read(4, 90, 34_000);
+        rig.take(100, 34_000);
+        assert_eq!(rig.take(110, 34_000), [70, 90, 100, 110]);
     }
 
     // Rule K8.
