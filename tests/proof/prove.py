@@ -1,0 +1,175 @@
+#!/usr/bin/env python3
+"""Checks the theorems: the invariants hold at the start, each step keeps them, and they imply them.
+
+Exit status 0: proved, or with --each-rule, every rule is needed. Otherwise 1.
+"""
+
+import argparse
+import functools
+import graphlib
+import multiprocessing
+import sys
+import time
+
+import arguments
+import arithmetic
+import counterexample
+import invariants
+import logic
+import model
+import solver
+import z3
+
+# Guards that say what a step is, and are no rules.
+NO_RULES = {"message", "role", "fault"}
+
+LEGEND = """\
+  The arguments of the step, then the state before it. The invariant is in invariants.py.
+  Ballots and slots are numbered in their order; b0 is none. What is left out is false or zero."""
+
+
+class Proof:
+    """The obligations of the model without the rules in `removed`."""
+
+    def __init__(self, removed=()):
+        self.system = system = model.build(removed)
+        invariants.add(system)
+        arguments.add(system)
+        self.groups = {name: define(system.state) for name, (define, _) in system.groups.items()}
+        self.before = self.invariants_in(system.state)
+        self.symbols = {name: logic.symbols(formula) for name, formula in self.before.items()}
+
+    def invariants_in(self, state):
+        return {name: formula for define, _ in self.system.groups.values()
+                for name, formula in define(state).items()}
+
+    def spell_out(self, uses):
+        return [name for used in uses for name in self.groups.get(used, [used])]
+
+    def obligations(self, subject):
+        """For a step, "start" or "theorems": (name, hypotheses, claim)."""
+        system = self.system
+        if subject == "start":
+            for name, claim in self.invariants_in(system.start()).items():
+                yield name, system.axioms, claim
+        elif subject == "theorems":
+            for name, (define, uses) in system.theorems.items():
+                yield name, [self.before[used] for used in uses], define(system.state)
+        else:
+            yield from self.obligations_of(system.steps[subject])
+
+    def obligations_of(self, step):
+        system, argument = self.system, logic.Argument()
+        after = step.after(system.state)
+        if step.name in system.arguments:
+            system.arguments[step.name](argument, system.state, after, *step.parameters.values())
+        claims = dict(argument.facts)
+        uses = dict(argument.uses)
+        changed = {variable for variable, _, _ in step.updates}
+        for group, (define, used) in system.groups.items():
+            for name, claim in define(after).items():
+                if self.symbols[name] & changed:
+                    claims[name + "'"] = claim
+                    uses.setdefault(name + "'", self.spell_out([group, *used]))
+
+        # No claim may rest on itself.
+        graphlib.TopologicalSorter(uses).prepare()
+        known = {**self.before, **argument.inductions, **claims}
+        given = system.axioms + [guard for _, guard in step.guards]
+        for name, claim in claims.items():
+            yield name, given + [known[used] for used in uses[name]], claim
+
+    def counterexample(self, step, sizes):
+        """A state with all invariants from which the step breaks one."""
+        step = self.system.steps[step]
+        after = self.invariants_in(step.after(self.system.state))
+        changed = {variable for variable, _, _ in step.updates}
+        after = {name: claim for name, claim in after.items() if self.symbols[name] & changed}
+        given = self.system.axioms + [guard for _, guard in step.guards]
+        context = logic.symbols(z3.And([guard for _, guard in step.guards]))
+        return counterexample.find(given + list(self.before.values()), after, sizes, context)
+
+
+@functools.cache
+def whole_proof():
+    return Proof()
+
+
+def check(subject):
+    """The number of obligations, and the names of those without a proof."""
+    count, failed = 0, []
+    for name, hypotheses, claim in whole_proof().obligations(subject):
+        count += 1
+        if not solver.refutes(hypotheses + [z3.Not(claim)], rounds=4):
+            failed.append(name)
+    return subject, count, failed
+
+
+def prove(pool):
+    steps = list(whole_proof().system.steps)
+    total, is_proved = 0, True
+    for subject, count, failed in pool.imap_unordered(check, ["start", "theorems", *steps]):
+        total += count
+        for name in failed:
+            is_proved = False
+            print(f"NOT PROVED: {name} in {subject}")
+        if failed and subject in steps:
+            print(refute(whole_proof(), [subject])[1])
+    for name, is_true in arithmetic.lemmas():
+        total += 1
+        is_proved &= is_true
+        if not is_true:
+            print(f"NOT PROVED: {name}")
+    proof = whole_proof()
+    print(f"{', '.join(proof.system.theorems)}: {'proved' if is_proved else 'NOT PROVED'}; "
+          f"{len(steps)} steps, {len(proof.before)} invariants, {total} obligations")
+    return is_proved
+
+
+def rules():
+    """Each rule, with the steps that it affects."""
+    found = {}
+    for step in whole_proof().system.steps.values():
+        for rule in step.rules:
+            found.setdefault(rule, []).append(step.name)
+    return {rule: steps for rule, steps in found.items() if rule not in NO_RULES}
+
+
+def refute(proof, steps):
+    """A headline, None without a counterexample, and the state before the step."""
+    for sizes in counterexample.SIZES:
+        for step in steps:
+            if found := proof.counterexample(step, sizes):
+                headline = f"{step} breaks {found[0]}"
+                return headline, f"{LEGEND}\n{found[1]}"
+    return None, "no small counterexample"
+
+
+def without(rule):
+    return rule, *refute(Proof([rule]), rules()[rule])
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--without", metavar="RULE", choices=rules(),
+                        help="print the counterexample without this rule")
+    parser.add_argument("--each-rule", action="store_true",
+                        help="find a counterexample without each rule")
+    options = parser.parse_args()
+    started, is_right = time.monotonic(), True
+    with multiprocessing.Pool() as pool:
+        if options.without or options.each_rule:
+            chosen = [options.without] if options.without else rules()
+            for rule, headline, state in pool.imap(without, chosen):
+                is_right &= headline is not None
+                print(f"without {rule}: {headline or 'NO COUNTEREXAMPLE'}", flush=True)
+                if options.without:
+                    print(state)
+        else:
+            is_right = prove(pool)
+    print(f"{time.monotonic() - started:.0f} s")
+    return int(not is_right)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
