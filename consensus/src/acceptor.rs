@@ -6,6 +6,7 @@
 //! `accepted_ballot`.
 
 use crate::fence::Cleared;
+use crate::trace::{Trace, Word, trace};
 use crate::window::Window;
 use crate::{Ballot, Entry, Slot, Value, ensures, old, requires};
 use alloc::collections::VecDeque;
@@ -34,6 +35,8 @@ struct Mark {
 #[derive(Clone, Debug)]
 pub(crate) struct Acceptor {
     promised: Ballot,
+    /// The persist that contains `promised`.
+    promised_in: PersistNumber,
     accepted_ballot: Ballot,
     accepted_slot: Slot,
     /// The durable part of `accepted_*`: the vote that peers may see.
@@ -45,14 +48,16 @@ pub(crate) struct Acceptor {
     log_commit_slot: Slot,
     emitted: PersistNumber,
     persisted: PersistNumber,
+    trace: Trace,
 }
 
 impl Acceptor {
     /// The state after a restart: everything in the log is durable. `window` starts behind the
     /// commit slot that the log recorded, and `commit` may be higher.
-    pub(crate) fn restore(promised: Ballot, commit: Slot, window: Window) -> Self {
+    pub(crate) fn restore(promised: Ballot, commit: Slot, window: Window, trace: Trace) -> Self {
         Self {
             promised,
+            promised_in: PersistNumber(0),
             accepted_ballot: Ballot::ZERO,
             accepted_slot: commit,
             durable: (Ballot::ZERO, commit),
@@ -62,11 +67,16 @@ impl Acceptor {
             queue: VecDeque::new(),
             emitted: PersistNumber(0),
             persisted: PersistNumber(0),
+            trace,
         }
     }
 
     pub(crate) fn promised(&self) -> Ballot {
         self.promised
+    }
+
+    pub(crate) fn is_promise_durable(&self) -> bool {
+        self.promised_in <= self.persisted
     }
 
     pub(crate) fn accepted_ballot(&self) -> Ballot {
@@ -87,7 +97,9 @@ impl Acceptor {
     pub(crate) fn promise(&mut self, ballot: Ballot, _proof: Cleared) -> PersistNumber {
         requires!(always, A1, ballot > self.promised, "an acceptor promises only upwards");
         self.promised = ballot;
+        trace!(self.trace, "promise {ballot}");
         let number = self.emit(Persist::Promise(ballot));
+        self.promised_in = number;
         ensures!(checked, A5, number > self.persisted, "a new promise is not durable yet");
         number
     }
@@ -100,6 +112,7 @@ impl Acceptor {
             requires!(always, A2, ballot > self.accepted_ballot, "accepted ballots only grow");
             self.accepted_ballot = ballot;
             self.accepted_slot = commit;
+            trace!(self.trace, "begin {ballot}");
         }
         ensures!(checked, A4, self.accepted_slot >= commit, "a ballot starts at the commit slot");
     }
@@ -122,7 +135,9 @@ impl Acceptor {
         let ballot = self.accepted_ballot;
         self.window.put(slot, ballot, value.clone());
         self.accepted_slot = slot;
-        self.emit(Persist::Entry(Entry { slot, ballot, value }));
+        let entry = Entry { slot, ballot, value };
+        trace!(self.trace, "accept {}", Word(&entry));
+        self.emit(Persist::Entry(entry));
         ensures!(
             checked,
             A3,
@@ -131,7 +146,7 @@ impl Acceptor {
         );
     }
 
-    /// Stores a value that is known to be chosen. This is no vote.
+    /// Stores a value that is known to be chosen, or the copy of a lost entry. This is no vote.
     pub(crate) fn learn(&mut self, entry: Entry) {
         requires!(
             checked,
@@ -169,6 +184,7 @@ impl Acceptor {
     /// The persists up to `number` are durable. Returns whether the durable vote moved.
     pub(crate) fn persisted(&mut self, number: PersistNumber) -> bool {
         requires!(always, A5, number <= self.emitted, "only emitted persists become durable");
+        trace!(self.trace, "durable {}", number.0);
         let persisted_before = old!(self.persisted);
         self.persisted = self.persisted.max(number);
         let before = self.durable;
@@ -240,7 +256,7 @@ mod tests {
     }
 
     fn acceptor() -> Acceptor {
-        Acceptor::restore(Ballot::ZERO, Slot::ZERO, Window::starting_at(Slot(1)))
+        Acceptor::restore(Ballot::ZERO, Slot::ZERO, Window::starting_at(Slot(1)), Trace::default())
     }
 
     #[test]

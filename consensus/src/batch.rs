@@ -158,6 +158,49 @@ pub enum SessionCommand {
     },
 }
 
+/// The first command of a cluster that took over the state of another one, by a restore or a
+/// recovery (rule N9). A group of [`CONTROL_SESSION`] contains it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct NewCluster {
+    /// The ID of the new cluster.
+    pub cluster: u64,
+}
+
+impl NewCluster {
+    const TAG: u8 = 4;
+
+    /// A group with this command only.
+    #[must_use]
+    pub fn to_group(self) -> Bytes {
+        let mut command = BytesMut::new();
+        command.put_slice(&[9, Self::TAG]);
+        command.put_u64_le(self.cluster);
+        control_group(&command)
+    }
+
+    /// Decodes the content of an item. None for any other bytes.
+    #[must_use]
+    pub fn decode(item: &[u8]) -> Option<Self> {
+        let cluster = item.strip_prefix(&[Self::TAG])?.try_into().ok()?;
+        Some(Self { cluster: u64::from_le_bytes(cluster) })
+    }
+}
+
+/// A group of [`CONTROL_SESSION`] with one item.
+fn control_group(item: &[u8]) -> Bytes {
+    let header = GroupHeader {
+        session: CONTROL_SESSION,
+        first_sequence: 0,
+        acknowledged_below: 0,
+        count: 1,
+        length: item.len() as u32,
+    };
+    let mut out = BytesMut::with_capacity(64);
+    header.encode(&mut out);
+    out.put_slice(item);
+    out.freeze()
+}
+
 impl SessionCommand {
     /// Appends the command as an item of a group.
     pub fn encode(&self, out: &mut BytesMut) {
@@ -185,18 +228,7 @@ impl SessionCommand {
     pub fn to_group(&self) -> Bytes {
         let mut command = BytesMut::with_capacity(24);
         self.encode(&mut command);
-
-        let header = GroupHeader {
-            session: CONTROL_SESSION,
-            first_sequence: 0,
-            acknowledged_below: 0,
-            count: 1,
-            length: command.len() as u32,
-        };
-        let mut out = BytesMut::with_capacity(64);
-        header.encode(&mut out);
-        out.put_slice(&command);
-        out.freeze()
+        control_group(&command)
     }
 
     /// Decodes the content of an item. None for invalid bytes.

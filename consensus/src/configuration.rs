@@ -49,6 +49,8 @@ pub struct Configuration {
     /// Whether the change to this configuration is known to be chosen, so that removed members can
     /// be shut down.
     pub finalized: bool,
+    /// The slot of the change that this entry proves to be chosen (rule C7); 0 for none.
+    pub change_slot: Slot,
     /// Members that vote and store payloads, sorted by node.
     pub voters: Vec<Member>,
     /// Members that receive the log without voting, sorted by node.
@@ -94,6 +96,7 @@ impl Configuration {
         Self {
             id,
             finalized: true,
+            change_slot: Slot::ZERO,
             voters,
             learners: Vec::new(),
             witnesses: Vec::new(),

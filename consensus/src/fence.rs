@@ -26,6 +26,8 @@ pub(crate) enum HeldEvent {
     LeaderRow { from: NodeId, row: Row },
     /// Phase 1 of another candidate.
     Prepare { from: NodeId, ballot: Ballot, first: Slot, released: Ballot },
+    /// Chosen values, or a snapshot, that imply a promise of this ballot.
+    Learned { ballot: Ballot },
     /// Phase 1 of this replica.
     Campaign { ballot: Ballot, released: Ballot },
 }
@@ -54,6 +56,11 @@ impl Fence {
         if self.counting == Some(peer) {
             self.counting = None;
         }
+    }
+
+    /// Whether `peer` counts completed writes as votes.
+    pub(crate) fn is_counting(&self, peer: NodeId) -> bool {
+        self.counting == Some(peer)
     }
 
     /// Whether a row may allow `peer` to count completed writes.

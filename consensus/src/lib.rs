@@ -67,11 +67,12 @@ mod protocol_version;
 mod role;
 pub mod session;
 mod settings;
+pub mod trace;
 mod types;
 mod window;
 
 pub use acceptor::{Persist, PersistNumber};
-pub use bootstrap_record::BootstrapRecord;
+pub use bootstrap_record::{BootstrapRecord, Origin};
 pub use buggify::Buggify;
 pub use configuration::{
     Address, Configuration, ConfigurationError, Configurations, Member, QuorumSizes,

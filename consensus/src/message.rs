@@ -5,7 +5,7 @@
 //! in order.
 
 use crate::protocol_version::PROTOCOL_FIRST;
-use crate::{Ballot, Entry, Incarnation, NodeId, Slot, Value};
+use crate::{Ballot, Entry, Incarnation, NodeId, Origin, Slot, Value};
 use alloc::vec::Vec;
 use bytes::Bytes;
 
@@ -306,8 +306,41 @@ pub enum Message {
         blocks: u64,
         /// The index of the first block in `bytes`.
         first: u64,
+        /// The receiver promises this ballot before it writes a block (rule L7).
+        ballot: Ballot,
         /// Consecutive whole blocks, each with its own checksums.
         bytes: Bytes,
+    },
+    /// Requests an entry that the sender's log has lost, and that may not be known chosen.
+    CopyRequest {
+        /// Its slot.
+        slot: Slot,
+    },
+    /// The answer to [`Message::CopyRequest`].
+    Copies {
+        /// The entry, with the ballot of its acceptance.
+        entries: Vec<Entry>,
+    },
+    /// The highest durable vote that the sender has received from the receiver (rule A11). It
+    /// precedes the bootstrap record on each connection.
+    VoteSeen {
+        /// The storage incarnation that voted.
+        incarnation: Incarnation,
+        /// The ballot of the vote.
+        ballot: Ballot,
+        /// Its last slot.
+        slot: Slot,
+    },
+    /// A fingerprint of everything that the sender has applied (rule D1).
+    Digest {
+        /// The last applied slot.
+        slot: Slot,
+        /// The digest after that slot.
+        digest: u64,
+        /// The highest slot at which a majority of the voters had the sender's digest; 0 for none.
+        confirmed_slot: Slot,
+        /// The digest after that slot.
+        confirmed_digest: u64,
     },
     /// Client commands on their way to the leader.
     Forward {
@@ -332,6 +365,8 @@ pub enum Message {
     Fresh {
         /// The sender's storage incarnation.
         incarnation: Incarnation,
+        /// The backup that was restored into the sender's directory, if any.
+        origin: Option<Origin>,
     },
     /// The bootstrap record of the cluster.
     BootstrapRecord {

@@ -1,5 +1,6 @@
 //! Static configuration of a [`Paxos`](crate::Paxos) instance.
 
+use crate::trace::Trace;
 use crate::{Buggify, Incarnation, Nanos, NodeId};
 use alloc::vec::Vec;
 
@@ -59,6 +60,8 @@ pub struct Settings {
     pub seed: u64,
     /// Fault injection; inactive outside the simulator.
     pub buggify: Buggify,
+    /// Where the steps of the core are recorded; inactive outside the tests.
+    pub trace: Trace,
 }
 
 impl Settings {
@@ -85,6 +88,7 @@ impl Settings {
             catch_up_bytes: 1 << 20,
             seed: incarnation.0 ^ u64::from(node.0).rotate_left(32),
             buggify: Buggify::default(),
+            trace: Trace::default(),
         }
     }
 }

@@ -137,22 +137,28 @@ pub enum End {
 pub struct Recovered {
     /// The owner of the log.
     pub identity: Identity,
-    /// The highest ballot promised or accepted; [`Ballot::ZERO`] if there is none.
+    /// The highest ballot promised or accepted; [`Ballot::ZERO`] if there is none. Damage loses no
+    /// promise: every record and the superblock repeat it.
     pub promised: Ballot,
-    /// Whether `promised` is complete. False if the log ends in damage, which may have contained a
-    /// higher promise, or if `lost_by_reboot` is set. Damage elsewhere loses no promise: every
-    /// record repeats it.
-    pub promise_intact: bool,
+    /// Whether records were lost whose slots are unknown, usually at the end of the log. Entries
+    /// above `last_slot` may then be missing. Every opening reports it until
+    /// [`crate::Log::mark_repaired`].
+    pub end_lost: bool,
+    /// The last argument of [`crate::Log::set_diverged`].
+    pub diverged: bool,
     /// Whether the machine was restarted since the log was formatted, on a medium that does not
-    /// survive that. Records may be missing at the end, without a trace. Permanent for this log.
+    /// survive that. Records and promises may be missing, without a trace. Permanent for this log.
     pub lost_by_reboot: bool,
+    /// The highest argument of [`crate::Log::supersede_below`]; [`Slot::ZERO`] if there was none.
+    pub valid_from: Slot,
     /// The highest slot known to be chosen.
     pub commit_slot: Slot,
     /// Up to this slot, every entry in the log is the newest one that was written.
     pub intact_through: Slot,
     /// The lowest slot in the log, or the one after `last_slot` if the log is empty.
     pub first_slot: Slot,
-    /// The highest slot in the log; [`Slot::ZERO`] if it is empty.
+    /// The highest slot that the log has contained, also if its record is lost or trimmed;
+    /// [`Slot::ZERO`] if there was none.
     pub last_slot: Slot,
     /// The state of the log's end.
     pub end: End,
@@ -172,9 +178,10 @@ pub struct Damage {
     /// The slots whose newest entries may be lost, first and last inclusive. `None` if the records
     /// around the damage do not narrow it down.
     pub slots: Option<(Slot, Slot)>,
+    /// No lost entry had a higher ballot.
+    pub ballot: Ballot,
     /// Whether exactly `slots` were lost: their headers are intact. Writing them again repairs the
-    /// damage. Otherwise entries of higher slots may be lost too, with unknown ballots, and the
-    /// damage remains until its segment is trimmed.
+    /// damage. Otherwise `slots` and `ballot` are bounds that follow from the records around it.
     pub exact: bool,
     /// Whether entries are missing. They are not if the damage contained none, if they were written
     /// again, or if a checkpoint covers them.

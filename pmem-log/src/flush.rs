@@ -3,6 +3,7 @@
 use crate::group::{Group, Outcome};
 use crate::mailbox::Mailbox;
 use crate::medium::Area;
+use crate::segments::SegmentAllocator;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -16,6 +17,7 @@ pub struct Flush {
     /// Has one piece, in `area`. `None` after the run.
     pub(crate) group: Option<Arc<Group>>,
     pub(crate) area: Arc<dyn Area>,
+    pub(crate) allocator: Arc<SegmentAllocator>,
     pub(crate) mailbox: Arc<Mailbox>,
 }
 
@@ -31,6 +33,7 @@ impl Flush {
         let Some(group) = &self.group else { return };
         let begin = Instant::now();
         let result = group.write_piece(&group.pieces[0], self.area.as_ref());
+        let result = result.and_then(|()| self.allocator.record_durable(group.end, group.promised));
         let nanos = u64::try_from(begin.elapsed().as_nanos()).unwrap_or(u64::MAX);
 
         // The log reuses the buffer once it has the only reference.

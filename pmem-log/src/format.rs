@@ -3,10 +3,8 @@
 
 use quorate_consensus::{Ballot, Incarnation, Slot, ValueKind};
 
-/// The format version that this program writes. It is stored in the superblock.
-pub(crate) const FORMAT_VERSION: u32 = 2;
-/// The oldest format version that this program reads.
-pub(crate) const FORMAT_VERSION_MIN: u32 = 1;
+/// The format version that this program writes and reads. It is stored in the superblock.
+pub(crate) const FORMAT_VERSION: u32 = 3;
 /// The version of the segment header. All format versions use the same one.
 const SEGMENT_VERSION: u32 = 1;
 /// The size of a record header, and of a segment header.
@@ -67,7 +65,7 @@ impl Geometry {
 
     /// CRC-32C of the log's incarnation, the position and `bytes`. Bytes that were written for
     /// another log or position are never valid here.
-    fn checksum(&self, position: u64, bytes: &[u8]) -> u32 {
+    pub(crate) fn checksum(&self, position: u64, bytes: &[u8]) -> u32 {
         let mut seed = [0; 16];
         seed[..8].copy_from_slice(&self.incarnation.0.to_le_bytes());
         seed[8..].copy_from_slice(&position.to_le_bytes());
@@ -96,6 +94,9 @@ pub(crate) struct Header {
     pub(crate) payload_bytes: u32,
     /// The entry's slot. For a promise, the highest slot appended before it.
     pub(crate) slot: Slot,
+    /// The number of slots from `slot` up to the highest one appended before: 0 unless an entry is
+    /// written again. [`u16::MAX`] stands for that number or more.
+    pub(crate) overlap: u16,
     /// The entry's ballot, or the promised ballot.
     pub(crate) ballot: Ballot,
     /// The highest slot known to be chosen when the record was staged.
@@ -117,6 +118,17 @@ impl Header {
         record_bytes(u64::from(self.payload_bytes))
     }
 
+    /// The value of [`Header::overlap`] for a record of `slot`.
+    pub(crate) fn overlap(slot: Slot, highest_before: Slot) -> u16 {
+        u16::try_from(highest_before.next().0.saturating_sub(slot.0)).unwrap_or(u16::MAX)
+    }
+
+    /// No earlier record, intact or lost, has a slot above this one. `None` if that is unknown.
+    pub(crate) fn highest_before(&self) -> Option<Slot> {
+        let end = self.slot.0 + u64::from(self.overlap);
+        (self.overlap < u16::MAX).then_some(Slot(end.saturating_sub(1)))
+    }
+
     pub(crate) fn encode(&self, geometry: &Geometry, position: u64) -> [u8; HEADER_BYTES] {
         let (kind, value_kind) = match self.kind {
             Kind::Promise => (1, 0),
@@ -127,6 +139,7 @@ impl Header {
         bytes[0..4].copy_from_slice(&RECORD_MAGIC);
         bytes[8] = kind;
         bytes[9] = value_kind;
+        bytes[10..12].copy_from_slice(&self.overlap.to_le_bytes());
         bytes[12..16].copy_from_slice(&self.payload_bytes.to_le_bytes());
         bytes[16..24].copy_from_slice(&self.slot.0.to_le_bytes());
         bytes[24..32].copy_from_slice(&self.ballot.pack().to_le_bytes());
@@ -161,6 +174,7 @@ impl Header {
             kind,
             payload_bytes: u32_at(bytes, 12),
             slot: Slot(u64_at(bytes, 16)),
+            overlap: u16::from_le_bytes([bytes[10], bytes[11]]),
             ballot: Ballot::unpack(u64_at(bytes, 24)),
             commit_slot: Slot(u64_at(bytes, 32)),
             promised: Ballot::unpack(u64_at(bytes, 40)),
@@ -250,6 +264,7 @@ mod tests {
         Header {
             kind: Kind::Entry(ValueKind::Commands),
             payload_bytes: 13,
+            overlap: 2,
             slot: Slot(4),
             ballot: Ballot { round: 9, node: NodeId(2) },
             commit_slot: Slot(3),

@@ -7,6 +7,7 @@
 use crate::Lsn;
 use crate::error::is_shortage;
 use crate::medium::Area;
+use quorate_consensus::Ballot;
 use std::io;
 use std::sync::Arc;
 
@@ -24,6 +25,8 @@ pub(crate) struct Group {
     pub(crate) lsn: Lsn,
     /// The position behind the last record.
     pub(crate) end: u64,
+    /// The promise in the last record.
+    pub(crate) promised: Ballot,
 }
 
 /// A batch within one segment.

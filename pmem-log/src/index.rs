@@ -105,6 +105,18 @@ impl Index {
         (run.last >= slot.0).then_some(*run)
     }
 
+    /// The runs that contain slots from `slot` on, each with its first slot.
+    pub(crate) fn runs_from(&self, slot: Slot) -> impl Iterator<Item = (Slot, Run)> {
+        let start = self.runs.range(..=slot.0).next_back().map_or(slot.0, |(first, _)| *first);
+        let runs = self.runs.range(start..).filter(move |(_, run)| run.last >= slot.0);
+        runs.map(|(first, run)| (Slot(*first), *run))
+    }
+
+    /// Adds a run of another index.
+    pub(crate) fn insert_run(&mut self, first: Slot, run: Run) {
+        self.runs.insert(first.0, run);
+    }
+
     /// Whether a slot of the range is lost.
     pub(crate) fn is_damaged(&self, first: Slot, last: Slot) -> bool {
         let runs = self.runs.range(..=last.0).rev();
@@ -112,27 +124,27 @@ impl Index {
         overlapping.any(|(_, run)| run.place == Place::Damaged)
     }
 
-    /// The lowest lost slot.
-    pub(crate) fn first_damaged(&self) -> Option<Slot> {
+    /// The lowest lost slot from `from` on.
+    pub(crate) fn first_damaged(&self, from: Slot) -> Option<Slot> {
         let mut runs = self.runs.iter();
-        runs.find(|(_, run)| run.place == Place::Damaged).map(|(first, _)| Slot(*first))
+        let found = runs.find(|(_, run)| run.place == Place::Damaged && run.last >= from.0);
+        found.map(|(first, _)| Slot(*first).max(from))
     }
 
     pub(crate) fn first(&self) -> Option<Slot> {
         self.runs.first_key_value().map(|(first, _)| Slot(*first))
     }
 
-    /// The lowest slot from which no slot is missing or lost, up to the last one.
-    pub(crate) fn first_without_a_hole(&self) -> Option<Slot> {
-        let mut first = None;
-        for (start, run) in self.runs.iter().rev() {
-            let meets = first.is_none_or(|above| run.last + 1 == above);
-            if !meets || run.place == Place::Damaged {
+    /// The lowest slot from which no slot up to `last` is missing or lost.
+    pub(crate) fn first_without_a_hole(&self, last: Slot) -> Slot {
+        let mut first = last.next().0;
+        for (start, run) in self.runs.range(..=last.0).rev() {
+            if run.last + 1 < first || run.place == Place::Damaged {
                 break;
             }
-            first = Some(*start);
+            first = *start;
         }
-        first.map(Slot)
+        Slot(first)
     }
 
     pub(crate) fn last(&self) -> Option<Slot> {

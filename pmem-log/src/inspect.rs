@@ -6,7 +6,7 @@ use crate::checkpoint::CheckpointStore;
 use crate::error::OpenError;
 use crate::format::{Geometry, Header, Kind, WORD_BYTES};
 use crate::medium::{Medium, open_read_only};
-use crate::recovery::{Gather, geometry, is_empty_segment, list};
+use crate::recovery::{Gather, is_empty_segment, list};
 use crate::scan::{Event, Gap, Lost, Present, Tail, read_padded, scan};
 use crate::segments::segment_name;
 use crate::superblock::{self, Superblock, SuperblockStore};
@@ -69,8 +69,7 @@ pub struct Report {
     pub slots: Option<(Slot, Slot)>,
     /// The position behind the last valid record: segment number × segment size + offset.
     pub ends_at: u64,
-    /// The position below which everything was durable at the last write of the superblock, which
-    /// is done when the log is opened and when it is closed.
+    /// The position below which everything was durable, according to the superblock.
     pub durable: u64,
     /// The state of the log's end.
     pub end: End,
@@ -236,9 +235,9 @@ impl Reading {
         let store = SuperblockStore::open(medium.as_ref())?;
         let superblock = &store.current;
         let (segments, retired) = list(medium, superblock, &names)?;
-        let geometry = geometry(superblock);
+        let geometry = superblock.geometry();
         let mut report = Report::before_reading(superblock, segments.len() as u64);
-        let mut gather = Gather::new(medium, geometry, superblock.repaired);
+        let mut gather = Gather::new(medium, superblock);
         let tail = scan(geometry, superblock, &segments, &mut |event| match event {
             // No record is lost.
             Event::Damage(gap) if gap.lost == Lost::Nothing => {
@@ -308,6 +307,7 @@ fn harmless_damage(medium: &Arc<dyn Medium>, geometry: &Geometry, gap: &Gap) -> 
         offset: geometry.offset(gap.from),
         length: gap.to - gap.from,
         slots: None,
+        ballot: Ballot::ZERO,
         exact: false,
         missing: false,
         what: gap.what.to_owned(),

@@ -1,13 +1,14 @@
 //! The log: opening, appending, flushing, trimming.
 
+mod properties;
 mod superblock;
 
-use crate::api::{Durability, LogOptions, LogStatistics, Lsn, MediumKind, Record, Recovered};
+use crate::api::{LogOptions, LogStatistics, Lsn, Record, Recovered};
 use crate::error::{LogError, OpenError};
 use crate::flush::Flush;
 use crate::format::{Geometry, Header, Kind, record_bytes};
 use crate::group::{Failure, Group, Outcome, STAGED_BYTES_MAX};
-use crate::index::{Index, Place};
+use crate::index::Index;
 use crate::maintenance::Maintenance;
 use crate::medium::{Area, Medium, open_medium};
 use crate::pending::Retired;
@@ -230,8 +231,10 @@ impl Log {
         self.statistics.records += 1;
         self.statistics.payload_bytes += bytes as u64;
         if let Writer::Grouped(grouped) = &mut self.writer {
-            grouped.staged_mut().lsn = self.appended;
-            grouped.staged_mut().end = self.end;
+            let staged = grouped.staged_mut();
+            staged.lsn = self.appended;
+            staged.end = self.end;
+            staged.promised = self.promised;
         }
 
         ensures!(
@@ -280,7 +283,7 @@ impl Log {
             && piece.segment == *number
         {
             let (group, padding) = grouped.take_staged(self.geometry.alignment);
-            let flush = grouped.thread.lend(group, Arc::clone(area));
+            let flush = grouped.thread.lend(group, Arc::clone(area), Arc::clone(&self.allocator));
             self.end_batch(padding);
             return Ok(Some(flush));
         }
@@ -397,81 +400,6 @@ impl Log {
         self.seal()
     }
 
-    /// The kind of medium.
-    #[must_use]
-    pub fn medium(&self) -> MediumKind {
-        self.medium.profile().kind
-    }
-
-    /// The failure that an acknowledged record survives.
-    #[must_use]
-    pub fn durability(&self) -> Durability {
-        self.medium.durability()
-    }
-
-    /// The medium, for a [`crate::CheckpointStore`] beside the log.
-    #[must_use]
-    pub fn shared_medium(&self) -> Arc<dyn Medium> {
-        Arc::clone(&self.medium)
-    }
-
-    /// The lowest slot from which every slot up to the last one can be read; the slot after the
-    /// last one if there is none.
-    #[must_use]
-    pub fn first_slot(&self) -> Slot {
-        self.index.first_without_a_hole().unwrap_or(self.last_slot.next())
-    }
-
-    /// The total size of the segments, without spares.
-    #[must_use]
-    pub fn disk_bytes(&self) -> u64 {
-        self.segments.len() as u64 * self.geometry.segment_bytes
-    }
-
-    /// The approximate size of the records above the first slot, up to the second one.
-    #[must_use]
-    pub fn bytes_between(&self, above: Slot, through: Slot) -> u64 {
-        let position = |slot| match self.index.find(slot).map(|run| run.place) {
-            Some(Place::Written { position, .. }) => Some(position),
-            _ => None,
-        };
-        let first =
-            self.segments.front().map_or(0, |first| self.geometry.position(first.number, 0));
-        let from = position(above).unwrap_or(first);
-        position(through).unwrap_or(self.end).saturating_sub(from)
-    }
-
-    /// Counters since the log was opened.
-    #[must_use]
-    pub fn statistics(&self) -> LogStatistics {
-        self.statistics
-    }
-
-    /// Whether the last write found no space. [`Log::append`], [`Log::flush`] and [`Log::durable`]
-    /// retry it.
-    #[must_use]
-    pub fn full(&self) -> bool {
-        self.full.is_some()
-    }
-
-    /// The system's error behind [`Log::full`].
-    #[must_use]
-    pub fn shortage(&self) -> Option<Arc<str>> {
-        self.full.clone()
-    }
-
-    /// The size of the largest value that fits a segment.
-    #[must_use]
-    pub fn value_bytes_max(&self) -> usize {
-        usize::try_from(self.geometry.payload_bytes_max()).unwrap_or(usize::MAX)
-    }
-
-    /// The last record appended.
-    #[must_use]
-    pub fn appended(&self) -> Lsn {
-        self.appended
-    }
-
     fn check(&self) -> Result<(), LogError> {
         match &self.poisoned {
             None => Ok(()),
@@ -574,6 +502,7 @@ impl Log {
             kind,
             payload_bytes: payload.len() as u32,
             slot,
+            overlap: Header::overlap(slot, self.last_slot),
             ballot,
             commit_slot: self.commit_slot,
             promised: self.promised,
@@ -614,9 +543,11 @@ impl Log {
             return Err(self.fail(&Failure::of_write(&error)));
         }
 
-        self.batch = None;
         if let Err(error) = area.persist(batch.offset, self.offset - batch.offset) {
             return Err(self.fail(&Failure::of_sync(&error)));
+        }
+        if let Err(failure) = self.allocator.record_durable(self.end, self.promised) {
+            return Err(self.fail(&failure));
         }
 
         self.statistics.flushes += 1;
@@ -699,7 +630,7 @@ impl Log {
         }
     }
 
-    /// Records the durable end in the superblock.
+    /// Records the durable end in the superblock, which unlike the watermark is synced.
     fn seal(&mut self) -> Result<(), LogError> {
         self.check()?;
         let written = {

@@ -130,6 +130,9 @@ pub trait Area: Send + Sync + Debug {
         self.read(offset, into)
     }
 
+    /// Drops a durable range from the system's cache, so that the next read reaches the device.
+    fn evict(&self, _offset: u64, _bytes: u64) {}
+
     /// Writes `bytes` at `offset`, which must be a multiple of 8. If their end is not, the bytes up
     /// to the next multiple of 8 may become zero.
     ///

@@ -5,7 +5,6 @@ use crate::checkpoint::CheckpointStore;
 use crate::error::OpenError;
 use crate::medium::{Medium, open_medium};
 use crate::recovery::{check_unused, create_superblock};
-use bytes::Bytes;
 use quorate_consensus::Incarnation;
 use std::sync::Arc;
 
@@ -46,18 +45,12 @@ impl NewLog {
         CheckpointStore::open(Arc::clone(&self.medium), 1)
     }
 
-    /// Completes the log, as a member of the cluster with this bootstrap record. Durable when this
-    /// returns.
+    /// Completes the log. It belongs to no cluster yet. Durable when this returns.
     ///
     /// # Errors
     /// As [`crate::Log::open`].
-    pub fn finish(
-        &self,
-        incarnation: Incarnation,
-        bootstrap_record: Bytes,
-    ) -> Result<(), OpenError> {
-        create_superblock(&self.medium, &self.options, incarnation, Some(bootstrap_record))
-            .map(drop)
+    pub fn finish(&self, incarnation: Incarnation) -> Result<(), OpenError> {
+        create_superblock(&self.medium, &self.options, incarnation).map(drop)
     }
 
     /// Removes everything from the directory, complete or not.

@@ -1,17 +1,16 @@
 //! Opening a log: formats an empty directory, or recovers what an existing log contains.
 
-use crate::api::{Damage, Durability, Identity, LogOptions, MediumKind, Recovered};
+use crate::api::{Damage, Durability, LogOptions, MediumKind, Recovered};
 use crate::boot::Boot;
 use crate::checkpoint::is_checkpoint;
 use crate::error::OpenError;
-use crate::format::{Geometry, Kind, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, STATED_MAX};
+use crate::format::{Geometry, Header, Kind, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, STATED_MAX};
 use crate::index::Index;
 use crate::medium::{Area, Medium};
 use crate::scan::{Event, Gap, Lost, Present, Tail, scan};
 use crate::segments::{SegmentAllocator, ZeroFill, is_spare, segment_name, segment_number};
 use crate::superblock::{self, Superblock, SuperblockStore};
-use bytes::Bytes;
-use quorate_consensus::{Ballot, Incarnation, Slot};
+use quorate_consensus::{Ballot, Incarnation, Run, Slot};
 use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
@@ -53,16 +52,15 @@ pub(crate) fn open(
     let store = if names.iter().any(|name| name == superblock::NAME) {
         let store = SuperblockStore::open(medium.as_ref())?;
         store
-            .make_durable()
-            .map_err(|source| io_error(medium, "sync", superblock::NAME, source))?;
-        store
+            .make_durable(medium.as_ref())
+            .map_err(|source| io_error(medium, "sync", superblock::NAME, source))?
     } else {
         format(medium, options, fresh, &names)?
     };
 
     check(medium, options, &store.current)?;
     let lost_by_reboot = lost_by_reboot(medium.as_ref(), &store.current);
-    let geometry = geometry(&store.current);
+    let geometry = store.current.geometry();
     let (mut segments, trimmed) = list(medium, &store.current, &names)?;
     for name in &trimmed {
         medium.remove(name).map_err(|source| io_error(medium, "remove", name, source))?;
@@ -72,12 +70,17 @@ pub(crate) fn open(
         .map_err(|source| io_error(medium, "read", "", source))?;
     truncate_tail(medium, geometry, &mut segments, &found.tail)?;
 
+    // The promise must be in the superblock before the allocator takes it for recorded.
+    let mut store = store;
+    found
+        .begin_epoch(&mut store, segments.last())
+        .map_err(|source| io_error(medium, "write", superblock::NAME, source))?;
+
     let spares: Vec<_> = names.into_iter().filter(|name| is_spare(name)).collect();
     let allocator = SegmentAllocator::new(Arc::clone(medium), geometry, store, &spares)
         .map_err(|source| io_error(medium, "open the spare segments of", "", source))?;
     let mut opened = found.finish(medium, geometry, allocator, segments)?;
     opened.recovered.lost_by_reboot = lost_by_reboot;
-    opened.recovered.promise_intact &= !lost_by_reboot;
     Ok(opened)
 }
 
@@ -99,15 +102,14 @@ pub(crate) fn read_contents(medium: &Arc<dyn Medium>) -> Result<Contents, OpenEr
     }
 
     let superblock = SuperblockStore::open(medium.as_ref())?.current;
-    let geometry = geometry(&superblock);
+    let geometry = superblock.geometry();
     let (present, _) = list(medium, &superblock, &names)?;
     let found = Found::read(medium, geometry, &superblock, &present)
         .map_err(|source| io_error(medium, "read", "", source))?;
-    let mut recovered = found.recovered(superblock.identity());
+    let mut recovered = found.recovered(&superblock);
     let kind = superblock.kind;
     if kind.durability() < Durability::PowerFailure {
         recovered.lost_by_reboot = superblock.boot != Boot::current()?;
-        recovered.promise_intact &= !recovered.lost_by_reboot;
     }
 
     let segments = present
@@ -130,14 +132,6 @@ fn lost_by_reboot(medium: &dyn Medium, superblock: &Superblock) -> bool {
     lost_by_reboot
 }
 
-pub(crate) fn geometry(superblock: &Superblock) -> Geometry {
-    Geometry {
-        incarnation: superblock.incarnation,
-        segment_bytes: superblock.segment_bytes,
-        alignment: superblock.alignment,
-    }
-}
-
 fn io_error(
     medium: &Arc<dyn Medium>,
     action: &'static str,
@@ -154,7 +148,7 @@ fn format(
     names: &[String],
 ) -> Result<SuperblockStore, OpenError> {
     check_unused(medium, names)?;
-    create_superblock(medium, options, fresh, None)
+    create_superblock(medium, options, fresh)
 }
 
 /// Checks that the medium has no log, nor parts of one, nor other files.
@@ -189,7 +183,6 @@ pub(crate) fn create_superblock(
     medium: &Arc<dyn Medium>,
     options: &LogOptions,
     incarnation: Incarnation,
-    bootstrap_record: Option<Bytes>,
 ) -> Result<SuperblockStore, OpenError> {
     let profile = medium.profile();
     let bytes = options.segment_bytes;
@@ -218,7 +211,14 @@ pub(crate) fn create_superblock(
         first_segment: 1,
         boot: medium.boot(),
         repaired: 0,
-        bootstrap_record,
+        last_segment: 0,
+        promised: Ballot::ZERO,
+        valid_from: Slot::ZERO,
+        end_lost: false,
+        is_cut_short: false,
+        diverged: false,
+        renewals: 0,
+        bootstrap_record: None,
     };
 
     SuperblockStore::create(medium.as_ref(), superblock)
@@ -321,6 +321,10 @@ pub(crate) struct Found {
     index: Index,
     promised: Ballot,
     commit_slot: Slot,
+    /// The highest slot that a record names, its own or an earlier one.
+    highest: Slot,
+    /// Whether records were lost whose slots no later record bounds.
+    is_unbounded: bool,
     /// The highest slot of each segment, in order.
     last_slots: Vec<Slot>,
     pub(crate) damaged: Vec<Damage>,
@@ -336,26 +340,28 @@ impl Found {
         superblock: &Superblock,
         segments: &[Present],
     ) -> io::Result<Self> {
-        let mut gather = Gather::new(medium, geometry, superblock.repaired);
+        let mut gather = Gather::new(medium, superblock);
         let tail = scan(geometry, superblock, segments, &mut |event| gather.take(&event))?;
         let mut found = gather.finish(Slot::ZERO);
         found.tail = tail;
-        if found.index.first_damaged().is_none() {
+        if found.index.first_damaged(Slot::ZERO).is_none() {
             found.damaged.drain(..found.repaired);
         }
         found.damaged.retain(|damage| damage.missing || !damage.exact);
         Ok(found)
     }
 
-    fn recovered(&self, identity: Identity) -> Recovered {
-        let last_slot = self.index.last().unwrap_or(Slot::ZERO);
+    fn recovered(&self, superblock: &Superblock) -> Recovered {
+        let last_slot = self.index.last().unwrap_or(Slot::ZERO).max(self.highest);
         Recovered {
-            identity,
+            identity: superblock.identity(),
             promised: self.promised,
-            promise_intact: !self.tail.ends_damaged,
+            end_lost: superblock.end_lost || self.is_unbounded,
+            diverged: superblock.diverged,
             lost_by_reboot: false,
+            valid_from: superblock.valid_from,
             commit_slot: self.commit_slot,
-            intact_through: self.index.first_damaged().map_or(last_slot, Slot::previous),
+            intact_through: self.index.first_damaged(Slot::ZERO).map_or(last_slot, Slot::previous),
             first_slot: self.index.first().unwrap_or(last_slot.next()),
             last_slot,
             end: self.tail.verdict(),
@@ -363,7 +369,19 @@ impl Found {
         }
     }
 
-    /// Begins a new epoch in the superblock, and builds the open log.
+    /// Begins a new epoch in the superblock. `last` is the newest segment that remains.
+    fn begin_epoch(&self, store: &mut SuperblockStore, last: Option<&Present>) -> io::Result<()> {
+        let current = &mut store.current;
+        current.epoch = current.epoch.max(self.tail.epoch).saturating_add(1);
+        current.opened_at = self.tail.end;
+        current.durable = self.tail.end;
+        current.last_segment = current.last_segment.max(last.map_or(0, |last| last.number));
+        current.promised = self.promised;
+        current.end_lost |= self.is_unbounded;
+        store.write()
+    }
+
+    /// Builds the open log.
     fn finish(
         self,
         medium: &Arc<dyn Medium>,
@@ -378,20 +396,10 @@ impl Found {
             .collect();
 
         let end = self.tail.end;
-        let (epoch, identity) = {
-            let mut store = allocator.superblock();
-            let current = &mut store.current;
-            current.epoch = current.epoch.max(self.tail.epoch).saturating_add(1);
-            current.opened_at = end;
-            current.durable = end;
-            let identity = current.identity();
-            let epoch = current.epoch;
-            store.write().map_err(|source| io_error(medium, "write", superblock::NAME, source))?;
-            (epoch, identity)
-        };
-
+        let superblock = allocator.superblock().current.clone();
+        let epoch = superblock.epoch;
         let offset = append_offset(medium, geometry, &allocator, &mut segments, end)?;
-        let recovered = self.recovered(identity);
+        let recovered = self.recovered(&superblock);
         let mut index = self.index;
 
         // Up to the next boundary there may be truncated records. A reader must not step from the
@@ -434,43 +442,54 @@ fn append_offset(
 /// Builds the index and the damage report during a scan.
 pub(crate) struct Gather<'a> {
     medium: &'a Arc<dyn Medium>,
-    geometry: Geometry,
-    /// Damage below this position was repaired.
-    repaired: u64,
+    superblock: &'a Superblock,
     found: Found,
     epoch: u32,
-    /// The slot of the last entry read.
-    previous: Option<Slot>,
-    /// Indexes of damage reports whose slots follow from the next entry.
+    /// The newest entries that have consecutive slots and one ballot.
+    run: Option<Run>,
+    /// Indexes of damage reports whose slots follow from the next header.
     open_gaps: Vec<usize>,
+    /// Whether one of them is not known to be repaired.
+    is_open_gap_new: bool,
 }
 
 impl<'a> Gather<'a> {
-    pub(crate) fn new(medium: &'a Arc<dyn Medium>, geometry: Geometry, repaired: u64) -> Self {
+    pub(crate) fn new(medium: &'a Arc<dyn Medium>, superblock: &'a Superblock) -> Self {
         let tail = Tail { end: 0, torn: (0, 0), last_segment: None, epoch: 0, ends_damaged: false };
         let found = Found {
             index: Index::default(),
-            promised: Ballot::ZERO,
+            promised: superblock.promised,
             commit_slot: Slot::ZERO,
+            highest: Slot::ZERO,
+            is_unbounded: false,
             last_slots: Vec::new(),
             damaged: Vec::new(),
             repaired: 0,
             tail,
         };
-        Self { medium, geometry, repaired, found, epoch: 0, previous: None, open_gaps: Vec::new() }
+        let open_gaps = Vec::new();
+        Self { medium, superblock, found, epoch: 0, run: None, open_gaps, is_open_gap_new: false }
     }
 
     /// The result, without the tail. Entries that were written again later are not missing, nor are
     /// those up to `covered`, the slot of a checkpoint.
-    pub(crate) fn finish(self, covered: Slot) -> Found {
+    pub(crate) fn finish(mut self, covered: Slot) -> Found {
+        let at_the_end = self.open_gaps.clone();
+        // Even below the last repair: the records of that repair may be among the lost ones.
+        if let Some(first) = at_the_end.first() {
+            self.is_open_gap_new = true;
+            self.found.repaired = self.found.repaired.min(*first);
+        }
+        self.close_gaps(None, self.found.promised);
+
         let mut found = self.found;
-        let Found { index, damaged, .. } = &mut found;
-        let end = index.last().unwrap_or(Slot::ZERO);
-        for damage in damaged {
-            damage.missing = match damage.slots {
-                Some((first, last)) => index.is_damaged(first.max(covered.next()), last),
-                None => covered == Slot::ZERO || covered < end,
+        let is_end_lost = found.is_unbounded || self.superblock.end_lost;
+        for (at, damage) in found.damaged.iter_mut().enumerate() {
+            let lacks = |(first, last): (Slot, Slot)| {
+                covered < last && found.index.is_damaged(first.max(covered.next()), last)
             };
+            let may_be_the_end = at_the_end.contains(&at) || !damage.exact && at >= found.repaired;
+            damage.missing = damage.slots.is_some_and(lacks) || is_end_lost && may_be_the_end;
         }
         found
     }
@@ -481,101 +500,108 @@ impl<'a> Gather<'a> {
                 self.found.last_slots.push(Slot::ZERO);
                 self.found.index.break_run();
             }
-            Event::Record { header, position, .. } => {
-                if header.epoch != self.epoch {
-                    // Truncated records can lie between two epochs: readers must not step over
-                    // them.
-                    self.epoch = header.epoch;
-                    self.found.index.break_run();
-                }
-
-                self.found.promised = self.found.promised.max(header.promised);
-                self.found.commit_slot = self.found.commit_slot.max(header.commit_slot);
-                match header.kind {
-                    Kind::Entry(_) => self.entry(header.slot, Some(*position)),
-                    // It names the highest appended slot: entries up to that slot are lost.
-                    Kind::Promise if self.previous < Some(header.slot) => {
-                        self.explain_gaps(header.slot.next());
-                    }
-                    Kind::Promise => {}
-                }
-            }
+            Event::Record { header, position, .. } => self.header(header, Some(*position)),
             Event::Damage(gap) => self.damage(gap),
         }
     }
 
-    /// Adds the next entry, which is at `position`, or lost.
-    fn entry(&mut self, slot: Slot, position: Option<u64>) {
-        self.explain_gaps(slot);
-        match position {
-            Some(position) => self.found.index.insert(slot, position),
-            None => self.found.index.mark_damaged(slot, slot),
+    /// Adds the next valid header. Its record is at `position`, or has lost its value.
+    fn header(&mut self, header: &Header, position: Option<u64>) {
+        if header.epoch != self.epoch {
+            // Truncated records can lie between two epochs: readers must not step over them.
+            self.epoch = header.epoch;
+            self.found.index.break_run();
         }
-        if let Some(last) = self.found.last_slots.last_mut() {
+        self.close_gaps(header.highest_before(), header.promised);
+
+        let Header { slot, ballot, .. } = *header;
+        let found = &mut self.found;
+        found.promised = found.promised.max(header.promised);
+        found.commit_slot = found.commit_slot.max(header.commit_slot);
+        found.highest = found.highest.max(header.highest_before().unwrap_or(slot));
+        if header.kind == Kind::Promise {
+            return;
+        }
+
+        match position {
+            Some(position) => found.index.insert(slot, position),
+            None => found.index.mark_damaged(slot, slot),
+        }
+        if let Some(last) = found.last_slots.last_mut() {
             *last = slot.max(*last);
         }
-        self.previous = Some(slot);
-    }
-
-    /// Marks the slots between the entries before and after a gap as lost.
-    fn explain_gaps(&mut self, next: Slot) {
-        let first = self.previous.unwrap_or(Slot::ZERO).next();
-        let last = next.previous();
-        for gap in self.open_gaps.drain(..) {
-            if first <= last {
-                let slots = &mut self.found.damaged[gap].slots;
-                let rewritten = slots.unwrap_or((first, last));
-                *slots = Some((first.min(rewritten.0), last.max(rewritten.1)));
-                self.found.index.mark_damaged(first, last);
-            }
+        match &mut self.run {
+            Some(run) if run.ballot == ballot && run.last.next() == slot => run.last = slot,
+            run => *run = Some(Run { first: slot, last: slot, ballot }),
         }
     }
 
-    /// Marks the entries before a gap that may have been written again inside it, under a higher
-    /// ballot and with another value.
+    /// Marks the slots whose newest record may have been in the gaps since the last header.
+    /// `highest` and `promised` bound the slots and the ballots of the lost records.
     ///
     /// Appended slots increase by one, or restart above the known commit slot when a new leader
-    /// proposes the open slots again. Entries appended in one iteration of the replica's loop carry
-    /// the commit slot at its end. So the gap contains no slot that is at or below both the entry
-    /// before it and the commit slot known there.
-    fn mark_rewritten(&mut self) -> Option<(Slot, Slot)> {
-        let previous = self.previous.unwrap_or(Slot::ZERO);
-        let first = previous.min(self.found.commit_slot).next();
-        let last = self.found.index.last().unwrap_or(Slot::ZERO);
-        self.found.index.mark_damaged(first, last);
-        (first <= last).then_some((first, last))
+    /// proposes the open slots again. So a gap contains no slot that is at or below both the entry
+    /// before it and the commit slot known there. Entries under the ballot `promised` are exempt
+    /// too: a lost record of their slot had the same ballot, and therefore the same value.
+    fn close_gaps(&mut self, highest: Option<Slot>, promised: Ballot) {
+        if self.open_gaps.is_empty() {
+            return;
+        }
+        let found = &mut self.found;
+        found.is_unbounded |= std::mem::take(&mut self.is_open_gap_new) && highest.is_none();
+
+        let previous = self.run.map_or(Slot::ZERO, |run| run.last);
+        let first = previous.min(found.commit_slot).next();
+        let last = highest.or(found.index.last()).unwrap_or(Slot::ZERO);
+        let mut ranges = match self.run {
+            Some(run) if run.ballot == promised => {
+                vec![(first, run.first.previous()), (run.last.next(), last)]
+            }
+            _ => vec![(first, last)],
+        };
+        ranges.retain(|(first, last)| first <= last);
+        for (first, last) in &ranges {
+            found.index.mark_damaged(*first, *last);
+        }
+
+        let slots = ranges.first().zip(ranges.last()).map(|(low, high)| (low.0, high.1));
+        for gap in self.open_gaps.drain(..) {
+            found.damaged[gap].slots = slots;
+            found.damaged[gap].ballot = promised;
+        }
     }
 
     fn damage(&mut self, gap: &Gap) {
-        let number = self.geometry.number(gap.from);
+        let geometry = self.superblock.geometry();
         let mut damage = Damage {
-            file: self.medium.path(&segment_name(number)),
-            offset: self.geometry.offset(gap.from),
+            file: self.medium.path(&segment_name(geometry.number(gap.from))),
+            offset: geometry.offset(gap.from),
             length: gap.to - gap.from,
             slots: None,
+            ballot: Ballot::ZERO,
             exact: false,
             missing: true,
             what: gap.what.to_owned(),
         };
 
+        let is_repaired = gap.to <= self.superblock.repaired;
         match gap.lost {
             Lost::Entry(header) => {
-                self.found.promised = self.found.promised.max(header.promised);
-                self.found.commit_slot = self.found.commit_slot.max(header.commit_slot);
-                self.entry(header.slot, None);
+                self.header(&header, None);
                 damage.slots = Some((header.slot, header.slot));
+                damage.ballot = header.ballot;
                 damage.exact = true;
             }
             Lost::Records => {
                 self.found.index.break_run();
-                damage.slots = self.mark_rewritten();
                 self.open_gaps.push(self.found.damaged.len());
+                self.is_open_gap_new |= !is_repaired;
             }
             // A segment header: no slot is affected, and the next record repeats its contents.
             Lost::Nothing => return tracing::warn!(?damage, "damage without data loss"),
         }
 
         self.found.damaged.push(damage);
-        self.found.repaired += usize::from(gap.to <= self.repaired);
+        self.found.repaired += usize::from(is_repaired);
     }
 }

@@ -14,8 +14,10 @@
 //!   is truncated, including valid records of the same batch.
 //! - *Clean end*: like a torn tail, but there is no sign of a write.
 //!
-//! One case is misclassified: damage in the last batch before a crash looks like a torn tail, since
-//! no later write is evidence. After a clean close the superblock is.
+//! No later header is evidence for the end of the log. The superblock is: it names the newest
+//! segment, which must be present and whole, and its watermark names the durable end. One case is
+//! misclassified: after a power failure the watermark may be old, and damage to all batches above
+//! it, in a segment of the right size and header, looks like a torn tail.
 //!
 //! If the device cannot read a range (`EIO`), the range may have contained the evidence. So a tail
 //! with an unreadable range is damage, never a torn tail. The damage extends to the next record
@@ -82,7 +84,7 @@ pub(crate) struct Tail {
     pub(crate) last_segment: Option<u64>,
     /// The highest epoch of any record.
     pub(crate) epoch: u32,
-    /// Whether the log ends in a gap. Then a later promise may have been lost.
+    /// Whether the log ends in a gap. Then no record bounds the slots that were lost.
     pub(crate) ends_damaged: bool,
 }
 
@@ -113,6 +115,8 @@ pub(crate) fn scan(
         buffer: Vec::new(),
         lost: Vec::new(),
         stopped: false,
+        newest: superblock.last_segment,
+        is_newest_whole: false,
     };
 
     for index in 0..segments.len() {
@@ -122,6 +126,14 @@ pub(crate) fn scan(
         }
     }
 
+    if scanner.newest >= superblock.first_segment && !scanner.is_newest_whole {
+        // It may have been full.
+        let end = geometry.position(scanner.newest + 1, 0);
+        scanner.report_gap(end, "the newest segment is missing, cut short or replaced");
+    } else if scanner.newest >= superblock.first_segment && superblock.is_cut_short {
+        let end = geometry.position(scanner.newest + 1, 0);
+        scanner.report_gap(end, "the superblock is cut short: the durable end is unknown");
+    }
     if superblock.durable > scanner.tail.end {
         scanner.report_gap(superblock.durable, "records that were durable are missing");
     }
@@ -141,6 +153,10 @@ struct Scanner<'a> {
     lost: Vec<Range<u64>>,
     /// Whether the log ended before its last segment.
     stopped: bool,
+    /// The newest segment that the log is known to have created.
+    newest: u64,
+    /// Whether that file has the size of a segment, and a valid header or record.
+    is_newest_whole: bool,
 }
 
 /// What is at an offset.
@@ -163,6 +179,7 @@ impl Scanner<'_> {
         match own {
             Some(header) => self.report_gap(header.previous_end, "a part of the log is missing"),
             None if self.superblock.durable > start
+                || number <= self.superblock.last_segment
                 || self.proves_durable_here(number, 0, 0)
                 || self.proves_durable_later(index, start)? =>
             {
@@ -192,7 +209,15 @@ impl Scanner<'_> {
         }
 
         let recycled = own.is_none_or(|header| header.recycled);
-        self.scan_records(index, recycled)
+        self.scan_records(index, recycled)?;
+
+        if number >= self.newest {
+            let is_own = own.is_some() || self.tail.end > start && !self.tail.ends_damaged;
+            let has_its_size = self.segments[index].area.bytes() >= self.geometry.segment_bytes;
+            self.newest = number;
+            self.is_newest_whole = is_own && has_its_size;
+        }
+        Ok(())
     }
 
     fn scan_records(&mut self, index: usize, recycled: bool) -> io::Result<()> {

@@ -1,11 +1,15 @@
 //! The segment allocator: creates, fills, recycles and removes segment files.
 
+use crate::api::Durability;
 use crate::error::is_shortage;
 use crate::format::{Geometry, STATED_MAX, SegmentHeader};
+use crate::group::Failure;
 use crate::medium::{Area, Medium};
 use crate::pending::{PendingWork, Retired};
-use crate::superblock::SuperblockStore;
+use crate::superblock::{SuperblockStore, Watermark};
+use quorate_consensus::Ballot;
 use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 const SEGMENT_PREFIX: &str = "segment-";
@@ -42,6 +46,10 @@ pub(crate) struct SegmentAllocator {
     medium: Arc<dyn Medium>,
     geometry: Geometry,
     superblock: Mutex<SuperblockStore>,
+    /// `None` on a volatile medium, which no later process reads.
+    watermark: Option<Watermark>,
+    /// The packed promise in the superblock, so that most batches need no lock.
+    promised: AtomicU64,
     spares: Mutex<Spares>,
     pending: Mutex<PendingWork>,
 }
@@ -98,7 +106,10 @@ impl SegmentAllocator {
             }
         }
 
+        let is_kept = medium.durability() > Durability::Volatile;
         Ok(Self {
+            watermark: is_kept.then(|| superblock.watermark()),
+            promised: AtomicU64::new(superblock.current.promised.pack()),
             medium,
             geometry,
             superblock: Mutex::new(superblock),
@@ -121,20 +132,41 @@ impl SegmentAllocator {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Creates segment `number`. The file and its header are durable when this returns.
+    /// Records outside the segments that the log is durable up to `end`, where its promise is
+    /// `promised`. Must precede the acknowledgement of these records.
+    pub(crate) fn record_durable(&self, end: u64, promised: Ballot) -> Result<(), Failure> {
+        let Some(watermark) = &self.watermark else { return Ok(()) };
+        if promised.pack() != self.promised.load(Ordering::Relaxed) {
+            let mut superblock = self.superblock();
+            superblock.current.promised = promised;
+            superblock.write().map_err(|error| Failure::of_write(&error))?;
+            self.promised.store(promised.pack(), Ordering::Relaxed);
+        }
+        watermark.write(end).map_err(|error| Failure::of_write(&error))
+    }
+
+    /// Creates segment `number`. The file, its header and its number in the superblock are durable
+    /// when this returns.
     pub(crate) fn create(
         &self,
         number: u64,
         previous_end: u64,
         zero_fill: ZeroFill,
     ) -> io::Result<Arc<dyn Area>> {
-        loop {
+        let area = loop {
             match self.try_create(number, previous_end, zero_fill) {
                 // Pending removals free space for another attempt.
                 Err(error) if is_shortage(&error) && self.remove_pending().is_some() => {}
-                created => return created,
+                created => break created?,
             }
-        }
+        };
+
+        // Without its number, a lost newest segment would look like a log that ends before it.
+        let mut superblock = self.superblock();
+        superblock.current.last_segment = number;
+        superblock.current.durable = superblock.current.durable.max(previous_end);
+        superblock.write()?;
+        Ok(area)
     }
 
     fn try_create(

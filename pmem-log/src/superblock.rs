@@ -1,4 +1,8 @@
-//! The superblock: the log's identity and geometry, and its durable end at the last write.
+//! The superblock: the log's identity and geometry, and the evidence of what the log contained.
+//!
+//! A record proves that the records before it were durable, but that evidence is lost with the end
+//! of the log. The superblock therefore repeats the promise, the number of the newest segment and,
+//! in its [`Watermark`], the durable end.
 //!
 //! It is the only part of a log that is overwritten, so the area holds two copies of
 //! [`COPY_BYTES`]. A change writes and persists one copy, then the other. At any time at least one
@@ -9,12 +13,12 @@ use crate::api::{Identity, MediumKind};
 use crate::boot::Boot;
 use crate::error::{OpenError, is_lost};
 use crate::format::{
-    FORMAT_VERSION, FORMAT_VERSION_MIN, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, STATED_MAX,
-    WORD_BYTES, u32_at, u64_at,
+    FORMAT_VERSION, Geometry, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, STATED_MAX, WORD_BYTES, u32_at,
+    u64_at,
 };
 use crate::medium::{Area, Medium};
 use bytes::Bytes;
-use quorate_consensus::{Incarnation, NodeId};
+use quorate_consensus::{Ballot, Incarnation, NodeId, Slot};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -27,9 +31,16 @@ pub(crate) const NAME_UNFINISHED: &str = "superblock.new";
 const COPY_BYTES: usize = 32 << 10;
 const COPIES: u64 = 2;
 /// Offset of the bootstrap record in a copy.
-const BOOTSTRAP_RECORD_OFFSET: usize = 128;
+const BOOTSTRAP_RECORD_OFFSET: usize = 136;
+/// The size of the area.
+const AREA_BYTES: u64 = COPY_BYTES as u64 * COPIES;
+/// The watermark has the last page of the area for itself: a torn write of it damages no copy.
+const WATERMARK_PAGE_BYTES: usize = 4096;
+const WATERMARK_OFFSET: u64 = AREA_BYTES - WATERMARK_PAGE_BYTES as u64;
+const WATERMARK_BYTES: usize = 16;
 /// The largest bootstrap record.
-pub(crate) const BOOTSTRAP_RECORD_BYTES_MAX: usize = COPY_BYTES - BOOTSTRAP_RECORD_OFFSET;
+pub(crate) const BOOTSTRAP_RECORD_BYTES_MAX: usize =
+    COPY_BYTES - BOOTSTRAP_RECORD_OFFSET - WATERMARK_PAGE_BYTES;
 
 const MAGIC: [u8; 8] = *b"QUORLOG\0";
 
@@ -56,6 +67,22 @@ pub(crate) struct Superblock {
     pub(crate) boot: Boot,
     /// Damage below this position was repaired.
     pub(crate) repaired: u64,
+    /// The newest segment. It is recorded before that segment gets a record; 0 before the first.
+    pub(crate) last_segment: u64,
+    /// The highest promise that the log has reported as durable.
+    pub(crate) promised: Ballot,
+    /// A checkpoint replaced the entries below this slot. They need not be the chosen values.
+    pub(crate) valid_from: Slot,
+    /// Whether an opening found the end of the log lost, and no repair has completed since. Later
+    /// records would otherwise hide that the extent of the loss is unknown.
+    pub(crate) end_lost: bool,
+    /// Whether the file was found cut short, without its watermark. Not stored.
+    pub(crate) is_cut_short: bool,
+    /// Whether the state of the replica was found to differ from that of a majority.
+    pub(crate) diverged: bool,
+    /// Not 0 if the replica has given up its votes and kept its data. The storage incarnation that
+    /// peers see is `incarnation` plus this number.
+    pub(crate) renewals: u32,
     pub(crate) bootstrap_record: Option<Bytes>,
 }
 
@@ -71,8 +98,16 @@ impl Superblock {
         let Self { node, incarnation, bootstrap_record, .. } = self;
         Identity {
             node: *node,
-            incarnation: *incarnation,
+            incarnation: Incarnation(incarnation.0.wrapping_add(self.renewals.into())),
             bootstrap_record: bootstrap_record.clone(),
+        }
+    }
+
+    pub(crate) fn geometry(&self) -> Geometry {
+        Geometry {
+            incarnation: self.incarnation,
+            segment_bytes: self.segment_bytes,
+            alignment: self.alignment,
         }
     }
 
@@ -101,6 +136,12 @@ impl Superblock {
         bytes[76..80].copy_from_slice(&(bootstrap_record.len() as u32).to_le_bytes());
         bytes[80..96].copy_from_slice(&self.boot.0.to_le_bytes());
         bytes[96..104].copy_from_slice(&self.repaired.to_le_bytes());
+        bytes[104..112].copy_from_slice(&self.last_segment.to_le_bytes());
+        bytes[112..120].copy_from_slice(&self.promised.pack().to_le_bytes());
+        bytes[120..128].copy_from_slice(&self.valid_from.0.to_le_bytes());
+        bytes[128..132].copy_from_slice(&self.renewals.to_le_bytes());
+        bytes[132] = u8::from(self.end_lost);
+        bytes[133] = u8::from(self.diverged);
         bytes[BOOTSTRAP_RECORD_OFFSET..].copy_from_slice(bootstrap_record);
         let checksum = crc32c::crc32c(&bytes[16..]);
         bytes[12..16].copy_from_slice(&checksum.to_le_bytes());
@@ -122,8 +163,7 @@ impl Superblock {
         // All versions have the magic number, the version and the checksum at the same offsets. A
         // later version may have its length elsewhere, so that the checksum fails here: a version
         // number in a plausible range is reported even then.
-        let known = (FORMAT_VERSION_MIN..=FORMAT_VERSION).contains(&version);
-        if !known && (whole || version.abs_diff(FORMAT_VERSION) < 1000) {
+        if version != FORMAT_VERSION && (whole || version.abs_diff(FORMAT_VERSION) < 1000) {
             return Err(Unreadable::Version(version));
         }
 
@@ -139,9 +179,7 @@ impl Superblock {
             _ => return Err(Unreadable::Damaged),
         };
 
-        // Version 1 has no boot.
-        let boot = u128::from(u64_at(bytes, 88)) << 64 | u128::from(u64_at(bytes, 80));
-        let boot = Boot(if version == FORMAT_VERSION_MIN { 0 } else { boot });
+        let boot = Boot(u128::from(u64_at(bytes, 88)) << 64 | u128::from(u64_at(bytes, 80)));
         let bootstrap_record = &bytes[BOOTSTRAP_RECORD_OFFSET
             ..BOOTSTRAP_RECORD_OFFSET + bootstrap_record_bytes.min(BOOTSTRAP_RECORD_BYTES_MAX)];
         let superblock = Self {
@@ -157,6 +195,13 @@ impl Superblock {
             first_segment: u64_at(bytes, 64),
             boot,
             repaired: u64_at(bytes, 96),
+            last_segment: u64_at(bytes, 104),
+            promised: Ballot::unpack(u64_at(bytes, 112)),
+            valid_from: Slot(u64_at(bytes, 120)),
+            renewals: u32_at(bytes, 128),
+            end_lost: bytes[132] == 1,
+            is_cut_short: false,
+            diverged: bytes[133] == 1,
             bootstrap_record: (bytes[27] == 1).then(|| Bytes::copy_from_slice(bootstrap_record)),
         };
 
@@ -171,8 +216,44 @@ impl Superblock {
             && (WORD_BYTES..=SEGMENT_BYTES_MIN / 2).contains(&alignment)
             && segment_bytes.is_multiple_of(alignment)
             && (1..STATED_MAX / segment_bytes).contains(&self.first_segment)
+            && self.last_segment < STATED_MAX / segment_bytes
+            && self.valid_from.0 < STATED_MAX
             && self.durable < STATED_MAX
             && self.opened_at < STATED_MAX
+    }
+}
+
+/// The durable end of the log, written after each sync and before its records are acknowledged.
+///
+/// The watermark itself is not synced, which would double the cost of a batch. It is exact after a
+/// crash of the process. After a power failure it is as old as the kernel's write-back of its page,
+/// or torn and ignored. It never names a position that was not durable.
+#[derive(Debug)]
+pub(crate) struct Watermark {
+    area: Arc<dyn Area>,
+    geometry: Geometry,
+}
+
+impl Watermark {
+    pub(crate) fn write(&self, durable: u64) -> io::Result<()> {
+        let mut bytes = [0; WATERMARK_BYTES];
+        bytes[..8].copy_from_slice(&durable.to_le_bytes());
+        bytes[8..12].copy_from_slice(&self.geometry.checksum(durable, &[]).to_le_bytes());
+        self.area.write(WATERMARK_OFFSET, &bytes)
+    }
+
+    /// The position; 0 if it is missing or invalid.
+    fn read(&self) -> io::Result<u64> {
+        let mut bytes = [0; WATERMARK_BYTES];
+        if self.area.bytes() >= AREA_BYTES {
+            match self.area.read(WATERMARK_OFFSET, &mut bytes) {
+                Err(error) if is_lost(&error) => return Ok(0),
+                read => read?,
+            }
+        }
+        let durable = u64_at(&bytes, 0);
+        let is_valid = u32_at(&bytes, 8) == self.geometry.checksum(durable, &[]);
+        Ok(if is_valid && durable < STATED_MAX { durable } else { 0 })
     }
 }
 
@@ -188,7 +269,7 @@ pub(crate) struct SuperblockStore {
 impl SuperblockStore {
     /// Writes the first superblock of a log. The area gets its name after the write.
     pub(crate) fn create(medium: &dyn Medium, superblock: Superblock) -> io::Result<Self> {
-        let area = medium.create(NAME_UNFINISHED, COPY_BYTES as u64 * COPIES)?;
+        let area = medium.create(NAME_UNFINISHED, AREA_BYTES)?;
         let mut store = Self { area, whole_copy: 1, current: superblock };
         store.write()?;
         medium.rename(NAME_UNFINISHED, NAME)?;
@@ -205,6 +286,9 @@ impl SuperblockStore {
         for copy in 0..COPIES {
             let start = copy * COPY_BYTES as u64;
             let length = area.bytes().saturating_sub(start).min(COPY_BYTES as u64);
+            if length == 0 {
+                continue;
+            }
             let mut bytes = vec![0; length as usize];
             match area.read(start, &mut bytes) {
                 // Use the other copy.
@@ -224,7 +308,15 @@ impl SuperblockStore {
 
         let directory = path.parent().unwrap_or(Path::new("")).to_owned();
         match (newest, version) {
-            (Some((whole_copy, current)), _) => Ok(Self { area, whole_copy, current }),
+            (Some((whole_copy, current)), _) => {
+                let mut store = Self { area, whole_copy, current };
+                let durable = store.watermark().read().map_err(io_error)?;
+                store.current.durable = store.current.durable.max(durable);
+                // No crash shortens the file, and only the watermark vouches for the last batches.
+                store.current.is_cut_short = store.area.bytes() < AREA_BYTES;
+                store.current.end_lost |= store.current.is_cut_short;
+                Ok(store)
+            }
             (None, Some(found)) => {
                 Err(OpenError::UnknownVersion { directory, found, readable: FORMAT_VERSION })
             }
@@ -237,8 +329,17 @@ impl SuperblockStore {
 
     /// Persists what was read. A crashed process may have left it visible but not durable, and
     /// recovery removes files and overwrites the other copy because of it.
-    pub(crate) fn make_durable(&self) -> io::Result<()> {
-        self.area.adopt(0, self.area.bytes().min(COPY_BYTES as u64 * COPIES))
+    /// A file that was cut short is replaced, so that it has two copies again.
+    pub(crate) fn make_durable(self, medium: &dyn Medium) -> io::Result<Self> {
+        if self.area.bytes() < AREA_BYTES {
+            return Self::create(medium, self.current);
+        }
+        self.area.adopt(0, AREA_BYTES)?;
+        Ok(self)
+    }
+
+    pub(crate) fn watermark(&self) -> Watermark {
+        Watermark { area: Arc::clone(&self.area), geometry: self.current.geometry() }
     }
 
     /// Writes and persists `current`: one copy after the other, the valid one last.
@@ -277,6 +378,13 @@ mod tests {
             first_segment: 4,
             boot: Boot(0x0123_4567_89ab_cdef_0fed_cba9_8765_4321),
             repaired: 4_500_000,
+            last_segment: 5,
+            promised: Ballot { round: 9, node: NodeId(2) },
+            valid_from: Slot(77),
+            end_lost: true,
+            is_cut_short: false,
+            diverged: true,
+            renewals: 2,
             bootstrap_record: Some(Bytes::from_static(b"bootstrapped by three")),
         }
     }
@@ -293,13 +401,6 @@ mod tests {
         for length in 0..whole.len() {
             assert!(Superblock::decode(&whole[..length]).is_err(), "length {length}");
         }
-    }
-
-    #[test]
-    fn a_version_1_superblock_has_no_boot() {
-        let mut bytes = superblock().encode();
-        bytes[8] = 1;
-        assert_eq!(Superblock::decode(&bytes), Ok(Superblock { boot: Boot(0), ..superblock() }));
     }
 
     #[test]

@@ -105,10 +105,15 @@ impl SyncThread {
     }
 
     /// Submits a group of one piece in `area` to the caller instead of the worker.
-    pub(crate) fn lend(&mut self, group: Arc<Group>, area: Arc<dyn Area>) -> Flush {
+    pub(crate) fn lend(
+        &mut self,
+        group: Arc<Group>,
+        area: Arc<dyn Area>,
+        allocator: Arc<SegmentAllocator>,
+    ) -> Flush {
         assert!(self.can_lend(), "one group at a time is in flight");
         self.in_flight = Some(Arc::clone(&group));
-        Flush { group: Some(group), area, mailbox: Arc::clone(&self.mailbox) }
+        Flush { group: Some(group), area, allocator, mailbox: Arc::clone(&self.mailbox) }
     }
 
     fn notify_worker(&self) {

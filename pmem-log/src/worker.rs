@@ -209,7 +209,7 @@ impl Worker {
             group.write_piece(piece, self.current.1.as_ref())?;
             self.finished += 1;
         }
-        Ok(())
+        self.allocator.record_durable(group.end, group.promised)
     }
 
     fn report(&self, outcome: Outcome) {

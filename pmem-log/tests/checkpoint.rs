@@ -2,7 +2,6 @@
 //! returned.
 
 use crate::support::{PAGED, PROFILES, Random, SimMedium};
-use bytes::Bytes;
 use quorate_consensus::{Incarnation, NodeId, Slot};
 use quorate_pmem_log::{
     BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, Checkpoint, CheckpointError, CheckpointId, CheckpointStore,
@@ -473,7 +472,7 @@ fn a_new_log_with_a_checkpoint_is_usable_only_when_it_is_complete() {
         std::fs::remove_file(name.path()).unwrap();
     }
     begin().remove();
-    begin().finish(Incarnation(7), Bytes::from_static(b"record")).unwrap();
+    begin().finish(Incarnation(7)).unwrap();
     let (log, recovered) = Log::open(&options, Incarnation(1), Arc::new(|| {})).unwrap();
     assert_eq!(recovered.identity.incarnation, Incarnation(7));
     let store = CheckpointStore::open(log.shared_medium(), 1).unwrap();

@@ -27,7 +27,7 @@ fn records_after_a_truncated_tail_replace_it() {
         log.flush().unwrap();
 
         // With pages, the truncated bytes remain up to the next page.
-        let crashed = medium.copy();
+        let crashed = medium.unacknowledged();
         let torn = first_offset - 64 + offset_after(&[100, 100]) + 70;
         crashed.area(FIRST_SEGMENT).tamper(|bytes| bytes[torn] ^= 1);
         let (mut log, recovered) = open(&crashed).unwrap();
@@ -64,7 +64,7 @@ fn records_behind_a_short_segment_without_a_header_survive_another_opening() {
         area.tamper(|bytes| bytes[0] ^= 1);
         area.shorten(136);
         let (mut log, recovered) = open(&crashed).unwrap();
-        assert_eq!(recovered.last_slot, Slot(before), "the record in it is torn");
+        assert!(recovered.end_lost, "{recovered:?}");
         for slot in before + 1..before + 4 {
             append(&mut log, slot, 2, 40);
         }
@@ -91,7 +91,7 @@ fn an_empty_value_is_readable_at_the_end_of_its_segment() {
 }
 
 #[test]
-fn a_damaged_promise_before_a_torn_record_is_not_intact() {
+fn a_damaged_promise_before_a_torn_record_is_kept() {
     let medium = SimMedium::new(DIRECT);
     let (mut log, _) = open(&medium).unwrap();
     append(&mut log, 1, 1, 100);
@@ -107,7 +107,7 @@ fn a_damaged_promise_before_a_torn_record_is_not_intact() {
     });
 
     let (_, recovered) = open(&crashed).unwrap();
-    assert!(!recovered.promise_intact, "the promise of round 5 was durable: {recovered:?}");
+    assert_eq!(recovered.promised, ballot(5), "{recovered:?}");
     assert!(!recovered.damaged.is_empty());
 }
 
@@ -122,6 +122,45 @@ fn a_record_without_its_trailing_zeros_in_a_short_file_is_readable() {
     // The last bytes of the header are the upper half of the epoch.
     crashed.area(FIRST_SEGMENT).shorten(offset_after(&[40, 0]) - 2);
     let (log, recovered) = open(&crashed).unwrap();
-    assert_eq!((recovered.last_slot, recovered.damaged.len()), (Slot(2), 0));
+    assert_eq!((recovered.last_slot, recovered.end_lost), (Slot(2), true));
     assert_eq!(read_all(&log, 1), [entry(1, 1, 40), entry(2, 1, 0)]);
+}
+
+#[test]
+fn the_scrub_finds_a_damaged_entry() {
+    let medium = SimMedium::new(DIRECT);
+    let (mut log, _) = open(&medium).unwrap();
+    (1..=3).for_each(|slot| append(&mut log, slot, 1, 100));
+    log.flush().unwrap();
+    let scrub = |log: &Log| log.scrub_piece(Slot(1), Slot(3)).unwrap().verify();
+    assert_eq!(scrub(&log), Ok(Slot(4)));
+    medium.area(FIRST_SEGMENT).tamper(|bytes| bytes[offset_after(&[100]) + 70] ^= 1);
+    assert_eq!(scrub(&log), Ok(Slot(2)));
+    assert_eq!(log.scrub_piece(Slot(2), Slot(3)).unwrap().verify(), Err(Slot(2)));
+}
+
+#[test]
+fn a_short_superblock_leaves_the_end_unknown() {
+    let medium = SimMedium::new(DIRECT);
+    let (mut log, _) = open(&medium).unwrap();
+    append(&mut log, 1, 1, 100);
+    log.flush().unwrap();
+    let crashed = medium.copy();
+    crashed.area("superblock").shorten(60_000);
+    for _ in 0..2 {
+        assert!(open(&crashed).unwrap().1.end_lost);
+    }
+}
+
+#[test]
+fn an_earlier_repair_does_not_excuse_a_lost_end() {
+    let medium = SimMedium::new(DIRECT);
+    let (mut log, _) = open(&medium).unwrap();
+    (1..=2).for_each(|slot| append(&mut log, slot, 1, 100));
+    log.flush().unwrap();
+    log.mark_repaired().unwrap();
+    let crashed = medium.copy();
+    crashed.area(FIRST_SEGMENT).tamper(|bytes| bytes[offset_after(&[100])..].fill(0));
+    let (_, recovered) = open(&crashed).unwrap();
+    assert!(recovered.end_lost && !recovered.damaged.is_empty(), "{recovered:?}");
 }

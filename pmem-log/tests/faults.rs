@@ -135,9 +135,9 @@ fn syncs_a_group(groups: u64, bytes: usize) -> f64 {
 
 #[test]
 fn preparing_segments_adds_no_syncs_to_large_groups_and_few_to_small_ones() {
-    // Three segments: each new one needs a sync for its header.
+    // Three segments: each new one needs a sync for its header, and two for the superblock.
     let large = syncs_a_group(90, 256 << 10);
-    assert!(large <= 1.05, "{large} syncs for each group of 256 KiB");
+    assert!(large <= 1.1, "{large} syncs for each group of 256 KiB");
     let small = syncs_a_group(4000, 100);
     assert!(small > 1.0 && small <= 1.26, "{small} syncs for each small group");
 }
@@ -284,7 +284,7 @@ fn a_tail_torn_at_any_byte_is_truncated_and_the_log_continues() {
 
         batch(&mut log, 4..=6);
         let after = medium.area(FIRST_SEGMENT).image();
-        let image = medium.copy();
+        let image = medium.unacknowledged();
         let end = after.iter().rposition(|byte| *byte != 0).unwrap() + 1;
         let start = before.iter().rposition(|byte| *byte != 0).unwrap() + 1;
         let begin = (start as u64).next_multiple_of(profile.alignment) as usize;
@@ -343,7 +343,7 @@ fn a_flipped_bit_in_durable_data_is_reported_as_damage() {
         let proven = medium.area(FIRST_SEGMENT).image().iter().rposition(|b| *b != 0).unwrap();
 
         batch(&mut log, 5..=6);
-        let unsealed = medium.copy();
+        let unsealed = medium.unacknowledged();
         drop(log);
         let sealed = medium.copy();
         let image = medium.area(FIRST_SEGMENT).image();
@@ -488,7 +488,7 @@ fn any_missing_segment_is_damage() {
             image.forget(lost);
             let (log, recovered) = open(&image).unwrap();
             assert!(!recovered.damaged.is_empty(), "{profile:?} without {lost}");
-            assert_eq!(recovered.promise_intact, lost != names.last().unwrap());
+            assert_eq!(recovered.end_lost, lost == names.last().unwrap());
             for slot in 1..=60 {
                 let mut out = Vec::new();
                 match log.read(Slot(slot), 0, &mut out) {

@@ -13,10 +13,7 @@ use tempfile::TempDir;
 
 const FIXTURE_SEGMENT: u64 = 16 << 10;
 /// All format versions and their media.
-const FIXTURES: [(u32, &[MediumKind]); 2] = [
-    (1, &[MediumKind::Emulated, MediumKind::File]),
-    (2, &[MediumKind::Emulated, MediumKind::File, MediumKind::Dax]),
-];
+const FIXTURES: [(u32, &[MediumKind]); 1] = [(3, &[MediumKind::File, MediumKind::Emulated])];
 /// The boot ID in the fixtures.
 const FIXTURE_BOOT: Boot = Boot(0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10);
 
@@ -150,7 +147,7 @@ fn damage_is_not_reported_again_after_its_repair() {
     log.mark_repaired().unwrap();
     drop(log);
     let (_, recovered) = open();
-    assert_eq!((recovered.damaged, recovered.promise_intact), (Vec::new(), true));
+    assert_eq!((recovered.damaged, recovered.end_lost), (Vec::new(), false));
 }
 
 #[test]
@@ -227,26 +224,11 @@ fn every_format_version_opens() {
 }
 
 #[test]
-fn a_version_1_log_is_intact_only_on_media_that_survive_a_reboot() {
-    let (_, recovered) =
-        open_in(copy_of_fixture(1, MediumKind::File).path(), MediumKind::File, FIXTURE_BOOT);
-    assert!(recovered.promise_intact && !recovered.lost_by_reboot);
-
-    // Version 1 has no boot ID, so the machine may have been restarted.
-    let (_, recovered) = open_in(
-        copy_of_fixture(1, MediumKind::Emulated).path(),
-        MediumKind::Emulated,
-        FIXTURE_BOOT,
-    );
-
-    assert!(!recovered.promise_intact && recovered.lost_by_reboot);
+fn an_emulated_log_is_intact_only_in_its_boot() {
     for (boot, lost_by_reboot) in [(FIXTURE_BOOT, false), (Boot(7), true)] {
-        let directory = copy_of_fixture(2, MediumKind::Emulated);
+        let directory = copy_of_fixture(3, MediumKind::Emulated);
         let (_, recovered) = open_in(directory.path(), MediumKind::Emulated, boot);
-        assert_eq!(
-            (recovered.promise_intact, recovered.lost_by_reboot),
-            (!lost_by_reboot, lost_by_reboot)
-        );
+        assert_eq!(recovered.lost_by_reboot, lost_by_reboot);
     }
 }
 

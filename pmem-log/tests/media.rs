@@ -80,7 +80,7 @@ fn records_are_readable_before_and_after_a_flush_and_after_reopening() {
         assert_eq!((recovered.first_slot, recovered.last_slot), (Slot(1), Slot(20)));
         assert_eq!((recovered.promised, recovered.commit_slot), (ballot(7), Slot(19)));
         assert_eq!((recovered.end, recovered.damaged), (End::Clean, vec![]));
-        assert!(recovered.promise_intact);
+        assert!(!recovered.end_lost);
         assert_eq!(read_all(&log, 1), entries);
     }
 }
@@ -466,17 +466,17 @@ fn open_in_boot(directory: &Path, boot: u128) -> (Log, Recovered) {
 fn an_emulated_log_is_never_intact_after_a_reboot() {
     let directory = directory_for(MediumKind::Emulated);
     let (mut log, recovered) = open_in_boot(directory.path(), 1);
-    assert!(recovered.promise_intact && !recovered.lost_by_reboot, "nothing is forgotten yet");
+    assert!(!recovered.lost_by_reboot, "nothing is forgotten yet");
     append_durably(&mut log, Record::Entry(entry(1, 1, 100)), 0);
     drop(log);
     let (log, recovered) = open_in_boot(directory.path(), 1);
-    assert!(recovered.promise_intact && !recovered.lost_by_reboot, "the machine runs on");
+    assert!(!recovered.lost_by_reboot, "the machine runs on");
     drop(log);
 
     // This remains so when the log is opened again, in the same boot and in later ones.
     for boot in [2, 2, 3, 3] {
         let (log, recovered) = open_in_boot(directory.path(), boot);
-        assert!(!recovered.promise_intact && recovered.lost_by_reboot, "boot {boot}");
+        assert!(recovered.lost_by_reboot, "boot {boot}");
         assert_eq!((recovered.end, recovered.damaged), (End::Clean, vec![]), "it looks whole");
         assert_eq!(read_all(&log, 1), [entry(1, 1, 100)]);
         log.close().unwrap();

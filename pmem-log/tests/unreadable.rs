@@ -50,7 +50,7 @@ fn check(log: &Log, recovered: &Recovered, what: &str) -> u64 {
         assert!(told, "{what}: slot {slot} is missing without a word: {recovered:?}");
     }
 
-    assert!(recovered.promised >= ballot(1) || !recovered.promise_intact, "{what}");
+    assert!(recovered.promised >= ballot(1), "{what}");
     missing
 }
 
@@ -103,7 +103,7 @@ fn an_unreadable_range_is_damage_and_never_a_clean_end() {
 
 /// The last written page is unreadable: no later record can prove that it had been acknowledged.
 #[test]
-fn an_unreadable_tail_is_not_truncated_and_the_promise_is_not_intact() {
+fn an_unreadable_tail_is_not_truncated_and_the_end_is_reported_lost() {
     for profile in PROFILES {
         let medium = SimMedium::new(profile);
         let log = written(&medium);
@@ -116,7 +116,7 @@ fn an_unreadable_tail_is_not_truncated_and_the_promise_is_not_intact() {
         device.area(&name).lose(last * PAGE..(last + 1) * PAGE);
         let (log, recovered) = open(&device).unwrap();
         assert!(check(&log, &recovered, "the end") > 0);
-        assert!(!recovered.promise_intact, "{recovered:?}");
+        assert!(recovered.end_lost, "{recovered:?}");
         let named = |damage: &quorate_pmem_log::Damage| damage.what.contains("cannot read");
         assert!(recovered.damaged.iter().any(named), "{recovered:?}");
     }

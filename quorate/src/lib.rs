@@ -117,7 +117,7 @@ pub use quorate_replica::{
     Consistency, Context, Counters, Failure, FrontEnd, GroupOutcome, Handle, Latencies,
     LeaderEligibility, NOTIFICATIONS_MAX, Node, NodeError, NodeOptions, Notification, PeerStatus,
     Pending, PendingGroup, Quantiles, Reason, RecoverError, RecoveredCluster, Recovery, Replay,
-    ReplayError, Replayed, Responder, RestoreError, RestoredCluster, Runner, SPIN, Skip, Stage,
+    ReplayError, Replayed, Responder, RestoreError, RestoredBackup, Runner, SPIN, Skip, Stage,
     StageLatency, StateMachine, StateReader, Status, restore,
 };
 pub use quorate_transport::{self as transport, Transport};

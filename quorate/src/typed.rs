@@ -93,6 +93,9 @@ pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'stat
     /// See [`StateMachine::advance`].
     fn advance(&mut self, _time_ms: u64) {}
 
+    /// See [`StateMachine::enter_new_cluster`].
+    fn enter_new_cluster(&mut self, _time_ms: u64) {}
+
     /// Decodes the state from a checkpoint of this or an older version of the program. Override it
     /// when the type of the state changes, and [`decode`] the older type.
     ///
@@ -255,6 +258,16 @@ impl<M: TypedStateMachine> StateMachine for Typed<M> {
             Some(command) => format!("{command:?}"),
             None => format!("\"{}\"", bytes[..bytes.len().min(40)].escape_ascii()),
         }
+    }
+
+    fn privileged(&self) -> fn(&[u8]) -> bool {
+        // An activation stops every replica that does not support its version.
+        |command| command.starts_with(ACTIVATE)
+    }
+
+    fn enter_new_cluster(&mut self, time_ms: u64) {
+        self.machine.enter_new_cluster(time_ms);
+        self.notify();
     }
 
     fn next_deadline_ms(&self) -> Option<u64> {

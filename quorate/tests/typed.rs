@@ -234,3 +234,12 @@ fn new_commands_wait_until_every_replica_is_upgraded() {
     assert_eq!(read, "-4");
     until("all members have reported their version", || activate(&third).is_ok());
 }
+
+#[test]
+fn a_remote_client_cannot_activate_a_version() {
+    let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let replica = start::<1>(1, &loopback_addresses(1), directory.path());
+    let client = Client::connect([replica.clients_address().unwrap().to_string()]).unwrap();
+    assert!(client.propose(b"\x01quorate activate\x02").wait().is_err());
+    assert_eq!(sum::<1>(&replica).execute(&Command::Add(1)).wait().unwrap(), 1);
+}

@@ -12,7 +12,7 @@
 
 use bytes::Bytes;
 use quorate_consensus::{
-    BootstrapRecord, Configuration, Incarnation, Member, Message, Nanos, NodeId,
+    BootstrapRecord, Configuration, Incarnation, Member, Message, Nanos, NodeId, Origin,
 };
 use std::collections::BTreeMap;
 
@@ -26,20 +26,52 @@ pub(crate) struct Bootstrap {
     members: Vec<NodeId>,
     /// Members that have announced that they have no record.
     fresh: BTreeMap<NodeId, Incarnation>,
+    /// The backups in the directories of those members.
+    origins: BTreeMap<NodeId, Origin>,
     announce_at: Nanos,
     joining: bool,
+    /// Whether the peers have a cluster that did not start from the backup in this directory.
+    pub(crate) is_refused: bool,
 }
 
 impl Bootstrap {
     /// `members` are all initial members, this replica included.
     pub(crate) fn new(node: NodeId, incarnation: Incarnation, members: Vec<NodeId>) -> Self {
         let fresh = BTreeMap::from([(node, incarnation)]);
-        Self { node, members, fresh, announce_at: Nanos(0), joining: false }
+        Self {
+            node,
+            members,
+            fresh,
+            origins: BTreeMap::new(),
+            announce_at: Nanos(0),
+            joining: false,
+            is_refused: false,
+        }
     }
 
     /// For a replica that waits for the record of an existing cluster and never writes one.
     pub(crate) fn joining(self) -> Self {
         Self { joining: true, ..self }
+    }
+
+    /// The backup in the directory of `node`, which is fresh.
+    pub(crate) fn set_origin(&mut self, node: NodeId, origin: Option<Origin>) {
+        match origin {
+            Some(origin) if self.members.contains(&node) => self.origins.insert(node, origin),
+            _ => self.origins.remove(&node),
+        };
+    }
+
+    /// The backup in the directory of this replica.
+    pub(crate) fn own_origin(&self) -> Option<Origin> {
+        self.origins.get(&self.node).copied()
+    }
+
+    /// Two members whose directories were restored from different backups (rule N8).
+    pub(crate) fn conflict(&self) -> Option<(NodeId, NodeId)> {
+        let (first, origin) = self.origins.first_key_value()?;
+        let (other, _) = self.origins.iter().find(|(_, other)| *other != origin)?;
+        Some((*first, *other))
     }
 
     pub(crate) fn is_joining(&self) -> bool {
@@ -56,11 +88,15 @@ impl Bootstrap {
     /// A peer disconnected. It must announce itself again, since it may return with another disk.
     pub(crate) fn on_down(&mut self, peer: NodeId) {
         self.fresh.remove(&peer);
+        self.origins.remove(&peer);
     }
 
     /// The bootstrap record, if this replica writes it and all members are present.
     pub(crate) fn document(&self) -> Option<Bytes> {
-        if self.joining || self.members.iter().min() != Some(&self.node) {
+        if self.joining
+            || self.members.iter().min() != Some(&self.node)
+            || self.conflict().is_some()
+        {
             return None;
         }
         let member = |node: &NodeId| {
@@ -74,8 +110,11 @@ impl Bootstrap {
             (hash ^ member.incarnation.0).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29)
         });
         let configuration = Configuration::of_voters(1, voters);
-        let recovered_from = None;
-        Some(BootstrapRecord { cluster: cluster | 1, configuration, recovered_from }.encode())
+        let origin = self.origins.values().next().copied();
+        Some(
+            BootstrapRecord { cluster: cluster | 1, configuration, recovered_from: None, origin }
+                .encode(),
+        )
     }
 
     /// The announcement to all peers, if it is due.
@@ -84,7 +123,8 @@ impl Bootstrap {
             return None;
         }
         self.announce_at = now + ANNOUNCE_INTERVAL;
-        self.fresh.get(&self.node).map(|&incarnation| Message::Fresh { incarnation })
+        let origin = self.own_origin();
+        self.fresh.get(&self.node).map(|&incarnation| Message::Fresh { incarnation, origin })
     }
 
     /// Members that have not announced themselves.
@@ -120,6 +160,27 @@ mod tests {
         second.on_fresh(NodeId(1), Incarnation(11));
         second.on_fresh(NodeId(3), Incarnation(33));
         assert_eq!(second.document(), None);
+    }
+
+    // Rule N8.
+    #[test]
+    fn a_backup_in_any_directory_is_the_origin_unless_another_one_differs() {
+        let backup =
+            |digest| Some(Origin { slot: quorate_consensus::Slot(7), digest, protocol: 2 });
+        let mut first = bootstrap(1);
+        first.on_fresh(NodeId(2), Incarnation(22));
+        first.on_fresh(NodeId(3), Incarnation(33));
+        first.set_origin(NodeId(2), backup(1));
+        first.set_origin(NodeId(3), backup(2));
+        assert_eq!((first.document(), first.conflict()), (None, Some((NodeId(2), NodeId(3)))));
+
+        for third in [None, backup(1)] {
+            first.set_origin(NodeId(3), third);
+            assert_eq!(
+                BootstrapRecord::decode(&first.document().unwrap()).unwrap().origin,
+                backup(1)
+            );
+        }
     }
 
     // Rule N1.

@@ -125,6 +125,17 @@ impl Handle {
         Pending::receiving(receiver)
     }
 
+    /// Replaces the state of a replica that has [diverged](Status::diverged) by a checkpoint of a
+    /// peer. Resolves when the rebuild has begun; it is complete when the status no longer reports
+    /// the divergence. Fails with [`crate::Reason::NotDiverged`] or
+    /// [`crate::Reason::NoCheckpoints`].
+    #[must_use]
+    pub fn rebuild(&self) -> Pending {
+        let (reply, receiver) = oneshot::channel();
+        self.shared.submit(Request::Rebuild { reply });
+        Pending::receiving(receiver)
+    }
+
     /// Changes the membership of the cluster. This replica must be leader. Resolves to the slot of
     /// the new configuration (8 bytes, little endian) once it is proposed. The change is complete
     /// when [`Status::configuration`] is finalized. Fails with [`crate::Reason::Members`].

@@ -64,6 +64,11 @@ impl Page {
                 "1 if the status reports no problem.",
                 flag(status.unhealthy_reason.is_empty()),
             ),
+            (
+                "quorate_diverged",
+                "1 if the state of the replica differs from that of a majority.",
+                flag(status.diverged),
+            ),
             ("quorate_votes", "1 if the replica has a vote.", flag(status.votes)),
             ("quorate_leader", "ID of the current leader; 0: none.", f64::from(leader)),
             ("quorate_ballot_round", "Round of the current ballot.", status.ballot.round as f64),
@@ -157,6 +162,16 @@ impl Page {
                 "quorate_lease_reads_total",
                 "Linearizable reads answered by lease.",
                 counters.lease_reads,
+            ),
+            (
+                "quorate_scrub_passes_total",
+                "Complete passes of the scrub over the log and the checkpoints.",
+                counters.scrub_passes,
+            ),
+            (
+                "quorate_scrub_damage_total",
+                "Damaged entries and checkpoints that the scrub found.",
+                counters.scrub_damage,
             ),
             ("quorate_stale_reads_total", "Stale reads.", counters.stale_reads),
             (

@@ -72,6 +72,9 @@ pub struct NodeOptions {
     /// Bandwidth limit for checkpoints in bytes per second, reads and writes together; 0 for no
     /// limit.
     pub checkpoint_bytes_per_second: u64,
+    /// Minimum pause before each pass of the scrub, which verifies the log and the checkpoints in
+    /// the background; zero disables it. The pause is at least ten times as long as the last pass.
+    pub scrub_interval: Duration,
     /// Longest time that the replica's thread polls for work before it blocks; zero disables
     /// polling. The thread yields its core meanwhile, and blocks at once while most waits are
     /// longer.
@@ -174,6 +177,7 @@ impl NodeOptions {
             checkpoints_kept: 2,
             log_tail_bytes: 64 << 20,
             checkpoint_bytes_per_second: 64 << 20,
+            scrub_interval: Duration::from_secs(30),
             spin: SPIN,
         }
     }

@@ -53,6 +53,15 @@ pub enum Reason {
     /// The state machine of this replica panicked.
     #[error("the state machine of this replica failed: use another replica, and see its status")]
     StateMachineFailed,
+    /// The state of this replica differs from that of a majority.
+    #[error("the state of this replica differs from the others: use another replica")]
+    Diverged,
+    /// A rebuild was requested of a replica that does not need one.
+    #[error("the state of this replica is not known to differ from that of a majority")]
+    NotDiverged,
+    /// A remote client sent a command that only the process of a replica may propose.
+    #[error("this command is not accepted from remote clients")]
+    Privileged,
     /// A state machine waited for a replica.
     #[error(
         "a state machine cannot wait for a replica, which may need this state machine to reply: \

@@ -8,7 +8,7 @@ use crate::checkpoint::read_head;
 use bytes::Bytes;
 use quorate_consensus::{
     Ballot, BootstrapRecord, Configuration, Configurations, Entry, Incarnation, Member, NodeId,
-    Slot, Value, ValueKind,
+    Origin, Slot, Value, ValueKind,
 };
 use quorate_pmem_log::{
     CheckpointStore, Identity, Log, LogError, LogOptions, LogReader, MediumKind, OpenError, Record,
@@ -61,6 +61,7 @@ struct Survivor {
     directory: PathBuf,
     log: LogReader,
     cluster: u64,
+    origin: Option<Origin>,
     /// Every slot up to this one is known to be chosen.
     certain: Slot,
     /// First usable slot of the log.
@@ -82,7 +83,7 @@ impl Survivor {
 
         let log = LogReader::open(directory)?;
         let recovered = log.recovered();
-        if !recovered.promise_intact || !recovered.damaged.is_empty() {
+        if recovered.lost_by_reboot || recovered.end_lost || !recovered.damaged.is_empty() {
             return Err(unfit(
                 "its log lost something that it had acknowledged, so its replica could not vote. \
                  Use another directory, or export its data with `quorate replay --export`",
@@ -94,14 +95,19 @@ impl Survivor {
             .ok_or_else(|| unfit("its bootstrap record was written by another version"))?;
 
         let store = log.checkpoints().map_err(unreadable)?;
-        let from_record = Configurations::new(record.configuration);
-        let (covered, configurations) =
-            newest_membership(&store).map_err(unreadable)?.unwrap_or((Slot::ZERO, from_record));
+        let (beginning, first) = record.beginning();
+        let (covered, configurations) = match newest_membership(&store).map_err(unreadable)? {
+            // The backup from which the cluster started names the members of another cluster.
+            Some((slot, _)) if slot == beginning => (slot, first),
+            found => found.unwrap_or((Slot::ZERO, first)),
+        };
+        let log_from = store.log_from().max(recovered.valid_from);
         let mut survivor = Self {
             directory: directory.to_owned(),
             cluster: record.cluster,
-            certain: recovered.commit_slot.max(covered),
-            log_from: store.log_from(),
+            origin: record.origin,
+            certain: recovered.commit_slot.max(covered).max(beginning),
+            log_from,
             configurations,
             complete: false,
             log,
@@ -333,7 +339,7 @@ impl Recovery {
         let through = self.last().next();
         let lost = self.cluster();
         let Self { first, configuration, values, promised, newest_id, .. } = self;
-        let Survivor { directory, log: reader, certain, .. } = first;
+        let Survivor { directory, log: reader, certain, origin, .. } = first;
         let identity = reader.recovered().identity.clone();
         let (last_slot, kind) = (reader.recovered().last_slot, reader.kind());
         let Identity { node, incarnation, .. } = identity.clone();
@@ -352,6 +358,7 @@ impl Recovery {
             cluster,
             configuration: Configuration::of_voters(1, voters.clone()),
             recovered_from: Some(lost),
+            origin,
         };
         writer.set_bootstrap_record(record.encode())?;
 

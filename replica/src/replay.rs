@@ -141,7 +141,7 @@ impl<'a> Contents<'a> {
     fn of(store: &CheckpointStore, recovered: &'a Recovered) -> Self {
         let is_valid = |found: &&Checkpoint| store.verify(found).is_ok();
         let checkpoints = store.installed().iter().filter(is_valid).copied().collect();
-        let first = store.log_from().max(recovered.first_slot);
+        let first = store.log_from().max(recovered.valid_from).max(recovered.first_slot);
         // Above damage, the log may lack the newest accepted value of a slot.
         let last = recovered.commit_slot.min(recovered.intact_through);
         Self { checkpoints, first, last, recovered }
@@ -223,9 +223,7 @@ impl<M: StateMachine> Replay<M> {
         };
         let (head, sessions) = restore().map_err(|source| ReplayError::Restore { slot, source })?;
 
-        self.state.sessions = sessions;
-        self.state.time_ms = head.time_ms;
-        self.state.digest = head.id.digest;
+        self.state.resume(&head, sessions);
         Ok(())
     }
 

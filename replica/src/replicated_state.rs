@@ -2,11 +2,12 @@
 //!
 //! A running replica and an offline replay apply committed values with the same code.
 
+use crate::checkpoint::Head;
 use crate::replies::{PREPARED, READ_BYTES_MAX, Replies, next_items};
 use crate::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};
 use bytes::{Buf, Bytes};
 use quorate_consensus::batch::{
-    CONTROL_SESSION, Group, GroupHeader, SessionCommand, take_group, take_item,
+    CONTROL_SESSION, Group, GroupHeader, NewCluster, SessionCommand, take_group, take_item,
 };
 use quorate_consensus::session::{Admission, SessionTable};
 use quorate_consensus::{Configuration, Slot, Value, ValueKind, prng};
@@ -21,6 +22,8 @@ pub(crate) struct ReplicatedState<M: StateMachine + ?Sized> {
     pub(crate) time_ms: u64,
     /// See [`crate::Status::digest`].
     pub(crate) digest: u64,
+    /// The last cluster that took over this state from another one; 0 if none did.
+    pub(crate) entered: u64,
     /// The command that is being applied.
     pub(crate) position: Position,
     replies: Replies,
@@ -103,9 +106,18 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             sessions: SessionTable::new(),
             time_ms: 0,
             digest: 0,
+            entered: 0,
             position: Position::default(),
             replies: Replies::default(),
         }
+    }
+
+    /// Takes over everything but the state machine from a checkpoint.
+    pub(crate) fn resume(&mut self, head: &Head, sessions: SessionTable) {
+        self.time_ms = head.time_ms;
+        self.digest = head.id.digest;
+        self.entered = head.entered;
+        self.sessions = sessions;
     }
 
     /// Applies the committed value of `slot`.
@@ -174,6 +186,11 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             if let Some(command) = SessionCommand::decode(item) {
                 self.sessions.control(slot, command);
                 outcomes.on_session_command(command);
+            } else if let Some(NewCluster { cluster }) = NewCluster::decode(item)
+                && cluster != self.entered
+            {
+                self.entered = cluster;
+                self.machine.enter_new_cluster(self.time_ms);
             }
         }
     }

@@ -82,6 +82,7 @@ pub(crate) enum Request {
     Read { count: u32, queries: Bytes, consistency: Consistency, reply: ReplySender },
     Group { bytes: Bytes, reply: GroupSender },
     Checkpoint { reply: CheckpointSender },
+    Rebuild { reply: ReplySender },
     Blocks { slot: Slot, first: u64, reply: ReplySender },
     Transfer { to: Option<NodeId>, reply: ReplySender },
     Change { change: Change, reply: ReplySender },
@@ -96,6 +97,7 @@ impl Request {
             Self::Group { bytes, .. } => bytes.len(),
             Self::Checkpoint { .. }
             | Self::Blocks { .. }
+            | Self::Rebuild { .. }
             | Self::Transfer { .. }
             | Self::Change { .. } => 0,
         }
@@ -116,6 +118,7 @@ impl Request {
             Self::Group { bytes, .. } => session_proxy::parse(bytes).is_some(),
             Self::Checkpoint { .. }
             | Self::Blocks { .. }
+            | Self::Rebuild { .. }
             | Self::Transfer { .. }
             | Self::Change { .. } => true,
         }
@@ -127,6 +130,7 @@ impl Request {
             Self::Propose { reply, .. }
             | Self::Read { reply, .. }
             | Self::Blocks { reply, .. }
+            | Self::Rebuild { reply }
             | Self::Change { reply, .. }
             | Self::Transfer { reply, .. } => {
                 let _ = reply.send(Err(failure));

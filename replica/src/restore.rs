@@ -3,17 +3,22 @@
 //! A backup consists of the blocks of one checkpoint ([`crate::Handle::checkpoint_blocks`]). The
 //! new cluster keeps the state machine, the sessions and replicated time. Its ID, its members and
 //! their storage incarnations are new, so that nothing passes between the two clusters.
+//!
+//! A restored directory belongs to no cluster yet. The cluster comes into being by an ordinary
+//! bootstrap, which needs all its members (rule N8). So it does not matter on how many of their
+//! machines the backup is restored, and nothing serves while the procedure is half done.
 
 use crate::checkpoint::{Head, read_head};
 use bytes::BytesMut;
-use quorate_consensus::{
-    BootstrapRecord, Configuration, Configurations, Incarnation, Member, Slot,
-};
+use quorate_consensus::{Incarnation, Slot};
 use quorate_pmem_log::{
     BLOCK_BYTES, BlockStream, CheckpointError, CheckpointId, CheckpointStore, LogOptions, NewLog,
     OpenError,
 };
 use std::io::{self, Read};
+
+/// The cluster ID in a restored checkpoint, which no cluster has.
+pub(crate) const NO_CLUSTER: u64 = 0;
 
 /// Why a backup was not restored. Its directories are empty again.
 #[derive(Debug, thiserror::Error)]
@@ -33,20 +38,21 @@ pub enum RestoreError {
     Checkpoint(#[from] CheckpointError),
 }
 
-/// A restored cluster.
+/// A restored backup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
-pub struct RestoredCluster {
-    /// ID of the new cluster.
-    pub cluster: u64,
+pub struct RestoredBackup {
     /// ID of the cluster from which the backup is.
     pub source: u64,
     /// The last slot in the backup. The new cluster continues after it.
     pub slot: Slot,
 }
 
-/// Creates a new cluster from a backup. `members` are the directories of its voters, on this
-/// machine. `random` returns random numbers other than 0.
+/// Writes a backup into the empty directories `members`. `random` returns random numbers other
+/// than 0.
+///
+/// The replicas then bootstrap a new cluster with the state of the backup, once all of its initial
+/// members run. The others may have an empty directory or the same backup.
 ///
 /// # Errors
 /// [`RestoreError`].
@@ -54,7 +60,7 @@ pub fn restore(
     backup: impl Read,
     members: &[LogOptions],
     random: impl Fn() -> u64,
-) -> Result<RestoredCluster, RestoreError> {
+) -> Result<RestoredBackup, RestoreError> {
     let image = BlockStream::new(backup).map_err(RestoreError::Backup)?;
     let mut logs = Vec::new();
     let restored = create(image, members, random, &mut logs);
@@ -69,30 +75,20 @@ fn create(
     members: &[LogOptions],
     random: impl Fn() -> u64,
     logs: &mut Vec<NewLog>,
-) -> Result<RestoredCluster, RestoreError> {
+) -> Result<RestoredBackup, RestoreError> {
     for options in members {
         logs.push(NewLog::create(options.clone())?);
     }
 
     let head = read_head(&mut image).map_err(RestoreError::Backup)?;
     let source = head.id.cluster;
-    let id = CheckpointId { cluster: random(), ..head.id };
-    let member =
-        |options: &LogOptions| Member { node: options.node, incarnation: Incarnation(random()) };
-    let voters: Vec<Member> = members.iter().map(member).collect();
-    let first = Configuration::of_voters(1, voters.clone());
+    let id = CheckpointId { cluster: NO_CLUSTER, ..head.id };
+    copy_state(image, &Head { id, ..head }, logs)?;
 
-    // Rule V2: the active protocol version never decreases. The state may depend on it.
-    let protocol = head.configurations.latest().protocol;
-    let configurations = Configurations::new(Configuration { protocol, ..first.clone() });
-    copy_state(image, &Head { id, configurations, ..head }, logs)?;
-
-    let record =
-        BootstrapRecord { cluster: id.cluster, configuration: first, recovered_from: None };
-    for (log, voter) in logs.iter().zip(voters) {
-        log.finish(voter.incarnation, record.encode())?;
+    for log in logs {
+        log.finish(Incarnation(random()))?;
     }
-    Ok(RestoredCluster { cluster: id.cluster, source, slot: id.slot })
+    Ok(RestoredBackup { source, slot: id.slot })
 }
 
 /// Installs the rest of the image, with another head, as a checkpoint of each log.

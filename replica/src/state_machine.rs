@@ -64,6 +64,13 @@ pub trait StateMachine: Send + 'static {
         }
     }
 
+    /// Returns a function that recognizes commands which only this process may propose. A group of
+    /// a remote client that contains one is rejected with [`crate::Reason::Privileged`], and never
+    /// enters the log.
+    fn privileged(&self) -> fn(&[u8]) -> bool {
+        |_| false
+    }
+
     /// Returns a reader for other threads.
     ///
     /// With a reader, a leader that holds a lease serves linearizable reads on the client's thread.
@@ -82,6 +89,13 @@ pub trait StateMachine: Send + 'static {
 
     /// Replicated time advanced to `time_ms`. Called before the commands of the batch.
     fn advance(&mut self, _time_ms: u64) {}
+
+    /// The state continues in a new cluster, which was restored from a backup or recovered from a
+    /// quorum loss. Called before the first command of that cluster, at replicated time `time_ms`.
+    ///
+    /// The old cluster may have executed commands that this state lacks. A state machine that hands
+    /// out revisions or fencing tokens must skip those that the old cluster may have used.
+    fn enter_new_cluster(&mut self, _time_ms: u64) {}
 
     /// Returns a view of the current state for a checkpoint. Commands wait until this returns:
     /// share the data (`Arc`, a persistent structure) instead of copying it. Another thread

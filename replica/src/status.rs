@@ -55,6 +55,9 @@ pub struct Status {
     /// have the same digest, unless the state machine is not deterministic.
     #[serde(with = "json")]
     pub digest: u64,
+    /// Whether a majority of the voters has another digest at some slot. This replica then serves
+    /// no client and does not lead until [`crate::Handle::rebuild`].
+    pub diverged: bool,
     /// Whether this replica's votes count.
     pub votes: bool,
     /// Whether this replica was started as a witness: it votes without payloads and serves no
@@ -224,6 +227,10 @@ pub struct PeerStatus {
 #[serde(default)]
 #[non_exhaustive]
 pub struct Counters {
+    /// Complete passes of the scrub over the log and the checkpoints.
+    pub scrub_passes: u64,
+    /// Damaged entries and checkpoints that the scrub found.
+    pub scrub_damage: u64,
     /// Commands applied to the state machine.
     pub commands_applied: u64,
     /// Retried commands that had been applied before and returned their first outcome.

@@ -1,8 +1,8 @@
 //! Disks without space, and disks that hang.
 
-use quorate_consensus::{Nanos, NodeId};
+use quorate_consensus::{Nanos, NodeId, Slot};
 use quorate_pmem_log::{Area, MappedMedium, Medium, MediumKind, Profile};
-use quorate_replica::{Consistency, LeaderEligibility, Node, Runner};
+use quorate_replica::{Consistency, LeaderEligibility, Node, NodeOptions, Runner};
 use quorate_rig::machines::Counter;
 use quorate_rig::{Driven, Start, Turns, members, until};
 use quorate_transport::memory::MemoryNetwork;
@@ -177,4 +177,27 @@ fn leader_serves_while_an_fsync_on_its_own_thread_hangs() {
         write();
         leader.status().log.flushes > flushes + 100
     });
+}
+
+#[test]
+fn the_scrub_reports_damage_while_the_replica_runs() {
+    let network = MemoryNetwork::new(1);
+    let medium = Disk::new(&Arc::default());
+    let mut start = Start { medium: medium.clone(), ..Start::of(NodeId(1)) };
+    start.options = NodeOptions::new(NodeId(1), vec![NodeId(1)], 1);
+    start.options.scrub_interval = Duration::from_millis(10);
+    let mut cluster =
+        Driven::new([start.node_in(&network, Counter::default())], Nanos::MILLISECOND);
+    let worker = cluster.node(0).checkpoint_steps();
+    let counters = |cluster: &Driven| {
+        worker.step();
+        cluster.node(0).status().counters
+    };
+    cluster.until("a leader", |cluster| cluster.node(0).status().commit_slot > Slot::ZERO);
+    let passes = counters(&cluster).scrub_passes;
+    cluster.until("two passes", |cluster| counters(cluster).scrub_passes > passes + 1);
+    assert_eq!(counters(&cluster).scrub_damage, 0);
+
+    medium.open("segment-0000000000000001").unwrap().write(64, &[0xff; 8192]).unwrap();
+    cluster.until("the damage is found", |cluster| counters(cluster).scrub_damage > 0);
 }

@@ -40,7 +40,8 @@ fn write(
     let incarnation = Incarnation(u64::from(node) * 11);
     let (mut log, _) = Log::open(&options, incarnation, Arc::new(|| {})).unwrap();
     let configuration = voters(count);
-    let record = BootstrapRecord { cluster: LOST, configuration, recovered_from: None };
+    let record =
+        BootstrapRecord { cluster: LOST, configuration, recovered_from: None, origin: None };
     log.set_bootstrap_record(record.encode()).unwrap();
     for (slot, ballot, text) in slots {
         let entry = Entry { slot: Slot(*slot), ballot: *ballot, value: value(text) };

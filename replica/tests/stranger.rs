@@ -75,7 +75,7 @@ impl Trio {
         let ring = RingWriter::new(RegionId::inbox(STRANGER), RING_BYTES);
         let mut trio = Self { driven, stranger, ring, data_up: false, record: None };
         trio.within(MANY_TURNS, "bootstrapped, and the channels up", |trio| {
-            trio.send(&Message::Fresh { incarnation: Incarnation(103) });
+            trio.send(&Message::Fresh { incarnation: Incarnation(103), origin: None });
             trio.record.is_some() && trio.data_up && trio.driven.node(0).core().is_some()
         });
         trio

@@ -66,7 +66,11 @@ impl AdminError {
     /// Whether a replica is running, but does not accept this client.
     #[must_use]
     pub fn is_rejection(&self) -> bool {
-        !matches!(self, Self::Io(_) | Self::Reply(_))
+        match self {
+            Self::Io(_) => false,
+            Self::Reply(text) => text.contains("WRONGPASS"),
+            _ => true,
+        }
     }
 }
 
@@ -199,6 +203,14 @@ pub fn change_members(address: &str, change: &Change) -> Result<ChangeReply, Adm
 /// [`AdminError`].
 pub fn begin_checkpoint(address: &str) -> Result<(), AdminError> {
     request_ok(address, &["QUORATE", "CHECKPOINT"])
+}
+
+/// Starts the rebuild of the replica at `address`.
+///
+/// # Errors
+/// [`AdminError`].
+pub fn begin_rebuild(address: &str) -> Result<(), AdminError> {
+    request_ok(address, &["QUORATE", "REBUILD"])
 }
 
 /// Requests a backup from the replica at `address`. `backup.rs` describes the reply.

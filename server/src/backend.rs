@@ -191,6 +191,14 @@ impl Backend for ReplicaBackend {
         Ok(())
     }
 
+    fn begin_rebuild(&self) -> Result<(), String> {
+        if !self.handle.status().diverged {
+            return Err(Reason::NotDiverged.to_string());
+        }
+        drop(self.handle.rebuild());
+        Ok(())
+    }
+
     fn backup(&self) -> Result<mpsc::Receiver<Bytes>, String> {
         // One piece is sent while the next one is read.
         let (pieces, reply) = mpsc::channel(1);

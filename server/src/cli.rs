@@ -68,10 +68,15 @@ pub enum Command {
     /// --dir DIR`.
     ///
     /// For one replica per machine: empty the directories of all replicas, and run `quorate restore
-    /// FILE --config CONFIG` for one of them. Then start all replicas, and make the others voters
-    /// with `quorate member ensure CONFIG`.
+    /// FILE --config CONFIG` for one of them, or for each. Then start all replicas: the cluster
+    /// serves when all of them run.
     Restore(RestoreArgs),
-    /// Inspect a log without changing it.
+    /// Replace the state of a replica that differs from the majority by the state of a peer.
+    ///
+    /// The replica keeps running and keeps its vote. Only a replica whose status reports such a
+    /// difference accepts this.
+    Rebuild(RebuildArgs),
+    /// Inspect a log, or skip a slot in it.
     #[command(subcommand)]
     Log(LogCommand),
     /// Show or export the state of a stopped replica as of a slot.
@@ -266,6 +271,17 @@ pub struct TransferArgs {
     /// The cluster.
     #[command(flatten)]
     pub cluster: ClusterAddressArgs,
+}
+
+/// `quorate rebuild`
+#[derive(Debug, Args)]
+pub struct RebuildArgs {
+    /// Client address of the replica.
+    #[arg(value_name = "HOST:PORT")]
+    pub addr: String,
+    /// Time out after N seconds. The rebuild continues in the background.
+    #[arg(long, value_name = "N", default_value_t = 600)]
+    pub timeout: u64,
 }
 
 /// `quorate checkpoint`

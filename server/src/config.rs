@@ -164,6 +164,8 @@ pub struct ClientConfig {
     pub idle_timeout_s: u64,
     /// File of users; by default every client has all permissions.
     pub users: Option<PathBuf>,
+    /// Whether clients may run Lua scripts.
+    pub scripts: bool,
     /// File of the replica's certificate; by default there is no TLS.
     pub tls_certificate: Option<PathBuf>,
     /// File of the certificate's private key.
@@ -323,6 +325,7 @@ impl Default for ClientConfig {
             threads: 0,
             request_timeout_ms: None,
             idle_timeout_s: 0,
+            scripts: true,
             users: None,
             tls_certificate: None,
             tls_key: None,

@@ -47,6 +47,7 @@ mod process_usage;
 pub mod processes;
 mod progress;
 pub mod pubsub;
+pub mod rebuild;
 pub mod recover;
 pub mod replay;
 pub mod resp;

@@ -170,6 +170,10 @@ impl StateMachine for KvMachine {
         self.change(|store| store.advance(time_ms));
     }
 
+    fn enter_new_cluster(&mut self, time_ms: u64) {
+        self.change(|store| store.skip_revisions(time_ms));
+    }
+
     fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
         let view = self.read(Store::freeze).into_view();
         Some(Box::new(KvView(view)))

@@ -64,6 +64,7 @@ fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
         Command::Backup(args) => backup::run(args),
         Command::Restore(args) => restore::run(args),
         Command::Log(command) => log_command::run(command),
+        Command::Rebuild(args) => quorate_server::rebuild::run(args),
         Command::Recover(args) => recover::run(args),
         Command::Replay(args) => replay::run(args),
         Command::Transfer(args) => transfer::run(args),

@@ -29,11 +29,10 @@ pub fn run(args: &RestoreArgs) -> Result<ExitCode> {
     let is_member = |node: u16| configs.iter().any(|config| config.replica.node == node);
     let mut listed = configs.iter().flat_map(|config| &config.members);
     if listed.any(|member| !is_member(member.node)) {
-        print(&format!(
-            "Next:\n  1. Start all replicas, the others with EMPTY directories.\n  \
-             2. Make them voters: quorate member ensure {}\n",
-            quoted(&args.config[0])
-        ));
+        print(
+            "Next: start all replicas. The others need an EMPTY directory, or this same backup.\n\
+             The new cluster serves when all of them run.\n",
+        );
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -55,7 +54,7 @@ fn restore_local(backup: &Path, directory: &Path) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Creates the directories of these replicas, which are the voters of the new cluster.
+/// Writes the backup into the directories of these replicas.
 fn restore(backup: &Path, configs: &[Config]) -> Result<()> {
     let started = Instant::now();
     let members: Vec<LogOptions> = configs.iter().map(log_options).collect();
@@ -71,8 +70,7 @@ fn restore(backup: &Path, configs: &[Config]) -> Result<()> {
     let restored = restored.with_context(|| format!("{} was not restored", backup.display()))?;
 
     print(&format!(
-        "cluster {:016x}: restored {} MB in {:.1} s, all writes up to slot {} of cluster {:016x}\n",
-        restored.cluster,
+        "restored {} MB in {:.1} s, all writes up to slot {} of cluster {:016x}\n",
         megabytes(bytes),
         started.elapsed().as_secs_f64(),
         restored.slot,

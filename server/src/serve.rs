@@ -376,6 +376,7 @@ fn front_end_settings(config: &Config, event_loop: &Arc<EventLoop>) -> Result<re
         max_batch_bytes: options.batch_bytes_max.min(command_bytes / 2),
         idle_timeout: Some(idle_timeout).filter(|timeout| !timeout.is_zero()),
         users,
+        allows_scripts: config.client.scripts,
         tls,
         event_loop: Some(Arc::clone(event_loop)),
         ..resp::Settings::default()

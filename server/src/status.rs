@@ -3,7 +3,7 @@
 use crate::admin::{self, Poll};
 use crate::cli::StatusArgs;
 use anyhow::Result;
-use quorate::{NodeId, PROTOCOL_RISES_TO, PeerStatus, Status};
+use quorate::{Durability, NodeId, PROTOCOL_RISES_TO, PeerStatus, Status};
 use std::fmt::Write as _;
 use std::process::ExitCode;
 
@@ -284,7 +284,17 @@ fn no_leader(polls: &[Poll], newest: Option<&Status>) -> String {
         !status.unhealthy_reason.is_empty() && !status.unhealthy_reason.starts_with("no leader")
     });
 
-    if up >= majority && voting < majority {
+    let is_durable = replicas().all(|status| status.durability == Durability::PowerFailure);
+    if replicas().any(|status| status.cluster.is_none()) && up >= majority {
+        "NO LEADER: some replicas belong to no cluster yet. They report the reason".to_string()
+    } else if up >= majority && voting < majority && is_durable {
+        format!(
+            "NO LEADER: {up} of {total} replicas are up, but only {voting} can vote, and \
+             {majority} are needed. Start all replicas with their own data directories, and empty \
+             none: they may hold the only copies of acknowledged writes. If that does not help, \
+             see `quorate recover --help`"
+        )
+    } else if up >= majority && voting < majority {
         format!(
             "NO LEADER: {up} of {total} replicas are up, but only {voting} still have their voting \
              state, and {majority} are needed. With `memory` durability, a majority that restarted \

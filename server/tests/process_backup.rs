@@ -3,12 +3,13 @@
 
 use crate::process::client::{Client, Reply};
 use crate::process::{Cluster, quorate};
+use quorate::Status;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-fn ran(arguments: &[&str], code: i32) -> String {
+pub(crate) fn ran(arguments: &[&str], code: i32) -> String {
     let output = quorate(arguments);
     let text = [&output.stdout[..], &output.stderr[..]].concat();
     let text = String::from_utf8_lossy(&text).into_owned();
@@ -17,7 +18,7 @@ fn ran(arguments: &[&str], code: i32) -> String {
     text
 }
 
-fn text(path: &Path) -> String {
+pub(crate) fn text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 
@@ -70,14 +71,21 @@ fn backup_contains_all_earlier_writes_and_becomes_a_new_cluster() {
     }
     let config = text(&cluster.replica(2).file);
     let printed = ran(&["restore", &text(&file), "--config", &config], 0);
-    assert!(printed.contains("quorate member ensure"), "{printed}");
+    assert!(printed.contains("start all replicas"), "{printed}");
     let printed = ran(&["restore", &text(&file), "--config", &config], 2);
     assert!(printed.contains("contains a log already"), "{printed}");
     cluster.start_all();
-    ran(&["member", "ensure", &config], 0);
+    assert!(Client::new(&cluster.address(2)).insist("SET first write").is_ok());
+    cluster.kill(2);
+    assert_eq!(
+        Client::new(&cluster.address(cluster.leader())).insist("GET first"),
+        Reply::text("write")
+    );
+    cluster.restart(2);
 
     let report = cluster.converged();
     assert!(report.cluster.is_some() && report.cluster != old, "{report:?}");
+    assert!(cluster.reports().iter().flatten().all(|report| report.checkpoints.failed == 0));
     for node in 1..=3 {
         let mut client = Client::new(&cluster.address(node));
         for number in 0..before {
@@ -109,4 +117,46 @@ fn incomplete_backup_is_rejected_and_leaves_nothing() {
     ran(&["restore", &text(&file), "--dir", &text(&directory)], 0);
     let printed = ran(&["restore", &text(&file), "--dir", &text(&directory)], 2);
     assert!(printed.contains("there is a cluster in"), "{printed}");
+}
+
+pub(crate) fn revision(address: &str) -> i64 {
+    match Client::new(address).insist("QUORATE WATCH key") {
+        Reply::Integer(revision) => revision,
+        other => panic!("{other:?}"),
+    }
+}
+
+// Rules N8, N9.
+#[test]
+fn a_restore_on_every_replica_gives_one_cluster_with_new_revisions() {
+    let mut cluster = Cluster::start("restore-all", "file");
+    let files = ["older", "newer"].map(|name| text(&cluster.root.path().join(name)));
+    let mut client = Client::new(&cluster.address(cluster.leader()));
+    for (file, value) in files.iter().zip(["older", "newer"]) {
+        assert!(client.insist(&format!("SET key {value}")).is_ok());
+        ran(&["backup", &cluster.address(1), file], 0);
+    }
+    assert!(client.insist("SET key lost").is_ok());
+    let used = revision(&cluster.address(1));
+    let restore = |cluster: &mut Cluster, node: u16, file: &str| {
+        cluster.kill(node);
+        fs::remove_dir_all(&cluster.replica(node).config.replica.directory).expect("it is there");
+        ran(&["restore", file, "--config", &text(&cluster.replica(node).file)], 0);
+    };
+
+    for (node, file) in [(1, 1), (2, 1), (3, 0)] {
+        restore(&mut cluster, node, &files[file]);
+    }
+    cluster.start_all();
+    let refuses = |report: &Status| report.unhealthy_reason.contains("different backups");
+    cluster.wait("a rejection", || cluster.report(1).filter(refuses));
+    assert!(cluster.reports().iter().flatten().all(|report| report.cluster.is_none()));
+
+    restore(&mut cluster, 3, &files[1]);
+    cluster.restart(3);
+    cluster.converged();
+    assert_eq!(Client::new(&cluster.address(3)).insist("GET key"), Reply::text("newer"));
+    assert!(Client::new(&cluster.address(1)).insist("SET key after").is_ok());
+    assert_eq!(Client::new(&cluster.address(2)).insist("GET key"), Reply::text("after"));
+    assert!(revision(&cluster.address(2)) > used + 1);
 }

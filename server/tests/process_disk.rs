@@ -316,7 +316,7 @@ fn unreadable_log_records_stop_the_vote_until_they_are_repaired() {
     cluster.converged();
     arrange(&mut cluster, 1, false);
     cluster.kill(1);
-    reads_fail(&mut cluster, 1, "1..3", "1+", false);
+    reads_fail(&mut cluster, 1, "1..5", "1+", false);
     let report = restart_damaged(&mut cluster);
     println!("replica 1 reports: {}", report.unhealthy_reason);
     assert!(!report.votes, "it may have accepted what it cannot read: {report:?}");

@@ -121,6 +121,11 @@ fn torn_tail_and_damage_are_distinguished() {
     bytes[6 * PAGE + 64] ^= 1;
     fs::write(&segment, &bytes).expect("it writes");
     let (output, printed) = log("truncate-report", &directory);
+    assert_eq!(output.status.code(), Some(1), "the watermark covers it: {printed}");
+    let mut superblock = fs::read(directory.join("superblock")).expect("it reads");
+    superblock[15 * PAGE..].fill(0);
+    fs::write(directory.join("superblock"), superblock).expect("it writes");
+    let (output, printed) = log("truncate-report", &directory);
     assert_eq!(output.status.code(), Some(0), "nothing acknowledged is lost: {printed}");
     let from = 6 * PAGE;
     assert!(

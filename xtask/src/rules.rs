@@ -5,7 +5,8 @@
 //! Faults: a rule without code; a rule that refers to a missing file or symbol; a rule without a
 //! test; a citation of a missing rule. A test cites a rule by `Rule R7` or `Rules R7, R9` in a
 //! script or in a line of the test. The specification's table of checks after every event counts as
-//! a citation too.
+//! a citation too. Further faults: a rule that the proof neither has nor excuses, and a guard of
+//! the proof that names no rule.
 
 use crate::contracts;
 use crate::report::Report;
@@ -14,6 +15,10 @@ use std::collections::BTreeSet;
 
 /// The pages with the rules.
 const SPEC: &str = "docs/spec/";
+
+/// The proved model, and the page that lists the rules which it lacks.
+const MODEL: &str = "tests/proof/model.py";
+const PROOF_PAGE: &str = "docs/proof.md";
 
 /// Files that may cite rules. Elsewhere the same letters number clauses of the transport contract
 /// or rows of the fault catalogue.
@@ -44,6 +49,7 @@ pub(crate) fn run() -> Result<Report, String> {
     check(&sources, &mut report);
 
     let rules = rules_of(&sources);
+    check_proof(&sources, &rules, &mut report);
     let known = rules.iter().map(|rule| rule.name.as_str()).collect();
     let count = contracts::check(&sources, &known, &mut report);
     report.checked(count);
@@ -99,6 +105,27 @@ fn check(sources: &[Source], report: &mut Report) {
 
         if !tested.contains(&rule.name) {
             report.fault(format!("{at} has no test that cites it"));
+        }
+    }
+}
+
+fn check_proof(sources: &[Source], rules: &[Rule], report: &mut Report) {
+    let text = |path| find(sources, path).map_or("", |source| source.text.as_str());
+    let calls = ["do.need(\"", "do.obeys(\""].map(|call| text(MODEL).split(call).skip(1));
+    let labels = calls.into_iter().flatten().filter_map(|rest| rest.split('"').next());
+    let guarded: BTreeSet<String> = labels.flat_map(names).collect();
+    let table = text(PROOF_PAGE).split("| rules | why |").nth(1).unwrap_or_default();
+    let excused: Vec<String> =
+        table.lines().filter_map(|row| row.split('|').nth(1)).flat_map(names).collect();
+
+    for name in guarded.iter().filter(|name| rules.iter().all(|rule| rule.name != **name)) {
+        report.fault(format!("{MODEL}: rule {name} is not in {SPEC}"));
+    }
+    for Rule { name, place, text } in rules {
+        if !guarded.contains(name) && !excused.contains(name) && !text.contains("*Progress") {
+            report.fault(format!(
+                "{place}: {name} has no guard in {MODEL}, and is not in {PROOF_PAGE}"
+            ));
         }
     }
 }

@@ -12,6 +12,8 @@ use bytes::{Buf, BufMut, Bytes};
 const VERSION: u8 = 1;
 /// The flag of a finalized configuration.
 const FINALIZED: u8 = 1;
+/// The flag of a configuration that names the slot of its change.
+const NAMES_CHANGE: u8 = 2;
 const FIXED_BYTES: usize = 24;
 const MEMBER_BYTES: usize = 10;
 
@@ -19,11 +21,12 @@ impl Configuration {
     /// Little endian:
     ///
     /// ```text
-    /// version u8 = 1, flags u8 (1: finalized)
+    /// version u8 = 1, flags u8 (1: finalized, 2: names the slot of its change)
     /// quorum sizes of phase 1 and phase 2 u16 (0: majorities), id u64
     /// counts of voters, learners, witnesses and addresses u16
     /// active protocol version - 1 u16       (releases that support only version 1 reject others)
     /// data copies u16                       (only with witnesses)
+    /// slot of the change u64                (only with flag 2)
     /// node u16, incarnation u64             for each member
     /// node u16, lengths u16, both texts     for each address
     /// ```
@@ -31,7 +34,10 @@ impl Configuration {
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(FIXED_BYTES + MEMBER_BYTES * self.members().count());
         out.put_u8(VERSION);
-        out.put_u8(if self.finalized { FINALIZED } else { 0 });
+        let names_change = self.change_slot > Slot::ZERO;
+        out.put_u8(
+            (u8::from(self.finalized) * FINALIZED) | (u8::from(names_change) * NAMES_CHANGE),
+        );
         let sizes = self.quorums.unwrap_or(QuorumSizes { phase_one: 0, phase_two: 0 });
         out.put_u16_le(sizes.phase_one);
         out.put_u16_le(sizes.phase_two);
@@ -43,6 +49,9 @@ impl Configuration {
         out.put_u16_le(self.protocol.saturating_sub(PROTOCOL_FIRST));
         if !self.witnesses.is_empty() {
             out.put_u16_le(self.min_data_copies);
+        }
+        if names_change {
+            out.put_u64_le(self.change_slot.0);
         }
 
         for list in [&self.voters, &self.learners, &self.witnesses] {
@@ -115,7 +124,7 @@ fn take(bytes: &mut &[u8]) -> Option<Configuration> {
     if bytes.try_get_u8().ok()? != VERSION {
         return None;
     }
-    let flags = bytes.try_get_u8().ok().filter(|flags| flags & !FINALIZED == 0)?;
+    let flags = bytes.try_get_u8().ok().filter(|flags| flags & !(FINALIZED | NAMES_CHANGE) == 0)?;
     let phase_one = bytes.try_get_u16_le().ok()?;
     let phase_two = bytes.try_get_u16_le().ok()?;
     let quorums = (phase_one, phase_two) != (0, 0);
@@ -132,6 +141,10 @@ fn take(bytes: &mut &[u8]) -> Option<Configuration> {
     }
 
     let min_data_copies = if counts[2] > 0 { bytes.try_get_u16_le().ok()? } else { 0 };
+    let change_slot = match flags & NAMES_CHANGE {
+        0 => 0,
+        _ => bytes.try_get_u64_le().ok().filter(|slot| *slot > 0)?,
+    };
     let mut lists = [Vec::new(), Vec::new(), Vec::new()];
     for (list, count) in lists.iter_mut().zip(counts) {
         for _ in 0..count {
@@ -144,6 +157,7 @@ fn take(bytes: &mut &[u8]) -> Option<Configuration> {
     let mut configuration = Configuration {
         id,
         finalized: flags & FINALIZED != 0,
+        change_slot: Slot(change_slot),
         voters,
         learners,
         witnesses,
@@ -179,6 +193,7 @@ mod tests {
         configuration.witnesses = configuration.voters.split_off(3);
         configuration.id = 7;
         configuration.finalized = false;
+        configuration.change_slot = Slot(3);
         configuration.protocol = 3;
         configuration.min_data_copies = 2;
         configuration.quorums = Some(QuorumSizes { phase_one: 3, phase_two: 2 });

@@ -4,6 +4,7 @@ use super::witness::Reports;
 use super::{Notice, Paxos};
 use crate::buggify::Point;
 use crate::role::{Adopting, Adoption, Candidate, ReceivedPromise, Role};
+use crate::trace::{Word, trace};
 use crate::{
     Ballot, Configuration, Configurations, Entry, Member, Message, NodeId, Slot, ValueKind,
     requires,
@@ -221,7 +222,27 @@ impl Paxos {
             self.has_newest_values(&adopting),
             "a leader adopts the value with the highest reported ballot"
         );
+        if self.settings.trace.is_on() {
+            self.trace_adoption(&adopting);
+        }
         self.begin_leading(adopting);
+    }
+
+    fn trace_adoption(&self, adopting: &Adopting) {
+        let trace = &self.settings.trace;
+        let reports = self.reports(&adopting.promises, &adopting.found);
+        for ReceivedPromise { member, commit_slot, runs } in &adopting.promises {
+            let counts =
+                adopting.heeds_witnesses || reports.of_voters().any(|of| of.member == *member);
+            let (member, runs) = (Word(member), Word(&runs[..]));
+            trace!(trace, "received {} {member} {commit_slot} {runs} {counts}", adopting.ballot);
+        }
+        let slots = (adopting.chosen_through.next().0..).map(Slot);
+        for (slot, adoption) in slots.zip(&adopting.plan) {
+            if let Adoption::Held { ballot, value } = adoption {
+                trace!(trace, "adopt {slot}@{ballot}={}", Word(value));
+            }
+        }
     }
 
     /// Whether no promise that counts reports a higher ballot than that of the adopted value.
@@ -347,6 +368,7 @@ impl Paxos {
         let is_short = self.settings.buggify.has(Point::ShortValues);
         let bytes_max = if is_short { 1 } else { self.settings.catch_up_bytes as usize };
         let entries = self.acceptor.window.entries(first, last, bytes_max);
+        trace!(self.settings.trace, "offer {}", Word(&entries[..]));
         self.outbox.send(from, Message::Values { ballot, entries });
     }
 

@@ -5,7 +5,9 @@
 use super::peers::Peer;
 use super::{LogRead, Paxos};
 use crate::buggify::Point;
+use crate::fence::HeldEvent;
 use crate::role::Role;
+use crate::trace::{Word, trace};
 use crate::{Ballot, Entry, Message, Nanos, NodeId, Slot, requires};
 use alloc::vec::Vec;
 
@@ -254,6 +256,7 @@ impl Paxos {
                 && entries.is_sorted_by(|one, other| one.slot.next() == other.slot),
             "a catch-up reply contains consecutive chosen values"
         );
+        trace!(self.settings.trace, "serve {}", Word(&entries[..]));
         let (commit_slot, log_first) = (self.commit_slot, self.catch_up.log_first);
         self.outbox.send(to, Message::CatchUpReply { first, commit_slot, log_first, entries });
     }
@@ -269,6 +272,11 @@ impl Paxos {
         if self.eligibility.log_failed || matches!(self.role, Role::Leader(_)) {
             return;
         }
+        let newest = entries.iter().map(|entry| entry.ballot).max().unwrap_or_default();
+        if !self.promise_learned_ballot(newest) {
+            return;
+        }
+
         let before = self.commit_slot;
         self.learn_entries(entries);
         let advanced = self.commit_slot > before;
@@ -294,6 +302,27 @@ impl Paxos {
         }
     }
 
+    /// Promises the ballot of values that this replica is about to learn (rule L7). Returns false
+    /// if the promise waits for the fence; the request for the values is then repeated.
+    ///
+    /// Otherwise a replica could know of a membership change and campaign below the ballot that
+    /// chose it. The new members need not have promised that ballot, so it could win, and the
+    /// entries that the higher ballot left open would later replace what it commits.
+    pub(super) fn promise_learned_ballot(&mut self, ballot: Ballot) -> bool {
+        if ballot <= self.acceptor.promised() {
+            return true;
+        }
+        let Some(cleared) = self.fence.clear(|| HeldEvent::Learned { ballot }) else {
+            return false;
+        };
+        self.acceptor.promise(ballot, cleared);
+        self.election.observe_round(ballot.round);
+        if self.leader.ballot.is_none_or(|followed| followed < ballot) {
+            self.step_down("a value was chosen under a higher ballot");
+        }
+        true
+    }
+
     /// Stores chosen values that continue the committed slots.
     fn learn_entries(&mut self, entries: Vec<Entry>) {
         let before = self.commit_slot;
@@ -301,6 +330,7 @@ impl Paxos {
             if entry.slot != self.commit_slot.next() || entry.value.is_digest_only() {
                 continue;
             }
+            let told = entry.ballot;
             // The chosen value may already be stored under a higher ballot, which must not
             // decrease.
             if let Some((held, _)) = self.acceptor.window.get(entry.slot) {
@@ -308,16 +338,22 @@ impl Paxos {
             }
             self.commit_slot = entry.slot;
             self.note_value(entry.slot, &entry.value);
+            trace!(self.settings.trace, "learn {} {told}", Word(&entry));
             self.acceptor.learn(entry);
         }
 
         if self.commit_slot > before {
-            self.acceptor.chosen_through(self.commit_slot);
-            self.acceptor.mark();
-            self.on_commit_moved();
-            self.catch_up.note_progress(self.now);
-            self.peers.mark_rows_due();
+            self.on_values_learned();
         }
+    }
+
+    /// The commit slot has advanced over values that no leader sent in its records.
+    pub(super) fn on_values_learned(&mut self) {
+        self.acceptor.chosen_through(self.commit_slot);
+        self.acceptor.mark();
+        self.on_commit_moved();
+        self.catch_up.note_progress(self.now);
+        self.peers.mark_rows_due();
     }
 
     /// The outstanding request was answered by `from`.

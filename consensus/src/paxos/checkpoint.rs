@@ -2,9 +2,35 @@
 
 use super::Paxos;
 use crate::role::Role;
-use crate::{Configurations, Nanos, NodeId, Slot, ensures, requires};
+use crate::trace::trace;
+use crate::{Ballot, Configurations, Nanos, NodeId, PersistNumber, Slot, ensures, requires};
 
 impl Paxos {
+    /// The ballot to send with a snapshot: no slot up to the commit slot of this replica was first
+    /// chosen under a higher one (rule L7).
+    #[must_use]
+    pub fn snapshot_ballot(&self) -> Ballot {
+        let ballot = self.acceptor.promised();
+        trace!(self.settings.trace, "snapshot {} {ballot}", self.commit_slot);
+        ballot
+    }
+
+    /// A peer sends a snapshot with its [`Paxos::snapshot_ballot`]. Promises that ballot, and
+    /// returns whether the promise is durable. Only then may the snapshot be written (rule L7).
+    pub fn on_snapshot_ballot(&mut self, now: Nanos, ballot: Ballot) -> bool {
+        self.advance_clock(now);
+        !self.eligibility.log_failed
+            && self.promise_learned_ballot(ballot)
+            && self.is_promise_durable()
+    }
+
+    /// The persist that must be durable before a checkpoint of the applied slot is (rule K9).
+    #[must_use]
+    pub fn checkpoint_barrier(&self) -> PersistNumber {
+        trace!(self.settings.trace, "snapshot {} {}", self.commit_slot, self.acceptor.promised());
+        self.acceptor.emitted()
+    }
+
     /// The state machine was restored from a durable checkpoint of `slot`: a local one after a
     /// start, or the snapshot of a peer.
     ///
@@ -23,6 +49,7 @@ impl Paxos {
             if let Role::Leader(_) = self.role {
                 self.step_down("a checkpoint contains slots that it did not commit");
             }
+            trace!(self.settings.trace, "checkpoint {slot}");
             self.commit_slot = slot;
             self.catch_up.trim_log(slot.next());
             self.acceptor.window.begin_at(slot.next());
@@ -55,6 +82,13 @@ impl Paxos {
             self.restart_election_timer();
             self.continue_adoption();
         }
+    }
+
+    /// The applied values may differ from those of the other replicas (rule D3): no peer receives
+    /// them from this replica any longer.
+    pub fn discard_applied_values(&mut self) {
+        self.acceptor.window.begin_at(self.applied_slot.next());
+        self.catch_up.trim_log(self.applied_slot.next());
     }
 
     /// The log was trimmed, and starts at `first`.

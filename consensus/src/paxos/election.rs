@@ -13,7 +13,8 @@ use crate::buggify::Point;
 use crate::fence::HeldEvent;
 use crate::prng::Prng;
 use crate::role::{Candidate, PreCandidate, ReceivedPromise, Role};
-use crate::{Ballot, Member, Message, Nanos, NodeId, Settings, Slot, requires};
+use crate::trace::{Word, trace};
+use crate::{Ballot, Member, Message, Nanos, NodeId, Run, Settings, Slot, requires};
 use alloc::vec::Vec;
 
 /// A state machine that has applied more than this many slots less than another is late: as a
@@ -259,6 +260,7 @@ impl Paxos {
         self.election.on_new_ballot(self.commit_slot);
         self.lease.set_released(ballot, released);
         let from = self.commit_slot.next();
+        trace!(self.settings.trace, "campaign {ballot}");
         let durable = self.acceptor.promise(ballot, cleared);
         self.role = Role::Candidate(Candidate { ballot, from, promises: Vec::new() });
         self.outbox.notify(Notice::Campaigning(ballot));
@@ -286,6 +288,7 @@ impl Paxos {
         let (ballot, from) = (candidate.ballot, candidate.from);
         let runs = self.acceptor.window.runs(self.commit_slot.next());
         let (member, commit_slot) = (self.me(), self.commit_slot);
+        self.trace_promise(ballot, from, self.lease.released_for(ballot), &runs);
         self.on_promise(ReceivedPromise { member, commit_slot, runs }, ballot, from);
     }
 
@@ -308,10 +311,12 @@ impl Paxos {
             return;
         }
 
+        // Also if the ballot is promised already: a snapshot may have implied that promise (rule
+        // L7), and only the reply helps a candidate.
+        if self.lease.binds(self.now, ballot, released) {
+            return;
+        }
         if ballot > promised {
-            if self.lease.binds(self.now, ballot, released) {
-                return;
-            }
             let held = || HeldEvent::Prepare { from, ballot, first, released };
             let Some(cleared) = self.fence.clear(held) else { return };
             self.acceptor.promise(ballot, cleared);
@@ -332,10 +337,23 @@ impl Paxos {
         // values without knowing that they are chosen (rule W3).
         let open = if self.settings.witness { first } else { first.max(self.commit_slot.next()) };
         let runs = self.acceptor.window.runs(open);
+        self.trace_promise(ballot, first, released, &runs);
         let (commit_slot, incarnation) = (self.commit_slot, self.me().incarnation);
         let promise = Message::Promise { ballot, from: first, commit_slot, runs, incarnation };
         self.outbox.drop_held_promises(from);
         self.outbox.send_after(self.acceptor.emitted(), from, promise);
+    }
+
+    fn trace_promise(&self, ballot: Ballot, first: Slot, released: Ballot, runs: &[Run]) {
+        trace!(
+            self.settings.trace,
+            "reply {ballot} {} {} {first} {} {} {released} {}",
+            self.commit_slot,
+            Word(runs),
+            self.acceptor.window.first(),
+            self.acceptor.window.last(),
+            self.now.0
+        );
     }
 
     /// Phase 1b at the candidate. Promises of members that only a fetched configuration lists
@@ -397,6 +415,7 @@ impl Paxos {
 
     fn abandon_role(&mut self, reason: &'static str) {
         if let Role::Leader(leader) = &self.role {
+            trace!(self.settings.trace, "step_down");
             self.outbox.notify(Notice::SteppedDown(leader.ballot, reason));
         }
         if matches!(self.role, Role::Candidate(_)) {

@@ -4,7 +4,7 @@ use super::Paxos;
 use super::repair::RepairState;
 use crate::role::{Role, RoleName};
 use crate::types::PayloadForm;
-use crate::{Configuration, Member, NodeId, Value, ValueKind, ensures};
+use crate::{Configuration, Incarnation, Member, NodeId, Value, ValueKind, ensures};
 
 /// Whether this replica may vote and lead, apart from what the configurations determine.
 #[derive(Clone, Debug)]
@@ -75,8 +75,29 @@ impl Paxos {
     }
 
     /// Whether this replica may start an election.
+    ///
+    /// A chosen configuration must name its disk (rule C12). An earlier disk of the same replica
+    /// may have led under any ballot that this one has not promised. But that leader's log cannot
+    /// contain the entry that names this disk, so the entry is chosen under a higher ballot, which
+    /// this replica has promised (rule L7).
     pub(super) fn may_campaign(&self) -> bool {
-        self.votes() && self.is_leader_eligible() && self.membership.is_history_complete()
+        let Member { node, incarnation } = self.me();
+        self.configurations.at(self.commit_slot.next()).votes(node, incarnation)
+            && self.has_valid_votes()
+            && self.is_leader_eligible()
+            && self.membership.is_history_complete()
+    }
+
+    /// This replica continues as another member, whose disk no configuration names yet: its log has
+    /// lost promises or votes that peers have counted (rule A11). `incarnation` must be durable.
+    pub fn on_incarnation_renewed(&mut self, incarnation: Incarnation) {
+        self.settings.incarnation = incarnation;
+        self.outbox.drop_held();
+        if !matches!(self.role, Role::Follower) {
+            self.step_down("its data directory was rolled back");
+        }
+        self.leave_quiescence();
+        self.peers.mark_rows_due();
     }
 
     /// Whether completed writes of `peer` count as votes of this replica: `peer` owns the current

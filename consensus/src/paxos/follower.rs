@@ -3,6 +3,7 @@
 use super::Paxos;
 use crate::fence::HeldEvent;
 use crate::role::Role;
+use crate::trace::trace;
 use crate::{Accept, Ballot, Message, Nanos, NodeId, Row, RowFlags, Slot, ensures, old};
 
 /// A record that does not continue the accepted slots: the channel lost data, or the peer is
@@ -100,6 +101,7 @@ impl Paxos {
         let Some(peer) = self.peers.get_mut(from) else { return };
         let before = core::mem::replace(&mut peer.row, row);
         peer.row_is_current = true;
+        peer.note_vote();
         peer.last_contact = Some(self.now);
 
         self.election.observe_round(row.promised.round);
@@ -152,6 +154,7 @@ impl Paxos {
             return;
         }
         let lease_granted = self.grant_lease(ballot, row.lease_asked);
+        trace!(self.settings.trace, "pong {ballot} {} {lease_granted} {}", row.ping, self.now.0);
         if let Some(peer) = self.peers.get_mut(from) {
             peer.ping_seen = row.ping;
             peer.lease_granted = lease_granted;
@@ -169,6 +172,7 @@ impl Paxos {
         let before = old!(self.commit_slot);
         if known > self.commit_slot {
             self.commit_slot = known;
+            trace!(self.settings.trace, "commit {ballot} {known}");
             ensures!(
                 checked,
                 L1,

@@ -5,6 +5,7 @@
 
 use super::Paxos;
 use crate::role::Role;
+use crate::trace::trace;
 use crate::{Ballot, Nanos, NodeId, Row, Settings, ensures};
 use alloc::collections::VecDeque;
 
@@ -195,7 +196,10 @@ impl Paxos {
     /// restart.
     pub(super) fn grant_lease(&mut self, ballot: Ballot, requested_micros: u32) -> u32 {
         let length = Nanos(u64::from(requested_micros) * 1_000);
-        if requested_micros == 0 || length > self.settings.lease || !self.votes() {
+        // Only a promise on the disk makes a restarted replica wait (rule R10).
+        let is_remembered = self.is_promise_durable();
+        if requested_micros == 0 || length > self.settings.lease || !self.votes() || !is_remembered
+        {
             return 0;
         }
         self.lease.grant(self.now, ballot, length);
@@ -316,6 +320,7 @@ impl Paxos {
     /// The leader gives up its lease, and requests none under this ballot.
     pub(super) fn release_lease(&mut self) {
         if let Some(leader) = self.role.leader() {
+            trace!(self.settings.trace, "give_up_lease {}", leader.ballot);
             self.lease.released = leader.ballot;
         }
         self.lease.reset();

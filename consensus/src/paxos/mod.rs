@@ -29,6 +29,7 @@ use crate::acceptor::{Acceptor, Persist, PersistNumber};
 use crate::buggify::Point;
 use crate::fence::Fence;
 use crate::role::{ReceivedPromise, Role};
+use crate::trace::{Word, trace};
 use crate::window::Window;
 use crate::{
     Ballot, Configurations, Entry, Member, Message, Nanos, NodeId, Settings, Slot, Value,
@@ -155,11 +156,29 @@ pub struct Paxos {
 impl Paxos {
     /// A follower with the state that a log restored.
     #[must_use]
-    pub fn new(settings: Settings, restored: Restored, now: Nanos) -> Self {
+    pub fn new(mut settings: Settings, restored: Restored, now: Nanos) -> Self {
+        let member = Member { node: settings.node, incarnation: settings.incarnation };
+        settings.trace = settings.trace.of(member);
+        trace!(
+            settings.trace,
+            "start {} {} {} {} {} {} {} {}",
+            restored.promised,
+            restored.commit_slot,
+            restored.log_first,
+            restored.state_intact,
+            settings.witness,
+            now.0,
+            settings.lease.0,
+            Word(restored.configurations.at(restored.commit_slot.next()))
+        );
+
         let Restored { promised, log_first, accepted, configurations, state_intact, .. } = restored;
         let entries = accepted.iter().map(|entry| (entry.slot, &entry.value));
         let commit_slot =
             restored.commit_slot.max(reconfiguration::chosen_by_finalization(entries.clone()));
+        if commit_slot > restored.commit_slot {
+            trace!(settings.trace, "finalized {commit_slot}");
+        }
         let found: Vec<(Slot, Value)> = entries
             .filter(|(_, value)| value.kind == ValueKind::Configuration)
             .map(|(slot, value)| (slot, value.clone()))
@@ -179,7 +198,7 @@ impl Paxos {
                 log_failed: false,
                 may_lead: true,
             },
-            acceptor: Acceptor::restore(promised, commit_slot, window),
+            acceptor: Acceptor::restore(promised, commit_slot, window, settings.trace.clone()),
             commit_slot,
             applied_slot: Slot::ZERO,
             role: Role::Follower,
@@ -360,12 +379,16 @@ impl Paxos {
             Message::ReadIndexReply { id, slot, newest } => {
                 self.on_read_index_reply(id, slot, newest);
             }
+            Message::CopyRequest { slot } => self.on_copy_request(from, slot),
+            Message::Copies { entries } => self.on_copies(entries),
             // The replica around the core handles these.
             Message::Forward { .. }
             | Message::Fresh { .. }
             | Message::BootstrapRecord { .. }
             | Message::SnapshotRequest { .. }
             | Message::SnapshotReply { .. }
+            | Message::VoteSeen { .. }
+            | Message::Digest { .. }
             | Message::Goodbye { .. } => {}
         }
     }

@@ -81,9 +81,14 @@ impl Outbox {
         self.held.retain(|(.., message)| !matches!(message, Message::Prepare { .. }));
     }
 
+    /// Drops all messages that wait for a persist.
+    pub(super) fn drop_held(&mut self) {
+        self.held.clear();
+    }
+
     /// No further persist becomes durable: drops everything that waits for one.
     pub(super) fn on_log_failure(&mut self) {
-        self.held.clear();
+        self.drop_held();
         let durable = self.durable;
         self.log_reads.retain(|(after, _)| *after <= durable);
     }

@@ -7,7 +7,8 @@
 use super::{Gap, Paxos};
 use crate::fence::HeldEvent;
 use crate::role::Role;
-use crate::{Ballot, Nanos, NodeId, Row, RowFlags, Slot, requires};
+use crate::trace::{Word, trace};
+use crate::{Ballot, Member, Nanos, NodeId, Row, RowFlags, Slot, requires};
 
 impl Paxos {
     /// `peer` can write into its ring until its data channel closes. Not reported where write
@@ -20,6 +21,9 @@ impl Paxos {
     /// `peer` lost its write access, and its ring was read to the end: its channel closed (rule
     /// B4), or it is no longer a peer.
     pub fn on_ring_closed(&mut self, peer: NodeId) {
+        if self.fence.is_counting(peer) {
+            trace!(self.settings.trace, "fenced");
+        }
         self.fence.close(peer);
     }
 
@@ -39,7 +43,7 @@ impl Paxos {
     /// As [`Paxos::on_accept`], with the peer whose channel must be reset.
     pub fn on_fenced(&mut self, now: Nanos, peer: NodeId) -> Result<(), (NodeId, Gap)> {
         self.advance_clock(now);
-        self.fence.close(peer);
+        self.on_ring_closed(peer);
 
         match self.fence.take_held() {
             Some(HeldEvent::Accept { from, mut accept }) => {
@@ -50,6 +54,9 @@ impl Paxos {
             }
             Some(HeldEvent::Prepare { from, ballot, first, released }) => {
                 self.on_prepare(from, ballot, first, released);
+            }
+            Some(HeldEvent::Learned { ballot }) => {
+                self.promise_learned_ballot(ballot);
             }
             // The ring may have contained a record of a higher ballot.
             Some(HeldEvent::Campaign { ballot, released }) if ballot > self.acceptor.promised() => {
@@ -101,6 +108,8 @@ impl Paxos {
         }
         requires!(always, B1, slot <= last, "only proposed slots are written");
         progress.matched = slot;
+        let member = Member { node: peer, incarnation: progress.incarnation };
+        trace!(self.settings.trace, "written {} {ballot} {slot}", Word(&member));
         true
     }
 }

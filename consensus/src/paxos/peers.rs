@@ -1,7 +1,7 @@
 //! The state that this replica keeps for each peer.
 
 use super::lease::HeartbeatRate;
-use crate::{Ballot, Member, Nanos, NodeId, Row, RowFlags, Slot};
+use crate::{Ballot, Incarnation, Member, Nanos, NodeId, Row, RowFlags, Slot};
 use alloc::vec::Vec;
 
 /// One peer.
@@ -10,6 +10,8 @@ pub(super) struct Peer {
     pub(super) node: NodeId,
     /// Its newest row.
     pub(super) row: Row,
+    /// The highest durable vote in any row of the disk that `row` names (rule A11).
+    pub(super) highest_vote: (Incarnation, Ballot, Slot),
     /// When `row` arrived.
     pub(super) last_contact: Option<Nanos>,
     /// Whether `row` arrived in the current epoch of the channel, so that shipping may start from
@@ -45,6 +47,7 @@ impl Peer {
         Self {
             node,
             row: Row::default(),
+            highest_vote: Default::default(),
             last_contact: None,
             row_is_current: false,
             linked: false,
@@ -79,6 +82,14 @@ impl Peer {
     pub(super) fn on_link_down(&mut self) {
         self.linked = false;
         self.written = Default::default();
+    }
+
+    /// Keeps the vote in a new row. After a restart rows show less than the log contains.
+    pub(super) fn note_vote(&mut self) {
+        let vote = (self.row.incarnation, self.row.accepted_ballot, self.row.accepted_slot);
+        if self.has_valid_votes() && (vote.0 != self.highest_vote.0 || vote > self.highest_vote) {
+            self.highest_vote = vote;
+        }
     }
 
     /// Whether it learns of our commit slot after a delay, unless a record or a row is sent before.

@@ -6,6 +6,7 @@
 
 use super::Paxos;
 use crate::role::{Leader, Role};
+use crate::trace::trace;
 use crate::{Message, Nanos, NodeId, Slot, requires};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -132,6 +133,7 @@ impl Paxos {
         self.wake_up(now);
         self.reads.tickets += 1;
         self.reads.waiting.local = Some(self.reads.tickets);
+        trace!(self.settings.trace, "read {}", self.reads.tickets);
         self.reads.tickets
     }
 
@@ -188,7 +190,11 @@ impl Paxos {
             self.is_leader() && slot <= self.commit_slot,
             "a leader releases reads at a committed slot"
         );
+        if batch.is_empty() {
+            return;
+        }
         if let Some(through) = batch.local {
+            trace!(self.settings.trace, "ready {through} {slot}");
             self.reads.ready.push_back(ReadReady { through, slot });
         }
         let newest = self.role.leader().map_or(slot, Leader::newest_slot);
@@ -287,6 +293,7 @@ impl Paxos {
             self.outbox.send(node, Message::ReadIndexReply { id, slot: Some(slot), newest });
         }
         if let Some(through) = batch.local {
+            trace!(self.settings.trace, "ready {through} {slot}");
             self.reads.ready.push_back(ReadReady { through, slot });
             self.on_newest_slot_known(through, newest);
         }

@@ -371,7 +371,8 @@ impl Paxos {
             self.configurations.latest_slot() <= self.commit_slot,
             "a change is finalized after its configuration is chosen"
         );
-        let finalized = Configuration { finalized: true, ..latest.clone() };
+        let change_slot = self.configurations.latest_slot();
+        let finalized = Configuration { finalized: true, change_slot, ..latest.clone() };
         self.append(finalized.to_value());
         self.acceptor.mark();
     }
@@ -426,21 +427,14 @@ impl Paxos {
 
 /// The highest slot that `entries` prove to be chosen (rule C7).
 ///
-/// An acceptor that accepted a finalized configuration had accepted all earlier slots under the
-/// same ballot, or had learned that they are chosen. The slot of the change therefore holds the
-/// chosen value.
+/// An acceptor that accepted a finalizing entry had accepted all earlier slots under the same
+/// ballot, or had learned that they are chosen. The slots up to the one that the entry names
+/// therefore hold the chosen values. Equal content would not identify that slot: an operator may
+/// repeat a change, and a later leader may put the copy that was not chosen below the entry.
 pub(super) fn chosen_by_finalization<'a>(entries: impl Iterator<Item = (Slot, &'a Value)>) -> Slot {
-    let mut change: Option<(Slot, Configuration)> = None;
-    let mut chosen = Slot::ZERO;
-    for (slot, value) in entries.filter(|(_, value)| value.kind == ValueKind::Configuration) {
-        let Some(configuration) = Configuration::decode(&value.bytes) else { continue };
-        if let Some((at, before)) = &change
-            && configuration.finalized
-            && (Configuration { finalized: true, ..before.clone() }) == configuration
-        {
-            chosen = *at;
-        }
-        change = (!configuration.finalized).then_some((slot, configuration));
-    }
-    chosen
+    let configurations = entries.filter(|(_, value)| value.kind == ValueKind::Configuration);
+    let named = configurations.filter_map(|(slot, value)| {
+        Some(Configuration::decode(&value.bytes)?.change_slot.min(slot))
+    });
+    named.max().unwrap_or(Slot::ZERO)
 }

@@ -1,45 +1,77 @@
-//! Repair of a damaged log: how a replica regains its vote.
+//! Repair of a damaged log: how a replica regains its vote (rule A10).
 //!
-//! A replica whose log lost acknowledged records follows without a vote (rule A8). A lost vote
-//! matters only for slots that may have been chosen without this replica knowing it. The vote
-//! therefore returns when all such slots are known chosen and durable here. The argument is in
-//! `docs/decisions/0019-a-repaired-log-votes-again.md`.
+//! A replica whose log lost acknowledged records starts below the first of them, and follows
+//! without a vote (rule A8). It then rebuilds its window in slot order. Intact entries come from
+//! its own log. A lost one comes from a peer: as a chosen value by catch-up, or as the copy of an
+//! entry whose ballot is not below that of the lost one. None of this needs a leader, so replicas
+//! that are all damaged repair each other (Alagappan and others, "Protocol-Aware Recovery for
+//! Consensus-Based Storage", FAST 2018). Only if the end of the log is lost, or no peer has a copy,
+//! must a leader bound what the replica can have voted for.
+//!
+//! The argument is in `docs/decisions/0019-a-repaired-log-votes-again.md`.
 
 use super::{Notice, Paxos};
-use crate::{Ballot, Slot};
+use crate::trace::{Word, trace};
+use crate::{Ballot, Entry, Message, NodeId, PersistNumber, Run, Slot, ValueKind};
+use alloc::vec::Vec;
 
-/// What a replica with a damaged log must learn before it votes again. Its promise is intact.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Repair {
-    /// Everything up to this slot, the highest one that the log ever contained.
-    Through(Slot),
-    /// The highest slot of the log is unknown. Everything that a leader has proposed.
-    ThroughLeader,
+/// What a damaged log reports about its contents. Its promise is intact.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Repair {
+    /// The highest slot that the log ever contained. None if the end of the log is lost.
+    pub last: Option<Slot>,
+    /// The highest commit slot in an intact record.
+    pub commit_slot: Slot,
+    /// Lost slots, each range with the highest ballot that its entries can have had. For any other
+    /// missing slot that is the promise.
+    pub lost: Vec<Run>,
 }
 
 /// Progress of a repair.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct RepairState {
-    /// The vote returns when this slot is chosen and durable.
-    through: Option<Slot>,
+    log: Repair,
+    /// The promise at the start.
+    promised: Ballot,
+    /// The slot that the own log last failed to deliver.
+    hole: Slot,
+    /// The lowest among the newest slots that leaders have reported since the start.
+    proposed: Option<Slot>,
     /// The newest leader that was asked for its newest slot.
     asked: Option<Ballot>,
     /// The ticket of the read that carries this question, until it is answered.
     ticket: Option<u64>,
+    /// Nothing is missing, and the vote returns when this persist is durable.
+    complete_with: Option<PersistNumber>,
+}
+
+impl RepairState {
+    /// The highest ballot that the lost entry of `slot` can have had.
+    fn lost_ballot(&self, slot: Slot) -> Ballot {
+        let covering = self.log.lost.iter().filter(|run| run.first <= slot && slot <= run.last);
+        covering.map(|run| run.ballot).max().unwrap_or(self.promised)
+    }
 }
 
 impl Paxos {
     /// Reports, right after [`Paxos::new`], that the state of this replica was lost by damage of
-    /// its log, and not with its disk. The vote returns after the repair.
-    pub fn repair(&mut self, repair: Repair) {
+    /// its log, and not with its disk. The vote returns after the repair, for which the caller
+    /// serves [`Paxos::next_to_salvage`].
+    pub fn repair(&mut self, log: Repair) {
         if self.eligibility.state_intact {
             return;
         }
-        let through = match repair {
-            Repair::Through(slot) => Some(slot),
-            Repair::ThroughLeader => None,
-        };
-        self.eligibility.repair = Some(RepairState { through, asked: None, ticket: None });
+        let last = log.last.map_or(-1, |last| last.0 as i64);
+        trace!(self.settings.trace, "damage {last} {} {}", log.commit_slot, Word(&log.lost[..]));
+        self.eligibility.repair = Some(RepairState {
+            log,
+            promised: self.acceptor.promised(),
+            hole: Slot::ZERO,
+            proposed: None,
+            asked: None,
+            ticket: None,
+            complete_with: None,
+        });
     }
 
     /// Whether this replica will vote again when its log is repaired.
@@ -48,28 +80,91 @@ impl Paxos {
         self.eligibility.repair.is_some()
     }
 
+    /// The slot from which a repair needs the entries of this replica's own log. Answer with
+    /// [`Paxos::on_salvaged`] before any other event.
+    #[must_use]
+    pub fn next_to_salvage(&self) -> Option<Slot> {
+        let repair = self.eligibility.repair.as_ref()?;
+        let next = self.acceptor.window.last().next();
+        // As in a catch-up, memory is limited while the state machine lags.
+        let is_full = self.acceptor.window.bytes() > self.settings.cache_bytes_max
+            && self.applied_slot < self.commit_slot;
+        (next != repair.hole && !is_full && !self.eligibility.log_failed).then_some(next)
+    }
+
+    /// The log contains these consecutive entries from [`Paxos::next_to_salvage`] on; none if that
+    /// slot is lost or behind the end.
+    pub fn on_salvaged(&mut self, entries: Vec<Entry>) {
+        let Some(repair) = &mut self.eligibility.repair else { return };
+        if entries.is_empty() {
+            repair.hole = self.acceptor.window.last().next();
+        }
+        for Entry { slot, ballot, value } in entries {
+            self.note_value(slot, &value);
+            self.acceptor.window.put(slot, ballot, value);
+        }
+        self.continue_repair();
+    }
+
     pub(super) fn continue_repair(&mut self) {
-        let Some(mut repair) = self.eligibility.repair else { return };
-        if let Some(slot) = repair.through
-            && self.commit_slot >= slot
-            && self.acceptor.vote().1 >= slot
-            && !self.eligibility.log_failed
-        {
-            self.eligibility.repair = None;
-            self.eligibility.state_intact = true;
-            self.outbox.notify(Notice::LogRepaired);
-            self.restart_election_timer();
-            self.peers.mark_rows_due();
+        if !self.is_repairing() || self.eligibility.log_failed {
+            return;
+        }
+        self.recall_commit_slot();
+
+        let last = self.acceptor.window.last();
+        let Some(repair) = &mut self.eligibility.repair else { return };
+        let has_all_entries = repair.log.last.is_some_and(|highest| highest <= last);
+        let has_all_proposals = repair.proposed.is_some_and(|newest| newest <= self.commit_slot);
+        if has_all_entries || has_all_proposals {
+            let number = *repair.complete_with.get_or_insert(self.acceptor.emitted());
+            if number <= self.acceptor.durable_through() {
+                self.finish_repair();
+            }
             return;
         }
 
-        // Each leader is asked: the slots that an earlier one proposed may never be chosen.
-        if self.leader.ballot.is_some() && self.leader.ballot != repair.asked {
-            repair.asked = self.leader.ballot;
-            repair.ticket = Some(self.read_index(self.now));
-            self.eligibility.repair = Some(repair);
+        if repair.hole == last.next() && repair.log.last.is_some() {
+            for peer in self.peers.iter().filter(|peer| peer.linked && !peer.is_witness()) {
+                self.outbox.send(peer.node, Message::CopyRequest { slot: repair.hole });
+            }
         }
-        if repair.ticket.is_some() {
+        self.ask_leader_for_newest_slot();
+    }
+
+    /// The window has reached slots that the log had marked as chosen.
+    fn recall_commit_slot(&mut self) {
+        let Some(repair) = &self.eligibility.repair else { return };
+        let known = repair.log.commit_slot.min(self.acceptor.window.last());
+        if known > self.commit_slot {
+            trace!(self.settings.trace, "recall {known}");
+            self.commit_slot = known;
+            self.on_values_learned();
+        }
+    }
+
+    fn finish_repair(&mut self) {
+        trace!(self.settings.trace, "repaired");
+        self.eligibility.repair = None;
+        self.eligibility.state_intact = true;
+        self.outbox.notify(Notice::LogRepaired);
+        self.restart_election_timer();
+        self.peers.mark_rows_due();
+    }
+
+    /// Each leader is asked: the slots that an earlier one proposed may never be chosen.
+    fn ask_leader_for_newest_slot(&mut self) {
+        let leader = self.leader.ballot;
+        let Some(repair) = &self.eligibility.repair else { return };
+        let mut ticket = repair.ticket;
+        if leader.is_some() && leader != repair.asked {
+            ticket = Some(self.read_index(self.now));
+        }
+        if let Some(repair) = &mut self.eligibility.repair {
+            repair.asked = leader.or(repair.asked);
+            repair.ticket = ticket;
+        }
+        if ticket.is_some() {
             self.start_reads();
         }
     }
@@ -81,7 +176,42 @@ impl Paxos {
             && repair.ticket.is_some_and(|ticket| through >= ticket)
         {
             repair.ticket = None;
-            repair.through = Some(repair.through.map_or(newest, |slot| slot.min(newest)));
+            repair.proposed = Some(repair.proposed.map_or(newest, |slot| slot.min(newest)));
         }
+    }
+
+    /// A peer has lost the entry of `slot`. If that is known chosen here, the peer catches up.
+    pub(super) fn on_copy_request(&mut self, from: NodeId, slot: Slot) {
+        if self.settings.witness || slot <= self.commit_slot {
+            return;
+        }
+        let entries = self.acceptor.window.entries(slot, slot, 0);
+        if !entries.is_empty() {
+            trace!(self.settings.trace, "offer {}", Word(&entries[..]));
+            self.outbox.send(from, Message::Copies { entries });
+        }
+    }
+
+    pub(super) fn on_copies(&mut self, entries: Vec<Entry>) {
+        for mut entry in entries {
+            if self.replaces_lost_entry(&entry) {
+                self.note_value(entry.slot, &entry.value);
+                entry.value = self.stored_form(entry.value);
+                trace!(self.settings.trace, "copy {}", Word(&entry));
+                self.acceptor.learn(entry);
+            }
+        }
+    }
+
+    /// Whether a peer's `entry` may stand for the next one that the log has lost.
+    fn replaces_lost_entry(&self, entry: &Entry) -> bool {
+        let Some(repair) = &self.eligibility.repair else { return false };
+        // A finalizing entry is evidence about the entries below it (rule C7) only in a log that
+        // accepted it in order.
+        entry.slot == repair.hole
+            && entry.slot == self.acceptor.window.last().next()
+            && (repair.lost_ballot(entry.slot)..=self.acceptor.promised()).contains(&entry.ballot)
+            && matches!(entry.value.kind, ValueKind::Noop | ValueKind::Commands)
+            && !self.eligibility.log_failed
     }
 }

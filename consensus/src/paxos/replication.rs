@@ -3,6 +3,7 @@
 use super::{Notice, Paxos};
 use crate::buggify::Point;
 use crate::role::{Adopting, Adoption, Leader, Progress, Role};
+use crate::trace::trace;
 use crate::types::PayloadForm;
 use crate::{Ballot, Message, NodeId, Row, Slot, Value, ValueKind, ensures, requires};
 use alloc::collections::vec_deque;
@@ -82,7 +83,11 @@ impl Progress {
 }
 
 impl Paxos {
-    /// Every value that may have been chosen is held: proposes them again, followed by a no-op.
+    /// Ends phase 1 and takes over as leader (rule P6).
+    ///
+    /// The caller has fetched every value that an earlier ballot may have chosen. They are proposed
+    /// again under this ballot, with no-ops in the holes. One more no-op follows as the *barrier*:
+    /// once it commits, the commit slot covers every earlier leader's writes, and reads may start.
     pub(super) fn begin_leading(&mut self, adopting: Adopting) {
         let Adopting { ballot, chosen_through, mut plan, .. } = adopting;
         requires!(
@@ -103,6 +108,8 @@ impl Paxos {
         plan.drain(..known.min(plan.len()));
         let chosen_through = self.commit_slot;
         let barrier = Slot(chosen_through.0 + plan.len() as u64 + 1);
+
+        trace!(self.settings.trace, "lead {ballot} {chosen_through} {barrier}");
 
         let progress = self.peers.iter().map(|peer| Progress {
             // Values that the follower accepted above its commit slot are sent again under our
@@ -343,6 +350,7 @@ impl Paxos {
 
     /// The leader learned that the slots up to `chosen` are chosen.
     fn commit_through(&mut self, chosen: Slot) {
+        trace!(self.settings.trace, "count {chosen}");
         let committed = self.acceptor.window.values(self.commit_slot.next(), chosen);
         let bytes: usize = committed.map(|value| value.bytes.len()).sum();
         let before = core::mem::replace(&mut self.commit_slot, chosen);

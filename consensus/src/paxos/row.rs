@@ -2,6 +2,7 @@
 
 use super::Paxos;
 use super::peers::Peer;
+use crate::trace::trace;
 use crate::{Nanos, NodeId, Row, RowFlags, Slot, ensures};
 
 /// The parts of this replica's rows that no other module owns.
@@ -121,7 +122,17 @@ impl Paxos {
 
     /// The row was sent to `peer`.
     pub fn row_published(&mut self, peer: NodeId) {
+        if self.settings.trace.is_on() && self.acceptor.vote().0.node == peer {
+            let row = self.row(peer);
+            let is_valid = row.flags.0 & (RowFlags::STATE_LOST | RowFlags::LOG_FAILED) == 0;
+            let Row { promised, accepted_ballot, accepted_slot, .. } = row;
+            trace!(
+                self.settings.trace,
+                "row {promised} {accepted_ballot} {accepted_slot} {is_valid}"
+            );
+        }
         if self.is_passive_for(peer) {
+            trace!(self.settings.trace, "passive {}", self.acceptor.promised());
             self.fence.start_counting(peer);
         }
         if let Some(peer) = self.peers.get_mut(peer) {

@@ -1,7 +1,7 @@
 //! Queries that change nothing.
 
 use super::Paxos;
-use crate::{Ballot, Configurations, Nanos, NodeId, PersistNumber, Row, RowFlags, Slot};
+use crate::{Ballot, Configurations, Message, Nanos, NodeId, PersistNumber, Row, RowFlags, Slot};
 
 impl Paxos {
     /// The ID of this replica.
@@ -63,6 +63,20 @@ impl Paxos {
     #[must_use]
     pub fn promised(&self) -> Ballot {
         self.acceptor.promised()
+    }
+
+    /// Whether [`Paxos::promised`] is durable.
+    #[must_use]
+    pub fn is_promise_durable(&self) -> bool {
+        self.acceptor.is_promise_durable()
+    }
+
+    /// The message that shows `peer` the highest vote that this replica has received from it (rule
+    /// A11). None if there was no vote.
+    #[must_use]
+    pub fn vote_seen(&self, peer: NodeId) -> Option<Message> {
+        let (incarnation, ballot, slot) = self.peers.get(peer)?.highest_vote;
+        (ballot > Ballot::ZERO).then_some(Message::VoteSeen { incarnation, ballot, slot })
     }
 
     /// The durable vote: a ballot and the last slot accepted under it.

@@ -5,6 +5,7 @@ use crate::error::{LogError, is_shortage};
 use crate::group::Failure;
 use crate::superblock::BOOTSTRAP_RECORD_BYTES_MAX;
 use bytes::Bytes;
+use quorate_consensus::{Incarnation, Slot};
 
 impl Log {
     /// Stores the bootstrap record of the cluster. It is durable when this returns. Storing the
@@ -44,6 +45,59 @@ impl Log {
         self.set_bootstrap_record(record)
     }
 
+    /// Records that a checkpoint replaced the entries below `first`, so that this is known even if
+    /// the checkpoint is lost ([`Recovered::valid_from`](crate::Recovered::valid_from)). Durable
+    /// when this returns.
+    ///
+    /// # Errors
+    /// [`LogError::Full`]: retry later; appends are not affected. [`LogError::Poisoned`].
+    pub fn supersede_below(&mut self, first: Slot) -> Result<(), LogError> {
+        self.check()?;
+        let written = {
+            let mut store = self.allocator.superblock();
+            let before = store.current.valid_from;
+            if first <= before {
+                return Ok(());
+            }
+            store.current.valid_from = first;
+            store.write().inspect_err(|_| store.current.valid_from = before)
+        };
+        written.map_err(|error| match Failure::of_write(&error) {
+            Failure::Full(what) => LogError::Full { what },
+            failure => self.fail(&failure),
+        })
+    }
+
+    /// Gives the log another storage incarnation, and returns it. The records remain. Durable when
+    /// this returns. It depends on `random`: a counter would be rolled back with the directory.
+    ///
+    /// # Errors
+    /// [`LogError::Poisoned`].
+    pub fn renew_incarnation(&mut self, random: u32) -> Result<Incarnation, LogError> {
+        self.check()?;
+        let written = {
+            let mut store = self.allocator.superblock();
+            store.current.renewals = store.current.renewals.wrapping_add(random.max(1));
+            store.write().map(|()| store.current.identity().incarnation)
+        };
+        written.map_err(|error| self.fail(&Failure::of_sync(&error)))
+    }
+
+    /// Records whether the state that results from this log differs from that of a majority.
+    /// Durable when this returns.
+    ///
+    /// # Errors
+    /// [`LogError::Poisoned`].
+    pub fn set_diverged(&mut self, diverged: bool) -> Result<(), LogError> {
+        self.check()?;
+        let written = {
+            let mut store = self.allocator.superblock();
+            store.current.diverged = diverged;
+            store.write()
+        };
+        written.map_err(|error| self.fail(&Failure::of_sync(&error)))
+    }
+
     /// Records that nothing is missing that damage had destroyed: the next opening does not report
     /// it again. Everything that replaces it must be durable. After a shortage of space the next
     /// write of the superblock records it.
@@ -55,6 +109,7 @@ impl Log {
         let written = {
             let mut store = self.allocator.superblock();
             store.current.repaired = self.durable_end;
+            store.current.end_lost = false;
             store.write()
         };
         match written {

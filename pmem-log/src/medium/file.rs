@@ -137,6 +137,11 @@ impl Area for FileArea {
         }
     }
 
+    fn evict(&self, offset: u64, bytes: u64) {
+        // Only a hint: if it fails, the next read verifies the cached copy.
+        let _ = rustix::fs::fadvise(&self.file, offset, NonZeroU64::new(bytes), Advice::DontNeed);
+    }
+
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.file.write_all_at(bytes, offset)
     }

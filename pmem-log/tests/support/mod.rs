@@ -183,6 +183,13 @@ impl SimMedium {
         self.crashed(|| true)
     }
 
+    /// A copy without the watermark, as if the power had failed during the last sync.
+    pub fn unacknowledged(&self) -> Arc<Self> {
+        let copy = self.copy();
+        copy.area("superblock").tamper(|bytes| bytes[60 << 10..].fill(0));
+        copy
+    }
+
     pub fn area(&self, name: &str) -> Arc<SimArea> {
         Arc::clone(&self.areas.lock().unwrap()[name])
     }

@@ -11,7 +11,7 @@ use std::io::{self, Read};
 /// Approximate size of a piece that is serialized and written at once.
 pub const IMAGE_PIECE_BYTES: usize = 1 << 20;
 
-const MAGIC: &[u8; 8] = b"QIMAGE01";
+const MAGIC: &[u8; 8] = b"QIMAGE02";
 /// Maximum size of a section: a session with the maximum number of replies.
 const SECTION_BYTES_MAX: usize = 1 << 30;
 const HEAD: u8 = 1;
@@ -27,6 +27,8 @@ pub(crate) struct Head {
     pub(crate) time_ms: u64,
     /// [`SessionTable::times`].
     pub(crate) session_times: (u64, u64),
+    /// The last cluster that took over this state from another one; 0 if none did.
+    pub(crate) entered: u64,
     /// The membership as of the slot.
     pub(crate) configurations: Configurations,
 }
@@ -47,6 +49,7 @@ impl Head {
             self.time_ms,
             self.session_times.0,
             self.session_times.1,
+            self.entered,
         ] {
             out.put_u64_le(word);
         }
@@ -55,7 +58,7 @@ impl Head {
     }
 
     fn decode(mut bytes: Bytes) -> Option<Self> {
-        if bytes.len() < 48 {
+        if bytes.len() < 56 {
             return None;
         }
         let id = CheckpointId {
@@ -65,8 +68,9 @@ impl Head {
         };
         let time_ms = bytes.get_u64_le();
         let session_times = (bytes.get_u64_le(), bytes.get_u64_le());
+        let entered = bytes.get_u64_le();
         let configurations = Configurations::decode(&bytes)?;
-        Some(Self { id, time_ms, session_times, configurations })
+        Some(Self { id, time_ms, session_times, entered, configurations })
     }
 }
 
@@ -183,6 +187,7 @@ mod tests {
             id: CheckpointId { slot: Slot(12), digest: 34, cluster: 56 },
             time_ms: 78,
             session_times: (78, 0),
+            entered: 90,
             configurations: {
                 let voter = |node| Member { node: NodeId(node), incarnation: Incarnation(9) };
                 let voters = Configuration::of_voters(1, (1..=3).map(voter).collect());

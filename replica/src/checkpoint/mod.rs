@@ -15,7 +15,9 @@ use crate::state_machine::StateMachine;
 use bytes::Bytes;
 use quorate_consensus::session::SessionTable;
 use quorate_consensus::{Message, Nanos, NodeId, Slot};
-use quorate_pmem_log::{Checkpoint, CheckpointError, CheckpointId, CheckpointStore, Maintenance};
+use quorate_pmem_log::{
+    Checkpoint, CheckpointError, CheckpointId, CheckpointStore, Maintenance, ScrubPiece,
+};
 use quorate_transport::Wake;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -45,11 +47,15 @@ const REMOVAL_SPEEDUP: u64 = 64;
 /// Work for the worker. Jobs that may remove an old checkpoint carry the time, since one that a
 /// peer is fetching is kept for a while.
 pub(crate) enum Job {
-    /// Write a checkpoint.
-    Take { id: CheckpointId, source: Source, now: Nanos },
-    /// Write blocks that a peer sent. If the last one completes a checkpoint above `commit_slot`,
-    /// the log below it becomes unusable.
-    Write { id: CheckpointId, blocks: Bytes, commit_slot: Slot, now: Nanos },
+    /// Write a checkpoint. With `replaces_log` the log up to its slot becomes unusable.
+    Take { id: CheckpointId, source: Source, replaces_log: bool, now: Nanos },
+    /// Write blocks that a peer sent. When the checkpoint is complete, the log up to its slot
+    /// becomes unusable. With `replaces_own` the other checkpoints are not used again either.
+    Write { id: CheckpointId, blocks: Bytes, replaces_own: bool, now: Nanos },
+    /// Verify entries of the log.
+    ScrubLog(ScrubPiece),
+    /// Verify blocks of the checkpoint at `slot` or, if that is gone, of the next newer one.
+    ScrubCheckpoint { slot: Slot, first: u64 },
     /// Read blocks for a peer: of the checkpoint in `want`, from its block number on, or of the
     /// newest one.
     Read {
@@ -73,6 +79,10 @@ pub(crate) enum Done {
     /// Blocks were written. The result contains the checkpoint if it is complete, else `next` is
     /// the next block.
     Written { id: CheckpointId, next: u64, result: Result<Option<Checkpoint>, CheckpointError> },
+    /// Entries were verified: the result of [`ScrubPiece::verify`].
+    ScrubbedLog(Result<Slot, Slot>),
+    /// Blocks were verified. `next` is the slot and the block at which the scrub continues, if any.
+    ScrubbedCheckpoint { next: Option<(Slot, u64)>, is_damaged: bool },
     /// The reply to a peer.
     Blocks { to: NodeId, message: Message },
     /// The state machine, restored or unchanged.

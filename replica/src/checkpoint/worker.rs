@@ -5,9 +5,9 @@ use super::{Done, Job, READER_TIMEOUT, Restored, Shared, Source};
 use crate::outcome::{Failure, Reason};
 use crate::state_machine::StateMachine;
 use bytes::{Bytes, BytesMut};
-use quorate_consensus::{Message, Nanos, NodeId, Slot};
+use quorate_consensus::{Ballot, Message, Nanos, NodeId, Slot};
 use quorate_pmem_log::{
-    Checkpoint, CheckpointError, CheckpointId, CheckpointReceiver, CheckpointStore,
+    BLOCK_BYTES, Checkpoint, CheckpointError, CheckpointId, CheckpointReceiver, CheckpointStore,
     CheckpointWriter, Finished,
 };
 use std::io::{self, BufReader};
@@ -24,6 +24,8 @@ const SHORTAGE_RETRY_DELAY: Duration = Duration::from_millis(100);
 struct Taking {
     source: Source,
     writer: CheckpointWriter,
+    /// The first slot of the log that remains usable.
+    log_from: Slot,
 }
 
 /// The checkpoint that a peer or a backup read last. It is not removed for a while.
@@ -88,19 +90,28 @@ impl Worker {
 
     fn run(&mut self, job: Job) -> u64 {
         match job {
-            Job::Take { id, source, now } => {
+            Job::Take { id, source, replaces_log, now } => {
+                let log_from = if replaces_log { id.slot.next() } else { Slot::ZERO };
                 self.now = self.now.max(now);
                 self.set_receiver_aside();
                 self.make_room();
                 match self.store.create(id) {
-                    Ok(writer) => self.taking = Some(Taking { source, writer }),
+                    Ok(writer) => self.taking = Some(Taking { source, writer, log_from }),
                     Err(error) => self.report(Done::Taken(Err(error))),
                 }
                 0
             }
-            Job::Write { id, blocks, commit_slot, now } => {
+            Job::ScrubLog(piece) => {
+                self.report(Done::ScrubbedLog(piece.verify()));
+                0
+            }
+            Job::ScrubCheckpoint { slot, first } => {
+                self.scrub(slot, first);
+                0
+            }
+            Job::Write { id, blocks, replaces_own, now } => {
                 self.now = self.now.max(now);
-                let result = self.receive(id, &blocks, commit_slot);
+                let result = self.receive(id, &blocks, replaces_own);
                 let next = self.receiving.as_ref().map_or(0, CheckpointReceiver::next);
                 self.report(Done::Written { id, next, result });
                 blocks.len() as u64
@@ -148,7 +159,7 @@ impl Worker {
         match taking.writer.write(&self.piece) {
             Ok(()) if more => self.taking = Some(taking),
             Ok(()) => {
-                let log_from = self.store.log_from();
+                let log_from = taking.log_from;
                 let finished = taking.writer.finish();
                 let taken = finished.and_then(|finished| self.install(finished, log_from));
                 self.report(Done::Taken(taken));
@@ -190,9 +201,13 @@ impl Worker {
         &mut self,
         id: CheckpointId,
         blocks: &[u8],
-        commit_slot: Slot,
+        replaces_own: bool,
     ) -> Result<Option<Checkpoint>, CheckpointError> {
         if self.receiving.as_ref().is_none_or(|receiver| receiver.id() != id) {
+            if replaces_own {
+                let own: Vec<Slot> = self.store.installed().iter().map(|own| own.id.slot).collect();
+                own.into_iter().for_each(|slot| self.store.mark_damaged(slot));
+            }
             self.start_receiving(id)?;
         }
         let Some(receiver) = &mut self.receiving else { return Ok(None) };
@@ -213,11 +228,10 @@ impl Worker {
             return Ok(None);
         }
 
-        // The log may contain other values for slots that were not known to be chosen.
-        let replaces_log = id.slot > commit_slot;
-        let log_from = if replaces_log { id.slot.next() } else { self.store.log_from() };
+        // The log may contain other values up to this slot, also for slots that are known to be
+        // chosen: the records with the chosen values need not be durable yet.
         let Some(receiver) = self.receiving.take() else { return Ok(None) };
-        self.install(receiver.finish()?, log_from).map(Some)
+        self.install(receiver.finish()?, id.slot.next()).map(Some)
     }
 
     /// Abandons the checkpoints in progress for that of a peer.
@@ -263,7 +277,10 @@ impl Worker {
                     self.pin(Some(to), slot);
                     let (digest, blocks) = (checkpoint.id.digest, checkpoint.blocks);
                     let bytes = bytes.into();
-                    let message = Message::SnapshotReply { slot, digest, blocks, first, bytes };
+                    // The replica adds its ballot.
+                    let ballot = Ballot::ZERO;
+                    let message =
+                        Message::SnapshotReply { slot, digest, blocks, first, ballot, bytes };
                     self.report(Done::Blocks { to, message });
                     return moved;
                 }
@@ -279,10 +296,43 @@ impl Worker {
             }
         }
 
-        let (slot, bytes) = (Slot::ZERO, Bytes::new());
-        let message = Message::SnapshotReply { slot, digest: 0, blocks: 0, first: 0, bytes };
+        let message = Message::SnapshotReply {
+            slot: Slot::ZERO,
+            digest: 0,
+            blocks: 0,
+            first: 0,
+            ballot: Ballot::ZERO,
+            bytes: Bytes::new(),
+        };
         self.report(Done::Blocks { to, message });
         0
+    }
+
+    /// Verifies blocks of the oldest checkpoint from `slot` on.
+    fn scrub(&mut self, slot: Slot, first: u64) {
+        let found = self.store.installed().iter().find(|found| found.id.slot >= slot).copied();
+        let Some(found) = found else {
+            return self.report(Done::ScrubbedCheckpoint { next: None, is_damaged: false });
+        };
+        let first = if found.id.slot == slot { first } else { 0 };
+        let slot = found.id.slot;
+
+        let mut is_damaged = false;
+        // One failed read does not condemn what may be the only checkpoint.
+        let read = || self.store.blocks(&found, first, IMAGE_PIECE_BYTES);
+        let end = match read().or_else(|_| read()) {
+            Ok(bytes) => first + bytes.len().div_ceil(BLOCK_BYTES).max(1) as u64,
+            // The next pass reads it again.
+            Err(CheckpointError::Full { .. }) => found.blocks,
+            Err(error) => {
+                tracing::error!(%error, "the scrub found a damaged checkpoint; taking another one");
+                self.store.mark_damaged(slot);
+                is_damaged = true;
+                found.blocks
+            }
+        };
+        let next = Some(if end < found.blocks { (slot, end) } else { (slot.next(), 0) });
+        self.report(Done::ScrubbedCheckpoint { next, is_damaged });
     }
 
     /// Reads blocks for a backup; none after the last one.
@@ -446,6 +496,7 @@ mod tests {
             id: id(slot),
             time_ms: 0,
             session_times: (0, 0),
+            entered: 0,
             configurations: Configurations::new(voters),
         };
         Source::new(head, SessionTable::restored((0, 0)), Box::new(Empty))
@@ -480,7 +531,7 @@ mod tests {
 
         fn begin_taking(&self, slot: u64, now_ms: u64) -> Vec<u64> {
             let now = Nanos::from_millis(now_ms);
-            self.begin(Job::Take { id: id(slot), source: source(slot), now })
+            self.begin(Job::Take { id: id(slot), source: source(slot), replaces_log: false, now })
         }
 
         fn take(&self, slot: u64, now_ms: u64) -> Vec<u64> {
@@ -532,8 +583,8 @@ mod tests {
         assert!(rig.begin_taking(30, 1_000).is_empty());
         assert_eq!(rig.finish(), [30]);
 
-        let (blocks, commit_slot, now) = (Bytes::new(), Slot(30), Nanos(0));
-        assert!(rig.begin(Job::Write { id: id(40), blocks, commit_slot, now }).is_empty());
+        let (blocks, now) = (Bytes::new(), Nanos(0));
+        assert!(rig.begin(Job::Write { id: id(40), blocks, replaces_own: false, now }).is_empty());
     }
 
     // Rule K6.
@@ -556,9 +607,8 @@ mod tests {
         assert_eq!(begun, Some((id(12), checkpoint.blocks)), "all blocks are here");
 
         // The source has no further block, and starts again.
-        let commit_slot = Slot(5);
         let now = Nanos::from_millis(1);
-        steps.submit(Job::Write { id: id(12), blocks: blocks.into(), commit_slot, now });
+        steps.submit(Job::Write { id: id(12), blocks: blocks.into(), replaces_own: false, now });
         steps.step();
         let Some(Done::Written { result, .. }) = steps.poll() else { panic!("nothing was done") };
         assert_eq!(result.unwrap().map(|installed| installed.id), Some(id(12)));

@@ -60,6 +60,9 @@ pub(super) struct Channels {
     /// The same since the end of the last epoch of the data channel. Not since the start of the
     /// current one: the peer may see the channel up, and send its record, before this replica does.
     pub(super) data_identified: bool,
+    /// The peer has sent the bootstrap record on any connection. Rows wait for that, so that the
+    /// peer's first `VoteSeen` concerns earlier runs of this process only (rule A11).
+    pub(super) was_identified: bool,
     /// This replica has not sent its own bootstrap record yet.
     pub(super) identification_due: bool,
     /// When the newer of the two channels came up.
@@ -117,6 +120,7 @@ impl Channels {
             data_up: false,
             control_identified: false,
             data_identified: false,
+            was_identified: false,
             identification_due: false,
             up_since: Nanos(0),
             ring_written: false,

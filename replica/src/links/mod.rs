@@ -14,7 +14,7 @@ use crate::clock::Clock;
 use crate::options::NodeOptions;
 use bytes::BytesMut;
 use channels::Channels;
-use quorate_consensus::{Accept, Buggify, Incarnation, Message, Nanos, NodeId, Paxos};
+use quorate_consensus::{Accept, Buggify, Incarnation, Message, Nanos, NodeId, Origin, Paxos};
 use quorate_pmem_log::Identity;
 use quorate_transport::{Channel, Event, PostError, RegionError, RegionId, Transport, codec};
 
@@ -161,15 +161,23 @@ impl Links {
 
     /// Sends the bootstrap record, or the lack of one, on each new connection until the channel
     /// accepts it. Both ends do this; nothing else triggers it.
-    pub(crate) fn identify(&mut self, identity: &Identity) {
+    pub(crate) fn identify(
+        &mut self,
+        identity: &Identity,
+        origin: Option<Origin>,
+        core: Option<&Paxos>,
+    ) {
         let is_due = |channels: &&mut Channels| channels.identification_due && channels.control_up;
         for channels in self.channels.iter_mut().filter(is_due) {
             let message = match &identity.bootstrap_record {
                 Some(document) => Message::BootstrapRecord { document: document.clone() },
-                None => Message::Fresh { incarnation: identity.incarnation },
+                None => Message::Fresh { incarnation: identity.incarnation, origin },
             };
             let transport = self.transport.as_mut();
-            let sent = send(transport, &mut self.message, channels.peer, &message);
+            let vote = core.and_then(|core| core.vote_seen(channels.peer));
+            let mut messages = vote.iter().chain([&message]);
+            let sent = messages
+                .try_for_each(|next| send(transport, &mut self.message, channels.peer, next));
             channels.identification_due = sent.is_err();
         }
     }
@@ -179,6 +187,7 @@ impl Links {
         if let Some(channels) = self.channels_of(peer) {
             channels.control_identified = true;
             channels.data_identified = true;
+            channels.was_identified = true;
         }
     }
 

@@ -184,6 +184,9 @@ impl Links {
 
     fn send_row(&mut self, core: &mut Paxos, at: usize, clock: Clock, stalled: bool) {
         let channels = &mut self.channels[at];
+        if !channels.was_identified {
+            return;
+        }
         let peer = channels.peer;
         let consumed = channels.ring_reader.consumed();
         let mut row = Row { clock_ms: clock.wall_ms, ..core.row(peer) };

@@ -6,6 +6,7 @@
 
 use super::Node;
 use super::reads::Read;
+use crate::digests::Sample;
 use crate::outcome::{Failure, Reason};
 use crate::replicated_state::{AppliedCommands, Outcomes, Position, ReplicatedState};
 use crate::stages::Stage;
@@ -31,6 +32,8 @@ pub(crate) struct Application {
     position: Position,
     /// Describes a command for the operator.
     describe: fn(&[u8]) -> String,
+    /// Recognizes commands that remote clients may not send.
+    pub(super) is_privileged: fn(&[u8]) -> bool,
     /// Committed entries of the log that are applied next.
     pub(super) replay: VecDeque<Entry>,
     /// Payload bytes that this turn may still apply.
@@ -58,6 +61,8 @@ pub(super) struct Summary {
     pub(super) time_ms: u64,
     /// See [`crate::Status::digest`].
     pub(super) digest: u64,
+    /// The last cluster that took over the state from another one.
+    pub(super) entered: u64,
     /// See [`StateMachine::next_deadline_ms`].
     pub(super) deadline_ms: Option<u64>,
 }
@@ -65,7 +70,7 @@ pub(super) struct Summary {
 impl Summary {
     fn of(state: &ReplicatedState<dyn StateMachine>) -> Self {
         let deadline_ms = state.machine.next_deadline_ms();
-        Self { time_ms: state.time_ms, digest: state.digest, deadline_ms }
+        Self { time_ms: state.time_ms, digest: state.digest, entered: state.entered, deadline_ms }
     }
 }
 
@@ -172,6 +177,7 @@ impl Task {
 impl Application {
     pub(crate) fn new(machine: Box<dyn StateMachine>) -> Self {
         let describe = machine.describe();
+        let is_privileged = machine.privileged();
         let state = ReplicatedState::new(machine);
         Self {
             summary: Summary::of(&state),
@@ -179,6 +185,7 @@ impl Application {
             machine: Some(Box::new(Machine { state, outcomes: Vec::new(), reads: Vec::new() })),
             task: None,
             describe,
+            is_privileged,
             replay: VecDeque::new(),
             bytes_left: 0,
             commands_end: 0,
@@ -270,6 +277,7 @@ impl Node {
         if let Some((slot, _)) = value {
             // Must precede the replies, see `Handle::applied_slot`.
             self.note_applied(slot);
+            self.digests.push(Sample { slot, digest: machine.state.digest }, self.clock.now);
             self.sample(&[Stage::Applied]);
             for outcome in machine.outcomes.drain(..) {
                 self.deliver(outcome, &machine.state.sessions);

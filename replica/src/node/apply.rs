@@ -1,5 +1,6 @@
 //! Committed values on their way to the state machine, and reads that are ready.
 
+use super::divergence::Agreement;
 use super::reads::Read;
 use super::{Node, NodeError};
 use crate::replicated_state::is_supported;
@@ -30,7 +31,7 @@ impl Node {
     pub(super) fn is_backlogged(&self) -> bool {
         let Settings { cache_bytes_max, window_bytes_max, .. } = self.options.consensus;
         let bytes_max = cache_bytes_max + 2 * window_bytes_max;
-        !self.application.is_idle()
+        (!self.application.is_idle() || self.agreement == Agreement::Rebuilding)
             && self.core.as_ref().is_some_and(|core| core.window_bytes() > bytes_max)
     }
 
@@ -39,7 +40,7 @@ impl Node {
         let application = &mut self.application;
         let budget_is_spent = application.bytes_left == 0
             || self.metrics.counters.commands_applied >= application.commands_end;
-        if application.outdated || budget_is_spent {
+        if application.outdated || self.agreement == Agreement::Rebuilding || budget_is_spent {
             return None;
         }
 

@@ -1,9 +1,11 @@
 //! When to take a checkpoint, how far the log is trimmed, and how the state is restored.
 
 use super::Node;
+use super::divergence::Agreement;
 use super::transfer::{RETRY_DELAY, Transfer};
 use super::witness::MembershipSnapshot;
 use crate::checkpoint::{CheckpointSteps, Done, Head, Job, READER_TIMEOUT, Restored, Source};
+use crate::digests::Sample;
 use crate::options::CheckpointPolicy;
 use crate::outcome::{Failure, Reason};
 use crate::pending::CheckpointSender;
@@ -11,8 +13,8 @@ use crate::replicated_state::ReplicatedState;
 use crate::request::Notification;
 use crate::state_machine::{Absent, StateMachine};
 use crate::status::{CheckpointStatus, CheckpointTaken, Receiving};
-use quorate_consensus::{Configurations, Message, Nanos, NodeId, Paxos, Slot};
-use quorate_pmem_log::{Checkpoint, CheckpointError, CheckpointId};
+use quorate_consensus::{Message, Nanos, NodeId, Paxos, PersistNumber, Slot};
+use quorate_pmem_log::{Checkpoint, CheckpointError, CheckpointId, LogError};
 use std::sync::Arc;
 
 /// The checkpoints of a replica, and the work in progress on them.
@@ -20,7 +22,7 @@ pub(crate) struct Checkpoints {
     pub(super) steps: CheckpointSteps,
     policy: CheckpointPolicy,
     /// Whether the state machine supports checkpoints.
-    supported: bool,
+    pub(super) supported: bool,
     /// May overlap with `restoring`.
     taking: Option<Taking>,
     /// The state machine is with the worker: no command or query runs.
@@ -31,12 +33,13 @@ pub(crate) struct Checkpoints {
     newest: Option<Checkpoint>,
     /// First usable slot of the log.
     pub(super) log_from: Slot,
-    /// Slot and configurations of the newest readable checkpoint at the start of the replica.
-    pub(super) configurations: Option<(Slot, Configurations)>,
+    /// The head of the newest readable checkpoint at the start of the replica.
+    pub(super) head: Option<Head>,
     /// Requests for the next checkpoint.
     requests: Vec<CheckpointSender>,
-    /// A peer needed a checkpoint, and there was no valid one that is new enough.
-    peer_unserved: bool,
+    /// A peer needed a checkpoint and there was no valid one that is new enough, or the scrub found
+    /// a damaged one.
+    pub(super) is_wanted: bool,
     /// When a peer last requested blocks.
     requested_at: Option<Nanos>,
     /// Peers that fetched a checkpoint from here, and its slot. They need the log after it.
@@ -58,7 +61,24 @@ struct Taking {
     requests: Vec<CheckpointSender>,
     /// Its membership, if a voter sent it to this witness.
     membership: Option<MembershipSnapshot>,
+    /// The job, until the log is durable up to the slot of the checkpoint.
+    waiting: Option<Waiting>,
 }
+
+/// A checkpoint that waits for the log (rule K9).
+///
+/// A value can be applied before its record is durable here. After a crash the log would then
+/// contain an older record of a slot that the checkpoint declares chosen, and peers would receive
+/// that record as the chosen value.
+struct Waiting {
+    barrier: PersistNumber,
+    id: CheckpointId,
+    source: Source,
+}
+
+/// A checkpoint waits this long for a log without space. It then replaces the log, which lets the
+/// log be trimmed.
+const FULL_LOG_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 
 /// Checkpoints since the start of the replica.
 #[derive(Default)]
@@ -87,9 +107,9 @@ impl Checkpoints {
             due_restore: None,
             newest,
             log_from,
-            configurations: head.map(|head| (head.id.slot, head.configurations)),
+            head,
             requests: Vec::new(),
-            peer_unserved: false,
+            is_wanted: false,
             requested_at: None,
             readers: Vec::new(),
             started_at: Nanos(0),
@@ -146,8 +166,9 @@ impl Checkpoints {
         source: Source,
         now: Nanos,
     ) {
-        self.taking = Some(Taking { requests: Vec::new(), membership: Some(membership) });
-        self.steps.submit(Job::Take { id, source, now });
+        self.taking =
+            Some(Taking { requests: Vec::new(), membership: Some(membership), waiting: None });
+        self.steps.submit(Job::Take { id, source, replaces_log: true, now });
     }
 
     /// Replies to requests for a checkpoint at `slot`, if the newest one covers it.
@@ -175,19 +196,16 @@ impl Checkpoints {
         let Some(newest) = &self.newest else { return false };
         let is_installed =
             || self.steps.summary().installed.iter().any(|found| found.id == newest.id);
-        Some(newest.id.cluster) != cluster || (self.peer_unserved && !is_installed())
+        Some(newest.id.cluster) != cluster || (self.is_wanted && !is_installed())
     }
 
     fn is_due_by_policy(&self, now: Nanos, slot: Slot, bytes: u64) -> bool {
         let CheckpointPolicy { slots, interval, .. } = self.policy;
         let after = |limit: u64, count: u64| limit > 0 && count >= limit;
         let elapsed = now.since(self.started_at);
-        let is_needed = if self.policy.on_demand {
-            self.peer_unserved
-        } else {
-            after(self.policy.log_bytes_due(self.newest_bytes(), elapsed), bytes)
-                || after(interval.0, elapsed.0)
-        };
+        let is_old = after(self.policy.log_bytes_due(self.newest_bytes(), elapsed), bytes)
+            || after(interval.0, elapsed.0);
+        let is_needed = self.is_wanted || is_old && !self.policy.on_demand;
         self.transfer.is_none() && (is_needed || after(slots, slot.0 - self.newest_slot().0))
     }
 
@@ -319,16 +337,18 @@ impl Node {
     pub(super) fn consider_checkpoint(&mut self) {
         let Some(core) = &self.core else { return };
         let is_busy = self.checkpoints.is_taking() || self.checkpoints.is_restoring();
-        if is_busy || !self.checkpoints.supported {
+        if is_busy || !self.checkpoints.supported || self.agreement == Agreement::Rebuilding {
             return;
         }
 
         let slot = core.applied_slot();
         let cluster = self.record.as_ref().map(|record| record.cluster);
         let newest = self.checkpoints.newest_slot();
+        self.checkpoints.is_wanted |= (newest.next()..=slot).contains(&self.scrub.damaged_slot);
         // A damaged checkpoint is taken again at the same slot. A peer may need it before the
         // cluster can commit the next one.
-        let is_damaged = slot == newest && self.checkpoints.newest_is_useless(cluster);
+        let is_ours = self.checkpoints.newest.map(|newest| newest.id.cluster) == cluster;
+        let is_damaged = slot == newest && is_ours && self.checkpoints.newest_is_useless(cluster);
         if slot <= newest && !is_damaged {
             return self.checkpoints.answer_from_newest(slot);
         }
@@ -351,34 +371,77 @@ impl Node {
             id,
             time_ms: state.time_ms,
             session_times: state.sessions.times(),
+            entered: state.entered,
             configurations: core.configurations().as_of(slot),
         };
         let source = Source::new(head, state.sessions.clone(), view);
 
-        let now = self.clock.now;
+        let waiting = Some(Waiting { barrier: core.checkpoint_barrier(), id, source });
         let checkpoints = &mut self.checkpoints;
         let requests = std::mem::take(&mut checkpoints.requests);
-        checkpoints.taking = Some(Taking { requests, membership: None });
-        checkpoints.started_at = now;
-        checkpoints.steps.submit(Job::Take { id, source, now });
+        checkpoints.taking = Some(Taking { requests, membership: None, waiting });
+        checkpoints.started_at = self.clock.now;
         tracing::info!(%slot, "taking a checkpoint");
+        self.submit_waiting_checkpoint();
+    }
+
+    /// Hands the checkpoint that waits for the log to the worker, if it may be written now.
+    fn submit_waiting_checkpoint(&mut self) {
+        let (Some(core), Some(taking)) = (&self.core, &mut self.checkpoints.taking) else { return };
+        let Some(Waiting { barrier, .. }) = taking.waiting else { return };
+        let now = self.clock.now;
+        let is_log_durable = barrier <= core.durable_through();
+        // The slots in a checkpoint imply a promise (rule L7), so that must be durable in any case.
+        let replaces_log = !is_log_durable
+            && self.log.is_full()
+            && now.since(self.checkpoints.started_at) >= FULL_LOG_TIMEOUT
+            && core.is_promise_durable();
+
+        if let Some(Waiting { id, source, .. }) =
+            taking.waiting.take_if(|_| is_log_durable || replaces_log)
+        {
+            self.checkpoints.steps.submit(Job::Take { id, source, replaces_log, now });
+        } else if self.log.has_failed() {
+            self.on_taken(Err(CheckpointError::Failed { what: "the log failed".into() }));
+        }
+    }
+
+    /// Records in the log below which slot checkpoints have replaced it (rule K4). The certificate
+    /// of the checkpoint states this too, but may be lost with it.
+    pub(super) fn record_log_start(&mut self) {
+        let first = self.checkpoints.log_from;
+        if first <= self.log.recovered.valid_from || self.log.has_failed() {
+            return;
+        }
+        match self.log.log.supersede_below(first) {
+            Ok(()) => self.log.recovered.valid_from = first,
+            // A later turn tries again.
+            Err(LogError::Full { .. }) => {}
+            Err(error) => self.fail_log(&error),
+        }
     }
 
     /// Processes the results of the worker. Returns whether there were any.
     pub(super) fn poll_checkpoints(&mut self) -> bool {
+        self.submit_waiting_checkpoint();
         let mut busy = false;
         while let Some(done) = self.checkpoints.steps.poll() {
             busy = true;
             match done {
                 Done::Taken(taken) => self.on_taken(taken),
                 Done::Written { id, next, result } => self.on_written(id, next, result),
-                Done::Blocks { to, message } => {
-                    match message {
+                Done::ScrubbedLog(result) => self.on_log_scrubbed(result),
+                Done::ScrubbedCheckpoint { next, is_damaged } => {
+                    self.on_checkpoint_scrubbed(next, is_damaged);
+                }
+                Done::Blocks { to, mut message } => {
+                    match &mut message {
                         Message::SnapshotReply { blocks: 0, .. } => {
-                            self.checkpoints.peer_unserved = true;
+                            self.checkpoints.is_wanted = true;
                         }
-                        Message::SnapshotReply { slot, .. } => {
-                            self.checkpoints.note_reader(to, slot);
+                        Message::SnapshotReply { slot, ballot, .. } => {
+                            self.checkpoints.note_reader(to, *slot);
+                            *ballot = self.core.as_ref().map_or(*ballot, Paxos::snapshot_ballot);
                         }
                         _ => {}
                     }
@@ -392,18 +455,18 @@ impl Node {
 
     fn on_taken(&mut self, taken: Result<Checkpoint, CheckpointError>) {
         let checkpoints = &mut self.checkpoints;
-        let Taking { requests, membership } = checkpoints.taking.take().unwrap_or_default();
-        checkpoints.peer_unserved = false;
+        let Taking { requests, membership, .. } = checkpoints.taking.take().unwrap_or_default();
+        checkpoints.is_wanted = false;
 
         let outcome = match taken {
             Ok(checkpoint) => {
                 let (slot, bytes) = (checkpoint.id.slot, checkpoint.bytes);
                 tracing::info!(%slot, bytes, "checkpoint taken");
                 checkpoints.totals.taken += 1;
+                self.on_installed(checkpoint);
                 if let Some(membership) = membership {
                     self.adopt_membership(membership);
                 }
-                self.on_installed(checkpoint);
                 self.shared.notify(Notification::CheckpointTaken(slot));
                 Ok(CheckpointTaken { slot, bytes })
             }
@@ -426,9 +489,10 @@ impl Node {
         let checkpoints = &mut self.checkpoints;
         checkpoints.error.clear();
         checkpoints.log_from = checkpoints.log_from.max(checkpoint.log_from);
-        if checkpoint.id.slot > checkpoints.newest_slot() {
+        if checkpoint.id.slot >= checkpoints.newest_slot() {
             checkpoints.newest = Some(checkpoint);
         }
+        self.record_log_start();
         self.trim_log();
     }
 
@@ -497,9 +561,9 @@ impl Node {
 
     /// Reports the first usable slot of the log to the core.
     fn report_log_start(&mut self) {
-        let first = self.log.log.first_slot().max(self.checkpoints.log_from);
         if let Some(core) = &mut self.core {
-            core.on_log_trimmed(first);
+            let first = self.log.log.first_slot_through(core.commit_slot());
+            core.on_log_trimmed(first.max(self.checkpoints.log_from));
         }
     }
 
@@ -527,15 +591,12 @@ impl Node {
         tracing::info!(%slot, sessions = sessions.len(), "state restored from a checkpoint");
 
         self.checkpoints.restoring = false;
-        self.application.change(|state| {
-            state.time_ms = head.time_ms;
-            state.digest = head.id.digest;
-            state.sessions = sessions;
-        });
+        self.application.change(|state| state.resume(&head, sessions));
         self.shared.lease_reads.on_applied(slot, head.time_ms);
         if let Some(core) = &mut self.core {
             core.on_checkpoint(self.clock.now, slot, head.configurations);
         }
+        self.on_state_replaced(Sample { slot, digest: head.id.digest });
         if !self.role.is_witness() {
             self.complete_restored_commands();
         }

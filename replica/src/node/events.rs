@@ -1,6 +1,8 @@
 //! Events of the transport and notices of the core.
 
 use super::Node;
+use crate::bootstrap::Bootstrap;
+use crate::digests::Sample;
 use crate::request::Notification;
 use quorate_consensus::{Message, NodeId, Notice, Paxos};
 use quorate_transport::{Channel, Event, codec};
@@ -15,7 +17,8 @@ impl Node {
         }
         self.links.reuse(events);
 
-        self.links.identify(&self.log.recovered.identity);
+        let origin = self.bootstrap.as_ref().and_then(Bootstrap::own_origin);
+        self.links.identify(&self.log.recovered.identity, origin, self.core.as_ref());
         let stalled = self.log.is_full() || self.is_backlogged();
         if let Some(core) = &mut self.core {
             self.links.report_grants(core);
@@ -81,14 +84,18 @@ impl Node {
 
     fn on_message(&mut self, from: NodeId, message: Message) {
         match message {
-            Message::Fresh { incarnation } => {
+            Message::Fresh { incarnation, origin } => {
                 if let Some(document) = self.log.recovered.identity.bootstrap_record.clone() {
                     self.links.post(from, &Message::BootstrapRecord { document });
                 } else if let Some(bootstrap) = &mut self.bootstrap {
                     bootstrap.on_fresh(from, incarnation);
+                    bootstrap.set_origin(from, origin);
                 }
             }
             Message::BootstrapRecord { document } => self.on_bootstrap_record(from, document),
+            Message::VoteSeen { incarnation, ballot, slot } => {
+                self.on_vote_seen(from, incarnation, (ballot, slot));
+            }
             Message::Goodbye { reason, .. } => {
                 let reason = String::from_utf8_lossy(&reason);
                 tracing::error!(peer = %from, %reason, "the peer rejects this replica");
@@ -97,12 +104,21 @@ impl Node {
             _ if !self.links.is_identified(from) => {
                 tracing::debug!(peer = %from, "message of an unidentified peer ignored");
             }
+            Message::Digest { slot, digest, confirmed_slot, confirmed_digest } => {
+                let confirmed = Sample { slot: confirmed_slot, digest: confirmed_digest };
+                self.on_digests(from, Sample { slot, digest }, confirmed);
+            }
+            // Rule D3: the peer asks another replica after a timeout.
+            Message::SnapshotRequest { .. } if !self.is_trusted() => {}
+            Message::CatchUpRequest { first, .. } if self.is_suspect(first) => {}
             Message::Forward { groups } => self.on_forward(from, groups),
             Message::SnapshotRequest { at_least, slot, digest, first, bytes_max } => {
                 self.on_snapshot_request(from, at_least, (slot, digest), first, bytes_max);
             }
-            Message::SnapshotReply { slot, digest, blocks, first, bytes } => {
-                self.on_snapshot_reply(from, (slot, digest), blocks, first, bytes);
+            Message::SnapshotReply { slot, digest, blocks, first, ballot, bytes } => {
+                if self.promise_for_snapshot(from, ballot) {
+                    self.on_snapshot_reply(from, (slot, digest), blocks, first, bytes);
+                }
             }
             message => {
                 if let Some(core) = &mut self.core {

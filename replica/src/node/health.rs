@@ -1,8 +1,9 @@
 //! What is wrong with a replica, for the operator.
 
 use super::Node;
+use super::divergence::Agreement;
 use crate::bootstrap::Bootstrap;
-use quorate_consensus::{Paxos, Repair};
+use quorate_consensus::Paxos;
 
 /// Clock skew that is reported as a problem. Rows can be late by some seconds during an overload.
 const CLOCK_SKEW_MS_MAX: u64 = 5_000;
@@ -13,6 +14,7 @@ impl Node {
     pub(super) fn unhealthy_reason(&self) -> String {
         let reason = self
             .log_problem()
+            .or_else(|| self.divergence())
             .or_else(|| self.application.problem(self.clock.now))
             .or_else(|| self.bootstrap.as_ref().map(|bootstrap| self.bootstrap_state(bootstrap)))
             .or_else(|| {
@@ -21,6 +23,7 @@ impl Node {
                     .or_else(|| self.lost_state(core))
                     .or_else(|| self.membership_problem(core))
                     .or_else(|| leadership_problem(core).filter(|_| !self.is_learner(core)))
+                    .or_else(|| self.scrub_problem())
                     .or_else(|| self.clock_problem())
             });
         reason.unwrap_or_default()
@@ -57,7 +60,55 @@ impl Node {
         ))
     }
 
+    fn divergence(&self) -> Option<String> {
+        match self.agreement {
+            Agreement::Diverged(slot) if self.checkpoints.supported => Some(format!(
+                "the state of this replica differs from that of a majority at slot {slot}: it \
+                 serves no client. Keep a copy of its directory for analysis, then run `quorate \
+                 rebuild` with its address"
+            )),
+            Agreement::Diverged(slot) => Some(format!(
+                "the state of this replica differs from that of a majority at slot {slot}: it \
+                 serves no client. Start it with an empty directory, and make it a member again"
+            )),
+            Agreement::Rebuilding => {
+                Some("the state is being rebuilt from the checkpoint of a peer".into())
+            }
+            Agreement::Trusted => self.digests.unsettled(self.clock.now).map(|(peer, slot)| {
+                format!(
+                    "the states of this replica and of replica {peer} differ at slot {slot}, and \
+                     no majority agrees with this one: start the voters that are down, and check \
+                     that the state machine is deterministic"
+                )
+            }),
+        }
+    }
+
+    fn scrub_problem(&self) -> Option<String> {
+        (self.scrub.damaged_slot > self.checkpoints.newest_slot()).then(|| {
+            "the scrub found damage in the log: check the disk. The next checkpoint replaces the \
+             damaged part, or else the peers do at the next start"
+                .into()
+        })
+    }
+
     fn bootstrap_state(&self, bootstrap: &Bootstrap) -> String {
+        if bootstrap.is_refused {
+            return "this directory was restored from a backup, but the other replicas already \
+                    have a cluster that did not start from it. To restore the backup, stop all of \
+                    them, empty all their directories, and only then start them. To join them, \
+                    empty this one"
+                .into();
+        }
+        if let Some((one, other)) = bootstrap.conflict() {
+            let own = bootstrap.own_origin().map_or("none".into(), |origin| {
+                format!("the one that ends at slot {}", origin.slot)
+            });
+            return format!(
+                "replicas {one} and {other} were restored from different backups, and this one \
+                 has {own}: stop each replica with a wrong backup, and empty its directory"
+            );
+        }
         if bootstrap.is_joining() {
             let option = if self.role.is_witness() { " --witness" } else { "" };
             return format!(
@@ -100,20 +151,15 @@ impl Node {
     /// Why this replica lost a part of its log, and when it votes again.
     fn lost_state(&self, core: &Paxos) -> Option<String> {
         let recovered = &self.log.recovered;
-        if !recovered.damaged.is_empty() && !core.votes() {
-            let until = match self.log.repair() {
-                Some(Repair::Through(slot)) => {
-                    format!("until it has received all slots up to {slot} again")
-                }
-                Some(Repair::ThroughLeader) => {
-                    "until it has received everything that the leader has".to_owned()
-                }
-                None => "since its last promise is lost".to_owned(),
+        if core.is_repairing() {
+            let until = match recovered.end_lost {
+                true => "until it has received everything that a leader has",
+                false => "until it has received the lost entries from its peers",
             };
             return Some(format!(
-                "{} damaged part(s) of the log: this replica does not vote {until}. Run \
-                 `quorate log verify` on its directory",
-                recovered.damaged.len()
+                "{} damaged part(s) of the log: this replica does not vote {until}. Start all \
+                 replicas with their own directories; `quorate log verify` shows the damage",
+                recovered.damaged.len().max(1)
             ));
         }
         recovered.lost_by_reboot.then(|| {
@@ -144,12 +190,17 @@ impl Node {
         if !latest.names(self.options.consensus.node) {
             return Some("this replica is not a member: run `quorate member add` for it".into());
         }
-        Some(
-            "this replica lost its voting state (new disk, or `memory` durability and a restart): \
-             it does not vote until it is made a member again. Run `quorate member replace` with \
-             its ID twice"
-                .into(),
-        )
+        let cause = match self.rollback.found {
+            Some((peer, slot)) => format!(
+                "its directory was rolled back: replica {peer} has its vote for slot {slot}"
+            ),
+            None => "new disk, rolled-back directory, or `memory` durability and a restart".into(),
+        };
+        Some(format!(
+            "this replica lost its voting state ({cause}): it does not vote until it is made a \
+             member again. Run `quorate member replace {node} {node}`",
+            node = self.options.consensus.node
+        ))
     }
 
     fn is_learner(&self, core: &Paxos) -> bool {

@@ -9,7 +9,7 @@ use crate::pending::ReplySender;
 use crate::request::{Consistency, Request, Shared};
 use crate::session_proxy;
 use bytes::Bytes;
-use quorate_consensus::batch::{groups_are_whole, take_group};
+use quorate_consensus::batch::{CONTROL_SESSION, groups_are_whole, take_group, take_item};
 use quorate_consensus::{Address, Change, Message, Nanos, NodeId, Slot};
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -132,6 +132,7 @@ impl Node {
                 Request::Read { .. } => reads.has_room(),
                 Request::Checkpoint { .. }
                 | Request::Blocks { .. }
+                | Request::Rebuild { .. }
                 | Request::Transfer { .. }
                 | Request::Change { .. } => true,
             };
@@ -150,6 +151,10 @@ impl Node {
         if self.application.has_failed() && !request.is_for_leader() {
             return self.reject(request, Reason::StateMachineFailed);
         }
+        let is_rebuild = matches!(request, Request::Rebuild { .. });
+        if !self.is_trusted() && !request.is_for_leader() && !is_rebuild {
+            return self.reject(request, Reason::Diverged);
+        }
         if !matches!(request, Request::Read { .. })
             && let Some(core) = &mut self.core
         {
@@ -167,6 +172,9 @@ impl Node {
             Request::Propose { count, commands, reply } => {
                 self.clients.local.submit(count, commands, reply, arrived_at);
             }
+            Request::Group { ref bytes, .. } if self.has_privileged_command(bytes) => {
+                self.reject(request, Reason::Privileged);
+            }
             Request::Group { bytes, reply } => {
                 if let Some(group) = session_proxy::parse(&bytes) {
                     self.clients.proxy.submit(&group, bytes, reply, arrived_at);
@@ -176,6 +184,7 @@ impl Node {
                 self.read(consistency, Read { count, queries, reply, arrived_at });
             }
             Request::Checkpoint { reply } => self.request_checkpoint(reply),
+            Request::Rebuild { reply } => self.rebuild(reply),
             Request::Blocks { slot, first, reply } => {
                 let now = self.clock.now;
                 self.checkpoints.steps.submit(Job::Export { slot, first, reply, now });
@@ -183,6 +192,13 @@ impl Node {
             Request::Transfer { to, reply } => self.transfer_leadership(to, reply),
             Request::Change { change, reply } => self.change_members(change, reply),
         }
+    }
+
+    fn has_privileged_command(&self, group: &Bytes) -> bool {
+        let Some(group) = session_proxy::parse(group) else { return false };
+        let mut rest = &group.commands[..];
+        let mut commands = std::iter::from_fn(|| take_item(&mut rest));
+        group.header.session != CONTROL_SESSION && commands.any(self.application.is_privileged)
     }
 
     fn reject(&mut self, request: Request, reason: Reason) {

@@ -5,8 +5,8 @@ use super::in_place::{InPlace, Load};
 use super::peer_reads::PeerReads;
 use crate::outcome::Reason;
 use quorate_consensus::buggify::Point;
-use quorate_consensus::{Entry, Nanos, Paxos, Persist, PersistNumber, Repair, Slot};
-use quorate_pmem_log::{Flush, Log, LogError, MediumKind, Record, Recovered};
+use quorate_consensus::{Entry, Nanos, Paxos, Persist, PersistNumber, Repair, Run, Slot};
+use quorate_pmem_log::{Damage, Flush, Log, LogError, MediumKind, Record, Recovered};
 use std::sync::Arc;
 
 /// Payload bytes per read while accepted entries are restored.
@@ -95,19 +95,34 @@ impl ReplicaLog {
         }
     }
 
-    /// What this replica needs before it votes again, if a part of its log is damaged. `None` if
-    /// the log is intact, or if the promise is lost and nothing restores the vote.
-    pub(super) fn repair(&self) -> Option<Repair> {
+    /// What the log has lost, for the repair.
+    pub(super) fn repair(&self) -> Repair {
         let recovered = &self.recovered;
-        if recovered.damaged.is_empty() || !recovered.promise_intact {
-            return None;
+        let lost = |damage: &Damage| {
+            damage.slots.map(|(first, last)| Run { first, last, ballot: damage.ballot })
+        };
+        Repair {
+            last: (!recovered.end_lost).then_some(recovered.last_slot),
+            commit_slot: recovered.commit_slot,
+            lost: recovered.damaged.iter().filter_map(lost).collect(),
         }
-        let exact = recovered.damaged.iter().all(|damage| damage.exact);
-        Some(if exact { Repair::Through(recovered.last_slot) } else { Repair::ThroughLeader })
     }
 }
 
 impl Node {
+    /// Passes intact entries behind the damage of the log to the core, for its repair. Returns
+    /// whether it needed any.
+    pub(super) fn salvage(&mut self) -> bool {
+        let Some(core) = &mut self.core else { return false };
+        let Some(first) = core.next_to_salvage() else { return false };
+        let mut entries = Vec::new();
+        match self.log.log.read(first, RESTORE_READ_BYTES, &mut entries) {
+            Ok(()) | Err(LogError::Damaged { .. }) => core.on_salvaged(entries),
+            Err(error) => self.fail_log(&error),
+        }
+        true
+    }
+
     /// Appends the records that the core emitted, a large number of them in several turns. Returns
     /// whether there were any.
     pub(super) fn append(&mut self) -> bool {

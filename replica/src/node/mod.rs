@@ -9,6 +9,7 @@ mod application;
 mod apply;
 mod checkpoints;
 mod clients;
+mod divergence;
 mod events;
 mod health;
 mod in_place;
@@ -18,6 +19,7 @@ mod outbox;
 mod peer_reads;
 mod reads;
 mod report;
+mod scrub;
 mod startup;
 mod transfer;
 mod witness;
@@ -25,6 +27,7 @@ mod witness;
 use crate::bootstrap::Bootstrap;
 use crate::checkpoint::CheckpointSteps;
 use crate::clock::{CLOCK_JUMP_NANOS, Clock};
+use crate::digests::Digests;
 use crate::handle::Handle;
 use crate::lease_reads::{LeaseReads, Published};
 use crate::links::{LinkOptions, Links};
@@ -43,6 +46,7 @@ pub use application::Task;
 use application::Application;
 use checkpoints::Checkpoints;
 use clients::Clients;
+use divergence::{Agreement, Rollback};
 use inbox::Inbox;
 use log::ReplicaLog;
 use outbox::Outbox;
@@ -51,6 +55,7 @@ use quorate_consensus::{BootstrapRecord, Nanos, Paxos};
 use quorate_pmem_log::{CheckpointStore, Log, LogError, MediumKind, Recovered};
 use quorate_transport::{RegionError, Transport};
 use reads::Reads;
+use scrub::Scrub;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -103,6 +108,12 @@ pub enum NodeError {
         /// Whether it was started as a witness.
         witness: bool,
     },
+    /// The directory was restored from a backup, and its checkpoint is damaged or missing.
+    #[error(
+        "the backup that was restored into the data directory cannot be read: empty the directory, \
+         and restore it again"
+    )]
+    Backup,
     /// The bootstrap record is unreadable.
     #[error(
         "the bootstrap record in the data directory cannot be read: it is damaged, or a newer \
@@ -144,6 +155,10 @@ pub struct Node {
     application: Application,
     time: ReplicatedTime,
     checkpoints: Checkpoints,
+    scrub: Scrub,
+    digests: Digests,
+    agreement: Agreement,
+    rollback: Rollback,
     inbox: Inbox,
     reads: Reads,
     clients: Clients,
@@ -211,6 +226,10 @@ impl Node {
             application: Application::new(machine),
             time: ReplicatedTime::default(),
             checkpoints,
+            scrub: Scrub::default(),
+            digests: Digests::default(),
+            agreement: Agreement::default(),
+            rollback: Rollback::default(),
             inbox: Inbox::default(),
             reads: Reads::default(),
             clients: Clients::new(local),
@@ -222,7 +241,6 @@ impl Node {
             checked_at: Nanos(0),
         };
         node.start()?;
-        node.restore_at_start();
         Ok(node)
     }
 
@@ -286,6 +304,7 @@ impl Node {
         let mut busy = self.receive();
         busy |= self.poll_durable();
         busy |= self.poll_checkpoints();
+        busy |= self.salvage();
         self.on_time();
         self.take_requests();
 
@@ -344,6 +363,9 @@ impl Node {
             self.consider_checkpoint();
             self.trim_volatile_log();
             self.fetch_snapshot();
+            self.record_log_start();
+            self.continue_scrub();
+            self.exchange_digests();
             if self.record.is_some() {
                 self.links.reset_unidentified(now);
             }
@@ -353,7 +375,9 @@ impl Node {
 
     /// Passes the application's tag and its decision about leadership to the core.
     fn query_application(&mut self) {
-        self.leader_eligible = self.options.leader_eligible.get() && !self.application.has_failed();
+        self.leader_eligible = self.options.leader_eligible.get()
+            && !self.application.has_failed()
+            && self.is_trusted();
         let Some(core) = &mut self.core else { return };
         core.set_executing(!self.application.is_idle());
         core.set_app_tag(self.shared.app_tag.load(Ordering::Relaxed));
@@ -401,7 +425,8 @@ impl Node {
     /// this replica that depends on them (rule R14).
     fn publish_lease(&self) {
         let Some(core) = &self.core else { return };
-        let readable = !self.checkpoints.is_restoring() && !self.log.has_failed();
+        let readable =
+            !self.checkpoints.is_restoring() && !self.log.has_failed() && self.is_trusted();
         let offset = self.clock_offset.unwrap_or_default();
         self.shared.lease_reads.publish(Published {
             until: core.lease_until().filter(|_| readable),
@@ -419,6 +444,8 @@ impl Node {
             && self.clients.are_idle()
             && self.log.is_idle()
             && self.checkpoints.is_idle()
+            && self.digests.is_idle()
+            && self.agreement != Agreement::Rebuilding
             && self.application.is_idle()
             && self.links.are_idle()
     }
@@ -465,7 +492,7 @@ fn open_checkpoints(
     let policy = options.checkpoint_policy(log.durability());
     let kept = if policy.on_demand { 1 } else { policy.kept };
     let store = CheckpointStore::open(log.shared_medium(), kept).map_err(NodeError::Checkpoints)?;
-    let log_from = store.log_from();
+    let log_from = store.log_from().max(recovered.valid_from);
     // Periodic checkpoints would remove each other before a peer has asked again.
     let on_demand = policy.on_demand && policy.slots == 0;
     let (steps, head) = CheckpointSteps::new(store, on_demand, links.transport.waker());

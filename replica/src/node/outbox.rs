@@ -7,7 +7,7 @@ use super::inbox::Forwarded;
 use crate::arena;
 use crate::local_session::Taken;
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_consensus::batch::BATCH_HEADER_BYTES;
+use quorate_consensus::batch::{BATCH_HEADER_BYTES, NewCluster};
 use quorate_consensus::buggify::Point;
 use quorate_consensus::{Ballot, Message, Nanos, NodeId, Slot, Value, ValueKind};
 use std::collections::VecDeque;
@@ -40,6 +40,12 @@ impl Batch {
     fn new(bytes: Bytes, local: Taken, proxied: u64) -> Self {
         let checksum = crc32c::crc32c(&bytes);
         Self { value: Value { kind: ValueKind::Commands, checksum, bytes }, local, proxied }
+    }
+
+    /// The same batch with `group` as its first group.
+    fn preceded_by(self, group: &[u8]) -> Self {
+        let (stamp, groups) = self.value.bytes.split_at(BATCH_HEADER_BYTES);
+        Self::new([stamp, group, groups].concat().into(), self.local, self.proxied)
     }
 }
 
@@ -162,7 +168,11 @@ impl Node {
             let time_ms = self.time.at(now);
             let received_at = self.clients.local.due_since().unwrap_or(self.clock.now);
             let forwarded = &mut self.inbox.forwarded;
-            let batch = self.outbox.next_batch(&mut self.clients, forwarded, time_ms, bytes_max);
+            let mut batch =
+                self.outbox.next_batch(&mut self.clients, forwarded, time_ms, bytes_max);
+            if let Some(command) = self.new_cluster_command() {
+                batch = batch.preceded_by(&command.to_group());
+            }
 
             let Some(core) = &mut self.core else { return };
             let Some(slot) = core.propose(batch.value) else { return };
@@ -182,6 +192,15 @@ impl Node {
         }
     }
 
+    /// The command that must precede all others, if this cluster took over the state of another one
+    /// (rule N9). Every batch begins with it until one is applied: any of them may be lost.
+    fn new_cluster_command(&self) -> Option<NewCluster> {
+        let record = self.record.as_ref()?;
+        let has_taken_over = record.origin.is_some() || record.recovered_from.is_some();
+        let is_due = has_taken_over && self.application.summary.entered != record.cluster;
+        is_due.then_some(NewCluster { cluster: record.cluster })
+    }
+
     /// Whether there is something to propose, and the window has room.
     fn is_batch_due(&self) -> bool {
         let is_due = self.clients.local.is_due()
@@ -193,7 +212,26 @@ impl Node {
                 // With the first committed entry, a quorum has sent its clocks.
                 core.can_propose() && (self.time.has_majority() || core.has_committed_barrier())
             })
+            && self.has_quorum_the_backup()
             && !self.buggify(Point::SmallWindow)
+    }
+
+    /// Whether a quorum has the state from which a restored cluster began (rule N8). Until then the
+    /// loss of one disk could lose it, and with it every acknowledged command.
+    fn has_quorum_the_backup(&self) -> bool {
+        let Some(origin) = self.record.as_ref().and_then(|record| record.origin) else {
+            return true;
+        };
+        let Some(core) = self.core.as_ref().filter(|_| self.new_cluster_command().is_some()) else {
+            return true;
+        };
+        core.configurations().latest().is_quorum(|member| {
+            let applied = match member.node == core.node() {
+                true => Some(core.applied_slot()),
+                false => core.peer_row(member.node).map(|(row, _)| row.applied_slot),
+            };
+            applied >= Some(origin.slot)
+        })
     }
 
     /// Whether a deadline of the state machine has passed that no time stamp covers.

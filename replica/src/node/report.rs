@@ -27,6 +27,7 @@ pub(super) fn initial_status(options: &NodeOptions, log: &Log, metrics: &Metrics
         applied_slot: Slot::ZERO,
         last_slot: Slot::ZERO,
         digest: 0,
+        diverged: false,
         votes: false,
         witness: options.consensus.witness,
         configuration: None,
@@ -89,6 +90,7 @@ impl Node {
         status.clock_skew_ms = self.time.clock_skew_ms(self.clock);
         status.time_skew_ms = self.time.skew_ms();
         status.log_blocked = self.log.is_full() || self.log.has_failed();
+        status.diverged = !self.is_trusted();
         status.unhealthy_reason = self.unhealthy_reason();
         status.waiting_requests = self.inbox.len() + self.reads.len() + self.shared.requests.len();
         status.commands_in_flight = self.clients.local.in_flight() as usize;

@@ -2,12 +2,13 @@
 
 use super::{Node, NodeError};
 use crate::bootstrap::Bootstrap;
+use crate::restore::NO_CLUSTER;
 use bytes::Bytes;
 use quorate_consensus::{
-    BootstrapRecord, Configuration, Configurations, Member, Message, NodeId, Paxos, Restored,
-    Settings, Slot, ValueKind,
+    BootstrapRecord, Configuration, Configurations, Member, Message, NodeId, Origin, Paxos,
+    Restored, Settings, Slot, ValueKind,
 };
-use quorate_pmem_log::LogError;
+use quorate_pmem_log::{Damage, LogError};
 
 /// Payload bytes per read while the log is searched for configurations.
 const SEARCH_BYTES: usize = 1 << 20;
@@ -29,7 +30,16 @@ impl Node {
         }
 
         let Settings { node, contacts, .. } = &self.options.consensus;
-        let bootstrap = Bootstrap::new(*node, identity.incarnation, contacts.clone());
+        let mut bootstrap = Bootstrap::new(*node, identity.incarnation, contacts.clone());
+        let origin = self.checkpoints.head.as_ref().map(|head| Origin {
+            slot: head.id.slot,
+            digest: head.id.digest,
+            protocol: head.configurations.latest().protocol,
+        });
+        if origin.is_none() && self.checkpoints.log_from > Slot::ZERO {
+            return Err(NodeError::Backup);
+        }
+        bootstrap.set_origin(*node, origin);
         self.bootstrap = Some(if self.options.join { bootstrap.joining() } else { bootstrap });
         Ok(())
     }
@@ -55,6 +65,11 @@ impl Node {
             durability = %self.log.log.durability(),
             "replica started"
         );
+        let recovered = &self.log.recovered;
+        let needs_repair = !restored.state_intact && !recovered.lost_by_reboot;
+        let last = if recovered.end_lost { Slot(u64::MAX) } else { recovered.last_slot };
+        self.rollback.at_start = (restored.promised, last.max(restored.commit_slot));
+
         let mut core = Paxos::new(settings, restored, self.clock.now);
         if let Some(first) = members_from {
             tracing::warn!(
@@ -63,8 +78,12 @@ impl Node {
             );
             core.on_membership_history_lost(first);
         }
-        if let Some(repair) = self.log.repair() {
-            tracing::warn!(?repair, "the log is damaged; not voting until it is repaired");
+        if needs_repair {
+            let repair = self.log.repair();
+            tracing::warn!("the log is damaged; not voting until it is repaired. Check the disk");
+            for Damage { file, offset, what, .. } in &self.log.recovered.damaged {
+                tracing::warn!(file = %file.display(), offset, "{what}");
+            }
             core.repair(repair);
         }
 
@@ -76,6 +95,9 @@ impl Node {
         self.core = Some(core);
         self.record = Some(record);
         self.bootstrap = None;
+        self.record_log_start();
+        self.restore_divergence();
+        self.restore_at_start();
         Ok(())
     }
 
@@ -83,31 +105,46 @@ impl Node {
     /// missing.
     fn restored(&self, record: &BootstrapRecord) -> Result<(Restored, Option<Slot>), LogError> {
         let recovered = &self.log.recovered;
-        // A new disk is another voter: its state is intact, but no configuration lists it yet.
-        let state_intact = recovered.damaged.is_empty() && recovered.promise_intact;
-
-        // Above damage, the log may lack the newest accepted value of a slot. Peers supply it, and
-        // this replica does not vote: it may have accepted more. A checkpoint covers chosen slots
-        // only, and is durable.
+        // These slots are chosen, and their entries are not needed: a checkpoint covers them, or
+        // did before it was lost.
         let snapshot = self.checkpoints.newest_slot();
-        let mut commit_slot = recovered.commit_slot.min(recovered.intact_through).max(snapshot);
+        let covered = snapshot.max(self.checkpoints.log_from.previous()).max(record.beginning().0);
+
+        // Above damage, the log may lack the newest accepted value of a slot. The repair supplies
+        // it, and this replica does not vote until then. A new disk is another voter: its state is
+        // intact, but no configuration lists it yet.
+        let damaged = self.log.log.first_damaged_above(covered);
+        let mut state_intact =
+            damaged.is_none() && !recovered.end_lost && !recovered.lost_by_reboot;
+        let intact_through = damaged.map_or(recovered.last_slot, Slot::previous);
+        let mut commit_slot = recovered.commit_slot.min(intact_through).max(covered);
 
         let accepted = if !state_intact {
             Vec::new()
         } else if self.role.is_witness() {
             // A witness reports the ballots of chosen slots, too (rule W3), if its log has them
             // all.
-            let accepted = self.log.accepted_above(snapshot)?;
-            if accepted.last().map_or(snapshot, |entry| entry.slot) >= commit_slot {
-                commit_slot = snapshot;
+            let accepted = self.log.accepted_above(covered)?;
+            if accepted.last().map_or(covered, |entry| entry.slot) >= commit_slot {
+                commit_slot = covered;
             }
-            if commit_slot > snapshot { self.log.accepted_above(commit_slot)? } else { accepted }
+            if commit_slot > covered { self.log.accepted_above(commit_slot)? } else { accepted }
         } else {
             self.log.accepted_above(commit_slot)?
         };
 
+        // Entries behind a gap were trimmed below a checkpoint that is lost now.
+        let end = accepted.last().map_or(commit_slot, |entry| entry.slot);
+        if end < recovered.last_slot {
+            state_intact = false;
+        }
+
         let log_is_empty = recovered.last_slot == Slot::ZERO;
-        let log_first = if log_is_empty { snapshot.next() } else { self.log.log.first_slot() };
+        let log_first = if log_is_empty {
+            covered.next()
+        } else {
+            self.log.log.first_slot_through(commit_slot)
+        };
         let history = self.membership_history(record, commit_slot)?;
         let restored = Restored {
             promised: recovered.promised,
@@ -127,9 +164,14 @@ impl Node {
         record: &BootstrapRecord,
         commit: Slot,
     ) -> Result<MembershipHistory, LogError> {
-        let from_record = || (Slot::ZERO, Configurations::new(record.configuration.clone()));
-        let (covered, mut configurations) =
-            self.checkpoints.configurations.clone().unwrap_or_else(from_record);
+        let (covered, mut configurations) = match &self.checkpoints.head {
+            // The backup from which the cluster starts names the members of another cluster.
+            Some(head) if head.id.cluster == NO_CLUSTER => record.beginning(),
+            Some(head) => (head.id.slot, head.configurations.clone()),
+            // In a restored cluster the history is then incomplete. The replica must not lead
+            // before it has fetched the state.
+            None => (Slot::ZERO, record.beginning().1),
+        };
 
         // The log below the checkpoint is not needed, and may be damaged.
         let mut next = covered.next();
@@ -200,6 +242,10 @@ impl Node {
 
     /// Persists the bootstrap record, then participates and passes it on (rule N3).
     fn join_cluster(&mut self, document: Bytes, record: BootstrapRecord) {
+        let own = self.bootstrap.as_ref().and_then(Bootstrap::own_origin);
+        if own.is_some() && own != record.origin {
+            return self.leave_other_origin();
+        }
         if let Err(error) = self.log.log.set_bootstrap_record(document.clone()) {
             self.fail_log(&error);
             return;
@@ -211,6 +257,17 @@ impl Node {
             return;
         }
         self.post_to_all(&Message::BootstrapRecord { document });
+    }
+
+    /// The peers have a cluster that did not start from the backup in this directory (rule N8).
+    fn leave_other_origin(&mut self) {
+        if let Some(bootstrap) = &mut self.bootstrap
+            && !std::mem::replace(&mut bootstrap.is_refused, true)
+        {
+            tracing::error!(
+                "the other replicas have a cluster that was not restored from this backup"
+            );
+        }
     }
 
     fn post_to_all(&mut self, message: &Message) {
@@ -235,6 +292,11 @@ impl Node {
         }
         if self.record.is_some() {
             self.links.on_identified(from);
+            self.rollback.on_identified(from);
+            // An idle peer has not received the digests since its own start.
+            if let Some(digests) = self.digests.message() {
+                self.links.post(from, &digests);
+            }
         }
     }
 

@@ -2,10 +2,11 @@
 //! block, from any peer that has it. The transfer continues after a crash of either end.
 
 use super::Node;
+use super::divergence::Agreement;
 use crate::checkpoint::Job;
 use crate::request::Notification;
 use bytes::Bytes;
-use quorate_consensus::{Message, Nanos, NodeId, Slot};
+use quorate_consensus::{Ballot, Message, Nanos, NodeId, Slot};
 use quorate_pmem_log::{BLOCK_BYTES, Checkpoint, CheckpointError, CheckpointId};
 
 /// Size of a request. Only one is in flight, and its blocks are written before the next one, so
@@ -38,6 +39,35 @@ impl Transfer {
 }
 
 impl Node {
+    /// The minimum slot of the checkpoint that this replica needs from a peer, if it needs one.
+    fn snapshot_needed(&self) -> Option<Slot> {
+        let core = self.core.as_ref()?;
+        if self.agreement != Agreement::Rebuilding {
+            return core.snapshot_needed();
+        }
+        // A task that still runs moves the applied slot.
+        let is_ready = self.application.is_idle() && !core.is_leader();
+        is_ready.then(|| core.applied_slot())
+    }
+
+    /// Promises the ballot in a reply of `from`. Returns whether that promise is durable, so that
+    /// the blocks of the reply may be written (rule L7). If not, they are requested again.
+    pub(super) fn promise_for_snapshot(&mut self, from: NodeId, ballot: Ballot) -> bool {
+        let now = self.clock.now;
+        let (Some(core), Some(transfer)) = (&mut self.core, &mut self.checkpoints.transfer) else {
+            return false;
+        };
+        if transfer.source != from {
+            return false;
+        }
+        let is_durable = core.on_snapshot_ballot(now, ballot);
+        self.links.serve_fences(core, now);
+        if !is_durable {
+            transfer.timeout_at = transfer.timeout_at.min(now + NEXT_SOURCE_DELAY);
+        }
+        is_durable
+    }
+
     /// Starts, continues or ends the transfer of a checkpoint to this replica.
     pub(super) fn fetch_snapshot(&mut self) {
         let Some(core) = &self.core else { return };
@@ -47,7 +77,7 @@ impl Node {
         if writing || witness_is_busy || cannot_restore || self.log.has_failed() {
             return;
         }
-        let Some(at_least) = core.snapshot_needed() else {
+        let Some(at_least) = self.snapshot_needed() else {
             // The log of a peer suffices now, or the peers are gone. Received blocks remain on
             // disk.
             self.checkpoints.transfer = None;
@@ -128,8 +158,8 @@ impl Node {
         bytes: Bytes,
     ) {
         let now = self.clock.now;
-        let (Some(core), Some(record)) = (&self.core, &self.record) else { return };
-        let Some(at_least) = core.snapshot_needed() else { return };
+        let Some(record) = &self.record else { return };
+        let Some(at_least) = self.snapshot_needed() else { return };
         let Some(transfer) = &mut self.checkpoints.transfer else { return };
         if transfer.source != from || transfer.writing {
             return;
@@ -149,8 +179,8 @@ impl Node {
         let id = CheckpointId { slot, digest, cluster: record.cluster };
         transfer.progress = Some((id, first, blocks));
         transfer.writing = true;
-        let commit_slot = core.commit_slot();
-        self.checkpoints.steps.submit(Job::Write { id, blocks: bytes, commit_slot, now });
+        let replaces_own = self.agreement == Agreement::Rebuilding;
+        self.checkpoints.steps.submit(Job::Write { id, blocks: bytes, replaces_own, now });
     }
 
     /// The worker wrote blocks, or failed. `next` is the next block.
@@ -171,8 +201,7 @@ impl Node {
 
         match result {
             Ok(None) => {
-                let wanted = self.core.as_ref().and_then(|core| core.snapshot_needed());
-                if let Some(at_least) = wanted {
+                if let Some(at_least) = self.snapshot_needed() {
                     self.request_blocks(at_least);
                 }
             }
@@ -201,7 +230,9 @@ impl Node {
 
         // The log of a peer may have sufficed meanwhile.
         let is_behind = self.core.as_ref().is_some_and(|core| core.applied_slot() < slot);
-        if is_behind && !self.checkpoints.will_restore() {
+        if (is_behind || self.agreement == Agreement::Rebuilding)
+            && !self.checkpoints.will_restore()
+        {
             self.restore(slot);
         }
     }

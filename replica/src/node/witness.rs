@@ -51,7 +51,9 @@ impl Node {
         let slot = core.commit_slot();
         if slot >= at_least {
             let bytes = core.configurations().as_of(slot).encode();
-            let reply = Message::SnapshotReply { slot, digest: 0, blocks: 0, first: 0, bytes };
+            let ballot = core.snapshot_ballot();
+            let reply =
+                Message::SnapshotReply { slot, digest: 0, blocks: 0, first: 0, ballot, bytes };
             self.links.post(peer, &reply);
         }
         true
@@ -71,6 +73,7 @@ impl Node {
             id,
             time_ms: 0,
             session_times: SessionTable::new().times(),
+            entered: 0,
             configurations: configurations.clone(),
         };
         let Some(view) = WitnessMachine.checkpoint() else { return };

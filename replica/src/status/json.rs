@@ -176,6 +176,8 @@ structure!(Address, AddressJson, "AddressForm");
 struct ConfigurationForm {
     id: u64,
     finalized: bool,
+    #[serde(skip)]
+    change_slot: Slot,
     #[serde(with = "self")]
     voters: Vec<Member>,
     #[serde(with = "self")]
@@ -274,6 +276,7 @@ mod tests {
         let configuration = Configuration {
             id: 3,
             finalized: true,
+            change_slot: Slot::ZERO,
             voters: vec![member],
             learners: Vec::new(),
             witnesses: Vec::new(),

@@ -85,6 +85,8 @@ pub(super) struct Events {
     has_observers: bool,
     /// Watched prefixes, the latest last.
     prefixes: VecDeque<Bytes>,
+    /// The revision of the last recorded change of a key.
+    revision: u64,
     list: Vec<Event>,
     bytes: usize,
 }
@@ -169,8 +171,13 @@ impl Store {
         }
         let changes_value = !matches!(name, "expire" | "persist");
         if changes_value && self.events.is_watched(key) {
+            // One modification can have two names: `set` and `del` for a deadline in the past.
+            let revision = self.modifications;
+            if std::mem::replace(&mut self.events.revision, revision) == revision {
+                return;
+            }
             let value = self.value(key).map(Bytes::copy_from_slice);
-            let (revision, key) = (self.modifications, Some(Bytes::copy_from_slice(key)));
+            let key = Some(Bytes::copy_from_slice(key));
             self.events.push(Event::Change(Change { revision, key, value }));
         }
     }
@@ -198,6 +205,14 @@ impl Store {
             let change = Change { revision: self.modifications, key: None, value: None };
             self.events.push(Event::Change(change));
         }
+    }
+
+    /// Ends the changes below all watched prefixes.
+    pub(super) fn end_watches(&mut self) {
+        for prefix in std::mem::take(&mut self.events.prefixes) {
+            self.events.push(Event::Unwatch { prefix });
+        }
+        self.events.update_observers();
     }
 
     /// `PUBLISH`.

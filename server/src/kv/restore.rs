@@ -23,7 +23,7 @@ const PART_BYTES: usize = 1 << 20;
 /// Most threads that decode.
 const THREADS_MAX: usize = 8;
 /// Upper bound of the modification count. Versions are sent to clients as `i64`.
-const MODIFICATIONS_MAX: u64 = 1 << 62;
+pub(super) const MODIFICATIONS_MAX: u64 = 1 << 62;
 const TWICE: CheckpointError = Damaged("a key occurs twice");
 /// The longest varint.
 const VARINT_BYTES_MAX: usize = 10;

@@ -11,6 +11,7 @@ use super::frame::take_bytes;
 use super::page::{Entry, NewValue};
 use super::queries::REPLY_TOO_LONG;
 use super::reply::Token;
+use super::restore::MODIFICATIONS_MAX;
 use super::table::{HashKey, Table};
 use bytes::{Bytes, BytesMut};
 use siphasher::sip::SipHasher13;
@@ -287,6 +288,18 @@ impl Store {
         self.modifications
     }
 
+    /// Skips the revisions that another cluster with this history may have used until `now_ms`, and
+    /// ends all watches, so that none resumes across the lost writes.
+    ///
+    /// The next revision is the time in microseconds. A cluster stays below that unless it averages
+    /// a million modifications per second since its start, and unlike a fixed jump the time also
+    /// separates two restores of one backup.
+    pub fn skip_revisions(&mut self, now_ms: u64) {
+        let micros = now_ms.saturating_mul(1_000).min(MODIFICATIONS_MAX / 2);
+        self.modifications = micros.max(self.modifications + 1);
+        self.end_watches();
+    }
+
     /// A digest of all keys, values and deadlines. It does not depend on the order of writes. Reads
     /// the whole state.
     pub fn digest(&self) -> u64 {
@@ -344,7 +357,10 @@ impl Store {
     /// Sets a value and a deadline (0 for none). A deadline in the past removes the key.
     pub(super) fn put_until(&mut self, key: &[u8], value: NewValue<'_>, deadline_ms: u64) {
         if self.is_past(deadline_ms) {
+            // The caller may have taken the key out already. Its removal has a revision anyway.
+            let revision = self.modifications + 1;
             self.remove(key);
+            self.modifications = revision;
             return;
         }
         self.modifications += 1;

@@ -73,6 +73,15 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// The reason, without a prefix.
     fn begin_checkpoint(&self) -> Result<(), String>;
 
+    /// Starts to replace a diverged state by that of a peer (`QUORATE REBUILD`). The status shows
+    /// the outcome.
+    ///
+    /// # Errors
+    /// The reason, without a prefix.
+    fn begin_rebuild(&self) -> Result<(), String> {
+        Err("there is no rebuild without replication".into())
+    }
+
     /// Starts a backup (`QUORATE BACKUP`) and returns its reply in pieces. `server/src/backup.rs`
     /// describes the format.
     ///

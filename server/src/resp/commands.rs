@@ -144,6 +144,7 @@ pub fn subcommands(name: &str) -> &'static [(&'static str, i32)] {
             ("help", 2),
             ("members", 3),
             ("read", 3),
+            ("rebuild", 2),
             ("slot", 2),
             ("status", 2),
             ("transfer", -2),
@@ -298,7 +299,7 @@ const fn control(name: &'static str, arity: i32, keys: [i64; 3], control: Contro
 }
 
 const fn script(name: &'static str, by_sha: bool, is_read_only: bool) -> Spec {
-    let class = (Access::Read, &["noscript", "movablekeys"] as &[_]);
+    let class = (Access::Scripting, &["noscript", "movablekeys"] as &[_]);
     spec(name, -3, class, NO_KEY, Handler::Script(scripts::Form { by_sha, is_read_only }))
 }
 
@@ -377,7 +378,7 @@ static TABLE: &[Spec] = &[
     store("renamenx", 3, REMOVE, TWO_KEYS, arguments::renamenx),
     control("reset", 1, NO_KEY, Control::Reset),
     store("scan", -2, SLOW_READ, NO_KEY, arguments::scan),
-    spec("script", -2, (Access::Read, &["noscript"]), NO_KEY, Handler::Local(Local::Script)),
+    spec("script", -2, (Access::Scripting, &["noscript"]), NO_KEY, Handler::Local(Local::Script)),
     local("select", 2, Local::Select),
     store("set", -3, SLOW_WRITE, ONE_KEY, arguments::set),
     store("setex", 4, SLOW_WRITE, ONE_KEY, arguments::setex),

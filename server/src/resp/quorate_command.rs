@@ -22,6 +22,7 @@ pub(super) fn run<B: Backend>(
             Err(reason) => writer.error(&format!("ERR {reason}")),
         },
         word if is(word, "checkpoint") => answer(backend.begin_checkpoint(), writer),
+        word if is(word, "rebuild") => answer(backend.begin_rebuild(), writer),
         word if is(word, "read") => read(session, args.at(2), writer),
         word if is(word, "transfer") => transfer(args, backend, writer),
         word if is(word, "members") => {

@@ -10,7 +10,7 @@ use super::settings::Settings;
 use super::statistics::Statistics;
 use super::subscriptions::{RequestedChanges, check_context};
 use super::transaction::{Queued, Transaction};
-use super::users::User;
+use super::users::{Access, User};
 use super::writer::{Protocol, Writer};
 use crate::kv::{Args, Command, Items, PackedItems, TRANSACTION_OVERHEAD_BYTES};
 use crate::pubsub::Subscriber;
@@ -223,6 +223,9 @@ impl Session {
         }
         let resolved = resolve(args).and_then(|spec| {
             self.authorize(spec)?;
+            if spec.access == Access::Scripting && !self.settings.allows_scripts {
+                return Err("ERR scripts are turned off at this replica (client.scripts)".into());
+            }
             check_context(self, spec)?;
             Ok(spec)
         });

@@ -29,6 +29,8 @@ pub struct Settings {
     pub idle_timeout: Option<Duration>,
     /// Who may connect, and what each user may do.
     pub users: Arc<Users>,
+    /// Whether any user may run scripts.
+    pub allows_scripts: bool,
     /// The scripts of this replica.
     pub scripts: Arc<Scripts>,
     /// TLS; `None` for plaintext only.
@@ -49,6 +51,7 @@ impl Default for Settings {
             write_timeout: Duration::from_secs(30),
             idle_timeout: None,
             users: Arc::default(),
+            allows_scripts: true,
             scripts: Arc::default(),
             tls: None,
             event_loop: None,

@@ -1,7 +1,8 @@
 //! Users of the client port, with the rules and the file format of Redis' `ACL` commands.
 //!
-//! A user has passwords and the categories `read`, `write`, `pubsub` and `admin`. As in Redis,
-//! every replica has users of its own: distribute the file, or send a change to each replica.
+//! A user has passwords and the categories `read`, `write`, `pubsub`, `scripting` and `admin`.
+//! As in Redis, every replica has users of its own: distribute the file, or send a change to each
+//! replica.
 //!
 //! Unlike Redis, rules cannot name single commands or patterns of keys. Such a rule is an error:
 //! ignoring it would grant more than intended.
@@ -33,15 +34,18 @@ pub enum Access {
     Write,
     /// Sends or receives messages.
     PubSub,
+    /// Runs or loads scripts. Their commands need their own categories, too.
+    Scripting,
     /// Changes or exports the cluster.
     Admin,
 }
 
 /// Categories by their names.
-const CATEGORIES: [(&str, Access); 4] = [
+const CATEGORIES: [(&str, Access); 5] = [
     ("read", Access::Read),
     ("write", Access::Write),
     ("pubsub", Access::PubSub),
+    ("scripting", Access::Scripting),
     ("admin", Access::Admin),
 ];
 
@@ -114,7 +118,9 @@ impl User {
             let named = CATEGORIES.iter().filter(|(name, _)| ["all", name].contains(&category));
             let named: Vec<Access> = named.map(|(_, category)| *category).collect();
             if named.is_empty() {
-                return Err("the categories are all, read, write, pubsub and admin".into());
+                return Err(
+                    "the categories are all, read, write, pubsub, scripting and admin".into()
+                );
             }
             self.categories.retain(|category| !named.contains(category));
             if rule.starts_with('+') {
@@ -159,7 +165,7 @@ impl User {
             return Err(format!("NOPERM {text}").into());
         }
         match access {
-            Access::Read | Access::Write if !self.has_keys => {
+            Access::Read | Access::Write | Access::Scripting if !self.has_keys => {
                 Err("NOPERM No permissions to access a key".into())
             }
             Access::PubSub if !self.has_channels => {

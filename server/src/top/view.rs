@@ -166,6 +166,7 @@ pub(super) mod tests {
             "supported_protocol": 1, "role": if node == 1 { "leader" } else { "follower" },
             "leader": 1, "ballot": "1.1", "commit_slot": slot, "applied_slot": slot,
             "last_slot": slot + 1, "digest": "0", "votes": true, "witness": false,
+            "diverged": false,
             "holds_lease": true, "configuration": null, "medium": "file",
             "durability": "power failure", "unhealthy_reason": "", "waiting_requests": 0,
             "commands_in_flight": 0, "window_bytes": 0, "checkpoints": {}, "batch_commands": {},

@@ -2,7 +2,9 @@
 #![forbid(unsafe_code)]
 
 use clap::Parser;
-use quorate_crash::log::{Flips, LogSubject, flip_every_byte, try_mutants, workload};
+use quorate_crash::log::{
+    Flips, LogSubject, damage_every_file, flip_every_byte, try_mutants, workload,
+};
 use quorate_crash::store::{self, StoreSubject};
 use quorate_crash::{Budget, Statistics, Verdict, explore};
 use std::process::ExitCode;
@@ -29,7 +31,8 @@ struct Arguments {
     /// Also check that the explorer finds each mutant: a suppressed persist, or a wrong order.
     #[arg(long)]
     mutants: bool,
-    /// Instead of crashing, flip one bit of each byte of a log with this many records.
+    /// Instead of crashing, flip one bit of each byte of a log with this many records, and
+    /// damage each of its files as a whole.
     #[arg(long)]
     flips: Option<u64>,
 }
@@ -111,7 +114,10 @@ fn flip_bits(records: u64, only: Option<&str>, jobs: usize) -> ExitCode {
         }
 
         let begin = Instant::now();
-        let flipped = flip_every_byte(&subject, records, jobs);
+        let flipped = damage_every_file(&subject, records).and_then(|cases| {
+            println!("{name}: {cases} files short, missing, exchanged or older");
+            flip_every_byte(&subject, records, jobs)
+        });
         let seconds = begin.elapsed().as_secs_f64();
 
         match flipped {

@@ -49,6 +49,9 @@ impl NameChange {
     }
 }
 
+/// Offset of the watermark in the superblock's file.
+const WATERMARK_OFFSET: usize = 60 << 10;
+
 /// State of a device in the middle of a run.
 #[derive(Clone, Debug)]
 pub struct Disk {
@@ -208,11 +211,20 @@ impl Disk {
         names.find(|(_, found)| **found == area).map_or("", |(name, _)| name)
     }
 
-    /// All units with several possible values after a crash.
+    /// The first unit of the watermark, if `area` has one.
+    ///
+    /// It is never synced. As a volatile unit it would multiply the images of every crash point by
+    /// all its versions, so the images alternate between its oldest and its newest.
+    fn watermark_unit(&self, area: u32) -> Option<u32> {
+        (self.name_of(area) == "superblock").then_some((WATERMARK_OFFSET / self.model.unit) as u32)
+    }
+
+    /// All units with several possible values after a crash, except those of the watermark.
     pub(crate) fn volatile(&self) -> Vec<VolatileUnit> {
         let mut volatile = Vec::new();
         for (area, contents) in &self.areas {
-            for (index, values) in &contents.pending {
+            let end = self.watermark_unit(*area).unwrap_or(u32::MAX);
+            for (index, values) in contents.pending.range(..end) {
                 volatile.push(VolatileUnit {
                     area: *area,
                     index: *index,
@@ -257,6 +269,15 @@ impl Disk {
             }
         }
 
+        if kept.iter().sum::<u32>() % 2 == 1 {
+            for (area, bytes) in &mut areas {
+                let Some(first) = self.watermark_unit(*area) else { continue };
+                for (index, values) in self.areas[area].pending.range(first..) {
+                    put(bytes, *index as usize * self.model.unit, &values[values.len() - 1]);
+                }
+            }
+        }
+
         let mut image = Image { names, areas, next: self.next_area() };
         image.remove_unnamed();
         image
@@ -295,6 +316,16 @@ impl Image {
     pub(crate) fn name_of(&self, area: u32) -> &str {
         let mut names = self.names.iter();
         names.find(|(_, found)| **found == area).map_or("", |(name, _)| name)
+    }
+
+    pub(crate) fn contents(&self, name: &str) -> Option<Arc<Vec<u8>>> {
+        self.areas.get(self.names.get(name)?).cloned()
+    }
+
+    pub(crate) fn with_contents(&self, name: &str, contents: Arc<Vec<u8>>) -> Self {
+        let mut image = self.clone();
+        image.areas.extend(self.names.get(name).map(|area| (*area, contents)));
+        image
     }
 
     /// The image with an area whose creation was interrupted: it has its name, but only its first

@@ -37,7 +37,9 @@ impl Reorder {
             }
 
             let is_behind = self.behind.contains(&label.as_str());
-            if !is_behind && self.adjacent && !matches!(event, Event::Mark(_)) {
+            // A write without a site is never synced, as that of the watermark.
+            let is_unordered = matches!(event, Event::Write { .. }) && label.is_empty();
+            if !is_behind && self.adjacent && !is_unordered && !matches!(event, Event::Mark(_)) {
                 reordered.extend(held.drain(..));
             }
             reordered.push(event.clone());

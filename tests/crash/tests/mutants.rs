@@ -32,6 +32,7 @@ const CALLS: [(&str, &str, usize, &[&str]); 14] = [
             "new superblock, opening",
             "superblock, opening",
             "superblock, bootstrap",
+            "superblock, running",
             "superblock, trimming",
             "superblock, closing",
         ],
@@ -69,6 +70,7 @@ fn every_call_that_makes_something_durable_is_a_site_of_the_explorer() {
 fn long_no_crash_recovers_to_a_wrong_log_and_every_mutant_does() {
     let listed: BTreeSet<_> = CALLS.iter().flat_map(|call| call.3).copied().collect();
     let mut met = BTreeSet::new();
+    let mut wrong = Vec::new();
     for (subject, operations, nest_every) in
         [(LogSubject::PMEM, 200, 256), (LogSubject::FILE, 600, 32)]
     {
@@ -89,9 +91,12 @@ fn long_no_crash_recovers_to_a_wrong_log_and_every_mutant_does() {
 
         for verdict in try_mutants(&subject, &events, budget, &statistics, 2) {
             let (found, harmless) = (verdict.found.is_some(), verdict.harmless.is_some());
-            assert!(found != harmless, "{verdict:?}");
+            if found == harmless {
+                wrong.push(verdict);
+            }
         }
     }
+    assert!(wrong.is_empty(), "{wrong:#?}");
     let unmet: Vec<_> = listed.iter().filter(|site| !met.contains(**site)).collect();
     assert!(unmet.is_empty(), "sites that no run reached: {unmet:?}");
 }

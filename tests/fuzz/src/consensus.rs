@@ -6,7 +6,9 @@ use quorate_consensus::batch::{
     take_item,
 };
 use quorate_consensus::session::{Admission, SessionTable};
-use quorate_consensus::{BootstrapRecord, Configuration, Incarnation, Member, NodeId, Slot};
+use quorate_consensus::{
+    BootstrapRecord, Configuration, Incarnation, Member, NodeId, Origin, Slot,
+};
 
 /// Decodes groups as forwarded by a peer and applies them to a session table.
 pub fn batch_groups(data: &[u8]) {
@@ -116,6 +118,7 @@ pub(crate) fn bootstrap_record_seeds() -> Vec<Vec<u8>> {
         cluster: 5,
         configuration: Configuration::of_voters(1, (1..=count).map(member).collect()),
         recovered_from: (count == 9).then_some(7),
+        origin: (count == 3).then_some(Origin { slot: Slot(9), digest: 5, protocol: 2 }),
     };
     [1, 3, 9].map(|count| of(count).encode().to_vec()).to_vec()
 }

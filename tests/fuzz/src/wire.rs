@@ -2,7 +2,9 @@
 
 use crate::input::overwrite;
 use bytes::{Bytes, BytesMut};
-use quorate_consensus::{Ballot, Entry, Incarnation, Message, NodeId, Run, Slot, Value, ValueKind};
+use quorate_consensus::{
+    Ballot, Entry, Incarnation, Message, NodeId, Origin, Run, Slot, Value, ValueKind,
+};
 use quorate_transport::codec::{ENTRY_OVERHEAD_BYTES, decode, encode, encoded_len};
 
 const PREFIX_BYTES: usize = 12;
@@ -107,12 +109,19 @@ fn messages() -> Vec<Message> {
         Message::Fetch { ballot, first: slot, last: Slot(20) },
         Message::Values { ballot, entries: entries.clone() },
         Message::Behind { ballot, first_available: slot, commit_slot: slot },
+        Message::Copies { entries: entries.clone() },
         Message::CatchUpRequest { first: slot, bytes_max: 1 << 20 },
         Message::CatchUpReply { first: slot, commit_slot: slot, log_first: slot, entries },
         Message::Forward { groups: Bytes::from_static(b"groups") },
         Message::ReadIndex { id: 5 },
         Message::ReadIndexReply { id: 5, slot: Some(slot), newest: Slot(20) },
-        Message::Fresh { incarnation: Incarnation(99) },
+        Message::Fresh {
+            incarnation: Incarnation(99),
+            origin: Some(Origin { slot, digest: 5, protocol: 2 }),
+        },
+        Message::CopyRequest { slot },
+        Message::VoteSeen { incarnation: Incarnation(99), ballot, slot },
+        Message::Digest { slot, digest: 5, confirmed_slot: Slot(3), confirmed_digest: 6 },
         Message::BootstrapRecord { document: Bytes::from_static(b"document") },
         Message::SnapshotRequest {
             at_least: Slot(7),
@@ -126,6 +135,7 @@ fn messages() -> Vec<Message> {
             digest: 5,
             blocks: 3,
             first: 2,
+            ballot,
             bytes: Bytes::from_static(b"a block"),
         },
         Message::Goodbye { to: NodeId(3), reason: Bytes::from_static(b"restarting") },

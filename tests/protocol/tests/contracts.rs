@@ -47,7 +47,7 @@ fn every_contract_is_reached() {
         quorate_tests::script::run_file(&path, false).unwrap();
     }
     for seed in 0..20 {
-        let _ = quorate_tests::script::walk::walk(seed, false);
+        let _ = quorate_tests::script::walk::walk(seed, false, Default::default());
     }
     a_log_is_appended_and_trimmed();
     groups_are_applied_once(&[(1, 1, 3), (1, 2, 4), (7, 1, 1)], &[5, 3, 900]);

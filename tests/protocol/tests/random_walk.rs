@@ -3,6 +3,8 @@
 //! `WALK_SEEDS=20000 cargo test --release -p quorate-tests --test random_walk` runs more seeds.
 //! `WALK_FIRST=n` sets the first seed. `WALK_SEED=n` runs one seed and writes its trace.
 
+use quorate_consensus::trace::Trace;
+use quorate_tests::script::storm::storm;
 use quorate_tests::script::walk::{Walked, walk, walk_with_witnesses};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,8 +16,8 @@ fn variable(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().expect("a number"))
 }
 
-fn walk_or_panic(walk: impl Fn(u64, bool) -> Walked, seed: u64, aloud: bool) -> Walked {
-    catch_unwind(AssertUnwindSafe(|| walk(seed, aloud))).unwrap_or_else(|panic| {
+fn walk_or_panic(walk: impl Fn(u64, bool, Trace) -> Walked, seed: u64, aloud: bool) -> Walked {
+    catch_unwind(AssertUnwindSafe(|| walk(seed, aloud, Trace::default()))).unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().cloned();
         let text = text.or_else(|| panic.downcast_ref::<&str>().map(|text| (*text).to_owned()));
         Walked { wrong: vec![format!("panic: {text:?}")], ..Walked::default() }
@@ -32,7 +34,29 @@ fn random_walks_with_witnesses_stay_safe_and_recover() {
     walk_many(walk_with_witnesses);
 }
 
-fn walk_many(walk: impl Fn(u64, bool) -> Walked + Copy) {
+#[test]
+fn storms_stay_safe() {
+    storms(SEEDS);
+}
+
+#[test]
+#[ignore = "takes half a minute"]
+fn long_storms_stay_safe() {
+    storms(8_000);
+}
+
+fn storms(count: u64) {
+    let alone = variable("WALK_SEED");
+    let mut chosen = 0;
+    for seed in alone.map_or(0..count, |seed| seed..seed + 1) {
+        let walked = walk_or_panic(storm, seed, alone.is_some());
+        assert!(walked.wrong.is_empty(), "WALK_SEED={seed}: {:#?}", walked.wrong);
+        chosen += walked.chosen;
+    }
+    assert!(alone.is_some() || chosen > 10 * count, "only {chosen} slots chosen");
+}
+
+fn walk_many(walk: impl Fn(u64, bool, Trace) -> Walked + Copy) {
     if let Some(seed) = variable("WALK_SEED") {
         let walked = walk_or_panic(walk, seed, true);
         assert!(walked.wrong.is_empty(), "seed {seed}: {:#?}", walked.wrong);

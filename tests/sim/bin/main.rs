@@ -1,12 +1,15 @@
 //! `quorate-sim`: runs seeds, and reports failures with the command that reproduces them.
 
 use clap::Parser;
-use quorate_sim::{Coverage, CoveredBy, Focus, Outcome, Point, Row, RunKind, run_as, shrink};
+use quorate_consensus::trace::Trace;
+use quorate_sim::{
+    Coverage, CoveredBy, Focus, Outcome, Point, Row, RunKind, run_as, run_recorded, shrink,
+};
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Simulate whole clusters on simulated time, network and disks
@@ -19,6 +22,9 @@ struct Arguments {
     /// Print one line per event
     #[arg(long)]
     trace: bool,
+    /// Print the steps of all cores, for `tests/proof/conform.py`
+    #[arg(long, requires = "seed", conflicts_with = "trace")]
+    steps: bool,
     /// Run the seeds from A to B, exclusive (`A..B`), or N new seeds (`fresh:N`)
     #[arg(long)]
     seeds: Option<String>,
@@ -92,6 +98,9 @@ fn try_main(arguments: &Arguments) -> Result<bool, String> {
     };
 
     if let Some(seed) = arguments.seed {
+        if arguments.steps {
+            return print_steps(seed, run_kind);
+        }
         return Ok(one(seed, run_kind, arguments.trace));
     }
 
@@ -174,6 +183,14 @@ fn parse_seeds(text: &str) -> Result<std::ops::Range<u64>, String> {
     let from: u64 = from.parse().map_err(|_| bad())?;
     let to = to.parse().map_err(|_| bad())?;
     if from < to { Ok(from..to) } else { Err(bad()) }
+}
+
+fn print_steps(seed: u64, run_kind: RunKind) -> Result<bool, String> {
+    let steps = Trace::new(Arc::new(|line| println!("{line}")));
+    if !steps.is_on() {
+        return Err("this build records no steps: use `--profile checked`".to_owned());
+    }
+    run_recorded(run_kind, seed, steps).violation.map_or(Ok(true), Err)
 }
 
 fn one(seed: u64, run_kind: RunKind, trace: bool) -> bool {

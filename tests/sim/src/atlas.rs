@@ -87,6 +87,7 @@ impl World {
         let fresh = SimMedium::new(self.shape.profile);
         let replica = &mut self.replicas[node];
         replica.crash_rows = vec![Row::F58];
+        replica.older = SimMedium::new(self.shape.profile);
         replica.medium = fresh;
         replica.disk_replaced = true;
         replica.sent = (Ballot::ZERO, (Ballot::ZERO, Slot::ZERO));
@@ -104,6 +105,7 @@ impl World {
         let known = core.configurations().iter();
         self.replicas[node].known =
             known.map(|(slot, configuration)| (slot, configuration.clone())).collect();
+        self.replicas[node].known_durable = core.durable_slot();
         let open = !core.configurations().latest().finalized
             || core.configurations().latest_slot() > core.commit_slot();
         if core.is_leader() && open {
@@ -159,7 +161,9 @@ impl World {
                 known.any(|(_, known)| known.names(node_id(b)))
             }
             None => {
-                replica.known.iter().any(|(_, known)| known.names(node_id(b)))
+                let mut durable =
+                    replica.known.iter().filter(|(at, _)| *at <= replica.known_durable);
+                durable.any(|(_, known)| known.names(node_id(b)))
                     || replica.known.is_empty() && replica.known_peers(&self.shape).contains(&b)
             }
         }

@@ -1,7 +1,7 @@
 //! The fault catalogue, with counts of the faults that a run injected and of the reactions that it
 //! observed.
 //!
-//! Rows F01 to F118 are those of the project's reliability catalogue, rows FW are kinds of
+//! Rows F01 to F124 are those of the project's reliability catalogue, rows FW are kinds of
 //! one-sided writes, and rows FP are faults of passive followers. Each *simulated* row must be
 //! injected and observed in a run of many seeds (`--covered`). The other rows name the test that
 //! covers them, or the reason why none does.
@@ -175,7 +175,13 @@ rows! {
     F115 Simulated "a message of a newer protocol version",
     F116 Elsewhere("tests of replicas and of the log") "the wrong cluster or directory",
     F117 Elsewhere("tests of the log") "a directory opened twice",
-    F118 Elsewhere("not covered: see the guarantees") "an old backup is restored",
+    F118 Elsewhere("server/tests/process_storage.rs") "a data directory is rolled back",
+    F119 Simulated "a file is cut short",
+    F120 Simulated "a file is missing",
+    F121 Simulated "a file is empty",
+    F122 Simulated "two files are exchanged",
+    F123 Simulated "a file has older contents",
+    F124 Simulated "the logs of all replicas are damaged, in different slots",
     FW1 Simulated "one-sided writes torn at any byte",
     FW8 Simulated "one-sided writes torn at words of eight bytes",
     FW64 Simulated "one-sided writes torn at cache lines",
@@ -360,6 +366,6 @@ mod tests {
     #[test]
     fn the_catalogue_has_all_numbered_faults() {
         let faults = Row::ALL.iter().filter(|row| format!("{row:?}")[1..].parse::<u8>().is_ok());
-        assert_eq!(faults.count(), 118);
+        assert_eq!(faults.count(), 124);
     }
 }

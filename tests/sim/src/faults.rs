@@ -84,6 +84,7 @@ impl World {
                 // A vote was sent only under a leader, so a quorum has the bootstrap record.
                 self.replicas[node].lost_sent_votes |= self.replicas[node].sent.1.1 > Slot::ZERO;
                 self.replicas[node].medium = crate::medium::SimMedium::new(self.shape.profile);
+                self.remember_disk(node);
                 self.replicas[node].disk_replaced = true;
                 self.mark_data_lost(node);
                 self.replicas[node].refused = false;
@@ -99,6 +100,14 @@ impl World {
                 if hit == nodes.len() {
                     self.coverage.inject(Row::F48);
                     self.hit[index] = Some(nodes[0]);
+                }
+            }
+            Fault::RememberDisk { node } => self.remember_disk(node),
+            Fault::DamageFile { node, kind, stop } => self.damage_file(node, kind, stop),
+            Fault::DamageEach => {
+                if self.damage_different_slots() {
+                    self.coverage.inject(Row::F124);
+                    self.hit[index] = Some(0);
                 }
             }
             Fault::CrashRecovering { node, operations, times } => {
@@ -263,7 +272,7 @@ impl World {
 
     /// Marks the disk of `node` as having lost durable data. In a safety run, fewer than a quorum
     /// of disks may.
-    fn mark_data_lost(&mut self, node: usize) {
+    pub(crate) fn mark_data_lost(&mut self, node: usize) {
         self.replicas[node].lost_data = true;
         if self.shape.members.is_some() {
             // `may_lose` has checked this for each configuration.
@@ -401,7 +410,10 @@ impl World {
                     self.restart(node);
                 }
             }
-            Fault::Wipe { node } | Fault::Damage { node, .. } => self.restart(node),
+            Fault::Wipe { node } | Fault::Damage { node, .. } | Fault::DamageFile { node, .. } => {
+                self.restart(node)
+            }
+            Fault::DamageEach => (0..self.shape.nodes).for_each(|node| self.restart(node)),
             Fault::DamageAll { nodes, .. } => {
                 for node in nodes {
                     self.restart(node);
@@ -412,7 +424,7 @@ impl World {
             }
             Fault::CrashRecovering { node, .. } => self.restart(node),
             Fault::Gone { .. } if progressed => self.coverage.observe(Row::F113),
-            Fault::Gone { .. } | Fault::Refuse { .. } => {}
+            Fault::Gone { .. } | Fault::Refuse { .. } | Fault::RememberDisk { .. } => {}
             Fault::FailOnCommit { .. } => {
                 if self.fail_on_commit == Some(index) {
                     self.fail_on_commit = None;
@@ -522,7 +534,7 @@ impl World {
 
     /// Restarts a replica whose log failed, as an operator would.
     pub(crate) fn replace_failed_log(&mut self, node: usize) {
-        let lost_data = self.replicas[node].lost_data;
+        let lost_data = self.replicas[node].lost_data || self.replicas[node].needs_repair;
         let failed = match self.replicas[node].subject() {
             // A replica that is no member, or whose disk lost data, need not vote.
             Some(subject) if self.shape.members.is_none() && !lost_data => !subject.core.votes(),

@@ -51,6 +51,7 @@ mod sessions;
 mod shape;
 mod shrink;
 mod spy;
+mod storage_faults;
 mod transport;
 mod world;
 
@@ -58,5 +59,5 @@ pub use application::Application;
 pub use coverage::{Coverage, CoveredBy, Row};
 pub use focus::Focus;
 pub use quorate_consensus::buggify::Point;
-pub use run::{Outcome, RunKind, run, run_application, run_as, run_disaster};
+pub use run::{Outcome, RunKind, run, run_application, run_as, run_disaster, run_recorded};
 pub use shrink::shrink;

@@ -266,7 +266,9 @@ impl SimMedium {
             let mut contents = lock(areas.get(SUPERBLOCK)?);
             let half = contents.seen.len() / 2;
             let start = if random.chance(500_000) { half } else { 0 };
-            let used = contents.seen[start..start + half].iter().rposition(|byte| *byte != 0)?;
+            // The watermark is at the end of the second half.
+            let copy = &contents.seen[start..start + half / 2];
+            let used = copy.iter().rposition(|byte| *byte != 0)?;
             let byte = start + random.below(used as u64 + 1) as usize;
             Arc::make_mut(&mut contents.seen)[byte] ^= 1 << random.below(8);
             return Some(format!("a bit of byte {byte} of the superblock"));
@@ -326,6 +328,78 @@ impl SimMedium {
     }
 }
 
+/// Faults of whole files.
+impl SimMedium {
+    /// The kernel has written all pages back, as it does within seconds after a process ends.
+    pub(crate) fn write_back(&self) {
+        lock(&self.areas).values().for_each(|contents| lock(contents).unsynced.clear());
+    }
+
+    /// Damages one file, or two. `older` is an earlier state of this disk. Returns a description.
+    pub(crate) fn damage_file(
+        &self,
+        kind: FileDamage,
+        older: &Self,
+        random: &mut Random,
+    ) -> Option<String> {
+        let mut areas = lock(&self.areas);
+        let newest = areas
+            .keys()
+            .rfind(|name| name.starts_with("segment-") && lock(&areas[*name]).used(1 << 12) > 0);
+        let names: Vec<&String> = areas.keys().collect();
+        let any =
+            |random: &mut Random| names.get(random.below(names.len() as u64) as usize).copied();
+        // Only the end of the log has no successor that vouches for it.
+        let name = if random.chance(600_000) { newest } else { any(random) }?.clone();
+        let other = any(random)?.clone();
+
+        let seen = Arc::clone(&lock(&areas[&name]).seen);
+        let file = |seen| Arc::new(Mutex::new(Contents { seen, ..Contents::default() }));
+        let replacement = match kind {
+            FileDamage::Missing => None,
+            FileDamage::Empty => Some(Arc::default()),
+            FileDamage::Short => {
+                let used = lock(&areas[&name]).used(seen.len() as u64);
+                let unit = random.pick(&[1, 512]);
+                let length = random.below(used + 1) / unit * unit;
+                Some(Arc::new(seen[..length as usize].to_vec()))
+            }
+            FileDamage::Exchanged => Some(Arc::clone(&lock(&areas[&other]).seen)),
+            FileDamage::Older => Some(Arc::clone(&lock(lock(&older.areas).get(&name)?).seen)),
+        };
+        if replacement.as_ref() == Some(&seen) {
+            return None;
+        }
+
+        let what = match &replacement {
+            _ if kind == FileDamage::Exchanged => format!("{name} is exchanged with {other}"),
+            Some(bytes) => format!("{name} is {kind:?} ({} bytes)", bytes.len()),
+            None => format!("{name} is missing"),
+        };
+        if kind == FileDamage::Exchanged {
+            areas.insert(other, file(seen));
+        }
+        match replacement {
+            Some(bytes) => areas.insert(name, file(bytes)),
+            None => areas.remove(&name),
+        };
+        Some(what)
+    }
+}
+
+/// Kinds of damage to whole files.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum FileDamage {
+    /// Cut at any byte.
+    Short,
+    Missing,
+    Empty,
+    /// Two files have each other's contents.
+    Exchanged,
+    /// The contents of an earlier time.
+    Older,
+}
+
 /// Whether a file is an installed checkpoint, or a part of one.
 fn is_checkpoint(name: &str) -> bool {
     name.starts_with("checkpoint-") && !name.ends_with(".new")
@@ -333,6 +407,8 @@ fn is_checkpoint(name: &str) -> bool {
 
 /// Operation count that stands for the next change of a file name.
 pub(crate) const AT_A_NAME: u64 = u64::MAX;
+/// Number of unsynced versions of one range that a crash can return to.
+const VERSIONS_MAX: usize = 8;
 /// Size of a cache line.
 const LINE: u64 = 64;
 /// File with the two copies of the superblock.
@@ -379,6 +455,12 @@ impl Contents {
     fn write(&mut self, offset: u64, bytes: &[u8]) {
         let range = offset as usize..offset as usize + bytes.len();
         let old = self.seen[range.clone()].to_vec();
+        // The watermark is rewritten for ever and rarely synced: a few of its versions suffice.
+        if self.unsynced.len() >= VERSIONS_MAX
+            && self.unsynced.iter().all(|was| was.offset == offset && was.old.len() == old.len())
+        {
+            self.unsynced.remove(VERSIONS_MAX / 2);
+        }
         self.unsynced.push(Replaced { offset, old });
         Arc::make_mut(&mut self.seen)[range].copy_from_slice(bytes);
     }
@@ -405,7 +487,7 @@ impl Contents {
 
     /// End of the last byte before `end` that is not zero.
     fn used(&self, end: u64) -> u64 {
-        let seen = &self.seen[..end as usize];
+        let seen = &self.seen[..self.seen.len().min(end as usize)];
         seen.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1)
     }
 }

@@ -2,10 +2,11 @@
 
 use crate::coverage::Row;
 use crate::focus::PARTITION_AT;
-use crate::medium::{AT_A_NAME, Damage, Survival};
+use crate::medium::{AT_A_NAME, Damage, FileDamage, Survival};
 use crate::network::MESSAGE_KINDS;
 use crate::random::Random;
 use crate::shape::{MS, Shape};
+use crate::storage_faults::Stop;
 use quorate_pmem_log::MediumKind;
 
 /// A scheduled fault.
@@ -31,6 +32,12 @@ pub(crate) enum Fault {
     Wipe { node: usize },
     /// A process crashes, and its disk loses durable data.
     Damage { node: usize, kind: Damage },
+    /// The state of a disk is kept, so that a file can return to it.
+    RememberDisk { node: usize },
+    /// A process ends, and a file is damaged as a whole.
+    DamageFile { node: usize, kind: FileDamage, stop: Stop },
+    /// All processes crash, and each log is damaged in other slots.
+    DamageEach,
     /// A process crashes, and then again in each of several recoveries.
     CrashRecovering { node: usize, operations: u64, times: u32 },
     /// A process crashes and stays offline for the rest of the safety phase.
@@ -137,9 +144,38 @@ pub(crate) fn draw(seed: u64, shape: &Shape) -> Vec<Item> {
     let mut items = draw_plain(seed, shape);
     if shape.members.is_some() {
         draw_members(&mut Random::split(seed, 12), shape, &mut items);
-        items.sort_by_key(|item| item.at);
     }
+    if shape.profile.kind != MediumKind::Memory && !shape.lease_storms {
+        draw_storage_faults(&mut Random::split(seed, 31), shape, &mut items);
+    }
+    items.sort_by_key(|item| item.at);
     items
+}
+
+/// Draws damage to whole files of the disks that may fail. If none may, draws damage that every
+/// replica must repair.
+fn draw_storage_faults(random: &mut Random, shape: &Shape, items: &mut Vec<Item>) {
+    use FileDamage::{Empty, Exchanged, Missing, Older, Short};
+    if shape.victims.is_empty() {
+        if shape.members.is_none() && shape.nodes > 1 && random.chance(500_000) {
+            let at = random.between(shape.safety_nanos / 2, shape.safety_nanos);
+            items.push(Item { at, until: at + 20 * MS, fault: Fault::DamageEach });
+        }
+        return;
+    }
+    for _ in 0..random.below(3) {
+        let node = random.pick(&shape.victims);
+        let at = random.between(300 * MS, shape.safety_nanos);
+        let kind = random.pick(&[Short, Missing, Empty, Exchanged, Older]);
+        // A power failure also takes the watermark back: the disk as a whole is then older, which
+        // only a peer can notice (rule A11).
+        let stops = [Stop::Clean, Stop::Crash, Stop::PowerFailure];
+        let stop = random.pick(&stops[..if kind == Older { 2 } else { 3 }]);
+        let before = at.saturating_sub(random.exponential(100 * MS));
+        items.push(Item { at: before, until: at, fault: Fault::RememberDisk { node } });
+        let until = at + MS + random.exponential(100 * MS);
+        items.push(Item { at, until, fault: Fault::DamageFile { node, kind, stop } });
+    }
 }
 
 /// Draws one partition that lasts to the end of the safety phase.
@@ -425,6 +461,8 @@ fn draw_lease_storms(random: &mut Random, shape: &Shape, items: &mut Vec<Item>) 
             items.push(Item { at, until: at + MS, fault });
         };
         match random.below(3) {
+            // A log in memory does not survive a restart.
+            _ if shape.profile.kind == MediumKind::Memory => {}
             0 => (0..shape.nodes)
                 .for_each(|node| bounce(node, at + random.between(MS, shape.lease / 4))),
             1 => {

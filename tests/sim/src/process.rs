@@ -44,6 +44,8 @@ pub(crate) struct Replica {
     pub(crate) index: usize,
     /// The disk as the current or next process sees it.
     pub(crate) medium: Arc<SimMedium>,
+    /// An earlier state of the disk.
+    pub(crate) older: Arc<SimMedium>,
     pub(crate) process: Option<Process>,
     /// Whether the process is paused.
     pub(crate) paused: bool,
@@ -61,6 +63,8 @@ pub(crate) struct Replica {
     pub(crate) sent: (Ballot, (Ballot, Slot)),
     /// Whether its disk was replaced or lost durable data.
     pub(crate) lost_data: bool,
+    /// Whether its log was damaged in slots that every peer holds.
+    pub(crate) needs_repair: bool,
     /// For a crash in the middle of a turn: the unsynced data that survives, and the restart time.
     pub(crate) planned_crash: Option<(crate::medium::Survival, u64)>,
     /// Whether its disk was replaced after it had sent votes.
@@ -93,6 +97,8 @@ pub(crate) struct Replica {
     pub(crate) incarnation: Option<Incarnation>,
     /// Configurations in the log of its last process, by slot.
     pub(crate) known: Vec<(Slot, Configuration)>,
+    /// Those above this slot may be lost with that process.
+    pub(crate) known_durable: Slot,
 }
 
 impl Replica {
@@ -110,7 +116,9 @@ impl Replica {
             clock_jumped: false,
             step_at: u64::MAX,
             sent: (Ballot::ZERO, (Ballot::ZERO, Slot::ZERO)),
+            older: SimMedium::new(shape.profile),
             lost_data: false,
+            needs_repair: false,
             planned_crash: None,
             lost_sent_votes: false,
             lost_votes: false,
@@ -127,6 +135,7 @@ impl Replica {
             contacts: None,
             incarnation: None,
             known: Vec::new(),
+            known_durable: Slot::ZERO,
         }
     }
 
@@ -228,13 +237,12 @@ pub(crate) fn options(
     options.consensus.window_bytes_max = shape.window_bytes_max;
     options.consensus.cache_bytes_max = shape.cache_bytes_max;
 
-    // Some volatile logs are trimmed without checkpoints (rule K8). Not with leases: their faults
-    // restart followers with their logs, which no volatile medium permits.
-    let on_demand =
-        shape.profile.kind == MediumKind::Memory && shape.checkpoints_kept == 1 && shape.lease == 0;
+    // Some volatile logs are trimmed without checkpoints (rule K8).
+    let on_demand = shape.profile.kind == MediumKind::Memory && shape.checkpoints_kept == 1;
     options.checkpoint_log_bytes = u64::from(on_demand);
     options.checkpoint_slots = if on_demand { 0 } else { shape.checkpoint_slots };
     options.checkpoint_interval = Duration::ZERO;
+    options.scrub_interval = Duration::from_millis(200);
     options.checkpoints_kept = shape.checkpoints_kept;
     options.log_tail_bytes = shape.log_tail_bytes;
 

@@ -12,8 +12,8 @@ use crate::shape::MS;
 use crate::spy::Spy;
 use crate::transport::SimTransport;
 use crate::world::{World, WorldEvent};
-use quorate_consensus::{Incarnation, Slot};
-use quorate_pmem_log::{End, Recovered, SyncSteps};
+use quorate_consensus::{Incarnation, Member, Slot};
+use quorate_pmem_log::{End, Identity, Recovered, SyncSteps};
 use quorate_replica::Node;
 use std::sync::{Arc, Mutex};
 
@@ -65,7 +65,7 @@ impl World {
 
         // The process restarted before a planned crash.
         medium.control().cancel_crash();
-        if !self.replicas[node].lost_data {
+        if !self.replicas[node].lost_data && !self.replicas[node].needs_repair {
             let (sent, vote) = self.replicas[node].sent;
             let copy = medium.after_crash(Survival::Everything, &mut Random::new(0));
             let checked = self.checks.recovered(copy, &log, &recovered, sent, vote);
@@ -82,10 +82,11 @@ impl World {
     /// Counts the rows of the last crash as observed, if the disk returned some data.
     fn note_recovery(&mut self, node: usize, recovered: &Recovered) {
         let replica = &mut self.replicas[node];
-        replica.lost_votes = replica.lost_sent_votes || !recovered.promise_intact;
-        replica.damaged = (!recovered.damaged.is_empty()).then_some(replica.sent.1);
+        replica.lost_votes = replica.lost_sent_votes || recovered.lost_by_reboot;
+        // Also if the log has noticed nothing.
+        replica.damaged = (replica.lost_data || replica.needs_repair).then_some(replica.sent.1);
 
-        let damaged = !recovered.damaged.is_empty() || !recovered.promise_intact;
+        let damaged = !recovered.damaged.is_empty();
         if replica.crashes >= 3 && !replica.crash_rows.is_empty() {
             self.coverage.observe(Row::F33);
         }
@@ -93,6 +94,7 @@ impl World {
         for row in std::mem::take(&mut replica.crash_rows) {
             let seen = match row {
                 Row::F47 | Row::F50 | Row::F51 => damaged,
+                Row::F119 | Row::F120 | Row::F121 | Row::F122 | Row::F123 => damaged,
                 // Observed when the checkpoint is read: see `note_checkpoints`.
                 Row::F72 => false,
                 Row::F58 => recovered.last_slot == Slot::ZERO,
@@ -108,6 +110,23 @@ impl World {
             if bytes > 512 {
                 self.coverage.meet(Row::F44);
             }
+        }
+    }
+
+    /// Records the readable entries of a log: the steps of earlier processes that have survived.
+    fn record_disk(&self, log: &quorate_pmem_log::Log, recovered: &Recovered) {
+        if !self.steps.is_on() {
+            return;
+        }
+        let Identity { node, incarnation, .. } = recovered.identity;
+        let steps = self.steps.of(Member { node, incarnation });
+        let mut next = recovered.first_slot;
+        while next <= recovered.last_slot {
+            let mut entries = Vec::new();
+            // A damaged slot is left out.
+            let _ = log.read(next, 1 << 20, &mut entries);
+            entries.iter().for_each(|entry| steps.on_disk(entry));
+            next = entries.last().map_or(next, |entry| entry.slot).next();
         }
     }
 
@@ -132,7 +151,10 @@ impl World {
         let epoch = self.next_epoch();
         let application = self.clients.application.clone().map(Instance::new);
         let machine = SimMachine::new(epoch, Arc::clone(&self.ledger), application);
-        let options = options(&self.replicas[node], &self.shape, self.random.word(), &self.buggify);
+        let mut options =
+            options(&self.replicas[node], &self.shape, self.random.word(), &self.buggify);
+        options.consensus.trace = self.steps.clone();
+        self.record_disk(&log, &recovered);
 
         let restored = recovered.promised;
         let made = Node::new(options, Box::new(transport), log, recovered, Box::new(machine));
@@ -146,6 +168,12 @@ impl World {
                 again.control().set_full(medium.control().is_full());
                 self.replicas[node].medium = again;
                 return self.schedule(self.now + 100 * MS, WorldEvent::Restart(node));
+            }
+            Err(error) if self.replicas[node].lost_data => {
+                self.with_net(|net| net.stop(node));
+                self.log(|| format!("replica {} refuses to start: {error}", node + 1));
+                self.replicas[node].refused = true;
+                return;
             }
             Err(error) => return self.fail(format!("replica {} cannot start: {error}", node + 1)),
         };

@@ -14,6 +14,7 @@ use crate::shape::{MS, Shape};
 use crate::transport::lock;
 use crate::world::World;
 use quorate_consensus::buggify::Point;
+use quorate_consensus::trace::Trace;
 use quorate_consensus::{Ballot, RowFlags};
 use quorate_linearizability::{History, Kv, Limits, Verdict, check};
 use quorate_pmem_log::MediumKind;
@@ -135,6 +136,15 @@ pub fn run_as(run_kind: RunKind, seed: u64, trace: bool) -> Outcome {
     run_plan(seed, shape, plan, trace)
 }
 
+/// Runs `seed`, and records the steps of all cores for `tests/proof/conform.py`.
+#[must_use]
+pub fn run_recorded(run_kind: RunKind, seed: u64, steps: Trace) -> Outcome {
+    let (shape, plan) = run_kind.draw(seed);
+    let mut world = World::new(seed, shape, plan, false);
+    world.steps = steps;
+    run_world(world)
+}
+
 /// Runs `seed`.
 #[must_use]
 pub fn run(seed: u64, trace: bool) -> Outcome {
@@ -183,6 +193,9 @@ fn run_world(mut world: World) -> Outcome {
     }
     if world.violation.is_none() {
         check_the_end(&mut world);
+    }
+    if world.violation.is_none() && world.replicas.iter().all(|replica| replica.needs_repair) {
+        world.coverage.observe(Row::F124);
     }
     finish(seed, faults, world)
 }

@@ -14,6 +14,7 @@ use crate::process::Replica;
 use crate::random::{Random, mix};
 use crate::shape::{MS, Shape};
 use crate::transport::{SharedNet, lock};
+use quorate_consensus::trace::Trace;
 use quorate_consensus::{Ballot, Buggify, Member, RoleName, Slot};
 use quorate_pmem_log::MediumKind;
 use std::cmp::Reverse;
@@ -39,6 +40,8 @@ pub(crate) struct World {
     pub(crate) now: u64,
     /// Number of events so far.
     pub(crate) events: u64,
+    /// Where the cores record their steps.
+    pub(crate) steps: Trace,
     pub(crate) net: SharedNet,
     pub(crate) replicas: Vec<Replica>,
     /// Commands as first applied.
@@ -121,6 +124,7 @@ impl World {
             plan,
             now: 0,
             events: 0,
+            steps: Trace::default(),
             ledger: Arc::default(),
             checks: Checks::default(),
             coverage: Coverage::default(),
@@ -399,12 +403,12 @@ impl World {
         self.hash = mix(self.hash ^ mix(state ^ self.now << 8 ^ node as u64));
 
         let lost_votes = self.replicas[node].lost_votes && core.votes();
-        // A replica has repaired its log when everything that it voted for is committed, or when it
+        // A replica has repaired its log when it holds every slot that it voted for, or when it
         // follows a leader above the ballot of its newest vote.
         let early = self.replicas[node].damaged.filter(|_| core.votes()).is_some_and(|sent| {
             let (ballot, slot) = sent;
             let followed = core.leader_ballot().unwrap_or(Ballot::ZERO).max(core.vote().0);
-            core.commit_slot() < slot && followed <= ballot
+            core.commit_slot().max(core.last_slot()) < slot && followed <= ballot
         });
 
         let dead = self.replicas[node].medium.control().is_dead();
@@ -570,6 +574,7 @@ impl World {
         let replica = &self.replicas[node];
         let Some(process) = &replica.process else { return };
         if replica.lost_data
+            || replica.needs_repair
             || replica.medium.control().is_dead()
             || self.shape.profile.kind == MediumKind::Memory
         {

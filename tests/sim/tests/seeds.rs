@@ -106,7 +106,8 @@ fn loss_of_a_quorum_of_disks_stalls_the_cluster() {
         assert_eq!(outcome.violation, None, "seed {seed}");
         stalled += u64::from(outcome.stalled);
     }
-    assert!(stalled > 20, "{stalled} of 40 disasters left too few voters");
+    // In the others the replicas have repaired each other.
+    assert!(stalled > 10, "{stalled} of 40 disasters left too few voters");
 }
 
 // Rules W1 to W7, together with all faults.

@@ -5,7 +5,9 @@ use super::{
 };
 use crate::integrity::{word32, word64};
 use bytes::Bytes;
-use quorate_consensus::{Ballot, Entry, Incarnation, Message, NodeId, Run, Slot, Value, ValueKind};
+use quorate_consensus::{
+    Ballot, Entry, Incarnation, Message, NodeId, Origin, Run, Slot, Value, ValueKind,
+};
 
 /// Why bytes are not a valid message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -97,6 +99,16 @@ struct Cursor {
 }
 
 impl Cursor {
+    fn origin(&mut self) -> Result<Option<Origin>, DecodeError> {
+        let slot = self.slot()?;
+        let digest = self.u64()?;
+        match u16::try_from(self.u64()?) {
+            Ok(0) if slot == Slot::ZERO && digest == 0 => Ok(None),
+            Ok(protocol) if slot > Slot::ZERO => Ok(Some(Origin { slot, digest, protocol })),
+            _ => Err(DecodeError::Malformed("an invalid origin")),
+        }
+    }
+
     fn message(&mut self, kind: u8) -> Result<Message, DecodeError> {
         Ok(match kind {
             kind::PRE_VOTE => {
@@ -146,7 +158,22 @@ impl Cursor {
                 let newest = self.slot()?;
                 Message::ReadIndexReply { id, slot: some.then_some(slot), newest }
             }
-            kind::FRESH => Message::Fresh { incarnation: Incarnation(self.u64()?) },
+            kind::COPY_REQUEST => Message::CopyRequest { slot: self.slot()? },
+            kind::COPIES => Message::Copies { entries: self.entries()? },
+            kind::VOTE_SEEN => Message::VoteSeen {
+                ballot: self.ballot()?,
+                slot: self.slot()?,
+                incarnation: Incarnation(self.u64()?),
+            },
+            kind::DIGEST => Message::Digest {
+                slot: self.slot()?,
+                digest: self.u64()?,
+                confirmed_slot: self.slot()?,
+                confirmed_digest: self.u64()?,
+            },
+            kind::FRESH => {
+                Message::Fresh { incarnation: Incarnation(self.u64()?), origin: self.origin()? }
+            }
             kind::BOOTSTRAP_RECORD => Message::BootstrapRecord { document: self.rest() },
             kind::GOODBYE => {
                 let to = self.take(2)?;
@@ -165,6 +192,7 @@ impl Cursor {
                 digest: self.u64()?,
                 blocks: self.u64()?,
                 first: self.u64()?,
+                ballot: self.ballot()?,
                 bytes: self.rest(),
             },
             other => return Err(DecodeError::Kind(other)),

@@ -4,7 +4,7 @@ use super::{
     ENTRY_OVERHEAD_BYTES, MAGIC, MESSAGE_BYTES_MAX, PREFIX_BYTES, RUN_BYTES, VERSION, kind,
 };
 use bytes::{BufMut, BytesMut};
-use quorate_consensus::{Ballot, Entry, Message, Run};
+use quorate_consensus::{Ballot, Entry, Message, Origin, Run};
 
 /// The message is too long to be decoded: an error of the caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -59,12 +59,15 @@ pub fn encoded_len(message: &Message) -> usize {
         Message::CatchUpRequest { .. } => 12,
         Message::CatchUpReply { .. } => 28,
         Message::Forward { groups } => groups.len(),
-        Message::ReadIndex { .. } | Message::Fresh { .. } => 8,
+        Message::ReadIndex { .. } | Message::CopyRequest { .. } => 8,
+        Message::Copies { .. } => 4,
+        Message::VoteSeen { .. } => 24,
+        Message::Digest { .. } | Message::Fresh { .. } => 32,
         Message::ReadIndexReply { .. } => 25,
         Message::BootstrapRecord { document } => document.len(),
         Message::Goodbye { reason, .. } => 2 + reason.len(),
         Message::SnapshotRequest { .. } => 36,
-        Message::SnapshotReply { bytes, .. } => 32 + bytes.len(),
+        Message::SnapshotReply { bytes, .. } => 40 + bytes.len(),
     };
 
     let entry_bytes = |entry: &Entry| ENTRY_OVERHEAD_BYTES + entry.value.bytes.len();
@@ -92,12 +95,18 @@ fn kind_of(message: &Message) -> u8 {
         Message::Goodbye { .. } => kind::GOODBYE,
         Message::SnapshotRequest { .. } => kind::SNAPSHOT_REQUEST,
         Message::SnapshotReply { .. } => kind::SNAPSHOT_REPLY,
+        Message::CopyRequest { .. } => kind::COPY_REQUEST,
+        Message::Copies { .. } => kind::COPIES,
+        Message::VoteSeen { .. } => kind::VOTE_SEEN,
+        Message::Digest { .. } => kind::DIGEST,
     }
 }
 
 fn entries_of(message: &Message) -> &[Entry] {
     match message {
-        Message::Values { entries, .. } | Message::CatchUpReply { entries, .. } => entries,
+        Message::Values { entries, .. }
+        | Message::CatchUpReply { entries, .. }
+        | Message::Copies { entries } => entries,
         _ => &[],
     }
 }
@@ -144,7 +153,24 @@ fn put_fixed(message: &Message, into: &mut BytesMut) {
             into.put_u64_le(slot.unwrap_or_default().0);
             into.put_u64_le(newest.0);
         }
-        Message::Fresh { incarnation } => into.put_u64_le(incarnation.0),
+        Message::CopyRequest { slot } => into.put_u64_le(slot.0),
+        Message::Copies { entries } => put_table(into, entries),
+        Message::VoteSeen { incarnation, ballot, slot } => {
+            put(into, *ballot, &[slot.0, incarnation.0]);
+        }
+        Message::Digest { slot, digest, confirmed_slot, confirmed_digest } => {
+            for word in [slot.0, *digest, confirmed_slot.0, *confirmed_digest] {
+                into.put_u64_le(word);
+            }
+        }
+        Message::Fresh { incarnation, origin } => {
+            // Slot 0 stands for an empty directory.
+            let words = |origin: Origin| [origin.slot.0, origin.digest, origin.protocol.into()];
+            into.put_u64_le(incarnation.0);
+            for word in origin.map_or([0; 3], words) {
+                into.put_u64_le(word);
+            }
+        }
         Message::BootstrapRecord { document } => into.put_slice(document),
         Message::SnapshotRequest { at_least, slot, digest, first, bytes_max } => {
             for word in [at_least.0, slot.0, *digest, *first] {
@@ -152,8 +178,8 @@ fn put_fixed(message: &Message, into: &mut BytesMut) {
             }
             into.put_u32_le(*bytes_max);
         }
-        Message::SnapshotReply { slot, digest, blocks, first, bytes } => {
-            for word in [slot.0, *digest, *blocks, *first] {
+        Message::SnapshotReply { slot, digest, blocks, first, ballot, bytes } => {
+            for word in [slot.0, *digest, *blocks, *first, ballot.pack()] {
                 into.put_u64_le(word);
             }
             into.put_slice(bytes);

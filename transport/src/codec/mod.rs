@@ -28,7 +28,7 @@ pub const ENTRY_OVERHEAD_BYTES: usize = 28;
 pub const MESSAGE_OVERHEAD_BYTES: usize = 64;
 
 const MAGIC: [u8; 2] = *b"QM";
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 const PREFIX_BYTES: usize = 12;
 const RUN_BYTES: usize = 24;
 
@@ -52,6 +52,10 @@ mod kind {
     pub(super) const GOODBYE: u8 = 16;
     pub(super) const SNAPSHOT_REQUEST: u8 = 17;
     pub(super) const SNAPSHOT_REPLY: u8 = 18;
+    pub(super) const COPY_REQUEST: u8 = 19;
+    pub(super) const COPIES: u8 = 20;
+    pub(super) const VOTE_SEEN: u8 = 21;
+    pub(super) const DIGEST: u8 = 22;
     pub(super) const LEAD: u8 = 32;
 }
 

@@ -1,7 +1,9 @@
 use super::*;
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
-use quorate_consensus::{Ballot, Entry, Incarnation, Message, NodeId, Run, Slot, Value, ValueKind};
+use quorate_consensus::{
+    Ballot, Entry, Incarnation, Message, NodeId, Origin, Run, Slot, Value, ValueKind,
+};
 
 fn ballots() -> impl Strategy<Value = Ballot> {
     (0..=Ballot::ROUND_MAX, any::<u16>())
@@ -86,7 +88,16 @@ fn messages() -> impl Strategy<Value = Message> {
         any::<u64>().prop_map(|id| Message::ReadIndex { id }),
         (any::<u64>(), prop::option::of(slots()), slots())
             .prop_map(|(id, slot, newest)| Message::ReadIndexReply { id, slot, newest }),
-        any::<u64>().prop_map(|word| Message::Fresh { incarnation: Incarnation(word) }),
+        (any::<u64>(), prop::option::of((1..u64::MAX >> 2, any::<u64>(), 1..9_u16))).prop_map(
+            |(word, origin)| Message::Fresh {
+                incarnation: Incarnation(word),
+                origin: origin.map(|(slot, digest, protocol)| Origin {
+                    slot: Slot(slot),
+                    digest,
+                    protocol
+                }),
+            }
+        ),
         blobs().prop_map(|document| Message::BootstrapRecord { document }),
         (any::<u16>(), blobs())
             .prop_map(|(to, reason)| Message::Goodbye { to: NodeId(to), reason }),
@@ -98,14 +109,27 @@ fn messages() -> impl Strategy<Value = Message> {
                 Message::SnapshotRequest { at_least, slot, digest, first, bytes_max }
             }
         ),
-        (slots(), any::<u64>(), any::<u64>(), any::<u64>(), blobs()).prop_map(
-            |(slot, digest, blocks, first, bytes)| {
-                Message::SnapshotReply { slot, digest, blocks, first, bytes }
+        (slots(), any::<u64>(), any::<u64>(), any::<u64>(), ballots(), blobs()).prop_map(
+            |(slot, digest, blocks, first, ballot, bytes)| {
+                Message::SnapshotReply { slot, digest, blocks, first, ballot, bytes }
             }
         ),
     ];
 
-    prop_oneof![elections, others, snapshots]
+    let repairs = prop_oneof![
+        slots().prop_map(|slot| Message::CopyRequest { slot }),
+        entries().prop_map(|entries| Message::Copies { entries }),
+        (any::<u64>(), ballots(), slots()).prop_map(|(word, ballot, slot)| {
+            Message::VoteSeen { incarnation: Incarnation(word), ballot, slot }
+        }),
+        (slots(), any::<u64>(), slots(), any::<u64>()).prop_map(
+            |(slot, digest, confirmed_slot, confirmed_digest)| {
+                Message::Digest { slot, digest, confirmed_slot, confirmed_digest }
+            }
+        ),
+    ];
+
+    prop_oneof![elections, others, snapshots, repairs]
 }
 
 fn encoded(message: &Message) -> Bytes {

@@ -20,11 +20,12 @@ const COPY: &str = "target/mutations";
 const VARIABLE: &str = "QUORATE_MUTATION";
 
 /// Suites, with the package and the program of each.
-const SUITES: [(&str, &str, &str); 5] = [
+const SUITES: [(&str, &str, &str); 6] = [
     ("contracts", "quorate-tests", "contracts"),
     ("scripts", "quorate-tests", "scripts"),
     ("walks", "quorate-tests", "random_walk"),
     ("sim", "quorate-sim", "quorate-sim"),
+    ("conform", "quorate-tests", "steps"),
     ("model", "quorate-model", "quorate-model"),
 ];
 
@@ -180,7 +181,7 @@ fn build() -> Result<BTreeMap<&'static str, PathBuf>, String> {
     for package in ["quorate-tests", "quorate-sim", "quorate-model"] {
         build.args(["-p", package]);
     }
-    for (_, _, test) in SUITES.iter().filter(|(_, package, _)| *package == "quorate-tests") {
+    for test in ["contracts", "scripts", "random_walk"] {
         build.args(["--test", test]);
     }
     let printed = output(&mut build)?;
@@ -205,8 +206,15 @@ impl Suites {
     /// Checks that `command` fails with the mutation `name` and passes without it. Returns the
     /// failure, or the reason why the mutation was not detected.
     fn detects(&self, command: &str, name: &str) -> Result<String, String> {
-        let (suite, options) = suite(command).ok_or("unknown suite")?;
-        let program = &self.programs[suite];
+        let (suite, mut options) = suite(command).ok_or("unknown suite")?;
+        let mut program = self.programs[suite].as_path();
+        let replay = root().join("tests/proof/conform.py");
+        if suite == "conform" {
+            // Random runs only: a script finds the fault for which it was written.
+            let directory = program.parent().and_then(Path::to_str).ok_or("no directory")?;
+            options.extend(["--no-scripts", "--fail-fast", "--programs", directory]);
+            program = &replay;
+        }
         if suite == "sim" {
             return simulate(program, &options, name);
         }
@@ -289,8 +297,11 @@ fn fails(
     })
 }
 
-/// The first script, or else the first test or the last line, that reports a failure.
+/// The first rejection of the model, script or test, or else the last line, that reports a failure.
 fn what_failed(printed: &str) -> String {
+    if let Some(rejection) = printed.lines().find_map(|line| line.strip_prefix("REFUSED: ")) {
+        return rejection.to_owned();
+    }
     let words = printed.split(|character: char| character.is_whitespace() || character == ':');
     let mut scripts = words.filter(|word| word.ends_with(".script"));
     if let Some(script) = scripts.next().and_then(|path| path.rsplit('/').next()) {

@@ -115,8 +115,15 @@ impl Interpreter {
             let execute = scope.create_function_mut(|lua, command: Table| {
                 buffer.clear();
                 let mut args = OwnedArgs::default();
+                let mut bytes = 0;
                 for index in 1..=command.raw_len() {
-                    args.push(&command.raw_get::<LuaString>(index)?.as_bytes());
+                    // Lua counts a string once, however often a table contains it.
+                    let argument = command.raw_get::<LuaString>(index)?;
+                    bytes += argument.as_bytes().len();
+                    if bytes > MEMORY_BYTES_MAX {
+                        return Err(Error::runtime("the arguments of a command exceed 64 MiB"));
+                    }
+                    args.push(&argument.as_bytes());
                 }
                 execute(args.args(), &mut buffer);
                 decode(lua, &mut &buffer[..])

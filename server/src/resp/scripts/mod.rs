@@ -241,7 +241,7 @@ impl Call {
         if let Some(failure) = workspace.failure {
             return Err(failure);
         }
-        Ok(match result {
+        Ok(match workspace.incomplete.map_or(result, Err) {
             Ok(()) => Run { reply, watches: workspace.watches, writes: workspace.writes },
             // Nothing of this script is executed.
             Err(text) => {

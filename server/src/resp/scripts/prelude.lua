@@ -34,18 +34,27 @@ function table.insert(list, ...)
     check_writable(list)
     if select('#', ...) == 2 then
         local position = tonumber((...))
-        if not position or position < 1 or position >= 2 ^ 31 then
+        if not (position and position >= 1 and position < 2 ^ 31) then
             error("bad argument #2 to 'insert' (position out of bounds)", 2)
         end
     end
     return raw_insert(list, ...)
 end
 
-local UNPACKED_MAX = 7900
+local UNPACKED_MAX, INDEX_MAX = 7900, 2 ^ 30
+
+-- The C function cuts its indexes to 32 bits and subtracts them without a check. So they must be in
+-- a range in which both have the values that are checked here. NaN is in no range.
+local function is_index(number)
+    return number ~= nil and number > -INDEX_MAX and number < INDEX_MAX
+end
 
 local function checked_unpack(list, first, last)
     first, last = tonumber(first or 1), tonumber(last or #list)
-    if first and last and last - first >= UNPACKED_MAX then
+    if not (is_index(first) and is_index(last)) then
+        error("bad argument to 'unpack' (index out of bounds)", 2)
+    end
+    if last - first >= UNPACKED_MAX then
         error('too many results to unpack', 2)
     end
     return raw_unpack(list, first, last)

@@ -79,6 +79,9 @@ pub(super) struct Workspace<'a, B> {
     pub(super) writes: PackedItems,
     /// Why the script cannot be committed.
     pub(super) failure: Option<SubmitError>,
+    /// Why keys could not be copied. The script then fails as a whole, even if it catches the
+    /// error: these keys would look absent, and are not watched.
+    pub(super) incomplete: Option<ErrorText>,
 }
 
 impl<'a, B: Backend> Workspace<'a, B> {
@@ -92,6 +95,7 @@ impl<'a, B: Backend> Workspace<'a, B> {
             watches: PackedItems::default(),
             writes: PackedItems::default(),
             failure: None,
+            incomplete: None,
         }
     }
 
@@ -130,11 +134,9 @@ impl<'a, B: Backend> Workspace<'a, B> {
 
         let mut encoded = BytesMut::new();
         command.encode(&mut encoded);
-        // A key that was taken out and not put back counts only for the length.
-        let state = |store: &Store| (store.modifications(), store.len());
-        let before = state(&self.store);
+        let before = self.store.modifications();
         self.store.apply(self.time_ms, &encoded, reply);
-        if state(&self.store) != before {
+        if self.store.modifications() != before {
             self.writes.push(|out| without_old_value(command, args).encode(out));
             self.check_size();
         }
@@ -162,6 +164,13 @@ impl<'a, B: Backend> Workspace<'a, B> {
         &mut self,
         keys: impl Iterator<Item = &'k [u8]>,
     ) -> Result<(), ErrorText> {
+        if self.incomplete.is_none() {
+            self.incomplete = self.copy(keys).err();
+        }
+        self.incomplete.clone().map_or(Ok(()), Err)
+    }
+
+    fn copy<'k>(&mut self, keys: impl Iterator<Item = &'k [u8]>) -> Result<(), ErrorText> {
         let mut missing = Vec::new();
         let mut list = PackedItems::default();
         for key in keys {

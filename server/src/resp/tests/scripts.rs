@@ -100,7 +100,10 @@ async fn errors_name_their_cause_and_keep_earlier_writes() {
         ("return redis.call()", "-ERR Please specify at least one argument"),
         ("return redis.call('get', {})", "-ERR Lua redis lib command arguments must be"),
         ("return loadstring('return 1')", "-ERR user_script:1: attempt to call global"),
-        ("return {unpack({}, -2147483648, 2147483647)}", "-ERR user_script:1: too many results"),
+        ("return {unpack({}, 1, 100000)}", "-ERR user_script:1: too many results"),
+        ("return unpack({}, 2^32, 2^31 - 1)", "-ERR bad argument to 'unpack'"),
+        ("return unpack({}, 0/0, 2^31 - 1)", "-ERR bad argument to 'unpack'"),
+        ("return unpack({}, 0, -2^31 - 1)", "-ERR bad argument to 'unpack'"),
         (
             "local r = ('a'):rep(2000):find(('a?'):rep(2000))",
             "-ERR user_script:1: pattern too long",
@@ -176,13 +179,52 @@ async fn scripts_do_not_affect_each_other() {
 async fn scripts_have_the_permissions_of_their_user() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let file = directory.path().join("users");
-    std::fs::write(&file, "user default on nopass ~* +@read\n").expect("writable");
+    std::fs::write(
+        &file,
+        "user default on nopass ~* +@read +@scripting\nuser reader on >word ~* +@read\n",
+    )
+    .expect("writable");
     let users = Arc::new(Users::open(&file).expect("valid rules"));
     let settings = Settings { users, ..Settings::default() };
     let mut c = Client::connect_with(&Single::new(1), settings, 1 << 20);
     eval(&mut c, "return redis.call('exists', 'a')", "0", ":0\r\n").await;
     let denied = "-NOPERM User default has no permissions to run the 'set' command\r\n";
     eval(&mut c, "return redis.call('set', 'a', 1)", "0", denied).await;
+    c.check("AUTH reader word", "+OK\r\n").await;
+    let denied = "-NOPERM User reader has no permissions to run the 'eval_ro' command\r\n";
+    call(&mut c, &["EVAL_RO", "return 1", "0"], denied).await;
+}
+
+#[tokio::test]
+async fn a_repeated_argument_counts_each_time() {
+    let mut c = Client::connect(&Single::new(1));
+    let script = "local s, t = string.rep('x', 8e6), {} for i = 1, 20 do t[i] = s end \
+                  local ok, error = pcall(redis.call, 'mget', unpack(t)) \
+                  return string.find(tostring(error), 'arguments of a command') and 1";
+    eval(&mut c, script, "0", ":1\r\n").await;
+}
+
+#[tokio::test]
+async fn scripts_can_be_turned_off() {
+    let settings = Settings { allows_scripts: false, ..Settings::default() };
+    let mut c = Client::connect_with(&Single::new(1), settings, 1 << 20);
+    let refused = "-ERR scripts are turned off at this replica (client.scripts)\r\n";
+    eval(&mut c, "return 1", "0", refused).await;
+    call(&mut c, &["SCRIPT", "LOAD", "return 1"], refused).await;
+}
+
+#[tokio::test]
+async fn a_script_that_could_not_read_a_key_does_not_find_it_absent() {
+    let backend = Single::new(1);
+    let mut c = Client::connect(&backend);
+    for key in 0..9 {
+        c.check(&format!("SETRANGE {key} 8000000 x"), ":8000001\r\n").await;
+    }
+    c.check("SET balance 100", "+OK\r\n").await;
+    let script = "redis.pcall('mget', 'balance', unpack(ARGV)) \
+                  return redis.call('set', 'balance', (redis.call('get', 'balance') or 0) + 1)";
+    eval(&mut c, script, "0 0 1 2 3 4 5 6 7 8", "-ERR ").await;
+    Client::connect(&backend).check("GET balance", "$3\r\n100\r\n").await;
 }
 
 #[tokio::test]

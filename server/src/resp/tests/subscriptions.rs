@@ -248,6 +248,24 @@ async fn changes_below_a_prefix_are_complete_after_a_reconnect() {
 }
 
 #[tokio::test]
+async fn a_removal_by_a_past_deadline_has_its_own_revision() {
+    for (command, reply) in
+        [("EXPIRE a 0", ":1\r\n"), ("GETEX a PXAT 1", "$1\r\n1\r\n"), ("SET a 2 PXAT 1", "+OK\r\n")]
+    {
+        let backend = Single::new(1_000);
+        let (mut c, mut watcher) = (Client::connect(&backend), Client::connect(&backend));
+        watcher.send(b"QUORATE WATCH a\r\n").await;
+        watcher.expect(":0\r\n").await;
+        c.check("SET a 1", "+OK\r\n").await;
+        c.check(command, reply).await;
+        c.check("SET a 3", "+OK\r\n").await;
+        let changes =
+            change(1, "a", Some("1")) + &change(2, "a", None) + &change(3, "a", Some("3"));
+        watcher.expect(&changes).await;
+    }
+}
+
+#[tokio::test]
 async fn missing_changes_are_an_error() {
     let backend = Single::new(1);
     let mut c = Client::connect(&backend);

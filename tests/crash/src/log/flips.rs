@@ -1,4 +1,5 @@
-//! Bit flips in every byte of a log: each must be detected or harmless.
+//! Bit flips in every byte of a log, and damage to each of its files as a whole: each must be
+//! detected or harmless.
 
 use super::LogSubject;
 use super::run::{entry, options};
@@ -6,7 +7,7 @@ use crate::disk::Image;
 use crate::explore::{Subject, medium};
 use crate::recorder::Recorder;
 use quorate_consensus::{Ballot, Entry, Incarnation, NodeId, Slot};
-use quorate_pmem_log::{Log, Lsn, OpenError, Record, SyncSteps};
+use quorate_pmem_log::{Log, Lsn, OpenError, Record, Recovered, SyncSteps};
 use std::sync::Mutex;
 
 const FRESH: Incarnation = Incarnation(0xfeed_beef_0bad_cafe);
@@ -30,7 +31,8 @@ pub struct Flips {
 /// # Errors
 /// The first flip after which the log returned wrong data, or lost an entry without reporting it.
 pub fn flip_every_byte(subject: &LogSubject, records: u64, jobs: usize) -> Result<Flips, String> {
-    let (image, entries) = write_log(subject, records).map_err(|error| format!("{error}"))?;
+    let Written { closed: image, entries, .. } =
+        write_log(subject, records).map_err(|error| format!("{error}"))?;
     let positions: Vec<(u32, usize)> = image
         .areas
         .iter()
@@ -66,13 +68,71 @@ pub fn flip_every_byte(subject: &LogSubject, records: u64, jobs: usize) -> Resul
     sum.into_inner().map_err(|_| "a thread panicked".to_owned())
 }
 
-fn write_log(subject: &LogSubject, records: u64) -> Result<(Image, Vec<Entry>), OpenError> {
+/// Writes `records` entries in batches. Then makes each file short, empty, missing, older, or
+/// exchanges it with another one, after a crash of the process and after a clean stop. Returns the
+/// number of these cases.
+///
+/// # Errors
+/// The first case in which the log returned wrong data, or lost an entry without reporting it.
+pub fn damage_every_file(subject: &LogSubject, records: u64) -> Result<u64, String> {
+    let written = write_log(subject, records).map_err(|error| format!("{error}"))?;
+    let mut cases = 0;
+    for (stop, image) in [("crash", &written.crashed), ("clean stop", &written.closed)] {
+        for name in image.names.keys() {
+            for (how, damaged) in variants(image, name, &written.earlier) {
+                cases += 1;
+                let wrong = |what| format!("{name} is {how} after a {stop}: {what}");
+                match open(subject, damaged) {
+                    Ok((log, recovered)) => {
+                        check(&log, &recovered, &written.entries).map_err(wrong)?
+                    }
+                    // Without its superblock a log does not open, which loses nothing silently.
+                    Err(_) if name == "superblock" || how.contains("superblock") => {}
+                    Err(error) => return Err(wrong(error)),
+                }
+            }
+        }
+    }
+    Ok(cases)
+}
+
+fn variants(image: &Image, name: &str, earlier: &[Image]) -> Vec<(String, Image)> {
+    let bytes = image.contents(name).unwrap_or_default();
+    let mut missing = image.clone();
+    missing.names.remove(name);
+    let mut variants = vec![("missing".to_owned(), missing)];
+    // The step is prime, so that the cuts fall on all parts of a record.
+    let cuts = (0..bytes.len()).step_by(61).chain((0..bytes.len()).step_by(512));
+    variants.extend(cuts.map(|length| (format!("cut at {length}"), image.truncated(name, length))));
+    for (batch, older) in earlier.iter().enumerate() {
+        let older = older.contents(name).map(|older| image.with_contents(name, older));
+        variants.extend(older.map(|image| (format!("as after batch {batch}"), image)));
+    }
+    for other in image.names.keys().filter(|other| other.as_str() > name) {
+        let theirs = image.contents(other).unwrap_or_default();
+        let exchanged = image.with_contents(name, theirs).with_contents(other, bytes.clone());
+        variants.push((format!("exchanged with {other}"), exchanged));
+    }
+    variants
+}
+
+/// The files of a log at several times, and its entries.
+struct Written {
+    /// After each batch but the last.
+    earlier: Vec<Image>,
+    crashed: Image,
+    closed: Image,
+    entries: Vec<Entry>,
+}
+
+fn write_log(subject: &LogSubject, records: u64) -> Result<Written, OpenError> {
     let recorder = Recorder::<()>::new(subject.profile(), Image::default(), false);
     let steps = SyncSteps::default();
     let (mut log, _) = Log::open_stepped(medium(&recorder), &options(subject), FRESH, &steps)?;
     let ballot = Ballot { round: 1, node: NodeId(3) };
 
     let mut entries = Vec::new();
+    let mut earlier = Vec::new();
 
     let mut write = || {
         log.append(&Record::Promise(ballot), Slot::ZERO)?;
@@ -83,14 +143,16 @@ fn write_log(subject: &LogSubject, records: u64) -> Result<(Image, Vec<Entry>), 
             // Batches of this size fill a page well, which leaves less padding to flip.
             if slot % 30 == 0 {
                 log.wait_durable(Lsn(u64::MAX))?;
+                earlier.push(recorder.image());
             }
         }
         log.wait_durable(Lsn(u64::MAX))
     };
 
     write().unwrap_or_else(|error| panic!("unexpected error: {error}"));
+    let crashed = recorder.image();
     drop(log);
-    Ok((recorder.image(), entries))
+    Ok(Written { earlier, crashed, closed: recorder.image(), entries })
 }
 
 fn flip(
@@ -105,13 +167,24 @@ fn flip(
     let image = image.flipped(area, offset, 1 << ((offset * 5 + offset / 8) % 8));
     let name = image.name_of(area).to_owned();
     let wrong = |what: String| format!("{name}, byte {offset}: {what}");
-    let steps = SyncSteps::default();
-    let recorder = Recorder::<()>::new(subject.profile(), image, false);
+    let (log, recovered) = open(subject, image).map_err(wrong)?;
+    check(&log, &recovered, entries).map_err(wrong)?;
+    match (recovered.damaged.is_empty(), name.starts_with("superblock")) {
+        (false, _) => flips.damage += 1,
+        (true, true) => flips.survived += 1,
+        (true, false) => flips.unused += 1,
+    }
+    Ok(())
+}
 
-    let opened = Log::open_stepped(medium(&recorder), &options(subject), FRESH, &steps);
-    let (log, recovered) =
-        opened.map_err(|error| wrong(format!("the log does not open: {error}")))?;
-    let missing = check_entries(&log, entries).map_err(wrong)?;
+fn open(subject: &LogSubject, image: Image) -> Result<(Log, Recovered), String> {
+    let recorder = Recorder::<()>::new(subject.profile(), image, false);
+    Log::open_stepped(medium(&recorder), &options(subject), FRESH, &SyncSteps::default())
+        .map_err(|error| format!("the log does not open: {error}"))
+}
+
+fn check(log: &Log, recovered: &Recovered, entries: &[Entry]) -> Result<(), String> {
+    let missing = check_entries(log, entries)?;
 
     // Missing entries must be reported as damaged. If the damage is inexact, it may have hidden
     // entries of higher slots too.
@@ -122,16 +195,13 @@ fn flip(
         })
     };
     if let Some(silent) = missing.iter().find(|slot| !is_reported(slot)) {
-        return Err(wrong(format!("slot {silent} is missing but not reported: {recovered:?}")));
+        return Err(format!("slot {silent} is missing but not reported: {recovered:?}"));
     }
-    if recovered.promised.round != 1 && recovered.promise_intact {
-        return Err(wrong("the promise is lost but not reported".to_owned()));
+    if recovered.last_slot.0 < entries.len() as u64 && !recovered.end_lost {
+        return Err(format!("the end is lost but not reported: {recovered:?}"));
     }
-
-    match (recovered.damaged.is_empty(), name.starts_with("superblock")) {
-        (false, _) => flips.damage += 1,
-        (true, true) => flips.survived += 1,
-        (true, false) => flips.unused += 1,
+    if recovered.promised.round != 1 {
+        return Err("the promise is lost".to_owned());
     }
     Ok(())
 }
@@ -163,4 +233,14 @@ fn check_entries(log: &Log, entries: &[Entry]) -> Result<Vec<Slot>, String> {
         return Err("the log has an entry that was never written".to_owned());
     }
     Ok(missing)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_damaged_file_loses_an_entry_silently() {
+        assert!(damage_every_file(&LogSubject::FILE, 100).unwrap() > 1_000);
+    }
 }

@@ -6,7 +6,7 @@ mod mutants;
 mod run;
 mod sites;
 
-pub use flips::{Flips, flip_every_byte};
+pub use flips::{Flips, damage_every_file, flip_every_byte};
 pub use model::{Mark, Model, Phase};
 pub use mutants::{HARMLESS, REDUNDANT, REORDERS, try_mutants};
 pub use run::{Workload, workload};

@@ -197,7 +197,7 @@ impl Model {
 
     /// Checks a recovered log.
     pub(super) fn check(&self, recovered: &Recovered, log: &Log) -> Result<Matched, String> {
-        if !recovered.damaged.is_empty() || !recovered.promise_intact {
+        if !recovered.damaged.is_empty() || recovered.end_lost {
             let damaged = &recovered.damaged;
             return Err(format!("the recovery reports a crash as damage: {damaged:?}"));
         }

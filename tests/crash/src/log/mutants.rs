@@ -90,6 +90,10 @@ pub fn try_mutants(
         if model.open_persists && REDUNDANT.contains(&site) {
             return Some("opening the area persists the same bytes");
         }
+        // With smaller units, both copies could be torn.
+        if model.unit >= 512 && site == "superblock, running" {
+            return Some("only damage needs the promise and the newest segment in the superblock");
+        }
         HARMLESS.iter().find(|(harmless, _)| *harmless == site).map(|(_, why)| *why)
     };
 

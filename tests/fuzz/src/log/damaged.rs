@@ -62,7 +62,7 @@ impl Undamaged {
         let medium = FuzzMedium::new(written.profile, &written.image);
         let (log, recovered) = open(&medium).expect("an undamaged log opens");
         assert!(recovered.damaged.is_empty(), "unexpected damage: {:?}", recovered.damaged);
-        assert_eq!((recovered.promised, recovered.promise_intact), (written.promised, true));
+        assert_eq!((recovered.promised, recovered.end_lost), (written.promised, false));
         assert_eq!(recovered.commit_slot, written.commit);
         let mut newest = Vec::new();
         for slot in (recovered.first_slot.0..=recovered.last_slot.0).map(Slot) {
@@ -148,7 +148,8 @@ fn check_recovered(
     let durable_below = durable_position(image);
     let durable = before.headers.iter().filter(|h| h.position + h.length as u64 <= durable_below);
     let promised = durable.map(|header| header.promised).max().unwrap_or(Ballot::ZERO);
-    if recovered.promise_intact {
+    // An older superblock and a lost end together can lose a promise.
+    if !recovered.end_lost {
         assert!(recovered.promised >= promised, "lost promise: {promised}, {recovered:?}");
     }
 
@@ -236,9 +237,15 @@ fn check_reuse(
     assert_eq!(read(&log, entry.slot).ok().flatten().as_ref(), Some(&entry));
 
     for (slot, known) in slots.iter().filter(|(slot, _)| *slot != entry.slot) {
-        let now = read(&log, *slot).ok().flatten();
+        let now = read(&log, *slot);
+        // The new record is the first one behind a lost end. Its higher promise makes it possible
+        // that the lost records replaced more slots.
+        if found.end_lost && matches!(now, Err(LogError::Damaged { .. })) {
+            continue;
+        }
         assert_eq!(
-            &now, known,
+            &now.ok().flatten(),
+            known,
             "slot {slot} changed in the second recovery; {found:?}, {recovered:?}"
         );
     }

@@ -7,7 +7,8 @@ use quorate_consensus::{Ballot, Slot};
 
 pub(super) const HEADER_BYTES: usize = 64;
 pub(super) const COPY_BYTES: usize = 32 << 10;
-const BOOTSTRAP_RECORD_OFFSET: usize = 128;
+const BOOTSTRAP_RECORD_OFFSET: usize = 136;
+const WATERMARK_OFFSET: usize = 60 << 10;
 
 /// A record's header with a valid checksum.
 #[derive(Clone, Debug)]
@@ -92,7 +93,7 @@ pub(super) fn superblocks(image: &Image) -> Vec<&[u8]> {
             let record_bytes = record_bytes.min(COPY_BYTES - BOOTSTRAP_RECORD_OFFSET);
             let used = copy.get(..BOOTSTRAP_RECORD_OFFSET + record_bytes)?;
             let is_valid = used.starts_with(b"QUORLOG\0")
-                && u32_at(used, 8) == 2
+                && u32_at(used, 8) == 3
                 && u32_at(used, 12) == crc32c::crc32c(&used[16..]);
             is_valid.then_some(used)
         })
@@ -111,5 +112,10 @@ pub(super) fn durable_position(image: &Image) -> u64 {
         is_valid.then(|| u64_at(bytes, 24))
     });
 
-    records.chain(copies).chain(segments).max().unwrap_or(0)
+    let watermark = image.get("superblock").and_then(|bytes| {
+        let bytes = bytes.get(WATERMARK_OFFSET..2 * COPY_BYTES)?;
+        (u32_at(bytes, 8) == checksum(u64_at(bytes, 0), &[])).then(|| u64_at(bytes, 0))
+    });
+
+    records.chain(copies).chain(segments).chain(watermark).max().unwrap_or(0)
 }

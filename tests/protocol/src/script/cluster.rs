@@ -6,6 +6,7 @@ use super::network::{Channel, Network};
 use super::replica::{Read, Replica, bootstrap};
 use super::show;
 use bytes::Bytes;
+use quorate_consensus::trace::Trace;
 use quorate_consensus::{
     Accept, Change, Configurations, Incarnation, Message, Nanos, NodeId, PROTOCOL_WITNESSES, Paxos,
     RoleName, Settings, Slot, Value, ValueKind,
@@ -56,6 +57,8 @@ pub struct Options {
     pub quiesce_after_heartbeats: u32,
     /// Number of rows in flight per channel. With more than one, old rows may arrive late.
     pub rows_max: usize,
+    /// Where all replicas record their steps.
+    pub steps: Trace,
 }
 
 impl Options {
@@ -80,12 +83,14 @@ impl Options {
             clock_drift_ppm: 1_000,
             quiesce_after_heartbeats: 0,
             rows_max: 1,
+            steps: Trace::default(),
         }
     }
 
     fn settings(&self, node: NodeId) -> Settings {
         let mut settings = Settings::new(node, Incarnation(u64::from(node.0)));
         settings.commit_notice_delay = self.commit_notice_delay;
+        settings.trace = self.steps.clone();
         settings.cache_bytes_max = self.cache_bytes_max;
         settings.priority += u8::from(self.prefers == Some(node));
         settings.lease = self.lease;

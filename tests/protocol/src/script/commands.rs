@@ -53,6 +53,7 @@
 use super::cluster::{Cluster, Options, value_of};
 use super::network::{Channel, InFlight};
 use super::show;
+use quorate_consensus::trace::Trace;
 use quorate_consensus::{
     Accept, Ballot, Change, Entry, Incarnation, Message, Nanos, NodeId, QuorumSizes, Row, RowFlags,
     Run, Slot, Value,
@@ -62,18 +63,25 @@ use quorate_consensus::{
 #[derive(Debug)]
 pub struct Interpreter {
     cluster: Cluster,
+    steps: Trace,
     failed: bool,
 }
 
 impl Default for Interpreter {
     fn default() -> Self {
-        Self { cluster: Cluster::new(&Options::new(3)), failed: false }
+        Self::new(Trace::default())
     }
 }
 
 type Outcome = Result<(), String>;
 
 impl Interpreter {
+    /// An interpreter whose clusters record their steps in `steps`.
+    #[must_use]
+    pub fn new(steps: Trace) -> Self {
+        Self { cluster: Cluster::new(&Options::new(3)), steps, failed: false }
+    }
+
     /// Executes one line. Returns its output.
     pub fn execute(&mut self, line: &str) -> Vec<String> {
         let (quiet, line) = match line.strip_prefix("quietly ") {
@@ -135,6 +143,7 @@ impl Interpreter {
     fn new_cluster(&mut self, arguments: &[&str]) -> Outcome {
         let (count, settings) = arguments.split_first().ok_or("how many nodes?")?;
         let mut options = Options::new(number(count)?);
+        options.steps = self.steps.clone();
         for setting in settings {
             let (name, value) = setting.split_once('=').ok_or("a setting is name=value")?;
             match name {

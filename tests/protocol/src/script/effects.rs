@@ -38,9 +38,10 @@ impl Cluster {
 
     /// Handles all effects of the last event.
     pub(super) fn drain(&mut self, node: NodeId) {
-        self.note_repair(node);
         loop {
-            let mut busy = self.take_notices(node);
+            let mut busy = self.salvage(node);
+            self.note_repair(node);
+            busy |= self.take_notices(node);
             busy |= self.take_persists(node);
             busy |= self.take_messages(node);
             busy |= self.serve_log_reads(node);
@@ -67,6 +68,14 @@ impl Cluster {
             self.note(show::notice(node, &notice));
         }
         busy
+    }
+
+    fn salvage(&mut self, node: NodeId) -> bool {
+        let Some(replica) = self.replicas.get_mut(&node) else { return false };
+        let Some(epoch) = replica.epoch.as_mut() else { return false };
+        let Some(first) = epoch.core.next_to_salvage() else { return false };
+        epoch.core.on_salvaged(replica.disk.entries_from(first).cloned().collect());
+        true
     }
 
     /// After a repair the entries on the disk count as votes.
@@ -223,9 +232,13 @@ impl Cluster {
         let Some(giver) = giver.and_then(Replica::core).filter(|_| reached) else { return false };
         let slot = giver.commit_slot();
         let known = giver.configurations().as_of(slot);
+        let ballot = giver.snapshot_ballot();
         let Some(replica) = self.replicas.get_mut(&node) else { return false };
         let Some(epoch) = replica.epoch.as_mut() else { return false };
         if slot <= epoch.core.commit_slot() || replica.log_failed {
+            return false;
+        }
+        if !epoch.core.on_snapshot_ballot(now, ballot) {
             return false;
         }
         replica.disk.checkpoint = Some((slot, known.clone()));

@@ -42,6 +42,11 @@ impl Disk {
         }
     }
 
+    /// The consecutive entries from `first` on.
+    pub fn entries_from(&self, first: Slot) -> impl Iterator<Item = &Entry> {
+        (first.0..).map_while(|slot| self.log.get(&Slot(slot)))
+    }
+
     /// The slot of the checkpoint.
     #[must_use]
     pub fn passed_over(&self) -> Slot {

@@ -13,6 +13,7 @@ pub mod ledger;
 pub mod network;
 pub mod replica;
 pub mod show;
+pub mod storm;
 pub mod walk;
 
 use datadriven::{difference, parse, render};

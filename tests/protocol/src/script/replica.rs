@@ -3,8 +3,8 @@
 use super::ledger::Disk;
 use quorate_consensus::{
     Configuration, Configurations, Entry, Incarnation, LogRead, Member, Nanos, NodeId,
-    PROTOCOL_WITNESSES, Paxos, Persist, PersistNumber, ReadReady, Repair, Restored, Settings, Slot,
-    Value, ValueKind,
+    PROTOCOL_WITNESSES, Paxos, Persist, PersistNumber, ReadReady, Repair, Restored, Run, Settings,
+    Slot, Value, ValueKind,
 };
 use std::collections::VecDeque;
 
@@ -128,29 +128,38 @@ impl Replica {
     /// Damages the log of a stopped replica: only the entry of `slot` if `exact`, or else all
     /// entries from there on, an unknown number.
     pub fn damage(&mut self, slot: Slot, exact: bool) {
-        let Some((&last, _)) = self.disk.log.last_key_value() else { return };
+        let disk = &mut self.disk;
+        let Some((&last, _)) = disk.log.last_key_value() else { return };
+        let whole = Repair { last: Some(last), commit_slot: Slot::ZERO, lost: Vec::new() };
+        let repair = disk.repair.get_or_insert(whole);
         if exact {
-            self.disk.log.remove(&slot);
+            repair.last = repair.last.map(|highest| highest.max(last));
+            let lost = disk.log.remove(&slot);
+            repair.lost.extend(lost.map(|lost| Run {
+                first: slot,
+                last: slot,
+                ballot: lost.ballot,
+            }));
         } else {
-            self.disk.log.split_off(&slot);
+            disk.log.split_off(&slot);
+            disk.commit_slot = disk.commit_slot.min(slot.previous());
+            repair.last = None;
+            repair.lost.clear();
         }
-        self.disk.commit_slot = self.disk.commit_slot.min(slot.previous());
-        self.disk.state_intact = false;
-        self.disk.repair = match self.disk.repair {
-            Some(Repair::ThroughLeader) => Some(Repair::ThroughLeader),
-            _ if exact => Some(Repair::Through(last)),
-            _ => Some(Repair::ThroughLeader),
-        };
+        disk.state_intact = false;
     }
 
     /// Starts from the disk. `bootstrap` is the first configuration. Forgets commit slots above
     /// `commit_max`, as if the newest log records carried an older one.
     pub fn start(&mut self, bootstrap: &Configurations, commit_max: Slot, now: Nanos) {
-        let commit_slot = self.disk.commit_slot.min(commit_max);
+        let recorded = self.disk.commit_slot.min(commit_max);
         let (passed_over, mut configurations) =
             self.disk.checkpoint.clone().unwrap_or_else(|| (Slot::ZERO, bootstrap.clone()));
         // A witness starts at its checkpoint, and reports the ballots of later slots.
-        let commit_slot = if self.settings.witness { passed_over } else { commit_slot };
+        let recorded = if self.settings.witness { passed_over } else { recorded };
+        let intact =
+            self.disk.entries_from(passed_over.next()).take_while(|entry| entry.slot <= recorded);
+        let commit_slot = intact.last().map_or(passed_over, |entry| entry.slot);
         let known = self.disk.log.range(passed_over.next()..);
         for (slot, entry) in known.take_while(|(slot, _)| **slot <= commit_slot) {
             let known = Configuration::decode(&entry.value.bytes);
@@ -158,13 +167,13 @@ impl Replica {
             configurations.note(*slot, known);
         }
         let configurations = configurations.as_of(commit_slot);
+        // A repair asks for the entries of a damaged log.
         let mut accepted = Vec::new();
-        let mut slot = commit_slot.next();
-        // Entries behind the damage are fetched from peers.
-        while let Some(entry) = self.disk.log.get(&slot).filter(|_| self.disk.repair.is_none()) {
-            accepted.push(entry.clone());
-            slot = slot.next();
+        if self.disk.repair.is_none() {
+            accepted.extend(self.disk.entries_from(commit_slot.next()).cloned());
         }
+        let trace = self.settings.trace.of(self.member());
+        self.disk.log.values().for_each(|entry| trace.on_disk(entry));
         let restored = Restored {
             promised: self.disk.promised,
             commit_slot,
@@ -174,12 +183,10 @@ impl Replica {
             state_intact: self.disk.state_intact,
         };
         let mut core = Paxos::new(self.settings.clone(), restored, now);
-        if let Some(Repair::Through(through)) = &mut self.disk.repair {
+        if let Some(repair) = &mut self.disk.repair {
             let last = self.disk.log.last_key_value().map_or(Slot::ZERO, |(slot, _)| *slot);
-            *through = last.max(*through);
-        }
-        if let Some(repair) = self.disk.repair {
-            core.repair(repair);
+            repair.last = repair.last.map(|highest| highest.max(last));
+            core.repair(Repair { commit_slot: recorded, ..repair.clone() });
         }
         if passed_over > Slot::ZERO {
             core.on_applied(passed_over);

@@ -98,6 +98,10 @@ pub fn kind(message: &Message) -> &'static str {
         Message::Behind { .. } => "Behind",
         Message::CatchUpRequest { .. } => "CatchUpRequest",
         Message::CatchUpReply { .. } => "CatchUpReply",
+        Message::CopyRequest { .. } => "CopyRequest",
+        Message::Copies { .. } => "Copies",
+        Message::VoteSeen { .. } => "VoteSeen",
+        Message::Digest { .. } => "Digest",
         Message::Forward { .. } => "Forward",
         Message::ReadIndex { .. } => "ReadIndex",
         Message::ReadIndexReply { .. } => "ReadIndexReply",
@@ -154,7 +158,11 @@ pub fn message(message: &Message) -> String {
             Some(slot) => format!("{kind} {id} {slot:?}"),
             None => format!("{kind} {id} not leading"),
         },
+        Message::CopyRequest { slot } => format!("{kind} {slot:?}"),
+        Message::Copies { entries: list } => format!("{kind} {}", entries(list)),
         Message::Forward { .. }
+        | Message::VoteSeen { .. }
+        | Message::Digest { .. }
         | Message::Fresh { .. }
         | Message::BootstrapRecord { .. }
         | Message::SnapshotRequest { .. }

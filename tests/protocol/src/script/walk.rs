@@ -8,6 +8,7 @@ use super::cluster::{Cluster, Options};
 use super::replica::Replica;
 use super::show;
 use quorate_consensus::prng::Prng;
+use quorate_consensus::trace::Trace;
 use quorate_consensus::{
     Change, Configuration, Member, Nanos, NodeId, QuorumSizes, Slot, ValueKind,
 };
@@ -110,16 +111,17 @@ struct Walk {
     damaged: Vec<Member>,
 }
 
-/// Runs the walk of `seed`. With `aloud` the trace is written to standard error.
+/// Runs the walk of `seed`. With `aloud` the trace is written to standard error. The cores record
+/// their steps in `steps`.
 #[must_use]
-pub fn walk(seed: u64, aloud: bool) -> Walked {
-    go(Walk::new(seed), aloud)
+pub fn walk(seed: u64, aloud: bool, steps: Trace) -> Walked {
+    go(Walk::new(seed, steps), aloud)
 }
 
 /// A walk with witnesses.
 #[must_use]
-pub fn walk_with_witnesses(seed: u64, aloud: bool) -> Walked {
-    go(Walk::with_witnesses(seed), aloud)
+pub fn walk_with_witnesses(seed: u64, aloud: bool, steps: Trace) -> Walked {
+    go(Walk::with_witnesses(seed, steps), aloud)
 }
 
 fn go(mut walk: Walk, aloud: bool) -> Walked {
@@ -149,19 +151,19 @@ fn go(mut walk: Walk, aloud: bool) -> Walked {
 }
 
 impl Walk {
-    fn new(seed: u64) -> Self {
+    fn new(seed: u64, steps: Trace) -> Self {
         let mut chance = Chance(Prng::new(seed));
         let options = Options::new([3, 3, 5, 5, 2, 4][chance.below(6) as usize]);
-        Self::of(seed, chance, options)
+        Self::of(seed, chance, Options { steps, ..options })
     }
 
-    fn with_witnesses(seed: u64) -> Self {
+    fn with_witnesses(seed: u64, steps: Trace) -> Self {
         let mut chance = Chance(Prng::new(seed));
         let mut options = Options::new([2, 2, 3, 3, 4][chance.below(5) as usize]);
         options.witnesses = 1 + chance.below(u64::from(options.nodes) - 1) as u16;
         options.copies = 1 + chance.below(u64::from(options.nodes)) as u16;
         options.spare_witnesses = chance.below(2) as u16;
-        Self::of(seed, chance, options)
+        Self::of(seed, chance, Options { steps, ..options })
     }
 
     fn of(seed: u64, mut chance: Chance, mut options: Options) -> Self {

@@ -1,0 +1,98 @@
+//! What an open log reports about itself.
+
+use super::Log;
+use crate::api::{Durability, LogStatistics, Lsn, MediumKind};
+use crate::index::Place;
+use crate::medium::Medium;
+use quorate_consensus::Slot;
+use std::sync::Arc;
+
+impl Log {
+    /// The kind of medium.
+    #[must_use]
+    pub fn medium(&self) -> MediumKind {
+        self.medium.profile().kind
+    }
+
+    /// The failure that an acknowledged record survives.
+    #[must_use]
+    pub fn durability(&self) -> Durability {
+        self.medium.durability()
+    }
+
+    /// The medium, for a [`crate::CheckpointStore`] beside the log.
+    #[must_use]
+    pub fn shared_medium(&self) -> Arc<dyn Medium> {
+        Arc::clone(&self.medium)
+    }
+
+    /// The lowest slot from which every slot up to the last one can be read; the slot after the
+    /// last one if there is none.
+    #[must_use]
+    pub fn first_slot(&self) -> Slot {
+        self.first_slot_through(self.last_slot)
+    }
+
+    /// As [`Log::first_slot`], without regard to the slots above `last`.
+    #[must_use]
+    pub fn first_slot_through(&self, last: Slot) -> Slot {
+        self.index.first_without_a_hole(last.min(self.last_slot))
+    }
+
+    /// The lowest slot above `slot` whose newest record was found lost when the log was opened, and
+    /// was not written again.
+    #[must_use]
+    pub fn first_damaged_above(&self, slot: Slot) -> Option<Slot> {
+        self.index.first_damaged(slot.next())
+    }
+
+    /// The total size of the segments, without spares.
+    #[must_use]
+    pub fn disk_bytes(&self) -> u64 {
+        self.segments.len() as u64 * self.geometry.segment_bytes
+    }
+
+    /// The approximate size of the records above the first slot, up to the second one.
+    #[must_use]
+    pub fn bytes_between(&self, above: Slot, through: Slot) -> u64 {
+        let position = |slot| match self.index.find(slot).map(|run| run.place) {
+            Some(Place::Written { position, .. }) => Some(position),
+            _ => None,
+        };
+        let first =
+            self.segments.front().map_or(0, |first| self.geometry.position(first.number, 0));
+        let from = position(above).unwrap_or(first);
+        position(through).unwrap_or(self.end).saturating_sub(from)
+    }
+
+    /// Counters since the log was opened.
+    #[must_use]
+    pub fn statistics(&self) -> LogStatistics {
+        self.statistics
+    }
+
+    /// Whether the last write found no space. [`Log::append`], [`Log::flush`] and [`Log::durable`]
+    /// retry it.
+    #[must_use]
+    pub fn full(&self) -> bool {
+        self.full.is_some()
+    }
+
+    /// The system's error behind [`Log::full`].
+    #[must_use]
+    pub fn shortage(&self) -> Option<Arc<str>> {
+        self.full.clone()
+    }
+
+    /// The size of the largest value that fits a segment.
+    #[must_use]
+    pub fn value_bytes_max(&self) -> usize {
+        usize::try_from(self.geometry.payload_bytes_max()).unwrap_or(usize::MAX)
+    }
+
+    /// The last record appended.
+    #[must_use]
+    pub fn appended(&self) -> Lsn {
+        self.appended
+    }
+}

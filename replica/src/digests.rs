@@ -1,0 +1,288 @@
+//! Compares the digests of the replicas at equal slots (rules D1 and D2).
+//!
+//! A digest chains every value and reply up to its slot, so replicas that differ once differ at all
+//! later slots. Each replica sends two of its digests: the newest, and the newest that a majority
+//! of the voters shares. A replica that has another digest at the slot of the second one has
+//! diverged. A difference from the first one does not show which of the two replicas is wrong.
+
+use quorate_consensus::{Configuration, Message, Nanos, NodeId, Slot};
+use std::collections::{BTreeMap, VecDeque};
+
+/// Minimum time between two messages to the peers.
+const SEND_INTERVAL: Nanos = Nanos::from_millis(100);
+/// Time for a majority to settle a difference, before it is reported as unsettled.
+const SETTLE_TIMEOUT: Nanos = Nanos::from_millis(1_000);
+/// Digests that are kept below the confirmed slot, and in all. The messages of a peer concern slots
+/// that are up to two intervals old.
+const HISTORY_MIN: usize = 1 << 10;
+const HISTORY_MAX: usize = 1 << 16;
+
+/// The digest after a slot.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct Sample {
+    pub(crate) slot: Slot,
+    pub(crate) digest: u64,
+}
+
+#[derive(Debug, Default)]
+struct Peer {
+    /// Its samples of slots that this replica has not applied yet. The oldest ones are kept: a
+    /// replica that lags would never reach the newest.
+    newest: Option<Sample>,
+    confirmed: Option<Sample>,
+    /// The highest slot at which it had the digest of this replica.
+    agreed: Slot,
+    /// The first slot since then at which it had another one, and when that was seen.
+    differs: Option<(Slot, Nanos)>,
+}
+
+impl Peer {
+    /// A peer that has applied its log again can differ at a slot at which it had agreed.
+    fn on_difference(&mut self, slot: Slot) {
+        if slot <= self.agreed {
+            self.agreed = Slot::ZERO;
+        }
+    }
+}
+
+/// The digests of this replica, and what is known of those of its peers.
+#[derive(Debug, Default)]
+pub(crate) struct Digests {
+    /// Those of consecutive slots up to `last`.
+    history: VecDeque<u64>,
+    last: Slot,
+    confirmed: Sample,
+    peers: BTreeMap<NodeId, Peer>,
+    /// The lowest slot of a sample that waits.
+    awaited: Option<Slot>,
+    /// The slots in the last message, and its time.
+    sent: (Slot, Slot),
+    sent_at: Nanos,
+    /// A slot at which a majority has another digest.
+    diverged_at: Option<Slot>,
+}
+
+impl Digests {
+    /// Starts again, after the state was restored from a checkpoint.
+    pub(crate) fn starting_at(Sample { slot, digest }: Sample) -> Self {
+        Self { history: VecDeque::from([digest]), last: slot, ..Self::default() }
+    }
+
+    pub(crate) fn diverged_at(&self) -> Option<Slot> {
+        self.diverged_at
+    }
+
+    /// The state counts as diverged until a majority shares it at `slot` or above.
+    pub(crate) fn suspect(&mut self, slot: Option<Slot>) {
+        self.diverged_at = slot;
+    }
+
+    /// The next slot was applied.
+    pub(crate) fn push(&mut self, Sample { slot, digest }: Sample, now: Nanos) {
+        if self.history.len() == HISTORY_MAX {
+            self.history.pop_front();
+        }
+        self.history.push_back(digest);
+        self.last = slot;
+        if self.awaited.is_some_and(|awaited| awaited <= slot) {
+            self.compare(now);
+        }
+    }
+
+    /// A peer sent its newest digest, and its newest confirmed one.
+    pub(crate) fn on_samples(
+        &mut self,
+        from: NodeId,
+        newest: Sample,
+        confirmed: Sample,
+        now: Nanos,
+    ) {
+        let peer = self.peers.entry(from).or_default();
+        peer.newest.get_or_insert(newest);
+        peer.confirmed.get_or_insert(confirmed);
+        self.compare(now);
+    }
+
+    fn compare(&mut self, now: Nanos) {
+        let is_applied = |sample: &mut Sample| sample.slot <= self.last;
+        let own = |slot| digest_at(&self.history, self.last, slot);
+        for peer in self.peers.values_mut() {
+            if let Some(Sample { slot, digest }) = peer.confirmed.take_if(is_applied) {
+                match own(slot) {
+                    Some(own) if own != digest => {
+                        peer.on_difference(slot);
+                        self.diverged_at = self.diverged_at.or(Some(slot));
+                    }
+                    Some(_) => peer.agreed = peer.agreed.max(slot),
+                    None => {}
+                }
+            }
+            if let Some(Sample { slot, digest }) = peer.newest.take_if(is_applied) {
+                match own(slot) {
+                    Some(own) if own != digest => {
+                        peer.on_difference(slot);
+                        peer.differs = peer.differs.or(Some((slot, now)));
+                    }
+                    Some(_) => {
+                        peer.agreed = peer.agreed.max(slot);
+                        peer.differs = None;
+                    }
+                    None => {}
+                }
+            }
+        }
+        let waiting = self.peers.values().flat_map(|peer| [peer.newest, peer.confirmed]);
+        self.awaited = waiting.flatten().map(|sample| sample.slot).min();
+    }
+
+    /// The message for all peers, if it is due. `own` is this replica.
+    pub(crate) fn poll_message(
+        &mut self,
+        own: NodeId,
+        members: &Configuration,
+        now: Nanos,
+    ) -> Option<Message> {
+        if now.since(self.sent_at) < SEND_INTERVAL {
+            return None;
+        }
+        self.peers.retain(|node, _| members.names(*node));
+        self.confirm(own, members);
+        if self.is_idle() {
+            return None;
+        }
+        self.sent = (self.last, self.confirmed.slot);
+        self.sent_at = now;
+        self.message()
+    }
+
+    /// The current samples; none before the first slot.
+    pub(crate) fn message(&self) -> Option<Message> {
+        Some(Message::Digest {
+            slot: self.last,
+            digest: *self.history.back()?,
+            confirmed_slot: self.confirmed.slot,
+            confirmed_digest: self.confirmed.digest,
+        })
+    }
+
+    /// Finds the highest slot at which a majority of the voters had the digest of this replica.
+    fn confirm(&mut self, own: NodeId, members: &Configuration) {
+        let agreed = |node: NodeId| match self.peers.get(&node) {
+            _ if node == own => self.last,
+            peer => peer.map_or(Slot::ZERO, |peer| peer.agreed),
+        };
+        let slots = || members.voters.iter().map(|voter| agreed(voter.node));
+        let is_majority =
+            |slot: &Slot| 2 * slots().filter(|other| other >= slot).count() > slots().len();
+        let slot = slots().filter(is_majority).max().unwrap_or_default();
+        // The sample that showed the divergence was one of an earlier majority.
+        self.diverged_at.take_if(|diverged_at| *diverged_at <= slot);
+        if slot < self.confirmed.slot {
+            self.confirmed = Sample::default();
+        }
+        if slot > self.confirmed.slot
+            && let Some(digest) = digest_at(&self.history, self.last, slot)
+        {
+            self.confirmed = Sample { slot, digest };
+            let kept = HISTORY_MIN + (self.last.0 - slot.0) as usize;
+            self.history.drain(..self.history.len().saturating_sub(kept));
+        }
+    }
+
+    /// Whether the peers have received the current samples.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.sent == (self.last, self.confirmed.slot)
+    }
+
+    /// A peer that has differed for a while, at a slot for which no majority sides with this
+    /// replica.
+    pub(crate) fn unsettled(&self, now: Nanos) -> Option<(NodeId, Slot)> {
+        self.peers.iter().find_map(|(node, peer)| {
+            let (slot, since) = peer.differs?;
+            (slot > self.confirmed.slot && now.since(since) >= SETTLE_TIMEOUT)
+                .then_some((*node, slot))
+        })
+    }
+}
+
+fn digest_at(history: &VecDeque<u64>, last: Slot, slot: Slot) -> Option<u64> {
+    let age = usize::try_from(last.0.checked_sub(slot.0)?).ok()?;
+    history.iter().rev().nth(age).copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_consensus::{Incarnation, Member};
+
+    /// Replicas whose digest of a slot is `digest(replica, slot)` apply 50 slots per interval, each
+    /// `lag` slots behind the one before it. Returns them after 20 intervals.
+    fn run(count: u16, lag: u64, digest: impl Fn(u16, u64) -> u64) -> Vec<Digests> {
+        resume((0..count).map(|_| Digests::default()).collect(), 1..=20, lag, digest)
+    }
+
+    fn resume(
+        mut all: Vec<Digests>,
+        rounds: std::ops::RangeInclusive<u64>,
+        lag: u64,
+        digest: impl Fn(u16, u64) -> u64,
+    ) -> Vec<Digests> {
+        let count = all.len() as u16;
+        let member = |node| Member { node: NodeId(node), incarnation: Incarnation(1) };
+        let members = Configuration::of_voters(1, (1..=count).map(member).collect());
+        for round in rounds {
+            let now = Nanos(round * SEND_INTERVAL.0);
+            for node in 1..=count {
+                let own = &mut all[usize::from(node) - 1];
+                for slot in own.last.0 + 1..=(round * 50).saturating_sub(lag * u64::from(node)) {
+                    own.push(Sample { slot: Slot(slot), digest: digest(node, slot) }, now);
+                }
+                let message = own.poll_message(NodeId(node), &members, now);
+                let Some(Message::Digest { slot, digest, confirmed_slot, confirmed_digest }) =
+                    message
+                else {
+                    continue;
+                };
+                let confirmed = Sample { slot: confirmed_slot, digest: confirmed_digest };
+                for (_, peer) in (1..).zip(&mut all).filter(|(other, _)| *other != node) {
+                    peer.on_samples(NodeId(node), Sample { slot, digest }, confirmed, now);
+                }
+            }
+        }
+        all
+    }
+
+    // Rules D1, D2.
+    #[test]
+    fn only_the_replica_that_differs_from_a_majority_has_diverged() {
+        for (odd, lag) in [(1, 0), (1, 70), (2, 70), (3, 70)] {
+            let all = run(3, lag, |node, slot| slot + u64::from(node == odd && slot > 100));
+            for (node, digests) in (1..).zip(&all) {
+                assert_eq!(digests.diverged_at().is_some(), node == odd, "{node} of {odd}, {lag}");
+                assert!(node == odd || digests.unsettled(Nanos::MAX).is_none());
+            }
+        }
+    }
+
+    #[test]
+    fn a_majority_that_has_changed_its_state_overrules_the_earlier_one() {
+        let mut all = run(3, 0, |_, slot| slot);
+        all[1..].fill_with(Digests::default);
+        let all = resume(all, 21..=30, 0, |node, slot| slot + u64::from(node > 1));
+        let diverged: Vec<_> = all.iter().map(|digests| digests.diverged_at().is_some()).collect();
+        assert_eq!(diverged, [true, false, false]);
+    }
+
+    // Rule D2.
+    #[test]
+    fn without_a_majority_a_difference_is_reported_and_no_replica_has_diverged() {
+        for count in [2, 3] {
+            for digests in
+                run(count, 7, |node, slot| slot * u64::from(if slot > 100 { node } else { 1 }))
+            {
+                assert_eq!(digests.diverged_at(), None);
+                assert!(digests.unsettled(Nanos::MAX).is_some());
+            }
+        }
+    }
+}

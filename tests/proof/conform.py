@@ -1,0 +1,125 @@
+#!/usr/bin/env python3
+"""Checks that runs of the Rust core are runs of the proved model.
+
+Builds and starts the programs that record them: all scripts of tests/protocol, random walks, and
+simulated clusters. Exit status 1: the model refuses a run, or the run fails by itself.
+"""
+
+import argparse
+import collections
+import functools
+import json
+import multiprocessing
+import pathlib
+import subprocess
+import sys
+import time
+
+import execute
+import model
+from recording import Recording
+from replay import Replay
+
+ROOT = pathlib.Path(__file__).resolve().parents[2]
+FORGED = "forged scripts refused"
+WALKS = ["walk", "walk", "witness-walk", "storm"]
+CLUSTERS = [[], [], [], ["--witnesses"], ["--passive"], ["--disasters"], [], ["--passive"]]
+
+
+@functools.cache
+def program():
+    return execute.Program(model.build())
+
+
+def build():
+    """The directory of the programs."""
+    command = ["cargo", "build", "--profile", "checked", "--message-format=json-render-diagnostics",
+               "-p", "quorate-tests", "-p", "quorate-sim", "--bins"]
+    output = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
+    built = [json.loads(line) for line in output.splitlines()]
+    return next(pathlib.Path(item["executable"]).parent for item in built if item.get("executable"))
+
+
+def commands(programs, options):
+    """(kind, command) for each run."""
+    steps, simulator = str(programs / "steps"), str(programs / "quorate-sim")
+    if not options.no_scripts:
+        for path in sorted((ROOT / "tests/protocol/scripts").glob("*.script")):
+            kind = FORGED if "\n# Forged:" in path.read_text() else "scripts"
+            yield kind, [steps, "script", str(path)]
+    for seed in range(options.first, options.first + options.walks):
+        yield "walks", [steps, WALKS[seed % len(WALKS)], str(seed)]
+    for seed in range(options.first, options.first + options.clusters):
+        kind = CLUSTERS[seed % len(CLUSTERS)]
+        yield "clusters", [simulator, "--steps", "--seed", str(seed), *kind]
+
+
+def clusters(output):
+    """The lines of each cluster with their numbers. A script prints its commands after `>`."""
+    found = [[]]
+    for number, line in enumerate(output.splitlines(), 1):
+        if line.startswith(("> cluster", "> quietly cluster")):
+            found.append([])
+        elif not line.startswith(">"):
+            found[-1].append((number, line))
+    return [lines for lines in found if lines]
+
+
+def check(run):
+    """The kind, what is wrong with the run if anything, and the steps that the model has taken."""
+    kind, command = run
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    counts = collections.Counter()
+    for lines in clusters(done.stdout):
+        replay = Replay(program(), Recording(lines))
+        try:
+            replay.run()
+        except execute.Refused as refusal:
+            if kind == FORGED:
+                return kind, None, counts
+            number = replay.line.number
+            where = f"line {number}: {dict(lines)[number][:120]}"
+            return kind, f"{refusal}\n  {where}\n  of {' '.join(command)}", counts
+        counts += replay.y.counts
+    if kind == FORGED:
+        return kind, f"the model accepts {' '.join(command)}", counts
+    failure = f"the run fails: {done.stderr[-300:].strip()}\n  {' '.join(command)}"
+    return kind, failure if done.returncode else None, counts
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--walks", type=int, default=500)
+    parser.add_argument("--clusters", type=int, default=200)
+    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument("--no-scripts", action="store_true")
+    parser.add_argument("--fail-fast", action="store_true")
+    parser.add_argument("--covered", action="store_true",
+                        help="fail if the model has a step that no run takes")
+    parser.add_argument("--programs", type=pathlib.Path,
+                        help="a directory with `steps` and `quorate-sim`, instead of building them")
+    options = parser.parse_args()
+
+    runs = list(commands(options.programs or build(), options))
+    started, failures = time.monotonic(), 0
+    passed, steps = collections.Counter(), collections.Counter()
+    with multiprocessing.Pool() as pool:
+        for kind, wrong, counts in pool.imap_unordered(check, runs):
+            steps += counts
+            passed[kind] += wrong is None
+            if wrong:
+                failures += 1
+                print(f"REFUSED: {wrong}", flush=True)
+                if options.fail_fast:
+                    return 1
+
+    unused = [name for name in model.build().steps if not steps[name]]
+    print(", ".join(f"{name} {count}" for name, count in steps.most_common()))
+    print(f"conform: {', '.join(f'{count} {kind}' for kind, count in passed.items())}; "
+          f"{steps.total()} steps; refused: {failures}; steps never taken: {unused or 'none'}; "
+          f"{time.monotonic() - started:.0f} s")
+    return int(failures > 0 or options.covered and bool(unused))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

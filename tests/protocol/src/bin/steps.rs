@@ -1,0 +1,41 @@
+//! Prints the steps of the cores in a script or a random walk, for `tests/proof/conform.py`.
+
+use quorate_consensus::trace::Trace;
+use quorate_tests::script::commands::Interpreter;
+use quorate_tests::script::datadriven::parse;
+use quorate_tests::script::storm::storm;
+use quorate_tests::script::walk::{walk, walk_with_witnesses};
+use std::error::Error;
+use std::sync::Arc;
+
+const USAGE: &str = "usage: steps script FILE | steps walk|witness-walk|storm SEED";
+
+fn main() -> Result<(), Box<dyn Error>> {
+    let steps = Trace::new(Arc::new(|line| println!("{line}")));
+    if !steps.is_on() {
+        return Err("this build records no steps: use `--profile checked`".into());
+    }
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    let [kind, subject] = &arguments[..] else { return Err(USAGE.into()) };
+    let wrong = match kind.as_str() {
+        "script" => play(&std::fs::read_to_string(subject)?, steps),
+        "walk" => walk(subject.parse()?, false, steps).wrong,
+        "witness-walk" => walk_with_witnesses(subject.parse()?, false, steps).wrong,
+        "storm" => storm(subject.parse()?, false, steps).wrong,
+        _ => return Err(USAGE.into()),
+    };
+    if wrong.is_empty() { Ok(()) } else { Err(wrong.join("\n").into()) }
+}
+
+/// Prints each command before its steps. Returns the output of the first one that fails.
+fn play(script: &str, steps: Trace) -> Vec<String> {
+    let mut interpreter = Interpreter::new(steps);
+    for command in parse(script).0.iter().flat_map(|block| &block.commands) {
+        println!("> {command}");
+        let output = interpreter.execute(command);
+        if interpreter.failed() {
+            return output;
+        }
+    }
+    Vec::new()
+}
