@@ -84,7 +84,9 @@ impl ScrubPiece {
         if let Some(area) = &self.segment[0].area {
             area.evict(self.offsets.start, 2 * PIECE_BYTES);
         }
-        let (geometry, segments, index) = (self.geometry, &self.segment, &self.index);
+        let geometry = self.geometry;
+        let segments = &self.segment;
+        let index = &self.index;
         let source = EntrySource { geometry, segments, index, log: None, blocking: true };
 
         let mut entries = Vec::new();

@@ -99,7 +99,8 @@ fn a_rolled_back_directory_loses_its_vote() {
     let mut cluster = Cluster::start("storage-rollback", "file");
     write(&cluster, 0..10);
     let node = cluster.follower(&[]);
-    let (current, copy) = (directory(&mut cluster, node), cluster.root.path().join("copy"));
+    let current = directory(&mut cluster, node);
+    let copy = cluster.root.path().join("copy");
     cluster.kill(node);
     fs::create_dir(&copy).unwrap();
     for file in fs::read_dir(&current).unwrap().map(Result::unwrap) {

@@ -234,7 +234,8 @@ impl Paxos {
         for ReceivedPromise { member, commit_slot, runs } in &adopting.promises {
             let counts =
                 adopting.heeds_witnesses || reports.of_voters().any(|of| of.member == *member);
-            let (member, runs) = (Word(member), Word(&runs[..]));
+            let member = Word(member);
+            let runs = Word(&runs[..]);
             trace!(trace, "received {} {member} {commit_slot} {runs} {counts}", adopting.ballot);
         }
         let slots = (adopting.chosen_through.next().0..).map(Slot);

@@ -222,9 +222,10 @@ impl Node {
         let Some(origin) = self.record.as_ref().and_then(|record| record.origin) else {
             return true;
         };
-        let Some(core) = self.core.as_ref().filter(|_| self.new_cluster_command().is_some()) else {
+        if self.new_cluster_command().is_none() {
             return true;
-        };
+        }
+        let Some(core) = &self.core else { return true };
         core.configurations().latest().is_quorum(|member| {
             let applied = match member.node == core.node() {
                 true => Some(core.applied_slot()),
