@@ -187,8 +187,9 @@ fn faults() -> Vec<Fault> {
             "writes visible late",
             |card| card.delay_writes(Duration::from_millis(2)),
             |card| {
+                // Only writes without a wake-up are delayed, and those are rare at times.
+                wait("a late write", PATIENCE, || (card.late_writes() > 0).then_some(()));
                 card.delay_writes(Duration::ZERO);
-                assert!(card.late_writes() > 0, "no write was late");
             },
         ),
     ];

@@ -5,6 +5,7 @@ use quorate_ffi::declarations as sys;
 use std::ffi::c_int;
 use std::ops::Range;
 use std::ptr::{null_mut, with_exposed_provenance, with_exposed_provenance_mut};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use sys::ibv_wr_opcode as op;
@@ -114,7 +115,11 @@ fn target(request: &sys::ibv_send_wr) -> Range<u64> {
 
 /// First halves of writes that have completed, in the order of these.
 #[derive(Default)]
-pub(crate) struct LateHalves(Mutex<Vec<LateHalf>>);
+pub(crate) struct LateHalves {
+    halves: Mutex<Vec<LateHalf>>,
+    /// Whether the next write that can be divided is posted whole.
+    spares_next: AtomicBool,
+}
 
 struct LateHalf {
     post: PostSend,
@@ -146,7 +151,10 @@ impl LateHalves {
                 let end = half.to + half.data.len() as u64;
                 half.pair == pair.addr() && (!plain || (half.to < place.end && place.start < end))
             });
-            let halves = Halves::of(single).filter(|_| plain && single.wr_id.is_multiple_of(2));
+            let mut halves = if plain { Halves::of(single) } else { None };
+            if halves.is_some() && self.spares_next.fetch_not(Ordering::Relaxed) {
+                halves = None;
+            }
             let Some(Halves { first, mut second, _pieces }) = halves else {
                 // SAFETY: as for the caller.
                 return unsafe { post(pair, single, bad) };
@@ -160,7 +168,7 @@ impl LateHalves {
                 let key = unsafe { single.wr.rdma.rkey };
                 let (pair, due) = (pair.expose_provenance(), Instant::now() + late);
                 let half = LateHalf { post, pair, data: first, to: place.start, key, due };
-                self.0.lock().unwrap_or_else(PoisonError::into_inner).push(half);
+                self.halves.lock().unwrap_or_else(PoisonError::into_inner).push(half);
             }
             code
         };
@@ -180,7 +188,7 @@ impl LateHalves {
     }
 
     fn land(&self, which: impl Fn(&LateHalf) -> bool) {
-        let mut halves = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut halves = self.halves.lock().unwrap_or_else(PoisonError::into_inner);
         for half in halves.extract_if(.., |half| which(half)) {
             half.land();
         }

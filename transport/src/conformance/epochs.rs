@@ -110,24 +110,38 @@ fn end_epoch(reader: &mut End) -> Result<Vec<u8>, String> {
 }
 
 /// TC4: no byte changes after the end of an epoch, also if the writer writes in the next one.
+///
+/// The writer may notice that its writes fail before it learns that the epoch has ended. It then
+/// falls back to a carrier with lasting grants, on which the transport may grant the region by
+/// itself: see [`crate::Transport::grant_for_epoch`]. Such a round shows nothing, and is repeated.
 pub(super) fn no_byte_after_its_epoch(build: &mut Build<'_>) -> Outcome {
-    for _ in 0..5 {
+    const ROUNDS: u32 = 5;
+    const ATTEMPTS_MAX: u32 = 50;
+
+    let mut rounds = 0;
+    for _ in 0..ATTEMPTS_MAX {
         let rig = granted(build, FENCED_BYTES)?;
         under_a_stream(rig, EPOCH, |reader| {
+            let carrier = reader.transport.status(A).carrier;
             let left = end_epoch(reader)?;
             for _ in 0..20 {
                 turn_for(reader, 20, Duration::from_millis(1));
+                let is_up = reader.epoch(A, Channel::Data).is_some();
+                if is_up && reader.transport.status(A).carrier != carrier {
+                    return Ok(());
+                }
                 let now = memory(reader, FENCED_BYTES);
-                check(now == left, || {
-                    let carrier = reader.transport.status(A).carrier;
-                    format!("bytes changed after the end of the epoch; now over {carrier}")
-                })?;
+                check(now == left, || "bytes changed after the end of the epoch".into())?;
             }
 
+            rounds += 1;
             Ok(())
         })?;
+        if rounds == ROUNDS {
+            return Ok(());
+        }
     }
-    Ok(())
+    Err(format!("only {rounds} of {ATTEMPTS_MAX} new epochs used the carrier of the old one"))
 }
 
 /// TC4: at the end of an epoch all acknowledged writes are visible.
