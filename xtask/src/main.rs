@@ -17,10 +17,8 @@
 mod bindings;
 mod contracts;
 mod dependencies;
-mod language;
 mod mutations;
 mod no_io;
-mod prose;
 mod report;
 mod rules;
 mod tidy;

@@ -1,4 +1,5 @@
 //! `quorate-sim`: runs seeds, and reports failures with the command that reproduces them.
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "outside of the runs")]
 
 use clap::Parser;
 use quorate_consensus::trace::Trace;
