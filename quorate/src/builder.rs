@@ -595,7 +595,7 @@ impl Builder {
 
     /// Checks that this replica can be a passive follower (decision 23, B6): its log is in memory.
     /// The transport then proves the fence of its device.
-    #[cfg(feature = "passive")]
+    #[cfg(feature = "rdma")]
     fn check_passive(&mut self) -> Result<(), StartError> {
         use quorate_transport_rdma::proof::FenceProof;
         if self.medium != MediumKind::Memory {
@@ -623,11 +623,10 @@ impl Builder {
         Ok(())
     }
 
-    #[cfg(not(feature = "passive"))]
+    #[cfg(not(feature = "rdma"))]
     fn check_passive(&self) -> Result<(), StartError> {
         Err(StartError::Options(
-            "this build does not include passive followers: omit `passive`, or build with the \
-             feature `passive`"
+            "passive followers require RDMA: omit `passive`, or build with the feature `rdma`"
                 .into(),
         ))
     }

@@ -7,6 +7,7 @@ mod front_end;
 mod host;
 mod lifecycle;
 mod panic;
+#[cfg(feature = "rdma")]
 mod passive;
 mod tcp;
 #[cfg(feature = "typed")]

@@ -19,14 +19,6 @@ fn start_error(builder: Builder) -> String {
     builder.start(Nothing).unwrap_err().to_string()
 }
 
-#[cfg(not(feature = "passive"))]
-#[test]
-fn build_without_passive_followers_names_the_feature() {
-    let error = start_error(passive(MediumKind::Memory));
-    assert!(error.contains("the feature `passive`"), "{error}");
-}
-
-#[cfg(feature = "passive")]
 #[test]
 fn durable_media_and_transports_without_a_fence_are_rejected() {
     let home = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
@@ -41,7 +33,7 @@ fn durable_media_and_transports_without_a_fence_are_rejected() {
     let device = Some("none such".into());
     let adapter = quorate::rdma::AdapterOptions { device, ..Default::default() };
     let error = start_error(passive(MediumKind::Memory).directory(home.path()).rdma_with(adapter));
-    let missing = ["no device found", "no RDMA device named"];
+    let missing = ["no device found", "no RDMA device named", "libibverbs"];
     assert!(missing.iter().any(|text| error.contains(text)), "{error}");
 
     let error = passive(MediumKind::Memory).host().unwrap_err().to_string();

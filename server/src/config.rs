@@ -561,20 +561,8 @@ pub fn check_transport(transport: TransportKind) -> Result<(), String> {
 /// # Errors
 /// What does not match, and what to do.
 pub fn check_followers(replica: &ReplicaConfig) -> Result<(), String> {
-    check_followers_with(replica, cfg!(feature = "passive"))
-}
-
-/// `includes_passive`: whether the build includes passive followers.
-fn check_followers_with(replica: &ReplicaConfig, includes_passive: bool) -> Result<(), String> {
     if replica.followers == Followers::Active {
         return Ok(());
-    }
-    if !includes_passive {
-        return Err(
-            "this build does not include passive followers: use \"active\", or build with the \
-                    feature `passive` (cargo build --release -p quorate-server --features passive)"
-                .into(),
-        );
     }
     if replica.transport == TransportKind::Tcp {
         return Err("passive followers require transport = \"rdma\" or \"shm\": set it, or use \
@@ -682,26 +670,23 @@ mod tests {
             Config::parse(&MINIMAL.replace("directory =", &keys)).unwrap()
         };
         let config = passive("rdma", "memory");
-        assert_eq!(check_followers_with(&config.replica, true), Ok(()));
+        assert_eq!(check_followers(&config.replica), Ok(()));
         assert!(config.node_options().passive);
         let text = toml::to_string(&config).unwrap();
         assert_eq!(Config::parse(&text).unwrap(), config);
         assert!(!Config::parse(MINIMAL).unwrap().node_options().passive);
-        let rejected = check_followers_with(&passive("tcp", "memory").replica, true).unwrap_err();
+        let rejected = check_followers(&passive("tcp", "memory").replica).unwrap_err();
         assert!(rejected.contains("transport = \"rdma\""), "{rejected}");
         for (durability, reason) in [
             ("file", "survive power failure"),
             ("emulated", "survive a crash of all processes"),
             ("dax", "cannot be registered"),
         ] {
-            let rejected =
-                check_followers_with(&passive("rdma", durability).replica, true).unwrap_err();
+            let rejected = check_followers(&passive("rdma", durability).replica).unwrap_err();
             assert!(rejected.contains(reason), "{durability}: {rejected}");
             assert!(rejected.contains("durability = \"memory\""), "{durability}: {rejected}");
         }
-        let rejected = check_followers_with(&config.replica, false).unwrap_err();
-        assert!(rejected.contains("--features passive"), "{rejected}");
-        assert_eq!(config.check().is_ok(), cfg!(feature = "passive"));
+        assert_eq!(config.check().is_ok(), cfg!(feature = "rdma"));
     }
 
     #[test]

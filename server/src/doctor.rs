@@ -211,9 +211,6 @@ fn transports(quick: bool, found: &mut Findings) -> (Vec<String>, Result<String,
     supported.extend(cfg!(feature = "shm").then(|| "shm".to_owned()));
     supported.extend(diagnosis.usable.iter().map(|device| format!("rdma on {device}")));
     let passive = match (diagnosis.fenced.first(), diagnosis.usable.is_empty()) {
-        _ if !cfg!(feature = "passive") => {
-            Err("this build does not include them: build with the feature `passive`".into())
-        }
         (Some(device), _) => Ok(device.clone()),
         (None, true) => Err("there is no usable RDMA device".into()),
         (None, false) if quick => Err("the fence test was skipped: run without --quick".into()),
@@ -225,8 +222,5 @@ fn transports(quick: bool, found: &mut Findings) -> (Vec<String>, Result<String,
 #[cfg(not(feature = "rdma"))]
 fn transports(_quick: bool, found: &mut Findings) -> (Vec<String>, Result<String, String>) {
     found.bad("rdma: not included in this build (feature `rdma`)");
-    (
-        vec!["tcp".to_owned()],
-        Err("this build does not include RDMA (features `rdma` and `passive`)".into()),
-    )
+    (vec!["tcp".to_owned()], Err("this build does not include RDMA (feature `rdma`)".into()))
 }

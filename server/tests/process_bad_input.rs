@@ -83,7 +83,7 @@ fn invalid_configuration_is_reported_with_its_file_and_key() {
     assert!(printed.contains("replica.node is 9"), "{printed}");
     let passive = single.text().replacen("node = 1", "node = 1\nfollowers = \"passive\"", 1);
     let printed = single.start_error(&passive);
-    let why = if cfg!(feature = "passive") { "transport = \"rdma\"" } else { "--features passive" };
+    let why = "transport = \"rdma\"";
     assert!(printed.contains("replica.followers") && printed.contains(why), "{printed}");
     let root = Directory::new("bad-followers");
     let directory = root.path().to_string_lossy();
