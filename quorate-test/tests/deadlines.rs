@@ -42,7 +42,7 @@ impl TypedStateMachine for Sessions {
 }
 
 #[test]
-#[ignore = "over 15 seconds: `.ci/run long`"]
+#[ignore = "a search, or slow: `.ci/run long`"]
 fn long_expiry_is_deterministic() {
     Simulation::typed(Sessions::default, |random| random.u64(1..500), |_| ()).run(0..100);
 }

@@ -74,7 +74,7 @@ struct Correct;
 impl Defect for Correct {}
 
 #[test]
-#[ignore = "over 15 seconds: `.ci/run long`"]
+#[ignore = "a search, or slow: `.ci/run long`"]
 fn long_correct_state_machine_passes() {
     check::<Correct>().unwrap();
 }

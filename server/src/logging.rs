@@ -13,7 +13,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tracing_subscriber::EnvFilter;
+use tracing::level_filters::LevelFilter;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
 
 /// Maximum number of lines that wait for the output.
 const QUEUE_LINES: usize = 4096;
@@ -91,18 +94,18 @@ fn write_all(queue: &Receiver<Message>, dropped: &AtomicU64, mut output: impl Wr
 /// # Errors
 /// When the filter is malformed, or the system cannot create a thread.
 pub fn start(filter: &str, format: LogFormat) -> Result<()> {
-    let parsed = EnvFilter::try_new(filter).map_err(|error| anyhow!("--log {filter}: {error}"))?;
+    let targets: Targets = filter.parse().map_err(|error| anyhow!("--log {filter}: {error}"))?;
     let queue = Queue::start(io::stderr()).context("cannot start the thread for the log")?;
     let queue = QUEUE.get_or_init(|| queue).clone();
     std::panic::set_hook(Box::new(report_panic));
 
     let logs = tracing_subscriber::fmt()
-        .with_env_filter(parsed)
+        .with_max_level(LevelFilter::TRACE)
         .with_writer(move || queue.clone())
         .log_internal_errors(false);
     match format {
-        LogFormat::Text => logs.with_target(false).with_ansi(false).init(),
-        LogFormat::Json => logs.json().init(),
+        LogFormat::Text => logs.with_target(false).with_ansi(false).finish().with(targets).init(),
+        LogFormat::Json => logs.json().finish().with(targets).init(),
     }
     Ok(())
 }

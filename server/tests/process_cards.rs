@@ -253,7 +253,7 @@ fn survives_all_faults(name: &str) {
 }
 
 #[test]
-#[ignore = "over 15 seconds: `.ci/run long`"]
+#[ignore = "a search, or slow: `.ci/run long`"]
 fn long_service_continues_during_every_fault_of_mlx5() {
     survives_all_faults("mlx5-roce");
 }

@@ -50,7 +50,7 @@ fn trim_beyond(cluster: &Cluster, load: &Load, node: u16, had: Slot) {
 }
 
 #[test]
-#[ignore = "over 15 seconds: `.ci/run long`"]
+#[ignore = "a search, or slow: `.ci/run long`"]
 fn long_disk_usage_is_bounded_and_lagging_replicas_catch_up_with_a_checkpoint() {
     let mut cluster = Cluster::prepare("checkpoints", "file", frequent_checkpoints);
     cluster.start_all();
@@ -138,7 +138,7 @@ fn slow_checkpoints(config: &mut Config) {
 }
 
 #[test]
-#[ignore = "over 15 seconds: `.ci/run long`"]
+#[ignore = "a search, or slow: `.ci/run long`"]
 fn long_kill_while_a_checkpoint_is_taken_or_received_loses_nothing() {
     let rounds = environment("QUORATE_ROUNDS", 2);
     let mut cluster = Cluster::prepare("checkpoint-kill", "file", slow_checkpoints);

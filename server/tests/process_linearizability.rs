@@ -124,7 +124,7 @@ impl Nemesis {
 }
 
 #[test]
-#[ignore = "over 15 seconds: `.ci/run long`"]
+#[ignore = "a search, or slow: `.ci/run long`"]
 fn long_history_is_linearizable_while_replicas_are_killed_and_paused() {
     let seconds = environment("QUORATE_SECONDS", 20);
     let operations = environment("QUORATE_OPERATIONS", 20_000);

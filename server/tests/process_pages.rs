@@ -135,7 +135,7 @@ fn pages() -> Vec<PathBuf> {
 }
 
 #[test]
-#[ignore = "over 15 seconds: `.ci/run long`"]
+#[ignore = "a search, or slow: `.ci/run long`"]
 fn long_commands_on_the_pages_work() {
     let namespaces = Command::new("unshare").args(NAMESPACES).arg("true").status();
     if !namespaces.is_ok_and(|status| status.success()) {

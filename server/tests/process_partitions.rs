@@ -24,7 +24,7 @@ fn assert_resumes(cluster: &Cluster, nodes: &[u16], after: &str) {
 }
 
 #[test]
-#[ignore = "over 15 seconds: `.ci/run long`"]
+#[ignore = "a search, or slow: `.ci/run long`"]
 fn long_service_returns_after_partitions() {
     let Some(mut cluster) = Cluster::prepare_on_network("partitions", "emulated") else { return };
     cluster.start_all();

@@ -33,11 +33,13 @@ def program():
 
 def build():
     """The directory of the programs."""
-    command = ["cargo", "build", "--profile", "checked", "--message-format=json-render-diagnostics",
-               "-p", "quorate-tests", "-p", "quorate-sim", "--bins"]
+    # With the features of the tests, the build of `cargo test --workspace` is reused.
+    command = ["cargo", "build", "--message-format=json-render-diagnostics", "--workspace",
+               "--test", "scripts", "--bin", "steps", "--bin", "quorate-sim"]
     output = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, check=True).stdout
     built = [json.loads(line) for line in output.splitlines()]
-    return next(pathlib.Path(item["executable"]).parent for item in built if item.get("executable"))
+    steps = (item for item in built if item.get("executable") and item["target"]["name"] == "steps")
+    return pathlib.Path(next(steps)["executable"]).parent
 
 
 def commands(programs, options):

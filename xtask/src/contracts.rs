@@ -60,7 +60,8 @@ pub(crate) fn check(sources: &[Source], known: &BTreeSet<&str>, report: &mut Rep
 /// Runs the tests that count contracts, and reports those that no test reaches.
 pub(crate) fn check_reached(sources: &[Source], report: &mut Report) -> Result<(), String> {
     let mut tests = cargo();
-    tests.args(["test", "-q", "--locked", "-p", "quorate-tests", "--test", "contracts"]);
+    // With the features of the whole workspace, the build of `cargo test --workspace` is reused.
+    tests.args(["test", "-q", "--locked", "--workspace", "--test", "contracts"]);
     tests.args(["every_contract_is_reached", "--", "--nocapture"]);
 
     let output_text = output(&mut tests);

@@ -66,7 +66,7 @@ fn every_call_that_makes_something_durable_is_a_site_of_the_explorer() {
 }
 
 #[test]
-#[ignore = "over 15 seconds: `.ci/run long`"]
+#[ignore = "a search, or slow: `.ci/run long`"]
 fn long_no_crash_recovers_to_a_wrong_log_and_every_mutant_does() {
     let listed: BTreeSet<_> = CALLS.iter().flat_map(|call| call.3).copied().collect();
     let mut met = BTreeSet::new();

@@ -170,7 +170,7 @@ fn report(name: &str, input: &[u8]) {
     println!("input of {} bytes: {hex}", input.len());
     println!("replay: echo {hex} | xxd -r -p > finding");
     println!(
-        "        cargo run --release --manifest-path tests/fuzz/Cargo.toml -- \
+        "        cargo run -p quorate-fuzz -- \
          --target {name} --replay finding"
     );
 }

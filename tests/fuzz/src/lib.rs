@@ -5,8 +5,8 @@
 //! and a damaged log still returns its intact entries. Data behind a checksum is fuzzed twice:
 //! unchanged, and with the checksum recomputed, so that the code behind it is reached.
 //!
-//! Two drivers run the targets: `bounded`, for a limited time on stable Rust, and the binaries of
-//! cargo-fuzz, with coverage guidance. See `tests/fuzz/README.md`.
+//! Two drivers run the targets: `bounded`, for a limited time on stable Rust, and `guided`, under
+//! libFuzzer with coverage guidance. See `tests/fuzz/README.md`.
 #![forbid(unsafe_code)]
 
 mod checkpoint;
@@ -37,7 +37,7 @@ pub use wire::wire_message;
 /// A fuzz target with its parameters for the bounded driver.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
-    /// Name of the function, of its binary and of its directory in `corpus/`.
+    /// Name of the function and of its directory in `corpus/`.
     pub name: &'static str,
     /// The target. Panics on a finding.
     pub run: fn(&[u8]),

@@ -23,7 +23,7 @@ fn one_proposer_with_reconfiguration_and_crash() {
 /// States with equal digests continue alike. Otherwise the result would depend on the order of
 /// exploration.
 #[test]
-#[ignore = "over 15 seconds: `.ci/run long`"]
+#[ignore = "a search, or slow: `.ci/run long`"]
 fn long_equal_digests_continue_alike() {
     let bounds = Bounds { change: Some(vec![2, 3]), crashes: 1, last_slot: 3, ..Bounds::least() };
     if let Some(what) = unlike(&bounds) {

@@ -189,7 +189,7 @@ fn parse_seeds(text: &str) -> Result<std::ops::Range<u64>, String> {
 fn print_steps(seed: u64, run_kind: RunKind) -> Result<bool, String> {
     let steps = Trace::new(Arc::new(|line| println!("{line}")));
     if !steps.is_on() {
-        return Err("this build records no steps: use `--profile checked`".to_owned());
+        return Err("this build records no steps: omit `--release`".to_owned());
     }
     run_recorded(run_kind, seed, steps).violation.map_or(Ok(true), Err)
 }
@@ -240,9 +240,7 @@ fn explain(seed: u64, run_kind: RunKind, what: &str, trace: &[String]) {
         RunKind::Passive => " --passive".to_owned(),
         RunKind::Focused(focus) => format!(" --focus {focus}"),
     };
-    println!(
-        "reproduce: cargo run --profile checked -p quorate-sim -- --seed {seed}{run_kind} --trace"
-    );
+    println!("reproduce: cargo run -p quorate-sim -- --seed {seed}{run_kind} --trace");
 }
 
 fn commit() -> String {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 const KEPT: &str = include_str!("../regressions.txt");
 
 #[test]
-#[ignore = "over 15 seconds: `.ci/run long`"]
+#[ignore = "a search, or slow: `.ci/run long`"]
 fn long_same_seed_gives_the_same_trace() {
     for seed in 300..320 {
         let (first, second) = (run(seed, true), run(seed, true));
@@ -62,7 +62,7 @@ fn different_seeds_give_different_runs() {
 }
 
 #[test]
-#[ignore = "over 15 seconds: `.ci/run long`"]
+#[ignore = "a search, or slow: `.ci/run long`"]
 fn long_fixed_seeds_pass_and_cover_most_faults() {
     let mut committed = 0;
     let mut coverage = Coverage::default();

@@ -13,7 +13,8 @@ use super::{Mutation, catalogue, mutated};
 use crate::report::Report;
 use crate::workspace::{cargo, output, root};
 
-/// Directory of the mutated sources and their build.
+/// Directory of the mutated sources and their build. In the workspace's own build directory, cargo
+/// would replace the real crates by the mutated ones, which have the same names.
 const COPY: &str = "target/mutations";
 
 /// Environment variable with the name of the active mutation.
@@ -174,10 +175,9 @@ fn build() -> Result<BTreeMap<&'static str, PathBuf>, String> {
     let directory = root().join(COPY);
     let mut build = cargo();
     build.current_dir(directory.join("source")).env("CARGO_TARGET_DIR", directory.join("build"));
-    build.env("CARGO_PROFILE_CHECKED_DEBUG", "false").env("CARGO_INCREMENTAL", "0");
     build.env("RUSTFLAGS", "--cap-lints=allow");
     let format = "--message-format=json-render-diagnostics";
-    build.args(["build", "-q", "--locked", "--profile=checked", format, "--bins"]);
+    build.args(["build", "-q", "--locked", format, "--bins"]);
     for package in ["quorate-tests", "quorate-sim", "quorate-model"] {
         build.args(["-p", package]);
     }

@@ -13,7 +13,7 @@ const USAGE: &str = "usage: steps script FILE | steps walk|witness-walk|storm SE
 fn main() -> Result<(), Box<dyn Error>> {
     let steps = Trace::new(Arc::new(|line| println!("{line}")));
     if !steps.is_on() {
-        return Err("this build records no steps: use `--profile checked`".into());
+        return Err("this build records no steps: omit `--release`".into());
     }
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [kind, subject] = &arguments[..] else { return Err(USAGE.into()) };
