@@ -1,10 +1,10 @@
 //! A blocking client for the administrative commands of a replica, over its Redis port.
 
-use crate::resp::TLS_REQUIRED;
-use crate::resp::users::DEFAULT_USER;
-use crate::tls::client::{self, CA_VARIABLE, CERTIFICATE_VARIABLE, KEY_VARIABLE, Stream};
 use anyhow::{Result, bail};
 use quorate::{Change, RoleName, Status};
+use quorate_resp::TLS_REQUIRED;
+use quorate_resp::tls::client::{self, CA_VARIABLE, CERTIFICATE_VARIABLE, KEY_VARIABLE, Stream};
+use quorate_resp::users::DEFAULT_USER;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::{Duration, Instant};

@@ -2,12 +2,12 @@
 
 use crate::admin::code;
 use crate::machine::Keyspace;
-use crate::pubsub::Broker;
-use crate::resp::{Backend, ClusterProtocol, Freshness, Memory, SubmitError};
 use quorate::{
     Bytes, Commands, Consistency, Failure, Handle, LATE_SLOTS, NodeId, Pending, Reason,
     ReconfigurationError, RoleName, Slot,
 };
+use quorate_resp::pubsub::Broker;
+use quorate_resp::{Backend, ClusterProtocol, Freshness, Memory, SubmitError};
 use std::fmt::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -7,11 +7,11 @@
 
 use crate::admin;
 use crate::cli::BackupArgs;
-use crate::files;
 use crate::progress::{Progress, megabytes};
 use anyhow::{Context, Result};
 use quorate::log::{BLOCK_BYTES, BlockStream, CheckpointId};
 use quorate::{Bytes, CheckpointTaken, Consistency, Failure, Handle};
+use quorate_resp::files;
 use std::fs::{self, File};
 use std::io::{self, BufRead, Read, Write};
 use std::process::ExitCode;

@@ -1,12 +1,12 @@
 //! `quorate log`: inspects a log. Only `skip` changes it.
 
 use crate::cli::{LogCommand, SkipArgs};
-use crate::hex;
 use anyhow::{Context, Result};
 use quorate::log::{
     Damage, End, RecordSummary, Report, Truncation, export, inspect, truncation, verify,
 };
 use quorate::{Skip, Slot, ValueKind};
+use quorate_resp::hex;
 use serde_json::json;
 use std::io::{BufWriter, Write};
 use std::path::Path;

@@ -1,9 +1,9 @@
 //! The key-value store as a replicated state machine.
 
-use crate::kv::{FrozenView, Limits, Store};
-use crate::pubsub::Publisher;
-use crate::resp::Memory;
 use quorate::{Bytes, BytesMut, CheckpointView, Context, StateMachine, StateReader};
+use quorate_resp::Memory;
+use quorate_resp::pubsub::Publisher;
+use quorate_store::{FrozenView, Limits, Store};
 use std::io::{self, Read};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};

@@ -4,10 +4,10 @@ use crate::config::{
     Config, Followers, LimitConfig, MemberConfig, MetricsConfig, ReplicaConfig, TimerConfig,
     TransportKind,
 };
-use crate::files;
-use crate::hex;
 use crate::memory::default_limit;
 use anyhow::{Context, Result};
+use quorate_resp::files;
+use quorate_resp::hex;
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io::{Read, Write};

@@ -1,10 +1,10 @@
 //! The metrics of a server, for Prometheus.
 
 use crate::machine::Keyspace;
-use crate::process_usage::ProcessUsage;
-use crate::resp::Statistics;
 use quorate::Handle;
 use quorate::metrics::{Kind, Page};
+use quorate_resp::Statistics;
+use quorate_resp::process_usage::ProcessUsage;
 use rustix::fs::statvfs;
 use rustix::process::{Resource, getrlimit};
 use std::path::{Path, PathBuf};

@@ -1,12 +1,12 @@
 //! `quorate replay`: the state in a stopped replica's directory, as of a slot.
 
 use crate::cli::ReplayArgs;
-use crate::files;
-use crate::kv::{Limits, Store};
 use crate::log_command::value_kind_name;
 use crate::machine::KvMachine;
 use anyhow::{Context, Result};
 use quorate::{Replay, Slot};
+use quorate_resp::files;
+use quorate_store::{Limits, Store};
 use serde_json::{Map, Value, json};
 use std::io::{BufWriter, Write};
 use std::path::Path;
@@ -103,6 +103,6 @@ fn export(store: &Store, path: &Path) -> std::io::Result<()> {
 fn put(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.into(), json!(text)),
-        Err(_) => object.insert(format!("{name}_hex"), json!(crate::hex::encode(bytes))),
+        Err(_) => object.insert(format!("{name}_hex"), json!(quorate_resp::hex::encode(bytes))),
     };
 }

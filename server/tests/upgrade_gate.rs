@@ -2,10 +2,10 @@
 
 use crate::process::Ports;
 use quorate::{NodeOptions, Replica};
+use quorate_resp::{Backend, ClusterProtocol};
 use quorate_server::backend::{OnFollower, ReplicaBackend};
-use quorate_server::kv::Limits;
 use quorate_server::machine::KvMachine;
-use quorate_server::resp::{Backend, ClusterProtocol};
+use quorate_store::Limits;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

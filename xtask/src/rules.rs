@@ -28,7 +28,7 @@ const CITING: [&str; 7] = [
     "replica/src/",
     "replica/tests/",
     "quorate/tests/",
-    "server/src/kv/",
+    "server/store/src/",
     "server/tests/",
 ];
 

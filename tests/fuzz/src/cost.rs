@@ -10,8 +10,8 @@
 #![forbid(unsafe_code)]
 
 use bytes::BytesMut;
-use quorate_server::kv::frame::put_bytes;
-use quorate_server::kv::{Command, Condition, Expiry, Items, Limits, SetForm, Store};
+use quorate_store::frame::put_bytes;
+use quorate_store::{Command, Condition, Expiry, Items, Limits, SetForm, Store};
 use rustix::time::{ClockId, clock_gettime};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};

@@ -2,8 +2,8 @@
 
 use crate::{Input, put_piece};
 use bytes::BytesMut;
-use quorate_server::kv::frame::{put_bytes, put_varint};
-use quorate_server::kv::{
+use quorate_store::frame::{put_bytes, put_varint};
+use quorate_store::{
     Command, Condition, ExpireOptions, Expiry, Items, Limits, Recorded, SetForm, Store, TtlForm,
     take_reply,
 };

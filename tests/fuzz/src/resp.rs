@@ -2,12 +2,12 @@
 
 use crate::Input;
 use bytes::{Bytes, BytesMut};
-use quorate_server::kv::{Limits, Store, frame};
-use quorate_server::pubsub::{self, Broker, Publisher};
-use quorate_server::resp::parser::{Parser, ParserLimits};
-use quorate_server::resp::{
+use quorate_resp::parser::{Parser, ParserLimits};
+use quorate_resp::pubsub::{self, Broker, Publisher};
+use quorate_resp::{
     Backend, Commands, Connection, Freshness, Session, Settings, Statistics, SubmitError,
 };
+use quorate_store::{Limits, Store, frame};
 use std::cell::OnceCell;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -1,0 +1,184 @@
+//! The interface between the front end and the replicated store.
+
+use crate::cluster_protocol::ClusterProtocol;
+use crate::pubsub::Broker;
+use bytes::Bytes;
+use quorate::{Commands, PROTOCOL_NEWEST};
+use std::future::Future;
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+use tokio::sync::mpsc;
+
+/// Required freshness of a connection's reads.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Freshness {
+    /// Reads observe every write that was acknowledged before.
+    #[default]
+    Linearizable,
+    /// Reads observe the log at least up to this slot (`QUORATE READ slot`).
+    AtLeast(u64),
+    /// Reads return the local state of the replica (`READONLY`).
+    Stale,
+}
+
+/// Executes encoded commands: a replicated log, or a store in the same process.
+///
+/// A batch contains `count` consecutive [frame]s, each with an encoded
+/// [`Command`](quorate_store::Command). The result contains as many frames, each with one reply in the
+/// encoding of [`Token`](quorate_store::Token)s.
+///
+/// Each connection has at most one call in flight.
+///
+/// [frame]: quorate_store::frame
+pub trait Backend: Clone + Send + Sync + 'static {
+    /// Runs commands in order, after all earlier calls of this connection. Resolves when they are
+    /// durable and applied. The batch may contain reads.
+    fn write(
+        &self,
+        count: usize,
+        commands: Commands,
+    ) -> impl Future<Output = Result<Bytes, SubmitError>> + Send;
+
+    /// Answers reads with the given freshness.
+    fn read(
+        &self,
+        count: usize,
+        queries: Bytes,
+        freshness: Freshness,
+    ) -> impl Future<Output = Result<Bytes, SubmitError>> + Send;
+
+    /// The protocol versions of the cluster. The default is for a backend without replicas, which
+    /// supports every command.
+    fn cluster_protocol(&self) -> ClusterProtocol {
+        ClusterProtocol { active: PROTOCOL_NEWEST, supported: Vec::new() }
+    }
+
+    /// The subscriptions of this replica's clients.
+    fn broker(&self) -> &Arc<Broker>;
+
+    /// The latest slot that this replica applies or has applied (`QUORATE SLOT`). Every reply sent
+    /// so far reflects this slot or an earlier one.
+    fn applied_slot(&self) -> u64;
+
+    /// Starts a leadership transfer to replica `to`, or to the best candidate (`QUORATE TRANSFER`).
+    /// The status shows the outcome.
+    ///
+    /// # Errors
+    /// The reason, without a prefix.
+    fn transfer(&self, to: Option<u16>) -> Result<(), String>;
+
+    /// Starts a checkpoint (`QUORATE CHECKPOINT`). The status shows the outcome.
+    ///
+    /// # Errors
+    /// The reason, without a prefix.
+    fn begin_checkpoint(&self) -> Result<(), String>;
+
+    /// Starts to replace a diverged state by that of a peer (`QUORATE REBUILD`). The status shows
+    /// the outcome.
+    ///
+    /// # Errors
+    /// The reason, without a prefix.
+    fn begin_rebuild(&self) -> Result<(), String> {
+        Err("there is no rebuild without replication".into())
+    }
+
+    /// Starts a backup (`QUORATE BACKUP`) and returns its reply in pieces. `server/src/backup.rs`
+    /// describes the format.
+    ///
+    /// # Errors
+    /// The reason, without a prefix.
+    fn backup(&self) -> Result<mpsc::Receiver<Bytes>, String> {
+        Err("there are no backups without replication".into())
+    }
+
+    /// The replicated time, in milliseconds since the Unix epoch. The default is the clock of this
+    /// machine.
+    fn time_ms(&self) -> u64 {
+        SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_millis() as u64)
+    }
+
+    /// The status of this replica as JSON (`QUORATE STATUS`).
+    fn status_json(&self) -> String;
+
+    /// Changes the cluster membership (`QUORATE MEMBERS`) and returns the slot of the change.
+    /// The backend defines the format.
+    ///
+    /// # Errors
+    /// The text of an error reply.
+    fn change_members(&self, _change: &str) -> Result<u64, String> {
+        Err("ERR there are no members to change".into())
+    }
+
+    /// The backend's sections of `INFO`: `# Section` and `key:value` lines, each ended by `\r\n`.
+    /// They follow the sections of the front end.
+    fn info(&self) -> String;
+
+    /// The memory of the store. The default is for a backend without a limit.
+    fn memory(&self) -> Memory {
+        Memory::default()
+    }
+
+    /// The number of replicas besides the leader that hold every acknowledged write (`WAIT`).
+    fn acknowledged_replicas(&self) -> u32;
+}
+
+/// Bytes of keys and values, and their limit (0 for none).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[allow(missing_docs, reason = "named in the description of the type")]
+pub struct Memory {
+    pub used: u64,
+    pub max: u64,
+}
+
+/// A batch without a result. Every command of the batch gets this error.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SubmitError {
+    /// A queue is full; nothing was executed.
+    #[error("TRYAGAIN the server is busy, nothing was executed: try again")]
+    Busy,
+    /// Rejected; nothing was executed.
+    #[error("ERR rejected, nothing was executed: {0}")]
+    Rejected(String),
+    /// The outcome is unknown: the commands may have been executed, or may be executed later.
+    #[error("UNKNOWN outcome, the command may or may not take effect: {0}")]
+    Unknown(String),
+    /// The cluster has no leader; nothing was executed.
+    #[error("CLUSTERDOWN no leader at the moment, nothing was executed: try again")]
+    NoLeader,
+    /// This replica applies its log after a restart; nothing was executed.
+    #[error(
+        "LOADING this replica is applying its log, nothing was executed: try again, or use \
+         another replica"
+    )]
+    Loading,
+    /// Another replica is the leader; nothing was executed.
+    #[error("{}", not_leader(leader.as_deref()))]
+    NotLeader {
+        /// The leader's client address as `host:port`, if known.
+        leader: Option<String>,
+    },
+    /// The batch exceeds the limit of the log; nothing was executed.
+    #[error("ERR command of {bytes} bytes exceeds the limit of {limit} bytes")]
+    TooLarge {
+        /// The size of the batch.
+        bytes: usize,
+        /// The limit.
+        limit: usize,
+    },
+    /// The server is shutting down; nothing was executed.
+    #[error("CLUSTERDOWN this server is shutting down, nothing was executed")]
+    ShuttingDown,
+}
+
+/// Clients of a Redis cluster follow `MOVED` automatically. The slot 0 has no meaning here. They
+/// expect an IPv6 address without brackets.
+fn not_leader(leader: Option<&str>) -> String {
+    match leader {
+        Some(address) => format!("MOVED 0 {}", address.replace(['[', ']'], "")),
+        None => {
+            "CLUSTERDOWN another replica is the leader but its address is unknown, nothing was \
+                 executed"
+                .to_owned()
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! The requests of one socket read: commands for the backend, and local replies.
+
+use crate::owned_args::OwnedArgs;
+use crate::pubsub::Kind;
+use crate::transaction::Queued;
+use crate::writer::Protocol;
+use bytes::BytesMut;
+use quorate::Commands;
+use quorate_store::{Command, WORK_MAX, estimated_work};
+
+/// Batches of store commands in a row after which a connection moves to the replica's thread. A
+/// move costs about as much as one batch gains.
+pub(crate) const STREAK_MIN: u8 = 8;
+/// Longest batch of a streak. To receive and copy more takes much longer than a thread switch, and
+/// other threads do it while the replica's thread continues.
+const STREAK_BYTES_MAX: usize = 256 << 10;
+
+/// The source of a part of the batch's replies, in order.
+#[derive(Debug)]
+pub(crate) enum Slot {
+    /// The next N bytes of [`Batch::locals`].
+    Local(usize),
+    /// A reply of the backend.
+    Store { protocol: Protocol, muted: bool },
+    /// The backend's reply to a transaction. Its elements belong to the queued requests.
+    Exec { protocol: Protocol, muted: bool, queue: Vec<Queued> },
+    /// The backend's reply to `WATCH`: the versions of the keys. The client gets `OK`.
+    Watch { protocol: Protocol, muted: bool, keys: OwnedArgs },
+    /// The backend's reply to `PUBLISH`. The client gets the number of receivers.
+    Publish { protocol: Protocol, muted: bool, channel: Vec<u8> },
+    /// The backend's reply to the read of `SUBSCRIBE`. The client gets the confirmations.
+    Subscribe { protocol: Protocol, kind: Kind, names: OwnedArgs },
+    /// The backend's reply to `QUORATE WATCH`: the revision of the store.
+    WatchChanges { protocol: Protocol, prefix: Vec<u8>, after: Option<u64> },
+}
+
+/// Requests that are executed together.
+#[derive(Debug, Default)]
+pub(crate) struct Batch {
+    /// Commands for the backend, as consecutive frames.
+    pub(crate) commands: BytesMut,
+    /// A large `SET` instead of `commands`, in the buffer that becomes its log entry.
+    pub(crate) large: Option<Commands>,
+    /// The number of frames in both.
+    pub(crate) count: usize,
+    /// The number of frames up to the last write. The reads behind them can be repeated.
+    pub(crate) through_writes: usize,
+    /// Whether a command of the batch visits keys that it does not name.
+    pub(crate) scans: bool,
+    /// The estimated work of the commands.
+    work: u64,
+    /// Whether reads are linearizable, whatever the connection selected.
+    pub(crate) is_linearizable: bool,
+    /// Local replies, encoded for the client.
+    pub(crate) locals: BytesMut,
+    pub(crate) slots: Vec<Slot>,
+    /// The number of requests in the batch.
+    pub(crate) requests: usize,
+    /// The number of errors among the local replies.
+    pub(crate) errors: u64,
+    /// Batches of store commands since the last other request.
+    pub(crate) streak: u8,
+}
+
+impl Slot {
+    /// Whether a command of the batch belongs to this slot.
+    pub(crate) fn is_command(&self) -> bool {
+        !matches!(self, Self::Local(_))
+    }
+}
+
+impl Batch {
+    pub(crate) fn has_commands(&self) -> bool {
+        self.count > 0
+    }
+
+    /// Whether the batch must end, because it is large, or because other clients wait until all its
+    /// commands have run.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.large.is_some() || self.work >= WORK_MAX
+    }
+
+    /// Whether the connection belongs on the replica's thread.
+    pub(crate) fn has_streak(&self) -> bool {
+        self.streak >= STREAK_MIN
+    }
+
+    /// Counts this batch of store commands. A long one ends the streak.
+    pub(crate) fn extend_streak(&mut self) {
+        let is_short = self.large.is_none() && self.commands.len() <= STREAK_BYTES_MAX;
+        self.streak = if is_short { self.streak.saturating_add(1) } else { 0 };
+    }
+
+    /// Resets the streak. Returns whether the connection has to leave the replica's thread.
+    pub(crate) fn end_streak(&mut self) -> bool {
+        std::mem::take(&mut self.streak) >= STREAK_MIN
+    }
+
+    /// Whether a command must wait for the next batch. The reads in a batch with a write go through
+    /// the log and run on every replica, which a scan must not.
+    pub(crate) fn excludes(&self, writes: bool, scans: bool) -> bool {
+        (writes && self.scans) || (scans && self.through_writes > 0)
+    }
+
+    pub(crate) fn push_command(&mut self, slot: Slot, command: &Command<'_>) {
+        self.slots.push(slot);
+        self.count += 1;
+        if command.is_write() {
+            self.through_writes = self.count;
+        }
+        self.scans |= command.is_scan();
+        self.work += estimated_work(command);
+        self.requests += 1;
+    }
+
+    /// Adds a script, which is the only request of its batch.
+    pub(crate) fn push_script(&mut self, slot: Slot) {
+        self.slots.push(slot);
+        self.count += 1;
+        self.through_writes = self.count;
+        self.requests += 1;
+    }
+
+    /// Adds the local reply that starts at offset `start` of `locals`.
+    pub(crate) fn push_local(&mut self, start: usize) {
+        self.requests += 1;
+        self.errors += u64::from(self.locals.get(start) == Some(&b'-'));
+        let length = self.locals.len() - start;
+        if let Some(Slot::Local(before)) = self.slots.last_mut() {
+            *before += length;
+        } else {
+            self.slots.push(Slot::Local(length));
+        }
+    }
+
+    /// Empties the batch and keeps its memory.
+    pub(crate) fn clear(&mut self) {
+        self.commands.clear();
+        self.locals.clear();
+        self.slots.clear();
+        self.count = 0;
+        self.requests = 0;
+        self.errors = 0;
+        self.through_writes = 0;
+        self.scans = false;
+        self.work = 0;
+        self.is_linearizable = false;
+    }
+
+    /// Releases buffers that are larger than `usual_bytes`.
+    pub(crate) fn shrink(&mut self, usual_bytes: usize) {
+        if self.commands.capacity() > usual_bytes {
+            self.commands = BytesMut::new();
+        }
+        if self.locals.capacity() > usual_bytes {
+            self.locals = BytesMut::new();
+        }
+        self.slots.shrink_to(16);
+    }
+}

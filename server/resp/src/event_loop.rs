@@ -1,0 +1,282 @@
+//! The event loop for connections that are served on the replica's thread (decision 36).
+//!
+//! Each connection is a task. A socket event or a reply puts it into a queue, which the replica's
+//! thread empties between two turns. What that thread has no time for runs on the runtime.
+
+use async_task::{Runnable, Task};
+use mio::unix::SourceFd;
+use mio::{Events, Interest, Registry, Token};
+use quorate::FrontEnd;
+use std::cell::Cell;
+use std::collections::VecDeque;
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, TcpStream};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::runtime::Handle;
+
+/// Maximum number of socket events per system call.
+const EVENTS_MAX: usize = 1024;
+/// Range of the size of a read. Its buffer is zeroed first, and should then still be in the cache.
+const READ_BYTES_MIN: usize = 4 << 10;
+const READ_BYTES_MAX: usize = 256 << 10;
+/// The tokens of sockets are their descriptors.
+const WAKER: Token = Token(usize::MAX);
+/// Time for connections between two turns of the replica.
+const TIME_SLICE: Duration = Duration::from_millis(1);
+/// The same if other cores can take the rest: about the cost of two thread switches.
+const SHARED_TIME_SLICE: Duration = Duration::from_micros(30);
+
+thread_local! {
+    /// Whether this thread polls the event loop before it blocks.
+    static POLLS: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Connections on the replica's thread.
+#[derive(Debug)]
+pub struct EventLoop {
+    poller: Mutex<Poller>,
+    registry: Registry,
+    waker: mio::Waker,
+    /// Indexed by descriptor.
+    sockets: Mutex<Vec<Readiness>>,
+    /// Tasks that can continue, at most one per connection.
+    ready: Mutex<VecDeque<Runnable>>,
+    runtime: Handle,
+}
+
+#[derive(Debug)]
+struct Poller {
+    poll: mio::Poll,
+    events: Events,
+    /// The last system call may have left events behind.
+    has_more: bool,
+}
+
+/// What the events of a socket have reported.
+#[derive(Debug, Default)]
+struct Readiness {
+    is_readable: bool,
+    /// The peer has closed its side: no further event follows.
+    is_closed: bool,
+    task: Option<Waker>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl EventLoop {
+    /// An event loop without connections. `runtime` provides timers and further threads.
+    ///
+    /// # Errors
+    /// If the process has no descriptors left.
+    pub fn new(runtime: Handle) -> io::Result<Arc<Self>> {
+        let (poll, events) = (mio::Poll::new()?, Events::with_capacity(EVENTS_MAX));
+        Ok(Arc::new(Self {
+            registry: poll.registry().try_clone()?,
+            waker: mio::Waker::new(poll.registry(), WAKER)?,
+            poller: Mutex::new(Poller { poll, events, has_more: false }),
+            sockets: Mutex::default(),
+            ready: Mutex::default(),
+            runtime,
+        }))
+    }
+
+    /// Runs `future` in this loop, until it ends or the result is dropped.
+    pub(crate) fn spawn<T: Send + 'static>(
+        self: &Arc<Self>,
+        future: impl Future<Output = T> + Send + 'static,
+    ) -> Task<T> {
+        let event_loop = Arc::clone(self);
+        // A panic ends the connection, not the replica.
+        let builder = async_task::Builder::new().propagate_panic(true);
+        let (runnable, task) = builder.spawn(|()| future, move |task| event_loop.schedule(task));
+        runnable.schedule();
+        task
+    }
+
+    fn schedule(&self, task: Runnable) {
+        lock(&self.ready).push_back(task);
+        if !POLLS.get() {
+            // Fails only if a wake-up is pending already.
+            let _ = self.waker.wake();
+        }
+    }
+
+    fn next_task(&self) -> Option<Runnable> {
+        lock(&self.ready).pop_front()
+    }
+
+    /// Takes a socket over from the runtime.
+    pub(crate) fn adopt(self: &Arc<Self>, stream: tokio::net::TcpStream) -> io::Result<Socket> {
+        let stream = stream.into_std()?;
+        let descriptor = stream.as_raw_fd();
+        let index = descriptor as usize;
+
+        let mut sockets = lock(&self.sockets);
+        if sockets.len() <= index {
+            sockets.resize_with(index + 1, Readiness::default);
+        }
+        let interest = Interest::READABLE | Interest::WRITABLE;
+        self.registry.register(&mut SourceFd(&descriptor), Token(index), interest)?;
+        let registration = Registration { event_loop: Arc::clone(self), index };
+        Ok(Socket { registration, stream, must_yield: false, read_bytes: READ_BYTES_MAX })
+    }
+}
+
+impl AsFd for EventLoop {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.registry.as_fd()
+    }
+}
+
+impl FrontEnd for EventLoop {
+    fn poll(&self, is_readable: bool) -> bool {
+        POLLS.set(true);
+        let mut sockets = lock(&self.sockets);
+        // A follower may never have a client.
+        if sockets.is_empty() {
+            return false;
+        }
+
+        let Poller { poll, events, has_more } = &mut *lock(&self.poller);
+        if is_readable || *has_more {
+            let is_interrupted = poll.poll(events, Some(Duration::ZERO)).is_err();
+            *has_more = is_interrupted || events.iter().count() == EVENTS_MAX;
+            for event in events.iter() {
+                let Some(socket) = sockets.get_mut(event.token().0) else { continue };
+                socket.is_readable |= event.is_readable();
+                socket.is_closed |= event.is_read_closed() || event.is_error();
+                socket.task.iter().for_each(Waker::wake_by_ref);
+            }
+        }
+        *has_more || !lock(&self.ready).is_empty()
+    }
+
+    fn run(&self) {
+        let _timers = self.runtime.enter();
+        let has_spare_cores = self.runtime.metrics().num_workers() > 1;
+        let end = Instant::now() + if has_spare_cores { SHARED_TIME_SLICE } else { TIME_SLICE };
+
+        while let Some(task) = self.next_task() {
+            task.run();
+            if Instant::now() >= end {
+                break;
+            }
+        }
+        if has_spare_cores {
+            self.delegate();
+        }
+    }
+
+    fn delegate(&self) {
+        let count = lock(&self.ready).len();
+        for task in (0..count).map_while(|_| self.next_task()) {
+            self.runtime.spawn(async move { task.run() });
+        }
+    }
+}
+
+/// The entry of a socket in the event loop.
+#[derive(Debug)]
+struct Registration {
+    event_loop: Arc<EventLoop>,
+    index: usize,
+}
+
+impl Registration {
+    /// Wakes this task at each event of the socket from now on, and updates its readiness.
+    fn update<T>(&self, context: &Context<'_>, change: impl FnOnce(&mut Readiness) -> T) -> T {
+        let readiness = &mut lock(&self.event_loop.sockets)[self.index];
+        readiness.task.get_or_insert_with(|| context.waker().clone());
+        change(readiness)
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        let mut sockets = lock(&self.event_loop.sockets);
+        // The socket is still open and registered, so this cannot fail.
+        let _ = self.event_loop.registry.deregister(&mut SourceFd(&(self.index as i32)));
+        sockets[self.index] = Readiness::default();
+    }
+}
+
+/// A socket in an [`EventLoop`], for use by one task.
+#[derive(Debug)]
+pub(crate) struct Socket {
+    /// Dropped before the descriptor can be reused.
+    registration: Registration,
+    stream: TcpStream,
+    /// Other tasks run between two reads, however fast the client sends.
+    must_yield: bool,
+    /// Size of the next read. It follows the recent ones, so that few bytes are zeroed in vain.
+    read_bytes: usize,
+}
+
+impl Socket {
+    /// Returns the socket to the runtime.
+    pub(crate) fn release(self) -> io::Result<tokio::net::TcpStream> {
+        drop(self.registration);
+        tokio::net::TcpStream::from_std(self.stream)
+    }
+}
+
+fn pending_if_blocked<T>(result: io::Result<T>) -> Poll<io::Result<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Poll::Pending,
+        result => Poll::Ready(result),
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        if std::mem::take(&mut self.must_yield) {
+            self.registration.update(context, |socket| socket.is_readable = true);
+            context.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        // Cleared before the read, so that an event during the read is not lost.
+        let take = |at: &mut Readiness| std::mem::take(&mut at.is_readable) || at.is_closed;
+        if !self.registration.update(context, take) {
+            return Poll::Pending;
+        }
+
+        // After a short read the socket is empty, and new data causes an event.
+        let space = buffer.initialize_unfilled_to(buffer.remaining().min(self.read_bytes));
+        let length = std::task::ready!(pending_if_blocked(self.stream.read(space)))?;
+        self.must_yield = length == space.len();
+        let next = (2 * length).max(self.read_bytes / 8 * 7);
+        self.read_bytes = next.clamp(READ_BYTES_MIN, READ_BYTES_MAX);
+        buffer.advance(length);
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        self.registration.update(context, |_| ());
+        pending_if_blocked(self.stream.write(bytes))
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(self.stream.shutdown(Shutdown::Write))
+    }
+}

@@ -1,0 +1,28 @@
+//! Arguments that outlive their request.
+
+use quorate_store::{Args, Span};
+
+/// A copy of the arguments of a request.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct OwnedArgs {
+    bytes: Vec<u8>,
+    spans: Vec<Span>,
+}
+
+impl OwnedArgs {
+    pub(crate) fn new(args: Args<'_>) -> OwnedArgs {
+        let mut owned = Self::default();
+        args.iter().for_each(|arg| owned.push(arg));
+        owned
+    }
+
+    pub(crate) fn push(&mut self, arg: &[u8]) {
+        let start = self.bytes.len() as u32;
+        self.bytes.extend_from_slice(arg);
+        self.spans.push(Span { start, end: self.bytes.len() as u32 });
+    }
+
+    pub(crate) fn args(&self) -> Args<'_> {
+        Args::new(&self.bytes, &self.spans)
+    }
+}

@@ -1,0 +1,174 @@
+//! The messages that wait for one connection.
+
+use bytes::Bytes;
+use quorate_store::Change;
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use tokio::sync::Notify;
+
+/// Maximum size of one mailbox, as in Redis.
+const MAILBOX_BYTES_MAX: usize = 32 << 20;
+/// Maximum size of all mailboxes of this replica.
+const MAILBOXES_BYTES_MAX: usize = 256 << 20;
+/// What a message counts for besides its data.
+const MESSAGE_OVERHEAD_BYTES: usize = 128;
+/// Messages up to this size are sent together.
+const TAKEN_BYTES: usize = 64 << 10;
+
+/// What a connection sends to its client. The connections of a replica share the data.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "named in the description of each variant")]
+pub enum Delivery {
+    /// A message for one subscription, with the pattern of `PSUBSCRIBE`.
+    Message { pattern: Option<Bytes>, channel: Bytes, message: Bytes },
+    /// A change below a watched prefix.
+    Change(Change),
+}
+
+impl Delivery {
+    fn bytes(&self) -> usize {
+        MESSAGE_OVERHEAD_BYTES
+            + match self {
+                Self::Message { pattern, channel, message } => {
+                    pattern.as_ref().map_or(0, Bytes::len) + channel.len() + message.len()
+                }
+                Self::Change(change) => change.bytes(),
+            }
+    }
+}
+
+/// The subscriber missed messages, and its connection must be closed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the subscriber missed messages")]
+pub struct Disconnected;
+
+#[derive(Debug, Default)]
+struct Queue {
+    deliveries: VecDeque<Delivery>,
+    /// The size of `deliveries`, and of those that the connection is sending.
+    waiting_bytes: usize,
+    taken_bytes: usize,
+    is_disconnected: bool,
+}
+
+/// A bounded queue of messages.
+#[derive(Debug, Default)]
+pub(super) struct Mailbox {
+    queue: Mutex<Queue>,
+    pub(super) has_messages: Notify,
+    pub(super) is_disconnected: Notify,
+}
+
+impl Mailbox {
+    fn queue(&self) -> MutexGuard<'_, Queue> {
+        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds a message. `all_bytes` is the size of all mailboxes. One mailbox may take half of what
+    /// is free, so that a few slow subscribers leave room for the others. Returns whether the
+    /// connection is open.
+    pub(super) fn push(&self, delivery: Delivery, all_bytes: &AtomicUsize) -> bool {
+        let mut queue = self.queue();
+        if queue.is_disconnected {
+            return false;
+        }
+
+        let bytes = delivery.bytes();
+        let free = MAILBOXES_BYTES_MAX.saturating_sub(all_bytes.load(Ordering::Relaxed));
+        if queue.waiting_bytes + queue.taken_bytes + bytes > MAILBOX_BYTES_MAX.min(free / 2) {
+            drop(queue);
+            self.disconnect(all_bytes);
+            return false;
+        }
+
+        all_bytes.fetch_add(bytes, Ordering::Relaxed);
+        queue.waiting_bytes += bytes;
+        queue.deliveries.push_back(delivery);
+        drop(queue);
+        self.has_messages.notify_one();
+        true
+    }
+
+    /// Whether the connection is closed, or will be.
+    pub(super) fn is_closed(&self) -> bool {
+        self.queue().is_disconnected
+    }
+
+    /// Drops the messages and reports [`Disconnected`] to the connection.
+    pub(super) fn disconnect(&self, all_bytes: &AtomicUsize) {
+        let mut queue = self.queue();
+        queue.is_disconnected = true;
+        all_bytes.fetch_sub(std::mem::take(&mut queue.waiting_bytes), Ordering::Relaxed);
+        let deliveries = std::mem::take(&mut queue.deliveries);
+        drop(queue);
+
+        drop(deliveries);
+        self.has_messages.notify_one();
+        self.is_disconnected.notify_one();
+    }
+
+    /// Takes the next messages. The connection has sent those that it took before.
+    pub(super) fn take(&self, all_bytes: &AtomicUsize) -> Result<Vec<Delivery>, Disconnected> {
+        let mut queue = self.queue();
+        all_bytes.fetch_sub(std::mem::take(&mut queue.taken_bytes), Ordering::Relaxed);
+        if queue.is_disconnected {
+            return Err(Disconnected);
+        }
+
+        let mut taken = Vec::new();
+        while queue.taken_bytes < TAKEN_BYTES
+            && let Some(delivery) = queue.deliveries.pop_front()
+        {
+            queue.waiting_bytes -= delivery.bytes();
+            queue.taken_bytes += delivery.bytes();
+            taken.push(delivery);
+        }
+        // The memory of the last messages is free after the next call.
+        if !taken.is_empty() {
+            self.has_messages.notify_one();
+        }
+        Ok(taken)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn delivery(length: usize) -> Delivery {
+        let message = vec![0; length].into();
+        Delivery::Message { pattern: None, channel: Bytes::new(), message }
+    }
+
+    #[test]
+    fn subscriber_that_reads_nothing_is_disconnected_and_its_memory_is_free() {
+        let (mailbox, all_bytes) = (Mailbox::default(), AtomicUsize::new(0));
+        let mut count = 0;
+        mailbox.push(delivery(1 << 20), &all_bytes);
+        assert_eq!(mailbox.take(&all_bytes).map(|taken| taken.len()), Ok(1));
+        while !mailbox.queue().is_disconnected {
+            assert!(all_bytes.load(Ordering::Relaxed) <= MAILBOX_BYTES_MAX);
+            mailbox.push(delivery(1 << 20), &all_bytes);
+            count += 1;
+        }
+        assert_eq!(count, 31, "the message that the connection is sending counts as well");
+        assert_eq!(mailbox.take(&all_bytes), Err(Disconnected));
+        assert_eq!(all_bytes.load(Ordering::Relaxed), 0);
+    }
+
+    #[test]
+    fn slow_subscribers_leave_room_for_others() {
+        let all_bytes = AtomicUsize::new(0);
+        let slow: Vec<Mailbox> = (0..100).map(|_| Mailbox::default()).collect();
+        for _ in 0..40 {
+            for mailbox in &slow {
+                mailbox.push(delivery(1 << 20), &all_bytes);
+            }
+            assert!(all_bytes.load(Ordering::Relaxed) < MAILBOXES_BYTES_MAX);
+        }
+        let quick = Mailbox::default();
+        quick.push(delivery(1 << 20), &all_bytes);
+        assert_eq!(quick.take(&all_bytes).map(|taken| taken.len()), Ok(1));
+    }
+}

@@ -1,0 +1,223 @@
+//! Publish/subscribe: from the events of the state machine to the clients of this replica.
+//!
+//! ```text
+//! Publisher ---- queue ---> Dispatcher ---- mailboxes ---> Subscriber
+//! (applies commands)        (one task)                     (one for each connection)
+//! ```
+//!
+//! The thread that applies commands appends events to a queue and never waits. The [`Dispatcher`]
+//! copies each event into the mailboxes of its subscribers. All replicas apply the same log, so all
+//! subscribers receive messages in the same order.
+//!
+//! The dispatcher also keeps a history of the changes below watched prefixes (`QUORATE WATCH`).
+//!
+//! While a connection is open, it misses nothing: if a mailbox or the queue is full, or if the
+//! replica restores a checkpoint instead of applying the log, the subscribers that would miss
+//! messages are disconnected.
+
+mod history;
+mod mailbox;
+mod registry;
+mod subscriber;
+
+pub use history::Compacted;
+pub use mailbox::{Delivery, Disconnected};
+pub use registry::Kind;
+pub use subscriber::{Subscriber, TooManySubscriptions};
+
+use bytes::Bytes;
+use history::History;
+use mailbox::Mailbox;
+use quorate_store::{Event, Recorded, Store};
+use registry::Registry;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use tokio::sync::{mpsc, oneshot};
+
+/// Maximum size of the events that wait for the dispatcher.
+const QUEUE_BYTES_MAX: usize = 64 << 20;
+
+/// The subscriptions of all clients of this replica.
+#[derive(Debug, Default)]
+pub struct Broker {
+    registry: Mutex<Registry>,
+    /// The events that have subscribers.
+    records_messages: AtomicBool,
+    records_keys: AtomicBool,
+    /// The number of groups of events that were queued so far.
+    groups: AtomicU64,
+    queued_bytes: AtomicUsize,
+    /// Whether the queue has an [`Item::Gap`].
+    has_gap: AtomicBool,
+    /// The size of all mailboxes.
+    mailbox_bytes: AtomicUsize,
+    /// Set while there is a [`Publisher`].
+    queue: OnceLock<mpsc::WeakUnboundedSender<Item>>,
+}
+
+impl Broker {
+    fn registry(&self) -> MutexGuard<'_, Registry> {
+        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the registry, and then the events to record.
+    fn change<R>(&self, change: impl FnOnce(&mut Registry) -> R) -> R {
+        let mut registry = self.registry();
+        let result = change(&mut registry);
+        self.records_messages.store(registry.has_subscriptions(), Ordering::Release);
+        self.records_keys.store(registry.has_key_subscriptions(), Ordering::Release);
+        result
+    }
+
+    /// The number of deliveries of a message to this channel.
+    pub fn receivers(&self, channel: &[u8]) -> usize {
+        match self.records_messages.load(Ordering::Acquire) {
+            true => self.registry().receivers(channel),
+            false => 0,
+        }
+    }
+
+    /// The channels or patterns with subscribers, sorted.
+    pub fn names(&self, kind: Kind) -> Vec<Bytes> {
+        self.registry().names(kind).keys().cloned().collect()
+    }
+
+    /// The number of subscribers of a channel, without those of patterns.
+    pub fn subscribers(&self, channel: &[u8]) -> usize {
+        self.registry().subscribers(channel)
+    }
+
+    /// The number of channels or patterns with subscribers.
+    pub fn count(&self, kind: Kind) -> usize {
+        self.registry().names(kind).len()
+    }
+}
+
+#[derive(Debug)]
+enum Item {
+    /// The events of one command.
+    Events { group: u64, bytes: usize, events: Vec<Event> },
+    /// Events are missing here.
+    Gap,
+    /// A connection watches the changes below a prefix after a revision.
+    Watch {
+        prefix: Bytes,
+        after: u64,
+        mailbox: Arc<Mailbox>,
+        reply: oneshot::Sender<Result<(), Compacted>>,
+    },
+}
+
+/// The sending end, for the thread that applies commands.
+#[derive(Debug)]
+pub struct Publisher {
+    broker: Arc<Broker>,
+    queue: mpsc::UnboundedSender<Item>,
+}
+
+/// Creates both ends of the queue, with a new [`Broker`].
+pub fn new() -> (Publisher, Dispatcher) {
+    let broker = Arc::<Broker>::default();
+    // Its length is limited by `QUEUE_BYTES_MAX`.
+    let (sender, receiver) = mpsc::unbounded_channel();
+    broker.queue.get_or_init(|| sender.downgrade());
+    let publisher = Publisher { broker: Arc::clone(&broker), queue: sender };
+    (publisher, Dispatcher { broker, queue: receiver, history: History::default() })
+}
+
+impl Publisher {
+    /// The subscriptions.
+    pub fn broker(&self) -> Arc<Broker> {
+        Arc::clone(&self.broker)
+    }
+
+    /// Applies a command with `apply`, and queues the events that have subscribers.
+    #[inline]
+    pub fn observe<R>(&self, store: &mut Store, apply: impl FnOnce(&mut Store) -> R) -> R {
+        // Behind a gap there are no subscribers until the dispatcher has reached it.
+        let is_complete = !self.broker.has_gap.load(Ordering::Acquire);
+        store.record(Recorded {
+            messages: is_complete && self.broker.records_messages.load(Ordering::Relaxed),
+            keys: is_complete && self.broker.records_keys.load(Ordering::Relaxed),
+            changes: is_complete,
+        });
+        let result = apply(store);
+        if store.has_events() {
+            match store.take_events() {
+                Ok(events) => self.publish(events),
+                Err(_) => self.skip(),
+            }
+        }
+        result
+    }
+
+    fn publish(&self, events: Vec<Event>) {
+        let bytes = events.iter().map(Event::bytes).sum();
+        let queued_bytes = &self.broker.queued_bytes;
+        // Only this thread adds to the queue.
+        if queued_bytes.load(Ordering::Relaxed) + bytes > QUEUE_BYTES_MAX {
+            return self.skip();
+        }
+        queued_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let group = self.broker.groups.fetch_add(1, Ordering::AcqRel);
+        // Without a dispatcher there are no subscribers.
+        let _ = self.queue.send(Item::Events { group, bytes, events });
+    }
+
+    /// Disconnects all subscribers, because they miss events.
+    pub fn skip(&self) {
+        if !self.broker.has_gap.swap(true, Ordering::AcqRel) {
+            let _ = self.queue.send(Item::Gap);
+        }
+    }
+}
+
+/// The receiving end.
+#[derive(Debug)]
+pub struct Dispatcher {
+    broker: Arc<Broker>,
+    queue: mpsc::UnboundedReceiver<Item>,
+    history: History,
+}
+
+impl Dispatcher {
+    /// Delivers events until the [`Publisher`] is dropped.
+    pub async fn run(mut self) {
+        while let Some(item) = self.queue.recv().await {
+            match item {
+                Item::Events { group, bytes, events } => {
+                    self.deliver(group, events);
+                    self.broker.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
+                }
+                Item::Gap => {
+                    self.broker.has_gap.store(false, Ordering::Release);
+                    self.broker.registry().disconnect_all(&self.broker.mailbox_bytes);
+                    self.history.clear(&self.broker.mailbox_bytes);
+                }
+                Item::Watch { prefix, after, mailbox, reply } => {
+                    let mailbox_bytes = &self.broker.mailbox_bytes;
+                    let result = self.history.watch(&prefix, after, mailbox, mailbox_bytes);
+                    // The connection may be closed.
+                    let _ = reply.send(result);
+                }
+            }
+        }
+    }
+
+    fn deliver(&mut self, group: u64, events: Vec<Event>) {
+        let mailbox_bytes = &self.broker.mailbox_bytes;
+        // Connections wait for the registry, so it is locked for one event at a time.
+        let registry = || self.broker.registry();
+        for event in events {
+            match event {
+                Event::Message { channel, message } => {
+                    registry().deliver(group, &channel, &message, mailbox_bytes);
+                }
+                Event::Key { name, key } => registry().notify(group, name, key, mailbox_bytes),
+                Event::Watch { prefix, revision } => self.history.begin(prefix, revision),
+                Event::Unwatch { prefix } => self.history.end(&prefix, mailbox_bytes),
+                Event::Change(change) => self.history.push(change, mailbox_bytes),
+            }
+        }
+    }
+}

@@ -1,0 +1,215 @@
+//! Translates the replies of the backend for the client.
+
+use crate::backend::Backend;
+use crate::batch::Slot;
+use crate::local;
+use crate::owned_args::OwnedArgs;
+use crate::pubsub::Kind;
+use crate::session::Session;
+use crate::subscriptions::RequestedChanges;
+use crate::transaction::Queued;
+use crate::writer::{Protocol, Writer};
+use bytes::{Buf, BytesMut};
+use quorate_store::frame::take_bytes;
+use quorate_store::{Token, take_reply};
+
+const MISSING_REPLY: &str = "ERR internal error: malformed reply";
+/// All replicas keep the replies of a batch with writes, and so limit them. Further ones are empty.
+const DROPPED_REPLY: &str = "ERR executed, but the replies of a pipeline with writes are limited \
+                             to 16 MiB and this one was dropped: send fewer commands at a time";
+const NO_MEMORY: &str = "ERR executed, but its reply was dropped: clients that do not read their \
+                         replies occupy the memory";
+/// Maximum size of a reply that needs no reserved memory.
+const SHORT_REPLY_BYTES: usize = 1 << 10;
+
+/// Writes the replies of one batch, slot by slot.
+pub(crate) struct Renderer<'a, B> {
+    /// Remaining replies of the backend, framed.
+    pub(crate) replies: &'a [u8],
+    /// The error of the backend call, which replaces every reply.
+    pub(crate) error: Option<&'a str>,
+    /// There is no memory for long replies.
+    pub(crate) only_short: bool,
+    pub(crate) session: &'a mut Session,
+    pub(crate) backend: &'a B,
+    pub(crate) out: &'a mut BytesMut,
+}
+
+impl<'a, B: Backend> Renderer<'a, B> {
+    /// Writes the replies of a slot. `locals` holds the remaining local replies of the batch.
+    pub(crate) fn slot(&mut self, slot: Slot, locals: &mut BytesMut) {
+        match slot {
+            Slot::Local(length) => {
+                self.out.extend_from_slice(&locals[..length]);
+                locals.advance(length);
+            }
+            Slot::Store { protocol, muted } => self.store(protocol, muted),
+            Slot::Exec { protocol, muted, queue } => self.exec(protocol, muted, &queue),
+            Slot::Watch { protocol, muted, keys } => self.watch(protocol, muted, &keys),
+            Slot::Publish { protocol, muted, channel } => self.publish(protocol, muted, &channel),
+            Slot::Subscribe { protocol, kind, names } => self.subscribe(protocol, kind, &names),
+            Slot::WatchChanges { protocol, prefix, after } => {
+                self.watch_changes(protocol, prefix, after);
+            }
+        }
+    }
+
+    /// Takes the reply to the next command, or the error in its place.
+    fn next_reply(&mut self) -> Result<&'a [u8], &'a str> {
+        if let Some(error) = self.error {
+            return Err(error);
+        }
+        match take_bytes(&mut self.replies) {
+            Some([]) => Err(DROPPED_REPLY),
+            Some(reply) if self.only_short && reply.len() > SHORT_REPLY_BYTES => Err(NO_MEMORY),
+            Some(reply) => Ok(reply),
+            None => Err(MISSING_REPLY),
+        }
+    }
+
+    fn store(&mut self, protocol: Protocol, muted: bool) {
+        let reply = self.next_reply();
+        if muted {
+            return;
+        }
+
+        let mut writer = Writer::new(self.out, protocol);
+        match reply {
+            Ok(reply) => {
+                writer.reply(reply);
+            }
+            Err(error) => writer.error(error),
+        }
+    }
+
+    fn publish(&mut self, protocol: Protocol, muted: bool, channel: &[u8]) {
+        let reply = self.next_reply();
+        if muted {
+            return;
+        }
+
+        let mut writer = Writer::new(self.out, protocol);
+        match reply {
+            Ok(reply) => put_receivers(reply, channel, self.backend, &mut writer),
+            Err(error) => writer.error(error),
+        }
+    }
+
+    fn subscribe(&mut self, protocol: Protocol, kind: Kind, names: &OwnedArgs) {
+        let reply = self.next_reply();
+        let mut writer = Writer::new(self.out, protocol);
+        match reply {
+            Ok(_) => {
+                let broker = self.backend.broker();
+                self.session.subscribe(kind, names.args(), broker, &mut writer);
+            }
+            Err(error) => writer.error(error),
+        }
+    }
+
+    /// Writes only errors. The connection writes the reply after it has requested the changes.
+    fn watch_changes(&mut self, protocol: Protocol, prefix: Vec<u8>, after: Option<u64>) {
+        let revision = self.next_reply().and_then(|mut reply| match Token::take(&mut reply) {
+            Some(Token::Int(revision)) => Ok(revision as u64),
+            _ => Err(MISSING_REPLY),
+        });
+        match revision {
+            Ok(revision) => {
+                let requested = RequestedChanges { prefix: prefix.into(), after, revision };
+                self.session.requested_changes = Some(requested);
+            }
+            Err(error) => Writer::new(self.out, protocol).error(error),
+        }
+    }
+
+    /// Writes the reply to `EXEC`. The commands of the front end run now, even if their replies are
+    /// muted.
+    fn exec(&mut self, protocol: Protocol, muted: bool, queue: &[Queued]) {
+        let start = self.out.len();
+        let reply = self.next_reply();
+        if let Err(error) = reply.and_then(|reply| self.exec_elements(protocol, queue, reply)) {
+            self.out.truncate(start);
+            Writer::new(self.out, protocol).error(error);
+        }
+        if muted {
+            self.out.truncate(start);
+        }
+    }
+
+    fn exec_elements(
+        &mut self,
+        protocol: Protocol,
+        queue: &[Queued],
+        mut reply: &[u8],
+    ) -> Result<(), &'a str> {
+        let mut writer = Writer::new(self.out, protocol);
+        let header = Token::take(&mut reply).ok_or(MISSING_REPLY)?;
+        if !matches!(header, Token::Array(_)) {
+            // A watched key was modified, or the store rejected the transaction.
+            writer.token(header);
+            return Ok(());
+        }
+
+        writer.array(queue.iter().map(Queued::len).sum());
+        for queued in queue {
+            let mut writer = Writer::new(self.out, protocol);
+            match queued {
+                Queued::Invalid(text) => writer.error(text),
+                Queued::Store(count) => {
+                    for _ in 0..*count {
+                        writer.reply(take_reply(&mut reply).ok_or(MISSING_REPLY)?);
+                    }
+                }
+                Queued::Publish(channel) => {
+                    let reply = take_reply(&mut reply).ok_or(MISSING_REPLY)?;
+                    put_receivers(reply, channel, self.backend, &mut writer);
+                }
+                Queued::Local(kind, args) => {
+                    let start = self.out.len();
+                    local::run(self.session, *kind, args.args(), self.backend, self.out);
+
+                    // `CLIENT REPLY OFF` has no reply, but the array needs an element.
+                    if self.out.len() == start {
+                        Writer::new(self.out, protocol).ok();
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn watch(&mut self, protocol: Protocol, muted: bool, keys: &OwnedArgs) {
+        let outcome = self.next_reply().and_then(|reply| self.watch_keys(keys, reply));
+        if muted {
+            return;
+        }
+
+        let mut writer = Writer::new(self.out, protocol);
+        match outcome {
+            Ok(()) => writer.ok(),
+            Err(error) => writer.error(error),
+        }
+    }
+
+    fn watch_keys(&mut self, keys: &OwnedArgs, mut versions: &[u8]) -> Result<(), &'a str> {
+        Token::take(&mut versions).ok_or(MISSING_REPLY)?;
+        for key in keys.args().iter() {
+            let Some(Token::Int(version)) = Token::take(&mut versions) else {
+                return Err(MISSING_REPLY);
+            };
+            // Versions are never negative.
+            self.session.watch(key, version as u64);
+        }
+        Ok(())
+    }
+}
+
+/// The reply to `PUBLISH`: the number of receivers among this replica's clients.
+fn put_receivers(reply: &[u8], channel: &[u8], backend: &impl Backend, writer: &mut Writer<'_>) {
+    match Token::take(&mut &*reply) {
+        Some(Token::Int(_)) => writer.int(backend.broker().receivers(channel) as i64),
+        _ => {
+            writer.reply(reply);
+        }
+    }
+}

@@ -1,0 +1,569 @@
+//! The state of a connection between requests, and the effect of each request on it.
+
+use crate::backend::{Backend, Freshness};
+use crate::batch::{Batch, Slot};
+use crate::commands::{Control, Handler, Local, Spec, resolve};
+use crate::errors::ErrorText;
+use crate::owned_args::OwnedArgs;
+use crate::pubsub::Subscriber;
+use crate::scripts;
+use crate::settings::Settings;
+use crate::statistics::Statistics;
+use crate::subscriptions::{RequestedChanges, check_context};
+use crate::transaction::{Queued, Transaction};
+use crate::users::{Access, User};
+use crate::writer::{Protocol, Writer};
+use bytes::{Bytes, BytesMut};
+use quorate::{Commands, PROTOCOL_FIRST};
+use quorate_store::{Args, Command, Items, PackedItems, TRANSACTION_OVERHEAD_BYTES};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+use tokio::sync::mpsc;
+
+/// The largest number of keys that one connection can watch.
+const MAX_WATCHED_KEYS: usize = 65_536;
+/// Upper bound of what a watched key adds to a transaction, besides the key: two varints.
+const WATCH_OVERHEAD_BYTES: usize = 16;
+
+/// Whether replies are sent (`CLIENT REPLY`).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum ReplyMode {
+    #[default]
+    On,
+    Off,
+    /// Off for the next command only.
+    SkipNext,
+}
+
+/// What the connection has to do after a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Flow {
+    /// The request is in the batch, and the batch can take more.
+    Continue,
+    /// The request is in the batch. Execute the batch before the next request.
+    Execute,
+    /// The request is not in the batch. Execute the batch, then pass the request again.
+    Defer,
+}
+
+/// Whether a command name is the start of an HTTP request or its `Host` header. A browser sends
+/// both before the body, where a web page may have put commands. Redis rejects the same two.
+fn is_http(name: &[u8]) -> bool {
+    let begins_with =
+        |text: &[u8]| name.get(..text.len()).is_some_and(|start| start.eq_ignore_ascii_case(text));
+    name.eq_ignore_ascii_case(b"post") || begins_with(b"host:")
+}
+
+#[derive(Debug)]
+struct Login {
+    /// The authenticated user; `None` before `AUTH`.
+    user: Option<Arc<User>>,
+    /// Version of the users when `user` was looked up.
+    users_version: u64,
+}
+
+/// The state of one connection.
+#[derive(Debug)]
+pub struct Session {
+    pub(crate) id: u64,
+    pub(crate) peer: Option<SocketAddr>,
+    pub(crate) since: Instant,
+    pub(crate) statistics: Arc<Statistics>,
+    pub(crate) settings: Arc<Settings>,
+    pub(crate) name: Vec<u8>,
+    login: Login,
+    /// Name and version of the client library (`CLIENT SETINFO`).
+    pub(crate) library: [Vec<u8>; 2],
+    pub(crate) protocol: Protocol,
+    pub(crate) reply_mode: ReplyMode,
+    /// Whether the reply of the current local command is dropped. `CLIENT REPLY ON` resets this.
+    pub(crate) muted: bool,
+    /// Required freshness of reads (`READONLY`, `QUORATE READ`).
+    pub(crate) freshness: Freshness,
+    /// The latest known active version of the cluster protocol. The version only rises, so the
+    /// backend is queried again only for a newer command.
+    pub(crate) cluster_protocol: u16,
+    /// The connection closes after the replies of the current batch.
+    pub(crate) closing: bool,
+    /// A long reply, sent after those of the current batch. The connection closes after it.
+    pub(crate) stream: Option<mpsc::Receiver<Bytes>>,
+    /// Present while there are subscriptions.
+    pub(crate) subscriber: Option<Subscriber>,
+    pub(crate) requested_changes: Option<RequestedChanges>,
+    transaction: Option<Transaction>,
+    watches: PackedItems,
+    /// The script to run next.
+    pub(crate) script: Option<scripts::Call>,
+}
+
+impl Session {
+    /// The state of a new connection.
+    pub fn new(
+        id: u64,
+        peer: Option<SocketAddr>,
+        statistics: Arc<Statistics>,
+        settings: Arc<Settings>,
+    ) -> Session {
+        let users = &settings.users;
+        Session {
+            login: Login { user: users.of_new_connection(), users_version: users.version() },
+            id,
+            peer,
+            since: Instant::now(),
+            statistics,
+            settings,
+            name: Vec::new(),
+            library: [Vec::new(), Vec::new()],
+            protocol: Protocol::Resp2,
+            reply_mode: ReplyMode::On,
+            muted: false,
+            freshness: Freshness::Linearizable,
+            cluster_protocol: PROTOCOL_FIRST,
+            closing: false,
+            stream: None,
+            subscriber: None,
+            requested_changes: None,
+            transaction: None,
+            watches: PackedItems::default(),
+            script: None,
+        }
+    }
+
+    /// The number of queued commands, or -1 outside of `MULTI`.
+    pub(crate) fn queued_len(&self) -> i64 {
+        self.transaction.as_ref().map_or(-1, |transaction| transaction.count as i64)
+    }
+
+    pub(crate) fn unwatch(&mut self) {
+        self.watches = PackedItems::default();
+    }
+
+    /// Adds a watched key. If a key is watched twice, both versions must match.
+    pub(crate) fn watch(&mut self, key: &[u8], version: u64) {
+        self.watches.push_watch(key, version);
+    }
+
+    /// `RESET`: restores the state of a new connection.
+    fn reset(&mut self) {
+        self.transaction = None;
+        self.subscriber = None;
+        self.unwatch();
+        self.name.clear();
+        self.protocol = Protocol::Resp2;
+        self.reply_mode = ReplyMode::On;
+        self.freshness = Freshness::Linearizable;
+        self.login.user = self.settings.users.of_new_connection();
+    }
+
+    /// The authenticated user. A change of the users applies to open connections.
+    pub(crate) fn user(&mut self) -> Option<&User> {
+        let users = &self.settings.users;
+        let version = users.version();
+        if self.login.users_version != version {
+            self.login.users_version = version;
+            self.login.user = self.login.user.take().and_then(|user| users.refresh(&user));
+        }
+        self.login.user.as_deref()
+    }
+
+    /// Logs in as another user, or leaves the user unchanged.
+    ///
+    /// # Errors
+    /// The error reply.
+    pub(crate) fn authenticate(&mut self, name: &[u8], password: &[u8]) -> Result<(), ErrorText> {
+        match self.settings.users.authenticate(name, password) {
+            Some(user) => self.login.user = Some(user),
+            None => {
+                self.statistics.denied.fetch_add(1, Ordering::Relaxed);
+                let text = "WRONGPASS invalid username-password pair or user is disabled.";
+                return Err(text.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the permission for a command.
+    fn authorize(&mut self, spec: &Spec) -> Result<(), ErrorText> {
+        use Control::{Quit, Reset};
+        use Local::{Auth, Hello};
+        match self.user() {
+            Some(user) => user.authorize(spec.access, spec.name),
+            None if matches!(
+                spec.handler,
+                Handler::Local(Auth | Hello) | Handler::Control(Quit | Reset)
+            ) =>
+            {
+                Ok(())
+            }
+            None => Err("NOAUTH Authentication required.".into()),
+        }
+    }
+
+    /// Adds a request to the batch. `run_local` executes a command of the front end.
+    pub(crate) fn accept<B: Backend>(
+        &mut self,
+        args: Args<'_>,
+        batch: &mut Batch,
+        backend: &B,
+        run_local: impl FnOnce(&mut Session, Local, Args<'_>, &B, &mut BytesMut),
+    ) -> Flow {
+        let Some(name) = args.get(0) else { return Flow::Continue };
+        if is_http(name) {
+            if self.statistics.http_warning_is_due() {
+                tracing::warn!(
+                    peer = ?self.peer,
+                    "connection closed: received an HTTP request, possibly from a web page that \
+                     tries to write to the database"
+                );
+            }
+            self.closing = true;
+            return Flow::Execute;
+        }
+        let resolved = resolve(args).and_then(|spec| {
+            self.authorize(spec)?;
+            if spec.access == Access::Scripting && !self.settings.allows_scripts {
+                return Err("ERR scripts are turned off at this replica (client.scripts)".into());
+            }
+            check_context(self, spec)?;
+            Ok(spec)
+        });
+        let spec = match resolved {
+            Ok(spec) => spec,
+            Err(text) => return self.reject(batch, &text),
+        };
+
+        // Only store commands have a limit of work, and never wait for the replica's thread.
+        if !matches!(spec.handler, Handler::Store(_)) && batch.end_streak() {
+            return Flow::Defer;
+        }
+        match spec.handler {
+            Handler::Control(control) => self.control(control, args, batch, backend),
+            _ if self.transaction.is_some() => self.queue(spec, args, batch, backend),
+            Handler::Store(parse) => match parse(args) {
+                Ok(command) => self.submit(spec.name, &command, None, batch, backend),
+                Err(text) => self.answer(batch, |writer| writer.error(&text)),
+            },
+            Handler::Script(_) if batch.requests > 0 => Flow::Defer,
+            Handler::Script(form) => self.call_script(form, args, batch),
+            Handler::Local(kind) if kind.is_barrier() && batch.has_commands() => Flow::Defer,
+            Handler::Local(kind) => {
+                self.muted = self.take_muted();
+                let start = batch.locals.len();
+                run_local(self, kind, args, backend, &mut batch.locals);
+                if self.muted {
+                    batch.locals.truncate(start);
+                }
+                batch.push_local(start);
+                if kind.is_barrier() { Flow::Execute } else { Flow::Continue }
+            }
+        }
+    }
+
+    /// Makes a script the only request of the batch.
+    fn call_script(&mut self, form: scripts::Form, args: Args<'_>, batch: &mut Batch) -> Flow {
+        let limit = self.settings.max_command_bytes;
+        let user = self.login.user.clone().unwrap_or_default();
+        match scripts::Call::parse(form, args, &self.settings.scripts, user, limit) {
+            Ok(call) => {
+                self.script = Some(call);
+                let (protocol, muted) = (self.protocol, self.take_muted());
+                batch.push_script(Slot::Store { protocol, muted });
+                Flow::Execute
+            }
+            Err(text) => self.answer(batch, |writer| writer.error(&text)),
+        }
+    }
+
+    /// Whether to drop the reply of the current command. Ends [`ReplyMode::SkipNext`].
+    pub(crate) fn take_muted(&mut self) -> bool {
+        match self.reply_mode {
+            ReplyMode::On => false,
+            ReplyMode::Off => true,
+            ReplyMode::SkipNext => {
+                self.reply_mode = ReplyMode::On;
+                true
+            }
+        }
+    }
+
+    /// Adds a reply that does not need the backend.
+    pub(crate) fn answer(
+        &mut self,
+        batch: &mut Batch,
+        write: impl FnOnce(&mut Writer<'_>),
+    ) -> Flow {
+        let start = batch.locals.len();
+        if !self.take_muted() {
+            write(&mut Writer::new(&mut batch.locals, self.protocol));
+        }
+        batch.push_local(start);
+        Flow::Continue
+    }
+
+    /// Answers with an error and aborts the open transaction.
+    fn reject(&mut self, batch: &mut Batch, text: &str) -> Flow {
+        if let Some(transaction) = &mut self.transaction {
+            transaction.aborted = true;
+        }
+        self.answer(batch, |writer| writer.error(text))
+    }
+
+    /// Rejects a command that is newer than the active version of the cluster protocol. This
+    /// includes reads, since a pipeline with a write passes its reads through the log.
+    pub(crate) fn check_protocol<B: Backend>(
+        &mut self,
+        name: &str,
+        command: &Command<'_>,
+        backend: &B,
+    ) -> Result<(), ErrorText> {
+        let introduced_in = command.introduced_in();
+        if introduced_in <= self.cluster_protocol {
+            return Ok(());
+        }
+
+        let cluster = backend.cluster_protocol();
+        self.cluster_protocol = cluster.active;
+        cluster.check(name, introduced_in)
+    }
+
+    /// Adds a command of the store to the batch. A transaction comes with its queue.
+    fn submit<B: Backend>(
+        &mut self,
+        name: &str,
+        command: &Command<'_>,
+        queue: Option<Vec<Queued>>,
+        batch: &mut Batch,
+        backend: &B,
+    ) -> Flow {
+        if let Err(text) = self.check_protocol(name, command, backend) {
+            return self.answer(batch, |writer| writer.error(&text));
+        }
+
+        let start = batch.commands.len();
+        let is_large = start == 0 && command.bytes_min() >= Commands::LARGE_BYTES;
+        let large = is_large.then(|| Commands::encode(0, |out| command.encode_framed(out)));
+        if !is_large {
+            command.encode_framed(&mut batch.commands);
+        }
+
+        let length = large.as_ref().map_or(batch.commands.len() - start, |large| large.len());
+        let limit = self.settings.max_command_bytes;
+        if length > limit {
+            batch.commands.truncate(start);
+            let text = format!("ERR command of {length} bytes exceeds the limit of {limit} bytes");
+            return self.answer(batch, |writer| writer.error(&text));
+        }
+
+        // `exec` has checked the batch before it took the transaction from the session.
+        let is_full = start > 0 && start + length > self.settings.max_batch_bytes;
+        let is_excluded = batch.excludes(command.is_write(), command.is_scan());
+        if (is_full || is_excluded) && queue.is_none() {
+            batch.commands.truncate(start);
+            return Flow::Defer;
+        }
+
+        let muted = self.take_muted();
+        let protocol = self.protocol;
+        let slot = match queue {
+            None => match *command {
+                Command::Publish { channel, .. } => {
+                    Slot::Publish { protocol, muted, channel: channel.to_vec() }
+                }
+                _ => Slot::Store { protocol, muted },
+            },
+            Some(queue) => Slot::Exec { protocol, muted, queue },
+        };
+        batch.large = large;
+        batch.push_command(slot, command);
+        if batch.is_complete() { Flow::Execute } else { Flow::Continue }
+    }
+
+    fn control<B: Backend>(
+        &mut self,
+        control: Control,
+        args: Args<'_>,
+        batch: &mut Batch,
+        backend: &B,
+    ) -> Flow {
+        match control {
+            Control::Multi if self.transaction.is_some() => {
+                self.answer(batch, |w| w.error("ERR MULTI calls can not be nested"))
+            }
+            Control::Multi => {
+                let users_version = self.settings.users.version();
+                self.transaction = Some(Transaction::new(users_version));
+                self.answer(batch, |w| w.ok())
+            }
+            Control::Discard => {
+                if self.transaction.take().is_none() {
+                    return self.answer(batch, |w| w.error("ERR DISCARD without MULTI"));
+                }
+                self.unwatch();
+                self.answer(batch, |w| w.ok())
+            }
+            Control::Watch => self.request_versions(args, batch, backend),
+            Control::Exec => self.exec(batch, backend),
+            Control::WatchChanges => self.request_changes(args, batch, backend),
+            Control::Subscribe(kind) => self.request_subscriptions(kind, args, batch),
+            // The commands before it may publish.
+            Control::Unsubscribe(_) if batch.has_commands() => Flow::Defer,
+            Control::Unsubscribe(kind) => {
+                self.take_muted();
+                let start = batch.locals.len();
+                let mut writer = Writer::new(&mut batch.locals, self.protocol);
+                self.unsubscribe(kind, args.from(1), &mut writer);
+                batch.push_local(start);
+                Flow::Continue
+            }
+
+            Control::Quit => {
+                self.closing = true;
+                self.answer(batch, |w| w.ok());
+                Flow::Execute
+            }
+            // The commands before it need the current session state for their replies.
+            Control::Reset if batch.has_commands() => Flow::Defer,
+            Control::Reset => {
+                self.reset();
+                self.answer(batch, |w| w.simple("RESET"))
+            }
+        }
+    }
+
+    /// `WATCH`: requests the versions of the keys. The reply adds them to the session.
+    fn request_versions<B: Backend>(
+        &mut self,
+        args: Args<'_>,
+        batch: &mut Batch,
+        backend: &B,
+    ) -> Flow {
+        if self.transaction.is_some() {
+            return self.answer(batch, |w| w.error("ERR WATCH inside MULTI is not allowed"));
+        }
+        // The batch may write to the keys.
+        if batch.has_commands() {
+            return Flow::Defer;
+        }
+
+        let keys = args.from(1);
+        let bytes = self.watches.bytes() + keys.total_bytes() + WATCH_OVERHEAD_BYTES * keys.len();
+        if self.watches.count() + keys.len() > MAX_WATCHED_KEYS
+            || bytes > self.settings.max_command_bytes
+        {
+            return self.answer(batch, |w| w.error("ERR too many watched keys"));
+        }
+
+        let command = Command::Versions { keys: Items::Args(keys) };
+        if let Err(text) = self.check_protocol("watch", &command, backend) {
+            return self.answer(batch, |w| w.error(&text));
+        }
+
+        let (protocol, muted) = (self.protocol, self.take_muted());
+        command.encode_framed(&mut batch.commands);
+        batch.push_command(Slot::Watch { protocol, muted, keys: OwnedArgs::new(keys) }, &command);
+        Flow::Execute
+    }
+
+    fn exec<B: Backend>(&mut self, batch: &mut Batch, backend: &B) -> Flow {
+        let Some(transaction) = &self.transaction else {
+            return self.answer(batch, |w| w.error("ERR EXEC without MULTI"));
+        };
+
+        // A deferred request is passed again, so the transaction must still be in the session.
+        let has_local = transaction.has_local();
+        let bytes =
+            transaction.commands.bytes() + self.watches.bytes() + TRANSACTION_OVERHEAD_BYTES;
+        let is_full = batch.commands.len() + bytes > self.settings.max_batch_bytes;
+        let is_excluded = batch.excludes(transaction.writes, !transaction.writes);
+        if batch.has_commands() && (is_full || has_local || is_excluded) {
+            return Flow::Defer;
+        }
+
+        let transaction = self.transaction.take().unwrap_or_default();
+        let watches = std::mem::take(&mut self.watches);
+        if transaction.users_version != self.settings.users.version() {
+            let text = "EXECABORT Transaction discarded because permissions have changed.";
+            return self.answer(batch, |w| w.error(text));
+        }
+        if transaction.aborted {
+            let text = "EXECABORT Transaction discarded because of previous errors.";
+            return self.answer(batch, |w| w.error(text));
+        }
+
+        let command = Command::Transaction {
+            writes: transaction.writes,
+            watches: watches.items(),
+            commands: transaction.commands.items(),
+        };
+        let flow = self.submit("exec", &command, Some(transaction.queue), batch, backend);
+
+        // The commands of the front end run with the reply and may change the session.
+        if has_local { Flow::Execute } else { flow }
+    }
+
+    /// Queues a request of an open transaction.
+    fn queue<B: Backend>(
+        &mut self,
+        spec: &Spec,
+        args: Args<'_>,
+        batch: &mut Batch,
+        backend: &B,
+    ) -> Flow {
+        let Some(transaction) = &mut self.transaction else {
+            return Flow::Continue;
+        };
+        let limit = self.settings.max_command_bytes;
+        if !transaction.count_request(args, limit) {
+            let text = format!("ERR transaction exceeds the limit of {limit} bytes");
+            return self.answer(batch, |w| w.error(&text));
+        }
+
+        if !transaction.aborted
+            && let Err(text) = self.push_queued(spec, args, backend)
+        {
+            return self.reject(batch, &text);
+        }
+        self.answer(batch, |w| w.simple("QUEUED"))
+    }
+
+    fn push_queued<B: Backend>(
+        &mut self,
+        spec: &Spec,
+        args: Args<'_>,
+        backend: &B,
+    ) -> Result<(), ErrorText> {
+        let queued = match spec.handler {
+            Handler::Control(_) => return Ok(()),
+            Handler::Script(_) => {
+                return Err("ERR a script cannot run inside MULTI: it is a transaction".into());
+            }
+            Handler::Local(local) => Queued::Local(local, OwnedArgs::new(args)),
+            Handler::Store(parse) => match parse(args) {
+                Ok(command) => {
+                    self.check_protocol(spec.name, &command, backend)?;
+                    if let Some(transaction) = &mut self.transaction {
+                        transaction.push(&command);
+                    }
+                    return Ok(());
+                }
+                // As in Redis, invalid arguments fail this command but not the transaction.
+                Err(text) => Queued::Invalid(text),
+            },
+        };
+
+        if let Some(transaction) = &mut self.transaction {
+            transaction.queue.push(queued);
+        }
+        Ok(())
+    }
+
+    /// Answers a protocol violation. The connection closes after it.
+    pub(crate) fn protocol_error(&mut self, text: &str, batch: &mut Batch) {
+        self.closing = true;
+        let start = batch.locals.len();
+        Writer::new(&mut batch.locals, self.protocol).error(&format!("ERR Protocol error: {text}"));
+        batch.push_local(start);
+    }
+}

@@ -1,0 +1,69 @@
+//! Limits of the front end.
+
+use crate::event_loop::EventLoop;
+use crate::handshake::Tls;
+use crate::parser::ParserLimits;
+use crate::scripts::Scripts;
+use crate::users::Users;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Limits of the Redis front end.
+#[derive(Clone, Debug)]
+pub struct Settings {
+    /// Maximum number of open connections. Further ones get an error and are closed.
+    pub max_clients: usize,
+    /// Maximum length of an argument (`proto-max-bulk-len` in Redis).
+    pub max_bulk_bytes: usize,
+    /// Maximum length of a request, including its framing.
+    pub max_request_bytes: usize,
+    /// Maximum length of an encoded command. A transaction is one command.
+    pub max_command_bytes: usize,
+    /// Maximum number of requests per batch.
+    pub max_batch_commands: usize,
+    /// Maximum bytes of encoded commands per batch. A longer command forms its own batch.
+    pub max_batch_bytes: usize,
+    /// Close a connection after this time without progress in sending a reply.
+    pub write_timeout: Duration,
+    /// Close a connection after this time without a request; `None` disables the timeout.
+    pub idle_timeout: Option<Duration>,
+    /// Who may connect, and what each user may do.
+    pub users: Arc<Users>,
+    /// Whether any user may run scripts.
+    pub allows_scripts: bool,
+    /// The scripts of this replica.
+    pub scripts: Arc<Scripts>,
+    /// TLS; `None` for plaintext only.
+    pub tls: Option<Tls>,
+    /// Serves plaintext connections while they send only store commands.
+    pub event_loop: Option<Arc<EventLoop>>,
+}
+
+impl Default for Settings {
+    fn default() -> Settings {
+        Settings {
+            max_clients: 10_000,
+            max_bulk_bytes: 8 << 20,
+            max_request_bytes: 16 << 20,
+            max_command_bytes: 8 << 20,
+            max_batch_commands: 1_024,
+            max_batch_bytes: 1 << 20,
+            write_timeout: Duration::from_secs(30),
+            idle_timeout: None,
+            users: Arc::default(),
+            allows_scripts: true,
+            scripts: Arc::default(),
+            tls: None,
+            event_loop: None,
+        }
+    }
+}
+
+impl Settings {
+    pub(crate) fn parser_limits(&self) -> ParserLimits {
+        ParserLimits {
+            max_bulk_bytes: self.max_bulk_bytes,
+            max_request_bytes: self.max_request_bytes,
+        }
+    }
+}

@@ -1,0 +1,262 @@
+//! Scenarios of the front end with a store in the same process.
+
+mod commands;
+mod connection;
+mod differential;
+mod scripts;
+mod subscriptions;
+mod users;
+
+use crate::pubsub::{self, Broker, Publisher};
+use crate::*;
+use bytes::{Bytes, BytesMut};
+use quorate_store::{Limits, Store, frame};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+/// Maximum time to wait for expected bytes.
+const DEADLINE: Duration = Duration::from_secs(100);
+
+/// A store with a clock that the test controls, and counters of calls.
+#[derive(Clone)]
+pub(super) struct Single(Arc<Inner>);
+
+struct Inner {
+    store: Mutex<Store>,
+    publisher: Publisher,
+    broker: Arc<Broker>,
+    now_ms: AtomicU64,
+    /// The time for scripts, if it is not `now_ms`; else 0.
+    script_ms: AtomicU64,
+    writes: AtomicUsize,
+    reads: AtomicUsize,
+    stale_reads: AtomicUsize,
+    freshness: Mutex<Vec<Freshness>>,
+    /// Number of commands that one call answers. The replies to others are empty.
+    replies_max: AtomicUsize,
+    /// The error of the next calls.
+    failure: Mutex<Option<SubmitError>>,
+    cluster_protocol: Mutex<ClusterProtocol>,
+}
+
+impl Single {
+    pub(super) fn new(now_ms: u64) -> Single {
+        let (publisher, dispatcher) = pubsub::new();
+        tokio::spawn(dispatcher.run());
+        Single(Arc::new(Inner {
+            store: Mutex::new(Store::new(Limits::default())),
+            broker: publisher.broker(),
+            publisher,
+            now_ms: AtomicU64::new(now_ms),
+            script_ms: AtomicU64::new(0),
+            writes: AtomicUsize::new(0),
+            reads: AtomicUsize::new(0),
+            stale_reads: AtomicUsize::new(0),
+            freshness: Mutex::default(),
+            replies_max: AtomicUsize::new(usize::MAX),
+            failure: Mutex::new(None),
+            cluster_protocol: Mutex::new(ClusterProtocol { active: 1, supported: Vec::new() }),
+        }))
+    }
+
+    fn store(&self) -> MutexGuard<'_, Store> {
+        self.0.store.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn set_time(&self, now_ms: u64) {
+        self.0.now_ms.store(now_ms, Ordering::SeqCst);
+        self.0.publisher.observe(&mut self.store(), |store| store.advance(now_ms));
+    }
+
+    fn set_script_time(&self, script_ms: u64) {
+        self.0.script_ms.store(script_ms, Ordering::SeqCst);
+    }
+
+    fn limit_replies(&self, replies_max: usize) {
+        self.0.replies_max.store(replies_max, Ordering::SeqCst);
+    }
+
+    fn fail_with(&self, failure: Option<SubmitError>) {
+        *self.0.failure.lock().expect("not poisoned") = failure;
+    }
+
+    /// The numbers of writes and reads since the last call.
+    fn take_calls(&self) -> (usize, usize) {
+        let take = |counter: &AtomicUsize| counter.swap(0, Ordering::SeqCst);
+        (take(&self.0.writes), take(&self.0.reads))
+    }
+
+    fn run(
+        &self,
+        count: usize,
+        commands: &[u8],
+        mut run: impl FnMut(&mut Store, u64, &[u8], &mut BytesMut),
+    ) -> Result<Bytes, SubmitError> {
+        if let Some(failure) = self.0.failure.lock().expect("not poisoned").clone() {
+            return Err(failure);
+        }
+        let mut replies = BytesMut::new();
+        let (mut rest, mut found) = (commands, 0);
+        while let Some(command) = frame::take_bytes(&mut rest) {
+            let now = self.0.now_ms.load(Ordering::SeqCst);
+            let is_answered = found < self.0.replies_max.load(Ordering::SeqCst);
+            frame::put_framed(&mut replies, |out| {
+                let start = out.len();
+                run(&mut self.store(), now, command, out);
+                if !is_answered {
+                    out.truncate(start);
+                }
+            });
+            found += 1;
+        }
+        assert!(rest.is_empty());
+        assert_eq!(found, count, "the count of a batch is the number of its frames");
+        Ok(replies.freeze())
+    }
+}
+
+impl Backend for Single {
+    async fn write(&self, count: usize, commands: Commands) -> Result<Bytes, SubmitError> {
+        self.0.writes.fetch_add(1, Ordering::SeqCst);
+        self.run(count, &commands, |store, now, command, out| {
+            self.0.publisher.observe(store, |store| store.apply(now, command, out));
+        })
+    }
+
+    async fn read(
+        &self,
+        count: usize,
+        queries: Bytes,
+        freshness: Freshness,
+    ) -> Result<Bytes, SubmitError> {
+        self.0.reads.fetch_add(1, Ordering::SeqCst);
+        self.0.freshness.lock().expect("not poisoned").push(freshness);
+        self.0.stale_reads.fetch_add(usize::from(freshness == Freshness::Stale), Ordering::SeqCst);
+        self.run(count, &queries, |store, now, query, out| store.query(now, query, out))
+    }
+
+    fn transfer(&self, _: Option<u16>) -> Result<(), String> {
+        Err("there is one replica".into())
+    }
+
+    fn cluster_protocol(&self) -> ClusterProtocol {
+        self.0.cluster_protocol.lock().expect("not poisoned").clone()
+    }
+
+    fn time_ms(&self) -> u64 {
+        match self.0.script_ms.load(Ordering::SeqCst) {
+            0 => self.0.now_ms.load(Ordering::SeqCst),
+            script_ms => script_ms,
+        }
+    }
+
+    fn broker(&self) -> &Arc<Broker> {
+        &self.0.broker
+    }
+
+    fn applied_slot(&self) -> u64 {
+        17
+    }
+
+    fn begin_checkpoint(&self) -> Result<(), String> {
+        Err("there are no checkpoints without replication".into())
+    }
+
+    fn status_json(&self) -> String {
+        "{\"role\":\"leader\"}".to_owned()
+    }
+
+    fn info(&self) -> String {
+        "# Replication\r\nrole:master\r\n".to_owned()
+    }
+
+    fn acknowledged_replicas(&self) -> u32 {
+        1
+    }
+}
+
+/// A client on one end of a pipe, a connection on the other.
+pub(super) struct Client {
+    pub(super) stream: DuplexStream,
+    task: tokio::task::JoinHandle<std::io::Result<()>>,
+    stop: watch::Sender<bool>,
+}
+
+impl Client {
+    pub(super) fn connect(backend: &Single) -> Client {
+        Client::connect_with(backend, Settings::default(), 1 << 20)
+    }
+
+    fn connect_with(backend: &Single, settings: Settings, pipe_bytes: usize) -> Client {
+        let session = Session::new(1, None, Arc::default(), Arc::new(settings));
+        Client::connect_as(backend, session, pipe_bytes)
+    }
+
+    fn connect_as(backend: &Single, session: Session, pipe_bytes: usize) -> Client {
+        let (stream, server) = tokio::io::duplex(pipe_bytes);
+        let (stop, stopped) = watch::channel(false);
+        let connection = Connection::new(server, backend.clone(), session, stopped);
+        Client { stream, task: tokio::spawn(connection.serve()), stop }
+    }
+
+    pub(super) async fn send(&mut self, bytes: &[u8]) {
+        let sent = timeout(DEADLINE, self.stream.write_all(bytes)).await;
+        sent.expect("in time").expect("the connection is open");
+    }
+
+    /// Reads as many bytes as expected and compares them.
+    #[track_caller]
+    fn expect(&mut self, expected: &str) -> impl Future<Output = ()> {
+        let caller = std::panic::Location::caller();
+        async move {
+            let mut got = vec![0; expected.len()];
+            let mut filled = 0;
+            while filled < got.len() {
+                match timeout(DEADLINE, self.stream.read(&mut got[filled..])).await {
+                    Ok(Ok(0)) | Err(_) => break,
+                    Ok(read) => filled += read.expect("the connection is open"),
+                }
+            }
+            let got = String::from_utf8_lossy(&got[..filled]);
+            assert_eq!(got, expected, "at {caller}");
+        }
+    }
+
+    /// Sends one inline command and compares its reply.
+    #[track_caller]
+    fn check(&mut self, command: &str, expected: &str) -> impl Future<Output = ()> {
+        let caller = std::panic::Location::caller();
+        let line = format!("{command}\r\n");
+        let expected = expected.to_owned();
+        async move {
+            self.send(line.as_bytes()).await;
+            // The mark behind the reply proves that no other reply was sent.
+            self.send(b"ECHO mark\r\n").await;
+            let mut got = Vec::new();
+            let mark = b"$4\r\nmark\r\n";
+            while !got.ends_with(mark) {
+                let read = timeout(DEADLINE, self.stream.read_buf(&mut got)).await;
+                assert_ne!(read.expect("in time").expect("open"), 0, "closed after {line:?}");
+            }
+            let got = String::from_utf8_lossy(&got[..got.len() - mark.len()]).into_owned();
+            assert_eq!(got, expected, "{line:?} at {caller}");
+        }
+    }
+
+    /// Waits until the connection closes. Returns the remaining output.
+    async fn read_to_end(&mut self) -> Vec<u8> {
+        let mut rest = Vec::new();
+        let read = timeout(DEADLINE, self.stream.read_to_end(&mut rest)).await;
+        read.expect("closed in time").expect("readable");
+        rest
+    }
+
+    /// The result of the connection's task.
+    async fn ended(self) -> std::io::Result<()> {
+        timeout(DEADLINE, self.task).await.expect("ends in time").expect("does not panic")
+    }
+}

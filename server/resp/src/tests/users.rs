@@ -1,0 +1,171 @@
+//! Authentication and permissions.
+
+use super::*;
+use crate::users::Users;
+
+const FILE: &str = "\
+# Comment
+user default off
+user app on >secret ~* +@read +@write
+user reader on nopass ~* +@read
+user ops on #74de07c4e919534b1b460e3465bb216ce0cc2bd458e42abaf0f22448da08d063 ~* +@all
+";
+const REQUIRED: &str = "-NOAUTH Authentication required.\r\n";
+const WRONG: &str = "-WRONGPASS invalid username-password pair or user is disabled.\r\n";
+
+struct Server {
+    backend: Single,
+    settings: Settings,
+    directory: tempfile::TempDir,
+}
+
+impl Server {
+    fn new(file: &str) -> Self {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        let path = directory.path().join("users");
+        std::fs::write(&path, file).expect("writable");
+        let users = Arc::new(Users::open(&path).expect("valid rules"));
+        let settings = Settings { users, ..Settings::default() };
+        Self { backend: Single::new(1), settings, directory }
+    }
+
+    fn connect(&self) -> Client {
+        Client::connect_with(&self.backend, self.settings.clone(), 1 << 20)
+    }
+}
+
+/// Sends a command and compares the only reply, without a further command.
+async fn only(client: &mut Client, command: &str, expected: &str) {
+    client.send(format!("{command}\r\n").as_bytes()).await;
+    client.expect(expected).await;
+}
+
+#[tokio::test]
+async fn commands_need_a_login_and_a_permission() {
+    let server = Server::new(FILE);
+    let mut c = server.connect();
+    for command in ["GET a", "SET a 1", "PING", "ACL WHOAMI", "CONFIG GET *", "QUORATE STATUS"] {
+        only(&mut c, command, REQUIRED).await;
+    }
+    only(&mut c, "AUTH secret", WRONG).await;
+    only(&mut c, "AUTH app wrong", WRONG).await;
+    only(&mut c, "AUTH default secret", WRONG).await;
+    only(&mut c, "GET a", REQUIRED).await;
+
+    only(&mut c, "AUTH app secret", "+OK\r\n").await;
+    c.check("SET a 1", "+OK\r\n").await;
+    c.check("ACL WHOAMI", "$3\r\napp\r\n").await;
+    c.check("QUORATE SLOT", ":17\r\n").await;
+    for (command, name) in [
+        ("QUORATE TRANSFER", "quorate"),
+        ("QUORATE BACKUP", "quorate"),
+        ("CONFIG SET maxmemory 1", "config|set"),
+        ("ACL SETUSER app +@all", "acl"),
+        ("acl list", "acl"),
+    ] {
+        let text = format!("User app has no permissions to run the '{name}' command");
+        c.check(command, &format!("-NOPERM {text}\r\n")).await;
+    }
+
+    // A failed login leaves the user unchanged. `RESET` ends the login.
+    c.check("AUTH ops wrong", WRONG).await;
+    c.check("ACL WHOAMI", "$3\r\napp\r\n").await;
+    only(&mut c, "RESET", "+RESET\r\n").await;
+    only(&mut c, "GET a", REQUIRED).await;
+}
+
+#[tokio::test]
+async fn transaction_with_a_forbidden_command_is_aborted() {
+    let mut c = Server::new(FILE).connect();
+    only(&mut c, "AUTH reader any", "+OK\r\n").await;
+    c.send(b"MULTI\r\nGET a\r\nSET a 1\r\nEXEC\r\n").await;
+    c.expect("+OK\r\n+QUEUED\r\n-NOPERM User reader has no permissions to run the 'set' ").await;
+    c.expect("command\r\n-EXECABORT Transaction discarded because of previous errors.\r\n").await;
+}
+
+#[tokio::test]
+async fn messages_need_a_permission_as_long_as_they_arrive() {
+    let server = Server::new(FILE);
+    let (mut ops, mut c) = (server.connect(), server.connect());
+    only(&mut ops, "AUTH ops operations", "+OK\r\n").await;
+    only(&mut c, "AUTH app secret", "+OK\r\n").await;
+    let text = "-NOPERM User app has no permissions to run the 'subscribe' command\r\n";
+    only(&mut c, "SUBSCRIBE a", text).await;
+    ops.check("ACL SETUSER app +@pubsub", "+OK\r\n").await;
+    let text = "-NOPERM this user has no permissions to access one of the channels used as \
+                arguments\r\n";
+    only(&mut c, "SUBSCRIBE a", text).await;
+    only(&mut c, "PUBLISH a 1", text).await;
+
+    ops.check("ACL SETUSER app &*", "+OK\r\n").await;
+    ops.check("ACL SETUSER ops &*", "+OK\r\n").await;
+    only(&mut c, "SUBSCRIBE a", "*3\r\n$9\r\nsubscribe\r\n$1\r\na\r\n:1\r\n").await;
+    ops.check("PUBLISH a 1", ":1\r\n").await;
+    c.expect("*3\r\n$7\r\nmessage\r\n$1\r\na\r\n$1\r\n1\r\n").await;
+    ops.check("ACL SETUSER app resetchannels", "+OK\r\n").await;
+    ops.check("PUBLISH a 2", ":1\r\n").await;
+    assert!(c.read_to_end().await.is_empty(), "closed before the message");
+}
+
+#[tokio::test]
+async fn hello_authenticates() {
+    let mut c = Server::new(FILE).connect();
+    only(&mut c, "HELLO 3 AUTH app wrong", WRONG).await;
+    c.send(b"HELLO 3\r\n").await;
+    c.expect("-NOAUTH HELLO must be called with the client already authenticated").await;
+    let mut c = Server::new(FILE).connect();
+    c.send(b"HELLO 3 AUTH app secret SETNAME web\r\n").await;
+    c.expect("%7\r\n$6\r\nserver\r\n").await;
+}
+
+#[tokio::test]
+async fn changes_apply_to_open_connections_and_are_saved() {
+    let server = Server::new(FILE);
+    let (mut ops, mut app) = (server.connect(), server.connect());
+    only(&mut ops, "AUTH ops operations", "+OK\r\n").await;
+    only(&mut app, "AUTH app secret", "+OK\r\n").await;
+
+    ops.check("ACL SETUSER app -@write", "+OK\r\n").await;
+    app.check("GET a", "$-1\r\n").await;
+    let text = "-NOPERM User app has no permissions to run the 'set' command\r\n";
+    app.check("SET a 1", text).await;
+    ops.check("ACL SETUSER new on >word ~app:* +@read", NO_PATTERNS).await;
+    ops.check("ACL SETUSER new on >word +@read", "+OK\r\n").await;
+    ops.check("ACL SETUSER app >other <secret", "+OK\r\n").await;
+    only(&mut app, "GET a", REQUIRED).await;
+    only(&mut app, "AUTH new word", "+OK\r\n").await;
+    app.check("GET a", "-NOPERM No permissions to access a key\r\n").await;
+
+    // A user without a password gets one.
+    let mut reader = server.connect();
+    only(&mut reader, "AUTH reader any", "+OK\r\n").await;
+    ops.check("ACL SETUSER reader resetpass", "+OK\r\n").await;
+    only(&mut reader, "GET a", REQUIRED).await;
+
+    ops.check("ACL SAVE", "+OK\r\n").await;
+    ops.check("ACL DELUSER new absent", ":1\r\n").await;
+    only(&mut app, "PING", REQUIRED).await;
+    ops.check("ACL LOAD", "+OK\r\n").await;
+    only(&mut app, "AUTH new word", "+OK\r\n").await;
+
+    // A file with an error changes nothing.
+    std::fs::write(server.directory.path().join("users"), "user app on +get").expect("writable");
+    let path = server.directory.path().join("users");
+    let place = format!("-ERR {}:1: '+get': ", path.display());
+    ops.check("ACL LOAD", &format!("{place}permissions are by category, such as +@read\r\n")).await;
+    ops.check("ACL WHOAMI", "$3\r\nops\r\n").await;
+}
+
+const NO_PATTERNS: &str = "-ERR error in the rule '~…': the only pattern of keys is ~*\r\n";
+
+#[tokio::test]
+async fn long_request_before_the_login_closes_the_connection() {
+    let mut c = Server::new(FILE).connect();
+    c.send(b"*3\r\n$3\r\nSET\r\n$1\r\na\r\n$8000000\r\n").await;
+    c.expect("-ERR Protocol error: unauthenticated request is too long\r\n").await;
+    assert!(c.read_to_end().await.is_empty());
+
+    let mut c = Server::new(FILE).connect();
+    c.send(format!("*1000000\r\n{}", "$1\r\na\r\n".repeat(10_000)).as_bytes()).await;
+    c.expect("-ERR Protocol error: unauthenticated request is too long\r\n").await;
+}

@@ -1,0 +1,76 @@
+//! TLS for administrative commands, configured by environment variables.
+
+use super::{Pem, mismatch, provider};
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::sync::Arc;
+use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::{AlertDescription, ClientConfig, ClientConnection, Error, StreamOwned};
+
+/// Environment variable with the file of trusted CAs. Its presence enables TLS.
+pub const CA_VARIABLE: &str = "QUORATE_TLS_CA";
+/// Environment variable with the file of the client's certificate.
+pub const CERTIFICATE_VARIABLE: &str = "QUORATE_TLS_CERTIFICATE";
+/// Environment variable with the file of the key for it.
+pub const KEY_VARIABLE: &str = "QUORATE_TLS_KEY";
+
+/// A connection with or without TLS.
+pub trait Stream: Read + Write {}
+
+impl<S: Read + Write> Stream for S {}
+
+/// Reads the file that an environment variable names.
+fn variable(name: &str) -> Result<Option<Pem>, String> {
+    let path = std::env::var_os(name).filter(|path| !path.is_empty());
+    path.map(|path| Pem::read(name, PathBuf::from(path))).transpose()
+}
+
+/// The configuration of the environment; `None` without TLS.
+fn config() -> Result<Option<ClientConfig>, String> {
+    let Some(ca) = variable(CA_VARIABLE)? else { return Ok(None) };
+    let builder = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .map_err(|error| error.to_string())?
+        .with_root_certificates(ca.roots()?);
+
+    let config = match (variable(CERTIFICATE_VARIABLE)?, variable(KEY_VARIABLE)?) {
+        (None, None) => builder.with_no_client_auth(),
+        (Some(certificate), Some(key)) => builder
+            .with_client_auth_cert(certificate.certificates()?, key.key()?)
+            .map_err(|error| mismatch(&certificate, &key, &error))?,
+        _ => return Err(format!("set both {CERTIFICATE_VARIABLE} and {KEY_VARIABLE}, or neither")),
+    };
+    Ok(Some(config))
+}
+
+/// Makes the TLS handshake with the replica at `address`, if the environment enables TLS.
+///
+/// # Errors
+/// A text with what to do.
+pub fn secure(mut stream: TcpStream, address: &str) -> Result<Box<dyn Stream>, String> {
+    let Some(config) = config()? else { return Ok(Box::new(stream)) };
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+    let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())
+        .map_err(|error| format!("{host}: {error}"))?;
+
+    let mut connection = ClientConnection::new(Arc::new(config), name)
+        .map_err(|error| format!("cannot start TLS: {error}"))?;
+    while connection.is_handshaking() {
+        connection.complete_io(&mut stream).map_err(|error| handshake_error(&error))?;
+    }
+    Ok(Box::new(StreamOwned::new(connection, stream)))
+}
+
+fn handshake_error(error: &io::Error) -> String {
+    format!(
+        "the TLS handshake failed: {error}. Check that the replica has client.tls_certificate, \
+         that it names this address, and that {CA_VARIABLE} is its CA"
+    )
+}
+
+/// Whether the replica ended the connection because the client presented no certificate.
+pub fn is_certificate_missing(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    cause == Some(&Error::AlertReceived(AlertDescription::CertificateRequired))
+}

@@ -1,6 +1,0 @@
-//! Keywords in requests: options and subcommands.
-
-/// Whether `text` is the keyword, ignoring case.
-pub(super) fn is(text: &[u8], keyword: &str) -> bool {
-    text.eq_ignore_ascii_case(keyword.as_bytes())
-}

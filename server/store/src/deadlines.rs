@@ -1,0 +1,53 @@
+//! The deadlines of keys, earliest first.
+
+use std::collections::BTreeMap;
+
+/// An index of the keys that have a deadline, by deadline and hash.
+#[derive(Debug, Default)]
+pub(crate) struct Deadlines {
+    /// The number of keys with this deadline and this hash. It is 1 unless hashes collide.
+    counts: BTreeMap<(u64, u64), u32>,
+    len: usize,
+}
+
+impl Deadlines {
+    /// The number of keys with a deadline.
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    /// The earliest deadline, in milliseconds since the Unix epoch, and the hash of its key.
+    pub(crate) fn first(&self) -> Option<(u64, u64)> {
+        self.counts.first_key_value().map(|(first, _)| *first)
+    }
+
+    /// Changes the deadline of a key with this hash (0 for none).
+    pub(crate) fn change(&mut self, hash: u64, old_ms: u64, new_ms: u64) {
+        if old_ms == new_ms {
+            return;
+        }
+        if old_ms != 0 {
+            let count = self.counts.get_mut(&(old_ms, hash));
+            let count = count.expect("a key with a deadline is in the index");
+            *count -= 1;
+            if *count == 0 {
+                self.counts.remove(&(old_ms, hash));
+            }
+            self.len -= 1;
+        }
+        if new_ms != 0 {
+            *self.counts.entry((new_ms, hash)).or_default() += 1;
+            self.len += 1;
+        }
+    }
+}
+
+impl From<Vec<(u64, u64)>> for Deadlines {
+    /// The index of these deadlines with the hashes of their keys.
+    fn from(mut deadlines: Vec<(u64, u64)>) -> Self {
+        deadlines.sort_unstable();
+        let equal = deadlines.chunk_by(|one, next| one == next);
+        let counts = equal.map(|equal| (equal[0], equal.len() as u32)).collect();
+        Self { counts, len: deadlines.len() }
+    }
+}

@@ -1,0 +1,243 @@
+//! Events for the subscribers of a replica: published messages and changes of keys.
+//!
+//! Events are not part of the state. Each replica records those that its own clients subscribed to,
+//! and its caller takes them after each command.
+
+use crate::store::Store;
+use bytes::Bytes;
+use std::collections::VecDeque;
+
+/// Maximum size of the events of one command.
+const EVENT_BYTES_MAX: usize = 64 << 20;
+/// What an event counts for besides its data.
+const EVENT_OVERHEAD_BYTES: usize = 128;
+/// Maximum number of prefixes with recorded changes. Each write compares its key with them.
+const PREFIXES_MAX: usize = 256;
+
+/// What a command did, for subscribers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "named in the description of each variant")]
+pub enum Event {
+    /// `PUBLISH channel message`.
+    Message { channel: Bytes, message: Bytes },
+    /// A change of a key, with its name in Redis' keyspace notifications, such as `set`.
+    Key { name: &'static str, key: Bytes },
+    /// `QUORATE WATCH prefix`: the changes below this prefix follow.
+    Watch { prefix: Bytes, revision: u64 },
+    /// The changes below this prefix end.
+    Unwatch { prefix: Bytes },
+    /// A change below a watched prefix.
+    Change(Change),
+}
+
+/// The new value of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change {
+    /// The number of modifications of the store up to this one: the same on all replicas.
+    pub revision: u64,
+    /// The key. `None` after `FLUSHALL`, which removed all keys.
+    pub key: Option<Bytes>,
+    /// The value, or `None` if the key was removed.
+    pub value: Option<Bytes>,
+}
+
+impl Change {
+    /// The length of key and value.
+    pub fn bytes(&self) -> usize {
+        self.key.as_ref().map_or(0, Bytes::len) + self.value.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+impl Event {
+    /// What the event counts for in limits of memory.
+    pub fn bytes(&self) -> usize {
+        EVENT_OVERHEAD_BYTES
+            + match self {
+                Self::Message { channel, message } => channel.len() + message.len(),
+                Self::Key { key, .. } => key.len(),
+                Self::Watch { prefix, .. } | Self::Unwatch { prefix } => prefix.len(),
+                Self::Change(change) => change.bytes(),
+            }
+    }
+}
+
+/// The kinds of events that a store records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Recorded {
+    /// [`Event::Message`].
+    pub messages: bool,
+    /// [`Event::Key`].
+    pub keys: bool,
+    /// [`Event::Watch`] and [`Event::Change`].
+    pub changes: bool,
+}
+
+/// More events than a command may have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("too many events")]
+pub struct TooManyEvents;
+
+/// Events since the last call of [`Store::take_events`].
+#[derive(Debug, Default)]
+pub(crate) struct Events {
+    recorded: Recorded,
+    /// Whether a change of a key may have to be recorded.
+    has_observers: bool,
+    /// Watched prefixes, the latest last.
+    prefixes: VecDeque<Bytes>,
+    /// The revision of the last recorded change of a key.
+    revision: u64,
+    list: Vec<Event>,
+    bytes: usize,
+}
+
+impl Events {
+    fn push(&mut self, event: Event) {
+        self.bytes += event.bytes();
+        if self.bytes <= EVENT_BYTES_MAX {
+            self.list.push(event);
+        } else {
+            self.list = Vec::new();
+            self.recorded = Recorded::default();
+            self.has_observers = false;
+        }
+    }
+
+    fn update_observers(&mut self) {
+        let Recorded { keys, changes, .. } = self.recorded;
+        self.has_observers = keys || (changes && !self.prefixes.is_empty());
+    }
+
+    fn is_watched(&self, key: &[u8]) -> bool {
+        self.recorded.changes && self.prefixes.iter().any(|prefix| key.starts_with(prefix))
+    }
+}
+
+impl Store {
+    /// Selects what the next commands record. A new store records nothing.
+    pub fn record(&mut self, kinds: Recorded) {
+        if self.events.recorded != kinds {
+            self.events.recorded = kinds;
+            self.events.update_observers();
+        }
+    }
+
+    /// Whether there are events for [`Store::take_events`].
+    pub fn has_events(&self) -> bool {
+        self.events.bytes > 0
+    }
+
+    /// Takes the recorded events, oldest first.
+    ///
+    /// # Errors
+    /// If there were too many.
+    pub fn take_events(&mut self) -> Result<Vec<Event>, TooManyEvents> {
+        let list = std::mem::take(&mut self.events.list);
+        match std::mem::take(&mut self.events.bytes) > EVENT_BYTES_MAX {
+            true => Err(TooManyEvents),
+            false => Ok(list),
+        }
+    }
+
+    /// Records a change of a key, after it was made.
+    #[inline]
+    pub(crate) fn notify(&mut self, name: &'static str, key: &[u8]) {
+        if self.events.has_observers {
+            self.push_key_event(name, key);
+        }
+    }
+
+    /// Records the change of a deadline (0 for none). One in the past has removed the key.
+    #[inline]
+    pub(crate) fn notify_deadline(&mut self, key: &[u8], deadline_ms: u64) {
+        if self.events.has_observers {
+            self.push_deadline(key, deadline_ms);
+        }
+    }
+
+    /// Records that a write has replaced an entry with this deadline (0 for none), if the entry had
+    /// expired.
+    #[inline]
+    pub(crate) fn notify_replaced(&mut self, key: &[u8], deadline_ms: u64) {
+        if self.events.has_observers {
+            self.push_replaced(key, deadline_ms);
+        }
+    }
+
+    #[cold]
+    fn push_key_event(&mut self, name: &'static str, key: &[u8]) {
+        if self.events.recorded.keys {
+            self.events.push(Event::Key { name, key: Bytes::copy_from_slice(key) });
+        }
+        let changes_value = !matches!(name, "expire" | "persist");
+        if changes_value && self.events.is_watched(key) {
+            // One modification can have two names: `set` and `del` for a deadline in the past.
+            let revision = self.modifications;
+            if std::mem::replace(&mut self.events.revision, revision) == revision {
+                return;
+            }
+            let value = self.value(key).map(Bytes::copy_from_slice);
+            let key = Some(Bytes::copy_from_slice(key));
+            self.events.push(Event::Change(Change { revision, key, value }));
+        }
+    }
+
+    #[cold]
+    fn push_deadline(&mut self, key: &[u8], deadline_ms: u64) {
+        let name = match deadline_ms {
+            0 => "persist",
+            _ if self.is_past(deadline_ms) => "del",
+            _ => "expire",
+        };
+        self.push_key_event(name, key);
+    }
+
+    #[cold]
+    fn push_replaced(&mut self, key: &[u8], deadline_ms: u64) {
+        if self.events.recorded.keys && self.is_past(deadline_ms) {
+            self.events.push(Event::Key { name: "expired", key: Bytes::copy_from_slice(key) });
+        }
+    }
+
+    /// Records that all keys were removed.
+    pub(crate) fn notify_flush(&mut self) {
+        if self.events.recorded.changes && !self.events.prefixes.is_empty() {
+            let change = Change { revision: self.modifications, key: None, value: None };
+            self.events.push(Event::Change(change));
+        }
+    }
+
+    /// Ends the changes below all watched prefixes.
+    pub(crate) fn end_watches(&mut self) {
+        for prefix in std::mem::take(&mut self.events.prefixes) {
+            self.events.push(Event::Unwatch { prefix });
+        }
+        self.events.update_observers();
+    }
+
+    /// `PUBLISH`.
+    pub(crate) fn publish(&mut self, channel: &[u8], message: &[u8]) {
+        if self.events.recorded.messages {
+            let (channel, message) =
+                (Bytes::copy_from_slice(channel), Bytes::copy_from_slice(message));
+            self.events.push(Event::Message { channel, message });
+        }
+    }
+
+    /// `QUORATE WATCH`: records the changes below a prefix from now on.
+    pub(crate) fn watch_prefix(&mut self, prefix: &[u8]) {
+        if !self.events.recorded.changes {
+            return;
+        }
+        let prefix = Bytes::copy_from_slice(prefix);
+        self.events.prefixes.retain(|known| *known != prefix);
+        self.events.prefixes.push_back(prefix.clone());
+        if self.events.prefixes.len() > PREFIXES_MAX
+            && let Some(prefix) = self.events.prefixes.pop_front()
+        {
+            self.events.push(Event::Unwatch { prefix });
+        }
+        self.events.push(Event::Watch { prefix, revision: self.modifications });
+        self.events.update_observers();
+    }
+}

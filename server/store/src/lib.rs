@@ -1,0 +1,42 @@
+//! The key-value state machine: deterministic, in memory, with replicated time.
+//!
+//! A [`Command`] arrives as bytes, the [`Store`] applies it, and the reply leaves as bytes
+//! ([`Token`]s). The crate contains no wire protocol, no I/O and no consensus.
+//!
+//! Two stores that applied the same commands with the same timestamps are equal in every observable
+//! way, on every machine: the order of keys depends only on the keys, and decimals are added in
+//! fixed point.
+#![forbid(unsafe_code)]
+
+mod budget;
+mod checkpoint;
+mod code;
+mod command;
+mod deadlines;
+mod events;
+pub mod frame;
+pub mod glob;
+mod items;
+mod keys;
+mod number;
+mod page;
+mod queries;
+mod reply;
+mod restore;
+mod store;
+mod strings;
+mod table;
+#[cfg(test)]
+mod tests;
+mod transaction;
+
+pub use budget::{WORK_MAX, estimated_work};
+pub use checkpoint::{FrozenStore, FrozenView};
+pub use command::{Command, Condition, ExpireOptions, Expiry, Malformed, SetForm, TtlForm};
+pub use events::{Change, Event, Recorded, TooManyEvents};
+pub use items::{Args, Items, ItemsIter, PackedItems, Span};
+pub use number::{FloatError, add_decimals, parse_integer};
+pub use reply::{Token, take_reply};
+pub use restore::CheckpointError;
+pub use store::{Limits, Store};
+pub use transaction::{TRANSACTION_OVERHEAD_BYTES, TRANSACTION_REJECTED};

@@ -1,0 +1,227 @@
+//! Restoring a store from the image in a checkpoint.
+//!
+//! The entries of an image are in the order of the table. Threads decode parts of it into pages,
+//! and the table adopts the pages.
+//!
+//! An image has no checksums, since the checkpoint file has them. Decoding a damaged image returns
+//! an error or another valid state, and never panics.
+
+use self::CheckpointError::Damaged;
+use crate::checkpoint::MAGIC;
+use crate::frame::{take_bytes, take_varint};
+use crate::page::{Entry, Page};
+use crate::store::{Limits, Store, entry_bytes};
+use crate::table::HashKey;
+use std::io::Read;
+use std::thread;
+
+/// The format without a key of the hash function and without a limit of memory.
+const MAGIC_1: &[u8; 8] = b"QKVIMG01";
+
+/// A part of the image for one thread ends when it has this length.
+const PART_BYTES: usize = 1 << 20;
+/// Most threads that decode.
+const THREADS_MAX: usize = 8;
+/// Upper bound of the modification count. Versions are sent to clients as `i64`.
+pub(crate) const MODIFICATIONS_MAX: u64 = 1 << 62;
+const TWICE: CheckpointError = Damaged("a key occurs twice");
+/// The longest varint.
+const VARINT_BYTES_MAX: usize = 10;
+
+/// An image that cannot be restored.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CheckpointError {
+    /// Not an image, or one of another format version.
+    #[error("not an image of a key-value store of this version")]
+    WrongFormat,
+    /// A truncated or inconsistent image.
+    #[error("the image of the key-value store is damaged: {0}")]
+    Damaged(&'static str),
+    /// An I/O error.
+    #[error("the image of the key-value store cannot be read: {0}")]
+    Unreadable(String),
+}
+
+/// Decoded entries.
+#[derive(Debug, Default)]
+pub(crate) struct Part {
+    /// Pages with a hash of each and the number of its entries.
+    pub(crate) pages: Vec<(u64, Page, usize)>,
+    /// The deadlines of keys, with their hashes.
+    pub(crate) deadlines: Vec<(u64, u64)>,
+    pub(crate) memory_bytes: usize,
+}
+
+impl Store {
+    /// Restores a store from an image: all pieces, concatenated.
+    pub fn restore(limits: Limits, mut image: &[u8]) -> Result<Store, CheckpointError> {
+        Self::restore_from(limits, &mut image)
+    }
+
+    /// Restores a store from a stream that ends with the image. Buffers one frame at a time.
+    pub fn restore_from(limits: Limits, input: &mut dyn Read) -> Result<Store, CheckpointError> {
+        let mut magic = [0; MAGIC.len()];
+        let length = read_up_to(input, &mut magic)?;
+        if length < MAGIC.len() || (magic != *MAGIC && magic != *MAGIC_1) {
+            return Err(CheckpointError::WrongFormat);
+        }
+
+        let mut number = || read_varint(input)?.ok_or(Damaged("the header ends early"));
+        let (time_ms, modifications, len) = (number()?, number()?, number()?);
+        if modifications > MODIFICATIONS_MAX {
+            return Err(Damaged("the number of modifications is out of range"));
+        }
+
+        let (hash_key, memory_max) = match magic == *MAGIC {
+            true => ([number()?, number()?], number()?.checked_sub(1)),
+            false => (HashKey::default(), None),
+        };
+
+        let mut store = Store::with_room(limits, hash_key, len);
+        (store.time_ms, store.modifications) = (time_ms, modifications);
+        store.memory_max = memory_max;
+        let threads = thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
+        let mut deadlines = Vec::new();
+        // The buffers are used again: new memory is slow.
+        let mut parts = vec![Vec::new(); threads];
+        loop {
+            for part in &mut parts {
+                read_part(input, part)?;
+            }
+            if parts[0].is_empty() {
+                break;
+            }
+            for part in store.decode(&parts)? {
+                deadlines.extend_from_slice(&part.deadlines);
+                store.adopt(part)?;
+            }
+            store.table.spread();
+        }
+        store.deadlines = deadlines.into();
+
+        if store.len() as u64 != len {
+            return Err(Damaged("the number of keys differs from the header's"));
+        }
+        Ok(store)
+    }
+
+    /// Decodes parts of an image, each on a thread.
+    fn decode(&self, parts: &[Vec<u8>]) -> Result<Vec<Part>, CheckpointError> {
+        let Some((first, others)) = parts.split_first() else { return Ok(Vec::new()) };
+        thread::scope(|scope| {
+            let others = others.iter().filter(|part| !part.is_empty());
+            let threads: Vec<_> =
+                others.map(|part| scope.spawn(|| self.decode_part(part))).collect();
+            let first = self.decode_part(first);
+            let join = |thread: thread::ScopedJoinHandle<'_, _>| {
+                thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            };
+            std::iter::once(first).chain(threads.into_iter().map(join)).collect()
+        })
+    }
+
+    fn decode_part(&self, mut input: &[u8]) -> Result<Part, CheckpointError> {
+        let mut part = Part::default();
+        let mut entries: Vec<(u64, Entry<'_>)> = Vec::new();
+        while !input.is_empty() {
+            let entry = take_entry(&mut input).ok_or(Damaged("a key ends early"))?;
+            if entry.version == 0 || entry.version > self.modifications {
+                return Err(Damaged("a key's version is out of range"));
+            }
+            if i64::try_from(entry.deadline_ms).is_err() {
+                return Err(Damaged("a key's deadline is out of range"));
+            }
+
+            let hash = self.table.hash(entry.key);
+            if entry.deadline_ms != 0 {
+                part.deadlines.push((entry.deadline_ms, hash));
+            }
+            part.memory_bytes += entry_bytes(entry.key, entry.value);
+            if let Some((last, _)) = entries.last()
+                && !self.table.share_page(*last, hash)
+            {
+                part.push_page(&entries)?;
+                entries.clear();
+            }
+            entries.push((hash, entry));
+        }
+        part.push_page(&entries)?;
+        Ok(part)
+    }
+
+    fn adopt(&mut self, part: Part) -> Result<(), CheckpointError> {
+        self.memory_bytes += part.memory_bytes;
+        match self.table.adopt(part.pages) {
+            true => Ok(()),
+            false => Err(TWICE),
+        }
+    }
+}
+
+impl Part {
+    fn push_page(&mut self, entries: &[(u64, Entry<'_>)]) -> Result<(), CheckpointError> {
+        if let Some((hash, _)) = entries.first() {
+            self.pages.push((*hash, Page::of(entries).ok_or(TWICE)?, entries.len()));
+        }
+        Ok(())
+    }
+}
+
+/// Replaces `part` by the next frames, until they have the length of a part or the image ends.
+fn read_part(input: &mut dyn Read, part: &mut Vec<u8>) -> Result<(), CheckpointError> {
+    part.clear();
+    while part.len() < PART_BYTES {
+        let Some(length) = read_varint(input)? else { break };
+        // The buffer grows with the data: a damaged length must not allocate memory.
+        let read = input.take(length).read_to_end(part).map_err(unreadable)?;
+        if (read as u64) < length {
+            return Err(Damaged("a frame ends early"));
+        }
+    }
+    Ok(())
+}
+
+/// Reads a varint; `None` at the end of the input.
+fn read_varint(input: &mut dyn Read) -> Result<Option<u64>, CheckpointError> {
+    let mut bytes = Vec::with_capacity(VARINT_BYTES_MAX);
+    loop {
+        let mut byte = [0];
+        if read_up_to(input, &mut byte)? == 0 {
+            return match bytes.is_empty() {
+                true => Ok(None),
+                false => Err(Damaged("a number ends early")),
+            };
+        }
+
+        bytes.push(byte[0]);
+        if byte[0] & 0x80 == 0 || bytes.len() == VARINT_BYTES_MAX {
+            let number = take_varint(&mut &bytes[..]);
+            return number.map(Some).ok_or(Damaged("a number is out of range"));
+        }
+    }
+}
+
+/// Reads until `buffer` is full or the input ends. Returns the number of bytes.
+fn read_up_to(input: &mut dyn Read, buffer: &mut [u8]) -> Result<usize, CheckpointError> {
+    let mut filled = 0;
+    while filled < buffer.len() {
+        match input.read(&mut buffer[filled..]).map_err(unreadable)? {
+            0 => break,
+            count => filled += count,
+        }
+    }
+    Ok(filled)
+}
+
+fn unreadable(error: std::io::Error) -> CheckpointError {
+    CheckpointError::Unreadable(error.to_string())
+}
+
+fn take_entry<'a>(input: &mut &'a [u8]) -> Option<Entry<'a>> {
+    Some(Entry {
+        key: take_bytes(input)?,
+        value: take_bytes(input)?,
+        deadline_ms: take_varint(input)?,
+        version: take_varint(input)?,
+    })
+}

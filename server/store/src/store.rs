@@ -1,0 +1,487 @@
+//! The state: keys, values, deadlines and versions, with the primitives that keep them consistent.
+//!
+//! The commands are in the sibling modules `queries` (reads), `strings` (values), `keys` (key
+//! space) and `transaction`.
+
+use crate::budget::Budget;
+use crate::command::Command;
+use crate::deadlines::Deadlines;
+use crate::events::Events;
+use crate::frame::take_bytes;
+use crate::page::{Entry, NewValue};
+use crate::queries::REPLY_TOO_LONG;
+use crate::reply::Token;
+use crate::restore::MODIFICATIONS_MAX;
+use crate::table::{HashKey, Table};
+use bytes::{Bytes, BytesMut};
+use siphasher::sip::SipHasher13;
+use std::hash::Hasher;
+
+/// Most keys that one step of time removes, and their length after which it ends. The others are
+/// removed by the next steps; for every command they have expired already.
+const EXPIRED_PER_STEP: usize = 1_000;
+const EXPIRED_BYTES_PER_STEP: usize = 1 << 20;
+/// Pause between such steps without writes. Expiry must leave most of the processor to clients.
+const EXPIRY_PAUSE_MS: u64 = 4;
+/// Values of at least this length are freed after the command that removed them.
+const LARGE_VALUE_BYTES: usize = 64 << 10;
+/// The thread that applies commands frees less than this at once: of a table, and of large values,
+/// which are few allocations. Starting a thread costs more.
+const FREED_TABLE_BYTES: usize = 1 << 20;
+const FREED_VALUE_BYTES: usize = 16 << 20;
+/// Number of keys from which on a store keeps its hash function.
+const LARGE_TABLE: usize = 10_000;
+
+/// The reply to a command that has a code but no implementation.
+pub(crate) const NOT_IMPLEMENTED: &str = "ERR the store does not implement this command";
+
+/// Limits of values and replies. They must be **equal on all replicas**, or the replicas diverge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// Longest value that `APPEND` and `SETRANGE` may build, in bytes.
+    pub max_value_bytes: usize,
+    /// Longest reply of one command, in bytes. `KEYS`, `MGET` and transactions beyond it return an
+    /// error.
+    pub max_reply_bytes: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Limits { max_value_bytes: 8 << 20, max_reply_bytes: 64 << 20 }
+    }
+}
+
+/// The key-value state machine. Equal sequences of [`Store::apply`] and [`Store::advance`] produce
+/// equal states on every machine.
+///
+/// The store's time is replicated: only the leader's timestamps advance it. A key exists until that
+/// time reaches its deadline.
+#[derive(Debug)]
+pub struct Store {
+    pub(crate) limits: Limits,
+    pub(crate) table: Table,
+    pub(crate) deadlines: Deadlines,
+    pub(crate) memory_bytes: usize,
+    /// Limit of `memory_bytes`; 0 for none. `None` until it was set for the first time.
+    pub(crate) memory_max: Option<u64>,
+    pub(crate) time_ms: u64,
+    /// Number of key modifications and removals so far. Key versions are taken from it.
+    pub(crate) modifications: u64,
+    pub(crate) events: Events,
+    /// The command of [`Store::apply_shared`], while it runs.
+    shared_command: Option<Bytes>,
+    /// Removed values and their total length.
+    discarded: Vec<Bytes>,
+    discarded_bytes: usize,
+}
+
+impl Default for Store {
+    fn default() -> Self {
+        Store::new(Limits::default())
+    }
+}
+
+impl Store {
+    /// An empty store at time 0.
+    pub fn new(limits: Limits) -> Store {
+        Store::with_room(limits, HashKey::default(), 0)
+    }
+
+    /// An empty store for this number of keys.
+    pub(crate) fn with_room(limits: Limits, hash_key: HashKey, keys: u64) -> Store {
+        Store {
+            limits,
+            table: Table::with_room(hash_key, keys),
+            deadlines: Deadlines::default(),
+            memory_bytes: 0,
+            memory_max: None,
+            time_ms: 0,
+            modifications: 0,
+            events: Events::default(),
+            shared_command: None,
+            discarded: Vec::new(),
+            discarded_bytes: 0,
+        }
+    }
+
+    /// Applies a command from the log and appends one reply in the encoding of [`Token`].
+    ///
+    /// `now_ms` is the replicated time in milliseconds since the Unix epoch; it is ignored if it is
+    /// before the store's time. A malformed command returns an error and advances only the time.
+    pub fn apply(&mut self, now_ms: u64, command: &[u8], reply: &mut BytesMut) {
+        self.apply_within(self.limits.max_reply_bytes, now_ms, command, reply);
+    }
+
+    /// As [`Store::apply`], with a lower limit for the reply. A read whose reply is too long only
+    /// because of this limit has an empty reply, so that the client can repeat it.
+    pub fn apply_within(
+        &mut self,
+        max_reply_bytes: usize,
+        now_ms: u64,
+        command: &[u8],
+        reply: &mut BytesMut,
+    ) {
+        self.advance(now_ms);
+        let command = match Command::decode(command) {
+            Ok(command) => command,
+            Err(malformed) => return put_error(reply, &format!("ERR {malformed}")),
+        };
+
+        let start = reply.len();
+        let max_bytes = max_reply_bytes.min(self.limits.max_reply_bytes);
+        self.execute(&command, &mut Budget::new(max_bytes), reply);
+        self.free_discarded();
+        if !command.is_write() && max_bytes < self.limits.max_reply_bytes {
+            truncate_if_too_long(start, reply);
+        }
+    }
+
+    /// As [`Store::apply_within`]. A value that fills seven eighths of `command` is not copied: the
+    /// store keeps a reference.
+    pub fn apply_shared(
+        &mut self,
+        max_reply_bytes: usize,
+        now_ms: u64,
+        command: &Bytes,
+        reply: &mut BytesMut,
+    ) {
+        self.shared_command = Some(command.clone());
+        self.apply_within(max_reply_bytes, now_ms, command, reply);
+        self.shared_command = None;
+    }
+
+    /// Loads the keys of commands into the processor's cache.
+    pub fn prepare(&self, commands: &[&[u8]]) {
+        if commands.len() < 2 {
+            return;
+        }
+        // Most commands begin with a key. For others this reads something else, without effect.
+        let keys = commands.iter().filter_map(|&command| take_bytes(&mut command.get(1..)?));
+        self.table.prefetch(keys);
+    }
+
+    /// Answers a read, and a write with an error.
+    ///
+    /// `now_ms` only affects the remaining time that `TTL` returns. Whether a key has expired
+    /// depends on the replicated time.
+    pub fn query(&self, now_ms: u64, query: &[u8], reply: &mut BytesMut) {
+        self.query_within(self.limits.max_reply_bytes, now_ms, query, reply);
+    }
+
+    /// As [`Store::query`], with a lower limit for the reply, as in [`Store::apply_within`].
+    pub fn query_within(
+        &self,
+        max_reply_bytes: usize,
+        now_ms: u64,
+        query: &[u8],
+        reply: &mut BytesMut,
+    ) {
+        match Command::decode(query) {
+            Ok(command) if !command.is_write() => {
+                let start = reply.len();
+                let max_bytes = max_reply_bytes.min(self.limits.max_reply_bytes);
+                let mut budget = Budget::new(max_bytes);
+                self.read(now_ms.max(self.time_ms), &command, &mut budget, reply);
+                if max_bytes < self.limits.max_reply_bytes {
+                    truncate_if_too_long(start, reply);
+                }
+            }
+            Ok(_) => put_error(reply, "ERR a write cannot be answered as a read"),
+            Err(malformed) => put_error(reply, &format!("ERR {malformed}")),
+        }
+    }
+
+    /// When time must advance next, in milliseconds since the Unix epoch: at the earliest deadline
+    /// of a key, or soon while expired keys are left. The leader commits a timestamp at that time,
+    /// so that keys expire without traffic.
+    pub fn next_deadline_ms(&self) -> Option<u64> {
+        let (deadline, _) = self.deadlines.first()?;
+        Some(if self.is_past(deadline) { self.time_ms + EXPIRY_PAUSE_MS } else { deadline })
+    }
+
+    /// Advances the replicated time and removes keys that have expired, a bounded number in each
+    /// call. A time in the past is ignored.
+    pub fn advance(&mut self, now_ms: u64) {
+        if now_ms <= self.time_ms {
+            return;
+        }
+        self.time_ms = now_ms;
+
+        let (mut count, mut bytes) = (0, 0);
+        while count < EXPIRED_PER_STEP && bytes < EXPIRED_BYTES_PER_STEP {
+            let Some((deadline, hash)) = self.deadlines.first().filter(|(due, _)| *due <= now_ms)
+            else {
+                break;
+            };
+            let key = self.table.key_with_deadline(hash, deadline);
+            let key = key.expect("a deadline in the index belongs to a key of the store").to_vec();
+            self.remove(&key);
+            count += 1;
+            bytes += key.len();
+        }
+        self.free_discarded();
+    }
+
+    /// The configured limits.
+    pub fn limits(&self) -> Limits {
+        self.limits
+    }
+
+    /// The replicated time: the latest timestamp so far, in milliseconds since the Unix epoch.
+    pub fn time_ms(&self) -> u64 {
+        self.time_ms
+    }
+
+    /// The number of keys, with those that have expired and are not removed yet.
+    pub fn len(&self) -> usize {
+        self.table.len()
+    }
+
+    /// Whether the store has no keys.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Bytes of keys and values, with a fixed amount for the metadata of each key. Equal on all
+    /// replicas.
+    pub fn memory_bytes(&self) -> usize {
+        self.memory_bytes
+    }
+
+    /// The limit of [`Store::memory_bytes`], 0 for none. Beyond it commands that add data fail.
+    /// `None` until [`Command::Initialize`] was applied.
+    pub fn memory_max(&self) -> Option<u64> {
+        self.memory_max
+    }
+
+    /// Whether commands that add data fail.
+    pub(crate) fn is_full(&self) -> bool {
+        self.memory_max.is_some_and(|max| max > 0 && self.memory_bytes as u64 >= max)
+    }
+
+    /// Sets the parameters of a new store. Has no effect if they are set already.
+    pub(crate) fn initialize(&mut self, hash_key: HashKey, memory_max: u64) {
+        if self.memory_max.is_some() {
+            return;
+        }
+        self.memory_max = Some(memory_max);
+
+        // A store from before this command is large, and keeps its order of keys.
+        if self.len() < LARGE_TABLE {
+            let old = std::mem::replace(&mut self.table, Table::new(hash_key));
+            self.deadlines = Deadlines::default();
+            self.memory_bytes = 0;
+            for entry in old.entries() {
+                let value = NewValue::Copied(entry.value);
+                self.insert(entry.key, value, entry.deadline_ms, entry.version);
+            }
+        }
+    }
+
+    /// The number of keys that have a deadline.
+    pub fn expiring_len(&self) -> usize {
+        self.deadlines.len()
+    }
+
+    /// The number of modifications and removals of keys so far.
+    pub fn modifications(&self) -> u64 {
+        self.modifications
+    }
+
+    /// Skips the revisions that another cluster with this history may have used until `now_ms`, and
+    /// ends all watches, so that none resumes across the lost writes.
+    ///
+    /// The next revision is the time in microseconds. A cluster stays below that unless it averages
+    /// a million modifications per second since its start, and unlike a fixed jump the time also
+    /// separates two restores of one backup.
+    pub fn skip_revisions(&mut self, now_ms: u64) {
+        let micros = now_ms.saturating_mul(1_000).min(MODIFICATIONS_MAX / 2);
+        self.modifications = micros.max(self.modifications + 1);
+        self.end_watches();
+    }
+
+    /// A digest of all keys, values and deadlines. It does not depend on the order of writes. Reads
+    /// the whole state.
+    pub fn digest(&self) -> u64 {
+        self.entries().fold(0u64, |sum, (key, value, deadline_ms)| {
+            let mut hasher = SipHasher13::new();
+            for part in [&(key.len() as u64).to_le_bytes(), key, value, &deadline_ms.to_le_bytes()]
+            {
+                hasher.write(part);
+            }
+            sum.wrapping_add(hasher.finish())
+        })
+    }
+
+    /// Each key with its value and its deadline in milliseconds (0 for none), unordered.
+    pub fn entries(&self) -> impl Iterator<Item = (&[u8], &[u8], u64)> {
+        self.table.entries().map(|entry| (entry.key, entry.value, entry.deadline_ms))
+    }
+
+    /// Removes every key.
+    pub(crate) fn clear(&mut self) {
+        self.modifications += 1;
+        let empty = Table::new(self.table.hash_key());
+        let table = std::mem::replace(&mut self.table, empty);
+        let deadlines = std::mem::take(&mut self.deadlines);
+        if std::mem::take(&mut self.memory_bytes) >= FREED_TABLE_BYTES {
+            free_in_background((table, deadlines));
+        }
+    }
+
+    /// The entry of a key.
+    pub(crate) fn entry(&self, key: &[u8]) -> Option<Entry<'_>> {
+        self.table.get(key).filter(|entry| !self.is_past(entry.deadline_ms))
+    }
+
+    /// The value of a key.
+    pub(crate) fn value(&self, key: &[u8]) -> Option<&[u8]> {
+        self.entry(key).map(|entry| entry.value)
+    }
+
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
+        self.entry(key).is_some()
+    }
+
+    /// The version of a key; 0 when it is absent.
+    pub(crate) fn version(&self, key: &[u8]) -> u64 {
+        self.entry(key).map_or(0, |entry| entry.version)
+    }
+
+    /// Sets a value and keeps the deadline.
+    pub(crate) fn put(&mut self, key: &[u8], value: &[u8]) {
+        let deadline_ms = self.entry(key).map_or(0, |entry| entry.deadline_ms);
+        self.put_until(key, NewValue::Copied(value), deadline_ms);
+    }
+
+    /// Sets a value and a deadline (0 for none). A deadline in the past removes the key.
+    pub(crate) fn put_until(&mut self, key: &[u8], value: NewValue<'_>, deadline_ms: u64) {
+        if self.is_past(deadline_ms) {
+            // The caller may have taken the key out already. Its removal has a revision anyway.
+            let revision = self.modifications + 1;
+            self.remove(key);
+            self.modifications = revision;
+            return;
+        }
+        self.modifications += 1;
+        self.insert(key, value, deadline_ms, self.modifications);
+    }
+
+    /// Sets the deadline of an existing key (0 for none). A deadline in the past removes the key.
+    pub(crate) fn set_deadline(&mut self, key: &[u8], deadline_ms: u64) {
+        if let Some((value, _)) = self.take(key) {
+            self.put_until(key, NewValue::Moved(value), deadline_ms);
+        }
+    }
+
+    /// Changes the value of a key in place. An absent key starts with an empty value.
+    pub(crate) fn grow<R>(&mut self, key: &[u8], change: impl FnOnce(&mut BytesMut) -> R) -> R {
+        let (value, deadline_ms) = self.take(key).unwrap_or_default();
+        // This copies only a value that has other references.
+        let mut value = BytesMut::from(value);
+        let result = change(&mut value);
+        self.put_until(key, NewValue::Moved(value.freeze()), deadline_ms);
+        result
+    }
+
+    /// Removes a key. Returns whether it existed.
+    pub(crate) fn remove(&mut self, key: &[u8]) -> bool {
+        let (value, deadline_ms) = self.remove_entry(key, false);
+        self.discard(value);
+        let Some(deadline_ms) = deadline_ms else { return false };
+
+        self.modifications += 1;
+        let has_expired = self.is_past(deadline_ms);
+        if has_expired {
+            self.notify("expired", key);
+        }
+        !has_expired
+    }
+
+    /// Removes a key, and returns its value and deadline.
+    pub(crate) fn take(&mut self, key: &[u8]) -> Option<(Bytes, u64)> {
+        let (value, deadline_ms) = self.remove_entry(key, true);
+        self.notify_replaced(key, deadline_ms.unwrap_or(0));
+        value.zip(deadline_ms).filter(|(_, deadline_ms)| !self.is_past(*deadline_ms))
+    }
+
+    /// Removes a key, and returns its deadline. The value is there if `keep` is set, or if it is
+    /// large.
+    fn remove_entry(&mut self, key: &[u8], keep: bool) -> (Option<Bytes>, Option<u64>) {
+        let (deadlines, memory_bytes) = (&mut self.deadlines, &mut self.memory_bytes);
+        let mut deadline_ms = None;
+        let value = self.table.remove(key, keep, |hash, entry| {
+            deadline_ms = Some(entry.deadline_ms);
+            deadlines.change(hash, entry.deadline_ms, 0);
+            *memory_bytes -= entry_bytes(key, entry.value);
+        });
+        (value, deadline_ms)
+    }
+
+    #[inline]
+    fn insert(&mut self, key: &[u8], value: NewValue<'_>, deadline_ms: u64, version: u64) {
+        let value = self.share(value.bytes()).map_or(value, NewValue::Moved);
+        let (deadlines, memory_bytes) = (&mut self.deadlines, &mut self.memory_bytes);
+        *memory_bytes += entry_bytes(key, value.bytes());
+        let mut old_ms = 0;
+        let old = self.table.put(key, value, deadline_ms, version, |hash, old| {
+            old_ms = old.map_or(0, |old| old.deadline_ms);
+            deadlines.change(hash, old_ms, deadline_ms);
+            *memory_bytes -= old.map_or(0, |old| entry_bytes(key, old.value));
+        });
+        self.notify_replaced(key, old_ms);
+        self.discard(old);
+    }
+
+    /// A reference to `value`, if it is most of the shared command.
+    fn share(&self, value: &[u8]) -> Option<Bytes> {
+        let command = self.shared_command.as_ref()?;
+        let is_most = value.len() >= command.len() - command.len() / 8;
+        let is_part = command.as_ptr_range().contains(&value.as_ptr());
+        (is_most && is_part).then(|| command.slice_ref(value))
+    }
+
+    /// Keeps a value to free it after the command.
+    fn discard(&mut self, value: Option<Bytes>) {
+        if let Some(value) = value.filter(|value| value.len() >= LARGE_VALUE_BYTES) {
+            self.discarded_bytes += value.len();
+            self.discarded.push(value);
+        }
+    }
+
+    /// Frees the values that the last command removed.
+    fn free_discarded(&mut self) {
+        if std::mem::take(&mut self.discarded_bytes) >= FREED_VALUE_BYTES {
+            free_in_background(std::mem::take(&mut self.discarded));
+        }
+        self.discarded.clear();
+    }
+
+    /// Whether a deadline (0 for none) has passed.
+    pub(crate) fn is_past(&self, deadline_ms: u64) -> bool {
+        deadline_ms != 0 && deadline_ms <= self.time_ms
+    }
+}
+
+fn free_in_background(data: impl Send + 'static) {
+    // Without another thread it is freed here.
+    let _ = std::thread::Builder::new().name("free".into()).spawn(move || drop(data));
+}
+
+/// What a key counts for in [`Store::memory_bytes`].
+pub(crate) fn entry_bytes(key: &[u8], value: &[u8]) -> usize {
+    // Metadata, the room that pages keep free, and a deadline.
+    const OVERHEAD: usize = 64;
+    OVERHEAD + key.len() + value.len()
+}
+
+/// Removes the reply since `start` if it only states that the reply is too long.
+fn truncate_if_too_long(start: usize, reply: &mut BytesMut) {
+    if Token::take(&mut &reply[start..]) == Some(Token::Error(REPLY_TOO_LONG.as_bytes())) {
+        reply.truncate(start);
+    }
+}
+
+pub(crate) fn put_error(reply: &mut BytesMut, text: &str) {
+    Token::Error(text.as_bytes()).encode(reply);
+}

@@ -1,0 +1,138 @@
+//! `EXEC`: commands that run as one, if no watched key was modified.
+
+use crate::budget::{Budget, TOO_MUCH_WORK};
+use crate::command::Command;
+use crate::frame::take_varint;
+use crate::items::Items;
+use crate::queries::REPLY_TOO_LONG;
+use crate::reply::Token;
+use crate::store::{Store, put_error};
+use crate::strings::OUT_OF_MEMORY;
+use bytes::BytesMut;
+
+/// Upper bound of what a transaction adds to its encoded commands and watched keys.
+pub const TRANSACTION_OVERHEAD_BYTES: usize = 40;
+/// Begins the error of a transaction that the store rejects as a whole.
+pub const TRANSACTION_REJECTED: &str = "EXECABORT Transaction discarded because of: ";
+
+impl Store {
+    /// Runs a transaction that may write.
+    pub(crate) fn transaction(
+        &mut self,
+        watches: Items<'_>,
+        commands: Items<'_>,
+        budget: &mut Budget,
+        reply: &mut BytesMut,
+    ) {
+        if self.reject(watches, commands, budget, reply) {
+            return;
+        }
+
+        let (start, max_bytes) = (reply.len(), budget.reply_bytes);
+        Token::Array(commands.len() as u64).encode(reply);
+        for command in commands.iter() {
+            let before = reply.len();
+            budget.reply_bytes = element_bytes_max(max_bytes, before - start);
+            match Command::decode_inner(command) {
+                Some(command) if command.is_write() => self.write(&command, budget, reply),
+                Some(command) => self.read(self.time_ms(), &command, budget, reply),
+                None => put_error(reply, "ERR malformed command"),
+            }
+            budget.spend_bytes(reply.len() - before);
+        }
+    }
+
+    /// Replies to a transaction that must not run. Returns whether this is one.
+    fn reject(
+        &self,
+        watches: Items<'_>,
+        commands: Items<'_>,
+        budget: &mut Budget,
+        reply: &mut BytesMut,
+    ) -> bool {
+        if !self.watches_hold(watches) {
+            Token::NilArray.encode(reply);
+            return true;
+        }
+
+        let Err(obstacle) = self.admit(commands, budget) else { return false };
+        put_error(reply, &format!("{TRANSACTION_REJECTED}{obstacle}"));
+        true
+    }
+
+    /// Checks the limits of work and memory for all writes at once, and spends their work. A limit
+    /// that took effect between two writes would break the atomicity.
+    fn admit(&self, commands: Items<'_>, budget: &mut Budget) -> Result<(), &'static str> {
+        let decoded = || commands.iter().filter_map(Command::decode_inner);
+        budget.spend_decoding(commands.len());
+        if !budget.affords(decoded()) {
+            return Err(TOO_MUCH_WORK);
+        }
+
+        let length = |key| self.value(key).map_or(0, <[u8]>::len);
+        let (mut changed, mut renamed) = (Vec::new(), Vec::new());
+        for write in decoded().filter(Command::is_write) {
+            if self.is_full() && write.adds_data() {
+                return Err(OUT_OF_MEMORY);
+            }
+            budget.spend_command(&write);
+            budget.spend_bytes(write.returned_key().map_or(0, length));
+            match write {
+                Command::Append { key, .. } | Command::SetRange { key, .. } => {
+                    changed.push(key);
+                }
+                Command::Rename { from, .. } => renamed.push(from),
+                _ => {}
+            }
+        }
+
+        // The first change in place copies a value that a checkpoint shares, under any name.
+        if !changed.is_empty() {
+            changed.extend(renamed);
+        }
+        changed.sort_unstable();
+        changed.dedup();
+        budget.spend_bytes(self.table.prefetched(changed.iter().copied()).map(length).sum());
+        if budget.is_spent() { Err(TOO_MUCH_WORK) } else { Ok(()) }
+    }
+
+    /// Runs a transaction of reads.
+    pub(crate) fn read_transaction(
+        &self,
+        now_ms: u64,
+        watches: Items<'_>,
+        commands: Items<'_>,
+        budget: &mut Budget,
+        reply: &mut BytesMut,
+    ) {
+        if self.reject(watches, commands, budget, reply) {
+            return;
+        }
+
+        let (start, max_bytes) = (reply.len(), budget.reply_bytes);
+        Token::Array(commands.len() as u64).encode(reply);
+        for command in commands.iter() {
+            let before = reply.len();
+            budget.reply_bytes = element_bytes_max(max_bytes, before - start);
+            match Command::decode_inner(command) {
+                Some(command) => self.read(now_ms, &command, budget, reply),
+                None => put_error(reply, "ERR malformed command"),
+            }
+            budget.spend_bytes(reply.len() - before);
+        }
+    }
+
+    /// Whether every watched key still has the version that the client saw.
+    fn watches_hold(&self, watches: Items<'_>) -> bool {
+        watches.iter().all(|mut watch| {
+            let version = take_varint(&mut watch);
+            version == Some(self.version(watch))
+        })
+    }
+}
+
+/// Maximum size of the next element, after `used` bytes of a reply with the limit `max_bytes`. An
+/// element that is no longer than the error always fits.
+fn element_bytes_max(max_bytes: usize, used: usize) -> usize {
+    max_bytes.saturating_sub(used).max(REPLY_TOO_LONG.len())
+}
