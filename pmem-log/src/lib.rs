@@ -53,28 +53,21 @@ mod api;
 mod boot;
 mod checkpoint;
 mod error;
-mod flush;
 mod format;
-mod group;
 mod index;
 mod inspect;
 mod log;
 mod log_reader;
-mod mailbox;
 mod maintenance;
 mod medium;
 mod new_log;
-mod pending;
-mod pool;
 mod reader;
 mod recovery;
 mod scan;
 mod scrub;
 mod segments;
-mod staging;
 mod superblock;
-mod sync_thread;
-mod worker;
+mod sync;
 
 pub use api::{
     Damage, Durability, End, Identity, LogOptions, LogStatistics, Lsn, MediumKind, Record,
@@ -86,7 +79,6 @@ pub use checkpoint::{
     CheckpointReader, CheckpointReceiver, CheckpointStore, CheckpointWriter, Finished,
 };
 pub use error::{Fault, LogError, OpenError};
-pub use flush::Flush;
 pub use inspect::{
     Cut, RecordSummary, Report, Truncation, export, inspect, inspect_on, truncation, verify,
 };
@@ -95,6 +87,7 @@ pub use log_reader::LogReader;
 pub use maintenance::Maintenance;
 pub use medium::{Area, FileMedium, MappedMedium, Medium, Profile, open_medium};
 pub use new_log::NewLog;
-pub use pool::SyncPool;
 pub use scrub::ScrubPiece;
-pub use sync_thread::SyncSteps;
+pub use sync::flush::Flush;
+pub use sync::pool::SyncPool;
+pub use sync::sync_thread::SyncSteps;

@@ -3,10 +3,10 @@
 use crate::api::Durability;
 use crate::error::is_shortage;
 use crate::format::{Geometry, STATED_MAX, SegmentHeader};
-use crate::group::Failure;
 use crate::medium::{Area, Medium};
-use crate::pending::{PendingWork, Retired};
 use crate::superblock::{SuperblockStore, Watermark};
+use crate::sync::group::Failure;
+use crate::sync::pending::{PendingWork, Retired};
 use quorate_consensus::Ballot;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -4,11 +4,11 @@
 //! A turn visits only the shards that their transport, log, clients or timers woke, so that an idle
 //! shard costs only its timers.
 
+use crate::client::handle::Handle;
 use crate::clock::Clock;
-use crate::driver::{Driver, Replicas};
-use crate::handle::Handle;
 use crate::node::{Node, Task, Turn};
-use crate::runner::StopGuard;
+use crate::threads::driver::{Driver, Replicas};
+use crate::threads::runner::StopGuard;
 use crossbeam_queue::ArrayQueue;
 use quorate_consensus::{Nanos, NodeId};
 use quorate_transport::Wake;

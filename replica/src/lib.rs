@@ -14,61 +14,42 @@
 #![forbid(unsafe_code)]
 
 mod arena;
-mod bootstrap;
 mod checkpoint;
+mod client;
 mod clock;
-mod commands;
-mod digests;
-mod distribution;
-mod driver;
-mod front_end;
-mod handle;
 mod host;
-mod lease_reads;
 mod links;
-mod local_session;
-pub mod metrics;
 mod node;
+mod offline;
 mod options;
-mod outcome;
-mod pending;
-mod recovery;
-mod replay;
-mod replicated_state;
-mod replicated_time;
-mod replies;
-mod request;
-mod restore;
 mod role;
-mod runner;
-mod session_proxy;
-mod skip;
-mod spin;
-mod stages;
-mod state_machine;
+mod state;
 mod status;
-mod witness_machine;
+mod threads;
 
 pub use checkpoint::{CheckpointSteps, IMAGE_PIECE_BYTES};
+pub use client::commands::Commands;
+pub use client::handle::Handle;
+pub use client::outcome::{Failure, GroupOutcome, Reason};
+pub use client::pending::{Pending, PendingCheckpoint, PendingGroup, Responder};
+pub use client::request::{Consistency, NOTIFICATIONS_MAX, Notification, REQUEST_BYTES_MAX};
+pub use client::session_proxy::GROUPS_MAX;
 pub use clock::Clock;
-pub use commands::Commands;
-pub use distribution::{BUCKET_BOUNDS, Buckets, Quantiles};
-pub use front_end::FrontEnd;
-pub use handle::Handle;
 pub use host::HostRunner;
 pub use node::{Node, NodeError, Task, Turn};
+pub use offline::recovery::{RecoverError, RecoveredCluster, Recovery};
+pub use offline::replay::{Replay, ReplayError, Replayed};
+pub use offline::restore::{RestoreError, RestoredBackup, restore};
+pub use offline::skip::Skip;
 pub use options::{LeaderEligibility, NodeOptions, REQUESTS_MAX, SPIN};
-pub use outcome::{Failure, GroupOutcome, Reason};
-pub use pending::{Pending, PendingCheckpoint, PendingGroup, Responder};
-pub use recovery::{RecoverError, RecoveredCluster, Recovery};
-pub use replay::{Replay, ReplayError, Replayed};
-pub use request::{Consistency, NOTIFICATIONS_MAX, Notification, REQUEST_BYTES_MAX};
-pub use restore::{RestoreError, RestoredBackup, restore};
-pub use runner::Runner;
-pub use session_proxy::GROUPS_MAX;
-pub use skip::Skip;
-pub use stages::{Stage, StageLatency};
-pub use state_machine::{CheckpointView, Context, REPLY_BYTES_MAX, StateMachine, StateReader};
+pub use state::state_machine::{
+    CheckpointView, Context, REPLY_BYTES_MAX, StateMachine, StateReader,
+};
+pub use status::distribution::{BUCKET_BOUNDS, Buckets, Quantiles};
+pub use status::metrics;
+pub use status::stages::{Stage, StageLatency};
 pub use status::{
     CheckpointStatus, CheckpointTaken, Counters, Latencies, PeerStatus, Receiving, Status,
 };
+pub use threads::front_end::FrontEnd;
+pub use threads::runner::Runner;

@@ -1,7 +1,7 @@
 //! The command line.
 
 use crate::config::{Config, Followers, TimerConfig, TransportKind};
-use crate::manifest::{self, Manifest};
+use crate::local::manifest::{self, Manifest};
 use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;

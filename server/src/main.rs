@@ -2,12 +2,13 @@
 #![forbid(unsafe_code)]
 
 use clap::Parser;
+use quorate_server::admin::{backup, checkpoint, members, rebuild, status, transfer};
 use quorate_server::cli::{Cli, Command, ConfigCommand};
 use quorate_server::config::Config;
-use quorate_server::{
-    backup, checkpoint, cluster, command_docs, doctor, log_command, logging, members, recover,
-    replay, restore, serve, status, transfer,
-};
+use quorate_server::local::cluster;
+use quorate_server::node::serve;
+use quorate_server::offline::{log_command, recover, replay, restore};
+use quorate_server::{command_docs, doctor, logging};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use std::process::ExitCode;
@@ -58,13 +59,13 @@ fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
         }
         Command::Status(args) => status::run(args),
         #[cfg(feature = "top")]
-        Command::Top(args) => quorate_server::top::run(args),
+        Command::Top(args) => quorate_server::admin::top::run(args),
         Command::Member(command) => members::run(command),
         Command::Checkpoint(args) => checkpoint::run(args),
         Command::Backup(args) => backup::run(args),
         Command::Restore(args) => restore::run(args),
         Command::Log(command) => log_command::run(command),
-        Command::Rebuild(args) => quorate_server::rebuild::run(args),
+        Command::Rebuild(args) => rebuild::run(args),
         Command::Recover(args) => recover::run(args),
         Command::Replay(args) => replay::run(args),
         Command::Transfer(args) => transfer::run(args),

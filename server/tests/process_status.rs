@@ -4,7 +4,7 @@ use crate::process::client::Client;
 use crate::process::{self, Cluster, quorate};
 use quorate::{RoleName, Slot, Status};
 use quorate_server::admin::Poll;
-use quorate_server::status;
+use quorate_server::admin::status;
 use serde_json::Value;
 use std::process::Output;
 

@@ -1,7 +1,7 @@
 //! RDMA diagnosis of this machine, for operators: devices, ports, GIDs, limits and fences.
 
 use crate::fence_test::{self, Fence};
-use crate::{Adapter, AdapterOptions, STAGING_BYTES, connected, negotiation};
+use crate::{Adapter, AdapterOptions, STAGING_BYTES, connected, setup::negotiation};
 use quorate_ffi::memory::SharedMemory;
 use quorate_ffi::verbs::{Access, Gid, Library, PortState, VerbsError, memlock_limit};
 use quorate_transport::{Transport, conformance};

@@ -18,10 +18,10 @@
 //! A connection that is still being set up has no grant for the epoch, and its peer writes nothing
 //! but the probe. Therefore its queue pair may outlive the epoch, on the thread that connects it.
 
-use crate::handshake::Message;
 use crate::link::{Cause, Failure};
 use crate::peer::DataChannel;
 use crate::regions::{GrantState, RevokeError};
+use crate::setup::handshake::Message;
 use crate::transport::RdmaTransport;
 use quorate_consensus::NodeId;
 use quorate_ffi::verbs::{MemoryRegion, VerbsError};

@@ -20,32 +20,25 @@
 //! machines that trust each other.
 #![forbid(unsafe_code)]
 
-mod adapter;
 mod chain;
-mod channel_setup;
 mod connected;
 pub mod diagnosis;
 mod fence;
 pub mod fence_test;
-mod handshake;
-mod hardware;
 mod link;
 mod mailbox;
-mod negotiation;
 mod options;
 mod peer;
 pub mod proof;
 mod pulse;
 mod regions;
-mod selection;
 mod send_queue;
+mod setup;
 mod staging;
 mod statistics;
-mod tasks;
 mod transport;
 mod wakeup;
 
-pub use adapter::{Adapter, AdapterOptions, ROCE_TRAFFIC_CLASS, STALL_TIMEOUT};
 pub use connected::connected;
 pub use link::SEND_DEPTH;
 pub use options::{RdmaOptions, StartError};
@@ -54,6 +47,7 @@ pub use peer::{RETRY_MAX, RETRY_MIN};
 pub use quorate_ffi::shm;
 pub use quorate_ffi::verbs;
 pub use send_queue::{SEND_QUEUE_BYTES_MAX, SEND_QUEUE_PIECES_MAX};
+pub use setup::adapter::{Adapter, AdapterOptions, ROCE_TRAFFIC_CLASS, STALL_TIMEOUT};
 pub use staging::STAGING_BYTES;
 pub use statistics::Statistics;
 pub use transport::RdmaTransport;

@@ -1,7 +1,7 @@
 //! The data channel to one peer, and the choice between RDMA and TCP for it.
 
 use crate::link::{Cause, Link};
-use crate::negotiation::Negotiation;
+use crate::setup::negotiation::Negotiation;
 use quorate_consensus::{Incarnation, NodeId};
 use quorate_transport::RegionId;
 use std::time::{Duration, Instant};

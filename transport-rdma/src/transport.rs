@@ -1,12 +1,12 @@
 //! [`RdmaTransport`]: the transport contract over verbs, with TCP for setup, messages and fallback.
 
-use crate::adapter::Adapter;
-use crate::hardware::{Hardware, Open};
 use crate::link::{Cause, Failure, Link, Shared};
 use crate::peer::{DataChannel, Peer};
 use crate::regions::{Lent, Regions};
 use crate::send_queue::SEND_QUEUE_BYTES_MAX;
-use crate::tasks::Tasks;
+use crate::setup::adapter::Adapter;
+use crate::setup::hardware::{Hardware, Open};
+use crate::setup::tasks::Tasks;
 use crate::{RdmaOptions, StartError, Statistics};
 use bytes::Bytes;
 use quorate_consensus::NodeId;

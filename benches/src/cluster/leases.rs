@@ -11,7 +11,7 @@ use quorate::{
     BytesMut, Consistency, Handle, MediumKind, Nanos, NodeId, NodeOptions, Replica, RoleName,
 };
 use quorate_rig::loopback_addresses;
-use quorate_server::machine::KvMachine;
+use quorate_server::node::machine::KvMachine;
 use quorate_store::{Command, Limits};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

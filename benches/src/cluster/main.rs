@@ -14,7 +14,8 @@ use clap::{Args, Parser, Subcommand};
 use compare::{CompareArgs, Helper};
 use quorate_server::cli::{LogFormat, ServeArgs, Timers};
 use quorate_server::config::Config;
-use quorate_server::{logging, serve};
+use quorate_server::logging;
+use quorate_server::node::serve;
 use std::path::PathBuf;
 
 /// Benchmark a local cluster of three replicas.

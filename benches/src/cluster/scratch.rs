@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 use quorate_consensus::{Incarnation, NodeId, Settings};
 use quorate_server::admin;
 use quorate_server::config::{Followers, TimerConfig, TransportKind};
-use quorate_server::manifest::Manifest;
+use quorate_server::local::manifest::Manifest;
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;

@@ -2,8 +2,8 @@
 
 use super::Log;
 use crate::error::{LogError, is_shortage};
-use crate::group::Failure;
 use crate::superblock::BOOTSTRAP_RECORD_BYTES_MAX;
+use crate::sync::group::Failure;
 use bytes::Bytes;
 use quorate_consensus::{Incarnation, Slot};
 

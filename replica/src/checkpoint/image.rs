@@ -1,7 +1,7 @@
 //! The format of a checkpoint: head, sessions, then the state machine.
 //! `pmem-log/checkpoint-format.md` specifies it.
 
-use crate::state_machine::CheckpointView;
+use crate::state::state_machine::CheckpointView;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_consensus::session::SessionTable;
 use quorate_consensus::{Configurations, Slot};

@@ -9,9 +9,9 @@
 mod image;
 mod worker;
 
-use crate::outcome::{Failure, Reason};
-use crate::pending::ReplySender;
-use crate::state_machine::StateMachine;
+use crate::client::outcome::{Failure, Reason};
+use crate::client::pending::ReplySender;
+use crate::state::state_machine::StateMachine;
 use bytes::Bytes;
 use quorate_consensus::session::SessionTable;
 use quorate_consensus::{Message, Nanos, NodeId, Slot};

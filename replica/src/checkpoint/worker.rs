@@ -2,8 +2,8 @@
 
 use super::image::{IMAGE_PIECE_BYTES, read_state};
 use super::{Done, Job, READER_TIMEOUT, Restored, Shared, Source};
-use crate::outcome::{Failure, Reason};
-use crate::state_machine::StateMachine;
+use crate::client::outcome::{Failure, Reason};
+use crate::state::state_machine::StateMachine;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::{Ballot, Message, Nanos, NodeId, Slot};
 use quorate_pmem_log::{
@@ -465,7 +465,7 @@ impl Worker {
 mod tests {
     use super::*;
     use crate::checkpoint::{CheckpointSteps, Head};
-    use crate::state_machine::CheckpointView;
+    use crate::state::state_machine::CheckpointView;
     use quorate_consensus::session::SessionTable;
     use quorate_consensus::{Configuration, Configurations, Incarnation, Member};
     use quorate_pmem_log::MappedMedium;

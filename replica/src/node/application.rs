@@ -6,11 +6,11 @@
 
 use super::Node;
 use super::reads::Read;
-use crate::digests::Sample;
-use crate::outcome::{Failure, Reason};
-use crate::replicated_state::{AppliedCommands, Outcomes, Position, ReplicatedState};
-use crate::stages::Stage;
-use crate::state_machine::{self, StateMachine};
+use crate::client::outcome::{Failure, Reason};
+use crate::state::digests::Sample;
+use crate::state::replicated_state::{AppliedCommands, Outcomes, Position, ReplicatedState};
+use crate::state::state_machine::{self, StateMachine};
+use crate::status::stages::Stage;
 use bytes::Bytes;
 use quorate_consensus::batch::{GroupHeader, SessionCommand, take_item};
 use quorate_consensus::session::SessionTable;

@@ -3,7 +3,7 @@
 use super::divergence::Agreement;
 use super::reads::Read;
 use super::{Node, NodeError};
-use crate::replicated_state::is_supported;
+use crate::state::replicated_state::is_supported;
 use quorate_consensus::buggify::Point;
 use quorate_consensus::{Entry, Paxos, Settings, Slot, Value};
 use std::sync::atomic::Ordering;

@@ -1,9 +1,9 @@
 //! Commands and requests of clients that wait for an outcome.
 
-use crate::local_session::LocalSession;
-use crate::outcome::{Failure, Reason};
-use crate::pending::ReplySender;
-use crate::session_proxy::SessionProxy;
+use crate::client::local_session::LocalSession;
+use crate::client::outcome::{Failure, Reason};
+use crate::client::pending::ReplySender;
+use crate::client::session_proxy::SessionProxy;
 use quorate_consensus::{Nanos, NodeId};
 
 /// The sessions through which clients of this replica propose commands.

@@ -2,9 +2,9 @@
 //! back (rules D1 to D3, and A11).
 
 use super::Node;
-use crate::digests::{Digests, Sample};
-use crate::outcome::{Failure, Reason};
-use crate::pending::ReplySender;
+use crate::client::outcome::{Failure, Reason};
+use crate::client::pending::ReplySender;
+use crate::state::digests::{Digests, Sample};
 use bytes::Bytes;
 use quorate_consensus::{Ballot, Incarnation, NodeId, Slot};
 

@@ -1,9 +1,9 @@
 //! Events of the transport and notices of the core.
 
 use super::Node;
-use crate::bootstrap::Bootstrap;
-use crate::digests::Sample;
-use crate::request::Notification;
+use crate::client::request::Notification;
+use crate::node::bootstrap::Bootstrap;
+use crate::state::digests::Sample;
 use quorate_consensus::{Message, NodeId, Notice, Paxos};
 use quorate_transport::{Channel, Event, codec};
 

@@ -2,7 +2,7 @@
 
 use super::Node;
 use super::divergence::Agreement;
-use crate::bootstrap::Bootstrap;
+use crate::node::bootstrap::Bootstrap;
 use quorate_consensus::Paxos;
 
 /// Clock skew that is reported as a problem. Rows can be late by some seconds during an overload.

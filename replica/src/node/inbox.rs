@@ -3,11 +3,11 @@
 use super::Node;
 use super::reads::Read;
 use crate::checkpoint::Job;
+use crate::client::outcome::{Failure, Reason};
+use crate::client::pending::ReplySender;
+use crate::client::request::{Consistency, Request, Shared};
+use crate::client::session_proxy;
 use crate::options::nanos;
-use crate::outcome::{Failure, Reason};
-use crate::pending::ReplySender;
-use crate::request::{Consistency, Request, Shared};
-use crate::session_proxy;
 use bytes::Bytes;
 use quorate_consensus::batch::{CONTROL_SESSION, groups_are_whole, take_group, take_item};
 use quorate_consensus::{Address, Change, Message, Nanos, NodeId, Slot};

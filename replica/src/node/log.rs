@@ -3,7 +3,7 @@
 use super::Node;
 use super::in_place::{InPlace, Load};
 use super::peer_reads::PeerReads;
-use crate::outcome::Reason;
+use crate::client::outcome::Reason;
 use quorate_consensus::buggify::Point;
 use quorate_consensus::{Entry, Nanos, Paxos, Persist, PersistNumber, Repair, Run, Slot};
 use quorate_pmem_log::{Damage, Flush, Log, LogError, MediumKind, Record, Recovered};

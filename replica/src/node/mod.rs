@@ -7,6 +7,7 @@
 
 mod application;
 mod apply;
+mod bootstrap;
 mod checkpoints;
 mod clients;
 mod divergence;
@@ -24,23 +25,23 @@ mod startup;
 mod transfer;
 mod witness;
 
-use crate::bootstrap::Bootstrap;
 use crate::checkpoint::CheckpointSteps;
+use crate::client::handle::Handle;
+use crate::client::lease_reads::{LeaseReads, Published};
+use crate::client::local_session::LocalSession;
+use crate::client::outcome::Reason;
+use crate::client::request::Shared;
 use crate::clock::{CLOCK_JUMP_NANOS, Clock};
-use crate::digests::Digests;
-use crate::handle::Handle;
-use crate::lease_reads::{LeaseReads, Published};
 use crate::links::{LinkOptions, Links};
-use crate::local_session::LocalSession;
+use crate::node::bootstrap::Bootstrap;
 use crate::options::{NodeOptions, nanos};
-use crate::outcome::Reason;
-use crate::replicated_time::ReplicatedTime;
-use crate::request::Shared;
 use crate::role::ReplicaRole;
-use crate::stages::{Stage, Stages};
-use crate::state_machine::StateMachine;
+use crate::state::digests::Digests;
+use crate::state::replicated_time::ReplicatedTime;
+use crate::state::state_machine::StateMachine;
+use crate::state::witness_machine::WitnessMachine;
+use crate::status::stages::{Stage, Stages};
 use crate::status::{Counters, Histograms};
-use crate::witness_machine::WitnessMachine;
 pub use application::Task;
 
 use application::Application;

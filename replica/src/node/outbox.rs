@@ -5,7 +5,7 @@ use super::Node;
 use super::clients::Clients;
 use super::inbox::Forwarded;
 use crate::arena;
-use crate::local_session::Taken;
+use crate::client::local_session::Taken;
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_consensus::batch::{BATCH_HEADER_BYTES, NewCluster};
 use quorate_consensus::buggify::Point;
@@ -269,7 +269,7 @@ impl Node {
 #[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 mod tests {
     use super::*;
-    use crate::local_session::LocalSession;
+    use crate::client::local_session::LocalSession;
 
     // Rule T1.
     #[test]

@@ -1,7 +1,7 @@
 //! Reads that wait for a confirmation of the leader or for a slot.
 
-use crate::outcome::{Failure, Reason};
-use crate::pending::ReplySender;
+use crate::client::outcome::{Failure, Reason};
+use crate::client::pending::ReplySender;
 use bytes::Bytes;
 use quorate_consensus::{Nanos, ReadReady, Slot};
 use std::collections::{BTreeMap, VecDeque};

@@ -2,7 +2,7 @@
 
 use super::{Metrics, Node};
 use crate::options::NodeOptions;
-use crate::stages::Stage;
+use crate::status::stages::Stage;
 use crate::status::{CheckpointStatus, PeerStatus, Status};
 use quorate_consensus::{Ballot, Configuration, Nanos, NodeId, RoleName, Row, RowFlags, Slot};
 use quorate_pmem_log::Log;

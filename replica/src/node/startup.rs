@@ -1,8 +1,8 @@
 //! From a bootstrap record and a log to a running consensus core.
 
 use super::{Node, NodeError};
-use crate::bootstrap::Bootstrap;
-use crate::restore::NO_CLUSTER;
+use crate::node::bootstrap::Bootstrap;
+use crate::offline::restore::NO_CLUSTER;
 use bytes::Bytes;
 use quorate_consensus::{
     BootstrapRecord, Configuration, Configurations, Member, Message, NodeId, Origin, Paxos,

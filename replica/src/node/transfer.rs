@@ -4,7 +4,7 @@
 use super::Node;
 use super::divergence::Agreement;
 use crate::checkpoint::Job;
-use crate::request::Notification;
+use crate::client::request::Notification;
 use bytes::Bytes;
 use quorate_consensus::{Ballot, Message, Nanos, NodeId, Slot};
 use quorate_pmem_log::{BLOCK_BYTES, Checkpoint, CheckpointError, CheckpointId};

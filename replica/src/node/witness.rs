@@ -5,10 +5,10 @@
 
 use super::Node;
 use crate::checkpoint::{Head, Source};
-use crate::outcome::{Failure, Reason};
-use crate::request::Request;
-use crate::state_machine::StateMachine;
-use crate::witness_machine::WitnessMachine;
+use crate::client::outcome::{Failure, Reason};
+use crate::client::request::Request;
+use crate::state::state_machine::StateMachine;
+use crate::state::witness_machine::WitnessMachine;
 use bytes::Bytes;
 use quorate_consensus::session::SessionTable;
 use quorate_consensus::{Configurations, Message, NodeId, Slot};

@@ -1,6 +1,6 @@
 //! The interface between the front end and the replicated store.
 
-use crate::cluster_protocol::ClusterProtocol;
+use crate::commands::cluster_protocol::ClusterProtocol;
 use crate::pubsub::Broker;
 use bytes::Bytes;
 use quorate::{Commands, PROTOCOL_NEWEST};
@@ -82,7 +82,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
         Err("there is no rebuild without replication".into())
     }
 
-    /// Starts a backup (`QUORATE BACKUP`) and returns its reply in pieces. `server/src/backup.rs`
+    /// Starts a backup (`QUORATE BACKUP`) and returns its reply in pieces. `server/src/admin/backup.rs`
     /// describes the format.
     ///
     /// # Errors

@@ -1,9 +1,9 @@
 //! The requests of one socket read: commands for the backend, and local replies.
 
-use crate::owned_args::OwnedArgs;
+use crate::commands::transaction::Queued;
 use crate::pubsub::Kind;
-use crate::transaction::Queued;
-use crate::writer::Protocol;
+use crate::wire::owned_args::OwnedArgs;
+use crate::wire::writer::Protocol;
 use bytes::BytesMut;
 use quorate::Commands;
 use quorate_store::{Command, WORK_MAX, estimated_work};

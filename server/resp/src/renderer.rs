@@ -2,13 +2,13 @@
 
 use crate::backend::Backend;
 use crate::batch::Slot;
-use crate::local;
-use crate::owned_args::OwnedArgs;
+use crate::commands::local;
+use crate::commands::subscriptions::RequestedChanges;
+use crate::commands::transaction::Queued;
 use crate::pubsub::Kind;
 use crate::session::Session;
-use crate::subscriptions::RequestedChanges;
-use crate::transaction::Queued;
-use crate::writer::{Protocol, Writer};
+use crate::wire::owned_args::OwnedArgs;
+use crate::wire::writer::{Protocol, Writer};
 use bytes::{Buf, BytesMut};
 use quorate_store::frame::take_bytes;
 use quorate_store::{Token, take_reply};

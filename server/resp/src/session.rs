@@ -2,17 +2,17 @@
 
 use crate::backend::{Backend, Freshness};
 use crate::batch::{Batch, Slot};
+use crate::commands::subscriptions::{RequestedChanges, check_context};
+use crate::commands::transaction::{Queued, Transaction};
 use crate::commands::{Control, Handler, Local, Spec, resolve};
-use crate::errors::ErrorText;
-use crate::owned_args::OwnedArgs;
 use crate::pubsub::Subscriber;
 use crate::scripts;
 use crate::settings::Settings;
 use crate::statistics::Statistics;
-use crate::subscriptions::{RequestedChanges, check_context};
-use crate::transaction::{Queued, Transaction};
 use crate::users::{Access, User};
-use crate::writer::{Protocol, Writer};
+use crate::wire::errors::ErrorText;
+use crate::wire::owned_args::OwnedArgs;
+use crate::wire::writer::{Protocol, Writer};
 use bytes::{Bytes, BytesMut};
 use quorate::{Commands, PROTOCOL_FIRST};
 use quorate_store::{Args, Command, Items, PackedItems, TRANSACTION_OVERHEAD_BYTES};

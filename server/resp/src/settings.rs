@@ -1,10 +1,10 @@
 //! Limits of the front end.
 
-use crate::event_loop::EventLoop;
-use crate::handshake::Tls;
-use crate::parser::ParserLimits;
+use crate::connection::event_loop::EventLoop;
+use crate::connection::handshake::Tls;
 use crate::scripts::Scripts;
 use crate::users::Users;
+use crate::wire::parser::ParserLimits;
 use std::sync::Arc;
 use std::time::Duration;
 

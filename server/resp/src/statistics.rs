@@ -1,6 +1,6 @@
 //! Counters over all connections, for `INFO` and the metrics.
 
-use crate::reply_memory::ReplyMemory;
+use crate::connection::reply_memory::ReplyMemory;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 

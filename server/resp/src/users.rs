@@ -7,10 +7,10 @@
 //! Unlike Redis, rules cannot name single commands or patterns of keys. Such a rule is an error:
 //! ignoring it would grant more than intended.
 
-use crate::errors::ErrorText;
 use crate::files;
 use crate::hex;
-use crate::writer::Writer;
+use crate::wire::errors::ErrorText;
+use crate::wire::writer::Writer;
 use quorate_store::Args;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;

@@ -2,8 +2,8 @@
 
 use crate::Input;
 use bytes::{Bytes, BytesMut};
-use quorate_resp::parser::{Parser, ParserLimits};
 use quorate_resp::pubsub::{self, Broker, Publisher};
+use quorate_resp::wire::parser::{Parser, ParserLimits};
 use quorate_resp::{
     Backend, Commands, Connection, Freshness, Session, Settings, Statistics, SubmitError,
 };

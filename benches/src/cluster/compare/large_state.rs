@@ -10,7 +10,7 @@ use crate::scratch::Scratch;
 use anyhow::Result;
 use quorate_benches_report::Target::{AtMost, RatioAtMost};
 use quorate_benches_report::{Sample, Turn, Unit, Work};
-use quorate_server::checkpoint;
+use quorate_server::admin::checkpoint;
 use std::time::{Duration, Instant};
 
 /// Keys of a small state, which fits the caches of a processor.

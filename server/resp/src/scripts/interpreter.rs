@@ -1,9 +1,9 @@
 //! A Lua state, and the conversion between its values and replies.
 
 use super::{MEMORY_BYTES_MAX, OVER_TIME, TIME_MAX};
-use crate::errors::ErrorText;
 use crate::hex;
-use crate::owned_args::OwnedArgs;
+use crate::wire::errors::ErrorText;
+use crate::wire::owned_args::OwnedArgs;
 use bytes::BytesMut;
 use mlua::chunk::ChunkMode;
 use mlua::{

@@ -10,12 +10,12 @@ mod interpreter;
 mod workspace;
 
 use crate::backend::{Backend, Freshness, SubmitError};
-use crate::errors::{ErrorText, NOT_AN_INTEGER};
 use crate::hex;
-use crate::keyword::is;
-use crate::owned_args::OwnedArgs;
 use crate::users::User;
-use crate::writer::Writer;
+use crate::wire::errors::{ErrorText, NOT_AN_INTEGER};
+use crate::wire::keyword::is;
+use crate::wire::owned_args::OwnedArgs;
+use crate::wire::writer::Writer;
 use bytes::{Bytes, BytesMut};
 use quorate_store::frame::{put_framed, take_bytes};
 use quorate_store::{Args, Command, PackedItems, TRANSACTION_REJECTED, Token, parse_integer};

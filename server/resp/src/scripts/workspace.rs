@@ -3,8 +3,8 @@
 use super::MEMORY_BYTES_MAX;
 use crate::backend::{Backend, Freshness, SubmitError};
 use crate::commands::{Handler, Local, accepts, lookup};
-use crate::errors::ErrorText;
 use crate::users::User;
+use crate::wire::errors::ErrorText;
 use bytes::{Bytes, BytesMut};
 use quorate::PROTOCOL_FIRST;
 use quorate_store::frame::take_bytes;

@@ -1,7 +1,7 @@
 //! Batches, transactions and invalid or slow clients.
 
-use super::super::reply_memory::Reserved;
 use super::*;
+use crate::connection::reply_memory::Reserved;
 
 #[tokio::test]
 async fn pipeline_of_reads_is_one_read_and_mixed_pipeline_is_one_write() {

@@ -1,0 +1,82 @@
+//! The mailbox between a log's thread and its sync worker.
+
+use crate::sync::group::{Group, Outcome};
+use crate::sync::pending::Retired;
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+
+/// Requests to the worker, and its results.
+#[derive(Default)]
+pub(crate) struct Mailbox {
+    messages: Mutex<Messages>,
+    pub(crate) changed: Condvar,
+    /// Whether an outcome is available. Polled without the lock.
+    outcome_ready: AtomicBool,
+}
+
+#[derive(Default)]
+pub(crate) struct Messages {
+    pub(crate) group: Option<Arc<Group>>,
+    pub(crate) outcome: Option<Outcome>,
+    /// Segments to retire, with the first segment that remains.
+    pub(crate) retirements: VecDeque<(u64, Vec<Retired>)>,
+    /// The first failure to retire segments.
+    pub(crate) retire_failure: Option<Arc<str>>,
+    /// Whether the log's thread blocks until there is an outcome.
+    pub(crate) is_awaited: bool,
+    pub(crate) stop: bool,
+}
+
+/// A task for the worker.
+pub(crate) enum Task {
+    Write(Arc<Group>),
+    Retire(u64, Vec<Retired>),
+    PrepareSegment,
+    Stop,
+}
+
+impl Messages {
+    /// The next task. `prepare` is whether the next segment still needs preparation.
+    pub(crate) fn next_task(&mut self, prepare: bool) -> Option<Task> {
+        if let Some(group) = self.group.take() {
+            return Some(Task::Write(group));
+        }
+        if let Some((first_segment, retired)) = self.retirements.pop_front() {
+            return Some(Task::Retire(first_segment, retired));
+        }
+        if self.stop {
+            return Some(Task::Stop);
+        }
+        prepare.then_some(Task::PrepareSegment)
+    }
+}
+
+impl Mailbox {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Messages> {
+        // Poison can be ignored: a panic cannot leave the messages half-updated.
+        self.messages.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Publishes the outcome of a group.
+    pub(crate) fn publish(&self, outcome: Outcome) {
+        let mut messages = self.lock();
+        messages.outcome = Some(outcome);
+        self.outcome_ready.store(true, Ordering::Release);
+        // A notification is a system call, and would wake an idle worker.
+        if std::mem::take(&mut messages.is_awaited) {
+            self.changed.notify_all();
+        }
+    }
+
+    /// Takes the published outcome, if there is one.
+    pub(crate) fn take_outcome(&self) -> Option<Outcome> {
+        if !self.outcome_ready.load(Ordering::Acquire) {
+            return None;
+        }
+
+        let mut messages = self.lock();
+        self.outcome_ready.store(false, Ordering::Release);
+        messages.outcome.take()
+    }
+}

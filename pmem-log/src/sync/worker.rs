@@ -1,0 +1,229 @@
+//! The sync worker of a log: writes groups, retires segments and prepares the next one.
+
+use crate::medium::Area;
+use crate::segments::{SegmentAllocator, ZeroFill};
+use crate::sync::group::{Failure, Group, Outcome};
+use crate::sync::mailbox::{Mailbox, Task};
+use crate::sync::pending::Retired;
+use std::sync::{Arc, PoisonError};
+use std::thread;
+use std::time::Instant;
+
+/// The largest mean size of groups at which the next segment is filled with zeros.
+///
+/// One group in [`PREPARE_EVERY`] is followed by a step of filling, so that the next segment is
+/// ready when one of 64 MiB is full. Filling doubles the bytes that are written. For large groups
+/// that costs more than it saves: the first write to reserved blocks is 5 to 7 percent slower at
+/// 256 KiB and 1 MiB, but 50 percent slower at 4 KiB (ext4).
+const PREPARE_AFTER_BYTES_MAX: usize = 32 << 10;
+const PREPARE_EVERY: u64 = 4;
+/// A group has a weight of one in this number in the mean size.
+const RECENT_GROUPS: usize = 16;
+
+/// Callback of the sync thread for a finished sync.
+pub(crate) type Wake = Arc<dyn Fn() + Send + Sync>;
+
+/// The worker's state. A thread of the log, a [`crate::SyncPool`] or a simulator runs it.
+pub(crate) struct Worker {
+    mailbox: Arc<Mailbox>,
+    allocator: Arc<SegmentAllocator>,
+    /// The segment written last.
+    current: (u64, Arc<dyn Area>),
+    wake: Wake,
+    /// The durable pieces of the current group. A full disk can interrupt it between two pieces.
+    finished: usize,
+    /// Whether the next segment still needs preparation.
+    prepare: bool,
+    /// The number of groups written.
+    groups: u64,
+    /// Exponential moving average of their size.
+    mean_group_bytes: usize,
+    /// Dropped with the worker, before waiting threads are notified.
+    alive: Option<Arc<()>>,
+}
+
+impl Worker {
+    /// `current` is the segment that the log appends to.
+    pub(crate) fn new(
+        mailbox: Arc<Mailbox>,
+        allocator: Arc<SegmentAllocator>,
+        current: (u64, Arc<dyn Area>),
+        wake: Wake,
+    ) -> Self {
+        Self {
+            mailbox,
+            allocator,
+            current,
+            wake,
+            finished: 0,
+            prepare: true,
+            groups: 0,
+            mean_group_bytes: 0,
+            alive: None,
+        }
+    }
+
+    /// Whether a task is available.
+    pub(crate) fn is_due(&self) -> bool {
+        let messages = self.mailbox.lock();
+        messages.group.is_some()
+            || !messages.retirements.is_empty()
+            || messages.stop
+            || self.should_prepare()
+    }
+
+    /// Large groups need the bandwidth of the disk, also if there are short pauses between them.
+    fn should_prepare(&self) -> bool {
+        self.prepare && self.mean_group_bytes <= PREPARE_AFTER_BYTES_MAX
+    }
+
+    /// Runs the next task, if there is one; returns whether the worker continues after it.
+    pub(crate) fn step(&mut self) -> Option<bool> {
+        let task = self.mailbox.lock().next_task(self.should_prepare())?;
+        Some(self.run_task(task))
+    }
+
+    /// Sets a token that is dropped with the worker.
+    pub(crate) fn set_alive(&mut self, alive: Arc<()>) {
+        self.alive = Some(alive);
+    }
+
+    /// Ends the worker after a panic and reports the panic as a failure of the log.
+    pub(crate) fn end_after_panic(self) {
+        self.report_panic();
+    }
+
+    fn report_panic(&self) {
+        // Without an outcome the log would wait forever for the group in flight.
+        let result = Err(Failure::Fatal("the sync thread panicked".into()));
+        self.report(Outcome { made: Vec::new(), syncs: 0, nanos: 0, result });
+    }
+
+    /// Runs tasks until the log stops the worker or a write fails.
+    pub(crate) fn run(mut self) {
+        loop {
+            let task = self.wait_for_task();
+            if !self.run_task(task) {
+                return;
+            }
+        }
+    }
+
+    fn wait_for_task(&self) -> Task {
+        let mut messages = self.mailbox.lock();
+        loop {
+            if let Some(task) = messages.next_task(self.should_prepare()) {
+                return task;
+            }
+            let waited = self.mailbox.changed.wait(messages);
+            messages = waited.unwrap_or_else(PoisonError::into_inner);
+        }
+    }
+
+    /// Returns whether the worker continues.
+    fn run_task(&mut self, task: Task) -> bool {
+        match task {
+            Task::Stop => false,
+            Task::Retire(first_segment, retired) => {
+                self.retire(first_segment, retired);
+                true
+            }
+            Task::PrepareSegment => {
+                self.prepare = self.prepare_step();
+                true
+            }
+            Task::Write(group) => self.write_and_report(group),
+        }
+    }
+
+    fn write_and_report(&mut self, group: Arc<Group>) -> bool {
+        let (segment_before, bytes) = (self.current.0, group.len());
+        let outcome = self.write(&group);
+        let fatal = matches!(outcome.result, Err(Failure::Fatal(_)));
+
+        // The log's thread reuses the buffer once it has the only reference.
+        drop(group);
+        self.report(outcome);
+        if fatal {
+            return false;
+        }
+
+        // Under constant load the worker is never idle, so preparation also runs between groups.
+        // The next group waits for each step: see `PREPARE_AFTER_BYTES_MAX`.
+        self.prepare |= self.current.0 != segment_before;
+        self.groups += 1;
+        self.mean_group_bytes =
+            (self.mean_group_bytes * (RECENT_GROUPS - 1) + bytes) / RECENT_GROUPS;
+        if self.should_prepare() && self.groups.is_multiple_of(PREPARE_EVERY) {
+            self.prepare = self.prepare_step();
+        }
+        true
+    }
+
+    /// Runs one step of preparing the next segment; returns whether more steps are needed. An error
+    /// is only logged: it occurs again, and is reported, when the segment is needed.
+    fn prepare_step(&self) -> bool {
+        self.allocator.prepare().unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot prepare the next log segment");
+            false
+        })
+    }
+
+    fn retire(&self, first_segment: u64, retired: Vec<Retired>) {
+        if let Err(error) = self.allocator.retire(first_segment, retired) {
+            tracing::error!(%error, "cannot retire log segments");
+            let reason = || error.to_string().into();
+            self.mailbox.lock().retire_failure.get_or_insert_with(reason);
+            (self.wake)();
+        }
+    }
+
+    fn write(&mut self, group: &Group) -> Outcome {
+        let begin = Instant::now();
+        let mut made = Vec::new();
+        let first = self.finished;
+        let result = self.write_pieces(group, &mut made);
+        let syncs = (self.finished - first) as u64;
+        if result.is_ok() {
+            self.finished = 0;
+        }
+
+        let nanos = u64::try_from(begin.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        Outcome { made, syncs, nanos, result }
+    }
+
+    fn write_pieces(
+        &mut self,
+        group: &Group,
+        made: &mut Vec<(u64, Arc<dyn Area>)>,
+    ) -> Result<(), Failure> {
+        for piece in &group.pieces[self.finished..] {
+            if piece.segment != self.current.0 {
+                let area =
+                    self.allocator.create(piece.segment, piece.previous_end, ZeroFill::Partial);
+                let area = area.map_err(|error| Failure::of_write(&error))?;
+                made.push((piece.segment, Arc::clone(&area)));
+                self.current = (piece.segment, area);
+            }
+
+            group.write_piece(piece, self.current.1.as_ref())?;
+            self.finished += 1;
+        }
+        self.allocator.record_durable(group.end, group.promised)
+    }
+
+    fn report(&self, outcome: Outcome) {
+        self.mailbox.publish(outcome);
+        (self.wake)();
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            self.report_panic();
+        }
+        self.alive = None;
+        self.mailbox.changed.notify_all();
+    }
+}

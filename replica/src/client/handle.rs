@@ -1,0 +1,227 @@
+//! The interface for clients in the same process.
+
+use crate::client::commands::Commands;
+use crate::client::pending::{Pending, PendingCheckpoint, PendingGroup};
+use crate::client::request::{Consistency, Notification, Request, Shared};
+use crate::clock::Clock;
+use crate::status::Status;
+use crate::status::metrics::Page;
+use bytes::{Bytes, BytesMut};
+use quorate_consensus::{Change, NodeId, Slot, batch};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use tokio::sync::{broadcast, oneshot};
+
+/// The longest prefix of an item.
+const LENGTH_BYTES_MAX: usize = 5;
+
+/// Sends requests to the local replica. Clones share the replica. All methods may be called from
+/// any thread, inside or outside an async runtime.
+#[derive(Clone, Debug)]
+pub struct Handle {
+    pub(crate) shared: Arc<Shared>,
+}
+
+impl Handle {
+    /// Proposes one command. Resolves to its reply after the command was persisted by a majority
+    /// and applied here.
+    #[must_use]
+    pub fn propose(&self, command: &[u8]) -> Pending {
+        let capacity = command.len() + LENGTH_BYTES_MAX;
+        let commands = Commands::encode(capacity, |out| batch::put_item(out, command));
+        self.propose_items(1, commands).single()
+    }
+
+    /// Proposes `count` commands, each a length-prefixed item (see [`batch::put_item`]). They are
+    /// applied in this order, after everything that this handle and its clones proposed before.
+    /// Resolves to one reply per command, again as items.
+    #[must_use]
+    pub fn propose_items(&self, count: u32, commands: impl Into<Commands>) -> Pending {
+        let (reply, receiver) = oneshot::channel();
+        self.shared.submit(Request::Propose { count, commands: commands.into(), reply });
+        Pending::receiving(receiver)
+    }
+
+    /// Proposes one whole command group (header and commands, see [`batch`]) of a session that the
+    /// client numbers itself, and may continue at another replica. Commands to the control session
+    /// open and close such sessions. Resolves when the group is applied here; a retry returns the
+    /// first outcome.
+    #[must_use]
+    pub fn propose_group(&self, group: Bytes) -> PendingGroup {
+        let (reply, receiver) = oneshot::channel();
+        self.shared.submit(Request::Group { bytes: group, reply });
+        PendingGroup { receiver }
+    }
+
+    /// Runs one query.
+    #[must_use]
+    pub fn query(&self, query: &[u8], consistency: Consistency) -> Pending {
+        self.query_items(1, item(query), consistency).single()
+    }
+
+    /// Runs `count` queries, each a length-prefixed item, on one state. When the replies exceed
+    /// 2 MiB, further long ones are empty: repeat these queries.
+    #[must_use]
+    pub fn query_items(&self, count: u32, queries: Bytes, consistency: Consistency) -> Pending {
+        self.read(None, count, queries, consistency)
+    }
+
+    /// Resolves to an empty reply when this replica has applied everything that was acknowledged
+    /// before the call.
+    #[must_use]
+    pub fn barrier(&self) -> Pending {
+        self.read(None, 0, Bytes::new(), Consistency::Linearizable)
+    }
+
+    /// The same as [`Handle::query`] at a given time, for simulations that step the replica.
+    #[must_use]
+    pub fn query_at(&self, clock: Clock, query: &[u8], consistency: Consistency) -> Pending {
+        self.read(Some(clock), 1, item(query), consistency).single()
+    }
+
+    fn read(
+        &self,
+        clock: Option<Clock>,
+        count: u32,
+        queries: Bytes,
+        consistency: Consistency,
+    ) -> Pending {
+        if consistency == Consistency::Linearizable
+            && let Some(replies) = self.read_under_lease(clock, count, &queries)
+        {
+            return Pending::known(Ok(replies));
+        }
+        let (reply, receiver) = oneshot::channel();
+        self.shared.submit(Request::Read { count, queries, consistency, reply });
+        Pending::receiving(receiver)
+    }
+
+    /// Runs queries on the current thread, if this replica holds a lease.
+    fn read_under_lease(&self, clock: Option<Clock>, count: u32, queries: &[u8]) -> Option<Bytes> {
+        let shared = &self.shared;
+        if queries.len() > shared.command_bytes_max || shared.stopping.load(Ordering::Acquire) {
+            return None;
+        }
+        let lease_reads = &shared.lease_reads;
+        lease_reads.read(|| clock.or_else(|| lease_reads.clock()), count, queries)
+    }
+
+    /// Takes a checkpoint now. Resolves when it is durable; at once if nothing was applied since
+    /// the newest one.
+    #[must_use]
+    pub fn checkpoint(&self) -> PendingCheckpoint {
+        let (reply, receiver) = oneshot::channel();
+        self.shared.submit(Request::Checkpoint { reply });
+        PendingCheckpoint { receiver }
+    }
+
+    /// Reads encoded blocks of the checkpoint at `slot`, from block number `first` on: up to 1 MiB,
+    /// and nothing after the last one. All blocks together are a backup, which
+    /// [`crate::offline::restore`] turns into a new cluster.
+    #[must_use]
+    pub fn checkpoint_blocks(&self, slot: Slot, first: u64) -> Pending {
+        let (reply, receiver) = oneshot::channel();
+        self.shared.submit(Request::Blocks { slot, first, reply });
+        Pending::receiving(receiver)
+    }
+
+    /// Replaces the state of a replica that has [diverged](Status::diverged) by a checkpoint of a
+    /// peer. Resolves when the rebuild has begun; it is complete when the status no longer reports
+    /// the divergence. Fails with [`crate::Reason::NotDiverged`] or
+    /// [`crate::Reason::NoCheckpoints`].
+    #[must_use]
+    pub fn rebuild(&self) -> Pending {
+        let (reply, receiver) = oneshot::channel();
+        self.shared.submit(Request::Rebuild { reply });
+        Pending::receiving(receiver)
+    }
+
+    /// Changes the membership of the cluster. This replica must be leader. Resolves to the slot of
+    /// the new configuration (8 bytes, little endian) once it is proposed. The change is complete
+    /// when [`Status::configuration`] is finalized. Fails with [`crate::Reason::Members`].
+    #[must_use]
+    pub fn change_members(&self, change: Change) -> Pending {
+        let (reply, receiver) = oneshot::channel();
+        self.shared.submit(Request::Change { change, reply });
+        Pending::receiving(receiver)
+    }
+
+    /// Transfers leadership to `to`, or to the most suitable replica. This replica must be leader.
+    /// It serves commands until its successor has received all of its proposals; then commands wait
+    /// some milliseconds for the election. Resolves to the replica ID of the new leader, in
+    /// decimal.
+    #[must_use]
+    pub fn transfer(&self, to: Option<NodeId>) -> Pending {
+        let (reply, receiver) = oneshot::channel();
+        self.shared.submit(Request::Transfer { to, reply });
+        Pending::receiving(receiver)
+    }
+
+    /// Subscribes to notifications. A subscriber that is more than
+    /// [`crate::NOTIFICATIONS_MAX`] behind loses the oldest ones.
+    #[must_use]
+    pub fn subscribe(&self) -> broadcast::Receiver<Notification> {
+        self.shared.notifications.subscribe()
+    }
+
+    /// Sets the application tag of this replica. Each other replica shows it in
+    /// [`crate::PeerStatus`]. It travels with the next row; only the newest tag is kept.
+    pub fn set_app_tag(&self, app_tag: u32) {
+        self.shared.app_tag.store(app_tag, Ordering::Relaxed);
+        self.shared.wake();
+    }
+
+    /// The newest slot that may be visible in replies from this replica. A client that continues at
+    /// another replica passes it as [`Consistency::AtLeast`].
+    #[must_use]
+    pub fn applied_slot(&self) -> Slot {
+        Slot(self.shared.applied.load(Ordering::Acquire))
+    }
+
+    /// Whether the replica's thread has ended.
+    #[must_use]
+    pub fn is_stopped(&self) -> bool {
+        self.shared.stopped.load(Ordering::Acquire)
+    }
+
+    /// Resolves when the replica's thread has ended.
+    pub async fn stopped(&self) {
+        // Created before the check, so that no notification is missed.
+        let notified = self.shared.on_stop.notified();
+        if !self.is_stopped() {
+            notified.await;
+        }
+    }
+
+    /// The known leader. Cheaper than [`Handle::status`].
+    #[must_use]
+    pub fn leader(&self) -> Option<NodeId> {
+        Some(NodeId(self.shared.leader.load(Ordering::Relaxed))).filter(|node| node.0 != 0)
+    }
+
+    /// Maximum size of a submission.
+    #[must_use]
+    pub fn command_bytes_max(&self) -> usize {
+        self.shared.command_bytes_max
+    }
+
+    /// The status of the replica, at most about 50 ms old.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        self.shared.status.get()
+    }
+
+    /// The metrics of the replica in the text format of Prometheus, for the `/metrics` endpoint of
+    /// your service. [`crate::status::metrics::Page`] adds yours.
+    #[must_use]
+    pub fn metrics(&self) -> String {
+        Page::new(&self.status()).into_text()
+    }
+}
+
+/// `bytes` as a length-prefixed item.
+fn item(bytes: &[u8]) -> Bytes {
+    let mut item = BytesMut::with_capacity(bytes.len() + LENGTH_BYTES_MAX);
+    batch::put_item(&mut item, bytes);
+    item.freeze()
+}

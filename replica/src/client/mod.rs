@@ -1,0 +1,10 @@
+//! From a client in this process to the replica and back: requests, sessions and replies.
+
+pub(crate) mod commands;
+pub(crate) mod handle;
+pub(crate) mod lease_reads;
+pub(crate) mod local_session;
+pub(crate) mod outcome;
+pub(crate) mod pending;
+pub(crate) mod request;
+pub(crate) mod session_proxy;

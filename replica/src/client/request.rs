@@ -1,0 +1,301 @@
+//! The queue between clients of this process and the replica's thread.
+
+use crate::client::commands::Commands;
+use crate::client::lease_reads::LeaseReads;
+use crate::client::outcome::{Failure, Reason};
+use crate::client::pending::{CheckpointSender, GroupSender, ReplySender};
+use crate::client::session_proxy;
+use crate::options::NodeOptions;
+use crate::status::{SharedStatus, Status};
+use bytes::Bytes;
+use crossbeam_queue::ArrayQueue;
+use quorate_consensus::batch::take_item;
+use quorate_consensus::{Ballot, Change, NodeId, RoleName, Slot};
+use quorate_transport::Wake;
+use std::sync::Arc;
+use std::sync::atomic::{
+    AtomicBool, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence,
+};
+use tokio::sync::{Notify, broadcast};
+
+/// Maximum number of payload bytes in the request queue.
+pub const REQUEST_BYTES_MAX: usize = 512 << 20;
+
+/// Capacity of a subscription. A subscriber that falls behind loses the oldest notifications and
+/// receives their number.
+pub const NOTIFICATIONS_MAX: usize = 256;
+
+/// Freshness of a read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[non_exhaustive]
+pub enum Consistency {
+    /// Includes every write that was acknowledged before the read began. A quorum confirms the
+    /// leader, unless it holds a lease.
+    #[default]
+    Linearizable,
+    /// Includes this slot and all slots below it. Waits until this replica has applied the slot,
+    /// without contact to the leader.
+    AtLeast(Slot),
+    /// Includes what this replica has applied. Never waits.
+    Stale,
+}
+
+/// An event that may matter to the application.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Notification {
+    /// This replica became leader under this ballot.
+    Leading(Ballot),
+    /// This replica is no longer leader under this ballot.
+    SteppedDown(Ballot),
+    /// This replica follows the owner of this ballot.
+    Following(Ballot),
+    /// No leader is known.
+    Leaderless,
+    /// This leader transfers leadership to another replica.
+    Transferring(NodeId),
+    /// This replica learned a configuration.
+    Configured {
+        /// Configuration ID.
+        id: u64,
+        /// Whether it is the only configuration in force.
+        finalized: bool,
+    },
+    /// The leadership transfer to this replica timed out; the sender is still leader.
+    TransferFailed(NodeId),
+    /// This replica took a checkpoint at this slot, and it is durable.
+    CheckpointTaken(Slot),
+    /// A checkpoint failed. The replica keeps the earlier ones and retries; see
+    /// [`crate::CheckpointStatus::error`].
+    CheckpointFailed,
+    /// A checkpoint at this slot was fetched from a peer, and it is durable.
+    CheckpointReceived(Slot),
+    /// The state machine was restored from a checkpoint at this slot. Data that the application
+    /// derived from earlier states may be outdated.
+    Restored(Slot),
+}
+
+/// A client's request to the replica's thread.
+#[derive(Debug)]
+pub(crate) enum Request {
+    Propose { count: u32, commands: Commands, reply: ReplySender },
+    Read { count: u32, queries: Bytes, consistency: Consistency, reply: ReplySender },
+    Group { bytes: Bytes, reply: GroupSender },
+    Checkpoint { reply: CheckpointSender },
+    Rebuild { reply: ReplySender },
+    Blocks { slot: Slot, first: u64, reply: ReplySender },
+    Transfer { to: Option<NodeId>, reply: ReplySender },
+    Change { change: Change, reply: ReplySender },
+}
+
+impl Request {
+    /// Payload bytes.
+    pub(crate) fn length(&self) -> usize {
+        match self {
+            Self::Propose { commands, .. } => commands.len(),
+            Self::Read { queries, .. } => queries.len(),
+            Self::Group { bytes, .. } => bytes.len(),
+            Self::Checkpoint { .. }
+            | Self::Blocks { .. }
+            | Self::Rebuild { .. }
+            | Self::Transfer { .. }
+            | Self::Change { .. } => 0,
+        }
+    }
+
+    /// Whether the request concerns leadership or membership, and not the state machine.
+    pub(crate) fn is_for_leader(&self) -> bool {
+        matches!(self, Self::Transfer { .. } | Self::Change { .. })
+    }
+
+    /// Whether the payload consists of whole items, or of one whole group.
+    pub(crate) fn is_well_formed(&self) -> bool {
+        match self {
+            Self::Propose { count, commands, .. } => has_items(commands, *count),
+            // A read without queries is a barrier.
+            Self::Read { count: 0, queries, .. } => queries.is_empty(),
+            Self::Read { count, queries, .. } => has_items(queries, *count),
+            Self::Group { bytes, .. } => session_proxy::parse(bytes).is_some(),
+            Self::Checkpoint { .. }
+            | Self::Blocks { .. }
+            | Self::Rebuild { .. }
+            | Self::Transfer { .. }
+            | Self::Change { .. } => true,
+        }
+    }
+
+    /// Replies with an error. The client may be gone, here as in all replies.
+    pub(crate) fn fail(self, failure: Failure) {
+        match self {
+            Self::Propose { reply, .. }
+            | Self::Read { reply, .. }
+            | Self::Blocks { reply, .. }
+            | Self::Rebuild { reply }
+            | Self::Change { reply, .. }
+            | Self::Transfer { reply, .. } => {
+                let _ = reply.send(Err(failure));
+            }
+            Self::Group { reply, .. } => {
+                let _ = reply.send(Err(failure));
+            }
+            Self::Checkpoint { reply } => {
+                let _ = reply.send(Err(failure));
+            }
+        }
+    }
+}
+
+/// Whether `items` consists of exactly `count` items, at least one.
+fn has_items(items: &[u8], count: u32) -> bool {
+    let mut rest = items;
+    for _ in 0..count {
+        if take_item(&mut rest).is_none() {
+            return false;
+        }
+    }
+    count > 0 && rest.is_empty()
+}
+
+/// State that the replica's thread shares with its clients.
+pub(crate) struct Shared {
+    pub(crate) requests: ArrayQueue<Request>,
+    /// Payload bytes in `requests` and in the inbox.
+    pub(crate) request_bytes: AtomicUsize,
+    /// Whether the replica's thread is blocked, or about to block.
+    pub(crate) parked: AtomicBool,
+    pub(crate) stopping: AtomicBool,
+    pub(crate) stopped: AtomicBool,
+    /// Notifies all waiters when `stopped` is set.
+    pub(crate) on_stop: Notify,
+    /// Newest slot whose replies clients may have seen.
+    pub(crate) applied: AtomicU64,
+    /// Application tag in the rows of this replica.
+    pub(crate) app_tag: AtomicU32,
+    /// Replica ID of the known leader; 0 if there is none.
+    pub(crate) leader: AtomicU16,
+    pub(crate) notifications: broadcast::Sender<Notification>,
+    pub(crate) status: SharedStatus,
+    pub(crate) lease_reads: LeaseReads,
+    pub(crate) waker: Arc<dyn Wake>,
+    pub(crate) command_bytes_max: usize,
+}
+
+impl std::fmt::Debug for Shared {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Shared").field("queued", &self.requests.len()).finish_non_exhaustive()
+    }
+}
+
+impl Wake for Shared {
+    fn wake(&self) {
+        Self::wake(self);
+    }
+}
+
+impl Shared {
+    pub(crate) fn new(
+        waker: Arc<dyn Wake>,
+        status: Status,
+        options: &NodeOptions,
+        lease_reads: LeaseReads,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            requests: ArrayQueue::new(options.requests_max),
+            request_bytes: AtomicUsize::new(0),
+            parked: AtomicBool::new(false),
+            stopping: AtomicBool::new(false),
+            stopped: AtomicBool::new(false),
+            on_stop: Notify::new(),
+            applied: AtomicU64::new(0),
+            app_tag: AtomicU32::new(0),
+            leader: AtomicU16::new(0),
+            notifications: broadcast::Sender::new(NOTIFICATIONS_MAX),
+            status: SharedStatus::new(status),
+            lease_reads,
+            waker,
+            command_bytes_max: options.command_bytes_max,
+        })
+    }
+
+    /// Queues a request and wakes the replica's thread, or replies with an error.
+    pub(crate) fn submit(&self, request: Request) {
+        let length = request.length();
+        let limit = self.command_bytes_max;
+        if length > limit {
+            return request.fail(Failure::Rejected(Reason::TooLarge { length, limit }));
+        }
+        if self.stopping.load(Ordering::Acquire) {
+            return request.fail(Failure::Rejected(Reason::Stopped));
+        }
+
+        let queued = self.request_bytes.fetch_add(length, Ordering::Relaxed);
+        if queued + length > REQUEST_BYTES_MAX {
+            self.request_bytes.fetch_sub(length, Ordering::Relaxed);
+            return request.fail(Failure::Rejected(Reason::Busy));
+        }
+        if let Err(request) = self.requests.push(request) {
+            self.request_bytes.fetch_sub(length, Ordering::Relaxed);
+            return request.fail(Failure::Rejected(Reason::Busy));
+        }
+        self.wake();
+
+        // The thread may have ended between the check above and the push.
+        if self.stopped.load(Ordering::Acquire) {
+            self.reject_queued();
+        }
+    }
+
+    /// Requests the end of the replica.
+    pub(crate) fn stop(&self) {
+        self.stopping.store(true, Ordering::Release);
+        self.waker.wake();
+    }
+
+    /// The replica has ended: fails its queued requests and corrects its status.
+    pub(crate) fn on_stopped(&self) {
+        let was_stopped = self.stopping.swap(true, Ordering::AcqRel);
+        let reason = if was_stopped { "this replica was stopped" } else { "this replica panicked" };
+        let before = self.status.get();
+        self.status.set(Status {
+            role: RoleName::Follower,
+            leader: None,
+            votes: false,
+            holds_lease: false,
+            unhealthy_reason: reason.into(),
+            ..before
+        });
+        self.stopped.store(true, Ordering::Release);
+        self.on_stop.notify_waiters();
+        self.reject_queued();
+    }
+
+    /// Fails all queued requests after the replica's thread ended.
+    pub(crate) fn reject_queued(&self) {
+        while let Some(request) = self.requests.pop() {
+            request.fail(Failure::Rejected(Reason::Stopped));
+        }
+    }
+
+    /// Wakes the replica's thread if it is blocked. The fence pairs with the one in
+    /// [`Shared::announce_park`]: either this thread sees the flag, or that thread sees the
+    /// request.
+    pub(crate) fn wake(&self) {
+        fence(Ordering::SeqCst);
+        if self.parked.load(Ordering::Relaxed) && self.parked.swap(false, Ordering::AcqRel) {
+            self.waker.wake();
+        }
+    }
+
+    /// Makes clients wake the thread from now on. Returns whether it may block: false if a request
+    /// arrived before.
+    pub(crate) fn announce_park(&self) -> bool {
+        self.parked.store(true, Ordering::Relaxed);
+        fence(Ordering::SeqCst);
+        self.requests.is_empty()
+    }
+
+    /// Sends a notification to all subscribers; there may be none.
+    pub(crate) fn notify(&self, notification: Notification) {
+        let _ = self.notifications.send(notification);
+    }
+}

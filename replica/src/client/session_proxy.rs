@@ -1,0 +1,419 @@
+//! Forwards command groups of sessions that remote clients number themselves.
+//!
+//! A remote client assigns its own sequence numbers ([`quorate_consensus::session`]) and submits
+//! whole groups to any replica. The proxy sends them to the leader, and replies from the session
+//! table when this replica applies them. It keeps nothing that a client depends on: without a reply
+//! the client retries, here or at another replica, with the same sequence numbers.
+
+use crate::client::outcome::{Failure, GroupOutcome, Reason};
+use crate::client::pending::GroupSender;
+use bytes::Bytes;
+use quorate_consensus::Nanos;
+use quorate_consensus::batch::{
+    CONTROL_SESSION, Group, GroupHeader, SessionCommand, groups_are_whole, take_group, take_item,
+};
+use quorate_consensus::session::SessionTable;
+use std::collections::{BTreeMap, VecDeque};
+
+/// Maximum number of groups in flight; further ones wait in the request queue.
+pub const GROUPS_MAX: usize = 16_384;
+/// Maximum number of payload bytes in flight.
+const BYTES_MAX: usize = 64 << 20;
+
+/// A group without an outcome.
+#[derive(Debug)]
+struct PendingGroup {
+    header: GroupHeader,
+    /// The group with its header.
+    bytes: Bytes,
+    reply: GroupSender,
+    arrived_at: Nanos,
+    /// Whether the group left this replica, so that it may take effect.
+    sent: bool,
+}
+
+/// Orders the pending groups by session and sequence number.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+struct Key {
+    session: u64,
+    /// First sequence number; 0 for commands that open or close the session.
+    first: u64,
+    /// Number of the arrival here, which identifies the group.
+    arrival: u64,
+}
+
+/// The pending groups of all remote sessions.
+#[derive(Debug, Default)]
+pub(crate) struct SessionProxy {
+    /// By arrival.
+    pending: BTreeMap<u64, PendingGroup>,
+    keys: BTreeMap<Key, ()>,
+    /// Arrivals that wait to be sent to the leader.
+    due: VecDeque<u64>,
+    /// Payload bytes of `pending`.
+    bytes: usize,
+    arrivals: u64,
+}
+
+/// Parses a client's submission: one whole group. Rejects groups that open a session on behalf of a
+/// replica.
+pub(crate) fn parse(bytes: &Bytes) -> Option<Group> {
+    let mut rest = bytes.clone();
+    let group = take_group(&mut rest)?;
+    if !rest.is_empty() || !groups_are_whole(bytes) {
+        return None;
+    }
+    if group.header.session != CONTROL_SESSION {
+        return Some(group);
+    }
+    match session_command(&group)? {
+        SessionCommand::Open { owner, session, .. } if owner != 0 || session == 0 => None,
+        _ => Some(group),
+    }
+}
+
+fn session_command(group: &Group) -> Option<SessionCommand> {
+    let item = take_item(&mut &group.commands[..])?;
+    (group.header.count == 1).then(|| SessionCommand::decode(item))?
+}
+
+impl Key {
+    fn of(group: &Group, arrival: u64) -> Self {
+        let header = &group.header;
+        match session_command(group) {
+            Some(SessionCommand::Open { session, .. } | SessionCommand::Close { session })
+                if header.session == CONTROL_SESSION =>
+            {
+                Self { session, first: 0, arrival }
+            }
+            _ => Self { session: header.session, first: header.first_sequence.max(1), arrival },
+        }
+    }
+}
+
+impl SessionProxy {
+    /// Whether another group fits.
+    pub(crate) fn has_room(&self) -> bool {
+        self.pending.len() < GROUPS_MAX && self.bytes < BYTES_MAX
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    /// Takes a group; `bytes` is the group with its header.
+    pub(crate) fn submit(&mut self, group: &Group, bytes: Bytes, reply: GroupSender, now: Nanos) {
+        self.arrivals += 1;
+        self.bytes += bytes.len();
+        self.keys.insert(Key::of(group, self.arrivals), ());
+        self.due.push_back(self.arrivals);
+        let header = group.header;
+        let pending = PendingGroup { header, bytes, reply, arrived_at: now, sent: false };
+        self.pending.insert(self.arrivals, pending);
+    }
+
+    /// Whether groups wait to be sent to the leader.
+    pub(crate) fn is_due(&self) -> bool {
+        !self.due.is_empty()
+    }
+
+    /// The next group to send to the leader, and its number of commands.
+    /// [`SessionProxy::on_sent`] must follow once it was sent.
+    pub(crate) fn next_due(&mut self) -> Option<(Bytes, u32)> {
+        loop {
+            let arrival = *self.due.front()?;
+            if let Some(group) = self.pending.get(&arrival) {
+                return Some((group.bytes.clone(), group.header.count));
+            }
+            // Another attempt has completed the group.
+            self.due.pop_front();
+        }
+    }
+
+    /// The group from [`SessionProxy::next_due`] was sent.
+    pub(crate) fn on_sent(&mut self) {
+        if let Some(group) = self.due.pop_front().and_then(|at| self.pending.get_mut(&at)) {
+            group.sent = true;
+        }
+    }
+
+    /// Sends all pending groups again, in the order of arrival: the receiver may have lost them.
+    pub(crate) fn resend(&mut self) {
+        self.due = self.pending.keys().copied().collect();
+    }
+
+    /// The session table was restored from a checkpoint, which may cover groups in flight.
+    ///
+    /// Their outcomes are in the table as long as the session is open, so they are taken now,
+    /// before it can expire. If the session is not open, the outcome is unknown: it may have been
+    /// closed after the group was applied.
+    pub(crate) fn on_restored(&mut self, table: &SessionTable) {
+        let mut sessions: Vec<u64> = self.keys.keys().map(|key| key.session).collect();
+        sessions.dedup();
+        for session in sessions {
+            self.on_applied(session, table);
+        }
+
+        let is_unknown = |key: &&Key| {
+            let sent = self.pending.get(&key.arrival).is_some_and(|group| group.sent);
+            key.first > 0 && sent && table.next_sequence(key.session).is_none()
+        };
+        let unknown: Vec<Key> = self.keys.keys().filter(is_unknown).copied().collect();
+        for key in unknown {
+            self.complete(key, Err(Failure::Unknown(Reason::SessionClosed)));
+        }
+        self.resend();
+    }
+
+    /// The session table contains new replies for `session`: completes the groups that it covers.
+    pub(crate) fn on_applied(&mut self, session: u64, table: &SessionTable) {
+        let Some(next) = table.next_sequence(session) else { return };
+        while let Some((key, end)) = self.first_from(session, 1)
+            && end <= next
+        {
+            let count = (end - key.first) as u32;
+            let outcome = match table.outcomes(session, key.first, count) {
+                Some(replies) => GroupOutcome::Applied(replies),
+                None => GroupOutcome::Forgotten,
+            };
+            self.complete(key, Ok(outcome));
+        }
+    }
+
+    /// A group was rejected, since an earlier one is missing. Later groups of the session are
+    /// rejected one by one.
+    pub(crate) fn on_gap(&mut self, header: &GroupHeader, expected: u64) {
+        let (session, first) = (header.session, header.first_sequence);
+        let range = Key { session, first, arrival: 0 }..=Key { session, first, arrival: u64::MAX };
+        let keys: Vec<Key> = self.keys.range(range).map(|(key, ())| *key).collect();
+        for key in keys {
+            self.complete(key, Ok(GroupOutcome::Gap { expected }));
+        }
+    }
+
+    /// A group was rejected, since its session is not open.
+    pub(crate) fn on_no_session(&mut self, session: u64) {
+        while let Some((key, _)) = self.first_from(session, 1) {
+            self.complete(key, Ok(GroupOutcome::NoSession));
+        }
+    }
+
+    /// A session was opened or closed.
+    pub(crate) fn on_session_command(&mut self, session: u64) {
+        while let Some((key, _)) = self.first_from(session, 0)
+            && key.first == 0
+        {
+            self.complete(key, Ok(GroupOutcome::Applied(Bytes::new())));
+        }
+    }
+
+    /// The first pending group of `session` at or after sequence number `first`, and the sequence
+    /// number after its end.
+    fn first_from(&self, session: u64, first: u64) -> Option<(Key, u64)> {
+        let start = Key { session, first, arrival: 0 };
+        let end = Key { session, first: u64::MAX, arrival: u64::MAX };
+        let (key, ()) = self.keys.range(start..=end).next()?;
+        let count = self.pending.get(&key.arrival).map_or(0, |group| group.header.count);
+        Some((*key, key.first.saturating_add(u64::from(count))))
+    }
+
+    fn complete(&mut self, key: Key, outcome: Result<GroupOutcome, Failure>) {
+        self.keys.remove(&key);
+        if let Some(group) = self.pending.remove(&key.arrival) {
+            self.bytes -= group.bytes.len();
+            let _ = group.reply.send(outcome);
+        }
+    }
+
+    /// Fails groups that have waited for `timeout`. Returns their number.
+    pub(crate) fn expire(&mut self, now: Nanos, timeout: Nanos, reason: &Reason) -> u64 {
+        let mut failed = 0;
+        while let Some((&arrival, oldest)) = self.pending.first_key_value()
+            && now.since(oldest.arrived_at) >= timeout
+        {
+            self.fail(arrival, reason);
+            failed += 1;
+        }
+        failed
+    }
+
+    /// Fails all groups: this replica will apply no further commands.
+    pub(crate) fn fail_all(&mut self, reason: &Reason) {
+        while let Some((&arrival, _)) = self.pending.first_key_value() {
+            self.fail(arrival, reason);
+        }
+    }
+
+    fn fail(&mut self, arrival: u64, reason: &Reason) {
+        let Some(pending) = self.pending.get(&arrival) else { return };
+        let failure = if pending.sent { Failure::Unknown } else { Failure::Rejected };
+        let mut bytes = pending.bytes.clone();
+        if let Some(group) = take_group(&mut bytes) {
+            self.complete(Key::of(&group, arrival), Err(failure(reason.clone())));
+        }
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+mod tests {
+    use super::*;
+    use bytes::{BufMut, BytesMut};
+    use quorate_consensus::Slot;
+    use quorate_consensus::batch::put_item;
+    use quorate_consensus::session::Admission;
+    use tokio::sync::oneshot;
+
+    fn group(session: u64, first: u64, texts: &[&str]) -> (Group, Bytes) {
+        let mut commands = BytesMut::new();
+        for text in texts {
+            put_item(&mut commands, text.as_bytes());
+        }
+        let header = GroupHeader {
+            session,
+            first_sequence: first,
+            acknowledged_below: 0,
+            count: texts.len() as u32,
+            length: commands.len() as u32,
+        };
+        let mut out = BytesMut::new();
+        header.encode(&mut out);
+        out.put_slice(&commands);
+        let bytes = out.freeze();
+        (parse(&bytes).unwrap(), bytes)
+    }
+
+    type Receiver = oneshot::Receiver<Result<GroupOutcome, Failure>>;
+
+    fn submit(
+        proxy: &mut SessionProxy,
+        session: u64,
+        first: u64,
+        texts: &[&str],
+        at: u64,
+    ) -> Receiver {
+        let (reply, receiver) = oneshot::channel();
+        let (group, bytes) = group(session, first, texts);
+        proxy.submit(&group, bytes, reply, Nanos::from_millis(at));
+        receiver
+    }
+
+    fn items(texts: &[&str]) -> Bytes {
+        let mut out = BytesMut::new();
+        for text in texts {
+            put_item(&mut out, text.as_bytes());
+        }
+        out.freeze()
+    }
+
+    fn apply(table: &mut SessionTable, session: u64, first: u64, texts: &[&str]) {
+        let (group, _) = group(session, first, texts);
+        match table.admit(Slot(9), &group.header) {
+            Admission::Apply { known: 0 } => {
+                table.record(session, first, texts.len() as u32, items(texts));
+            }
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn table(session: u64) -> SessionTable {
+        let mut table = SessionTable::new();
+        table.control(Slot(1), SessionCommand::Open { session, owner: 0, idle_ms: 0 });
+        table
+    }
+
+    #[test]
+    fn a_restored_checkpoint_completes_groups_in_flight() {
+        let mut proxy = SessionProxy::default();
+        let mut table = SessionTable::new();
+        table.control(Slot(1), SessionCommand::Open { session: 7, owner: 0, idle_ms: 5 });
+        let header = group(7, 1, &["a"]).0.header;
+        assert!(matches!(table.admit(Slot(2), &header), Admission::Apply { .. }));
+        table.record(7, 1, 1, Bytes::from_static(b"done"));
+
+        let mut covered = submit(&mut proxy, 7, 1, &["a"], 0);
+        let mut closed = submit(&mut proxy, 8, 1, &["b"], 0);
+        for _ in 0..2 {
+            proxy.next_due().unwrap();
+            proxy.on_sent();
+        }
+        let mut unsent = submit(&mut proxy, 9, 1, &["c"], 0);
+        proxy.on_restored(&table);
+
+        let outcome = covered.try_recv().unwrap().unwrap();
+        assert_eq!(outcome, GroupOutcome::Applied(Bytes::from_static(b"done")));
+        let unknown = closed.try_recv().unwrap().unwrap_err();
+        assert_eq!(unknown, Failure::Unknown(Reason::SessionClosed));
+        assert!(unsent.try_recv().is_err() && proxy.next_due().is_some());
+    }
+
+    #[test]
+    fn a_retry_returns_the_first_outcome() {
+        let (mut proxy, mut table) = (SessionProxy::default(), table(7));
+        let mut one = submit(&mut proxy, 7, 1, &["a", "b"], 0);
+        let mut two = submit(&mut proxy, 7, 3, &["c"], 0);
+        assert_eq!(proxy.next_due().unwrap().1, 2);
+        proxy.on_sent();
+
+        apply(&mut table, 7, 1, &["a", "b"]);
+        proxy.on_applied(7, &table);
+        assert_eq!(one.try_recv().unwrap().unwrap(), GroupOutcome::Applied(items(&["a", "b"])));
+        assert!(two.try_recv().is_err());
+
+        let mut again = submit(&mut proxy, 7, 1, &["x", "y"], 0);
+        proxy.on_applied(7, &table);
+        assert_eq!(again.try_recv().unwrap().unwrap(), GroupOutcome::Applied(items(&["a", "b"])));
+        assert_eq!(proxy.pending.len(), 1);
+        assert_eq!(proxy.next_due().unwrap().1, 1, "a completed group is not sent");
+    }
+
+    #[test]
+    fn gaps_closed_sessions_and_session_commands_have_their_own_outcomes() {
+        let (mut proxy, table) = (SessionProxy::default(), table(7));
+        let mut early = submit(&mut proxy, 7, 5, &["e"], 0);
+        proxy.on_applied(7, &table);
+        assert!(early.try_recv().is_err());
+        proxy.on_gap(&group(7, 5, &["e"]).0.header, 1);
+        assert_eq!(early.try_recv().unwrap().unwrap(), GroupOutcome::Gap { expected: 1 });
+
+        let mut lost = submit(&mut proxy, 8, 5, &["e"], 0);
+        let open = SessionCommand::Open { session: 8, owner: 0, idle_ms: 5 }.to_group();
+        let (reply, mut opened) = oneshot::channel();
+        proxy.submit(&parse(&open).unwrap(), open, reply, Nanos(0));
+        proxy.on_no_session(8);
+        assert_eq!(lost.try_recv().unwrap().unwrap(), GroupOutcome::NoSession);
+        assert!(opened.try_recv().is_err());
+        proxy.on_session_command(8);
+        assert_eq!(opened.try_recv().unwrap().unwrap(), GroupOutcome::Applied(Bytes::new()));
+        assert!(proxy.pending.is_empty() && proxy.keys.is_empty() && proxy.bytes == 0);
+    }
+
+    #[test]
+    fn a_timeout_is_unknown_only_for_groups_that_were_sent() {
+        let mut proxy = SessionProxy::default();
+        let mut sent = submit(&mut proxy, 7, 1, &["a"], 0);
+        let mut kept = submit(&mut proxy, 7, 2, &["b"], 1);
+        proxy.next_due();
+        proxy.on_sent();
+
+        let limit = Nanos::from_millis(100);
+        assert_eq!(proxy.expire(Nanos::from_millis(99), limit, &Reason::TimedOut), 0);
+        assert_eq!(proxy.expire(Nanos::from_millis(101), limit, &Reason::NoLeader), 2);
+        let failed = |receiver: &mut Receiver| receiver.try_recv().unwrap().unwrap_err();
+        assert_eq!(failed(&mut sent), Failure::Unknown(Reason::NoLeader));
+        assert_eq!(failed(&mut kept), Failure::Rejected(Reason::NoLeader));
+        assert!(proxy.next_due().is_none() && proxy.keys.is_empty());
+    }
+
+    #[test]
+    fn only_one_whole_group_of_a_remote_session_is_accepted() {
+        let (_, good) = group(7, 1, &["a"]);
+        assert!(parse(&good).is_some());
+        assert!(parse(&good.slice(..good.len() - 1)).is_none());
+        let two = [&good[..], &good[..]].concat();
+        assert!(parse(&Bytes::from(two)).is_none());
+        let owned = SessionCommand::Open { session: 8, owner: 2, idle_ms: 0 }.to_group();
+        assert!(parse(&owned).is_none());
+        assert!(parse(&SessionCommand::Close { session: 8 }.to_group()).is_some());
+    }
+}

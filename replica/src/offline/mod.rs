@@ -1,0 +1,6 @@
+//! Work on the directory of a stopped replica.
+
+pub(crate) mod recovery;
+pub(crate) mod replay;
+pub(crate) mod restore;
+pub(crate) mod skip;

@@ -1,0 +1,8 @@
+//! The replicated state: the state machine of the application, sessions, time and digests.
+
+pub(crate) mod digests;
+pub(crate) mod replicated_state;
+pub(crate) mod replicated_time;
+pub(crate) mod replies;
+pub(crate) mod state_machine;
+pub(crate) mod witness_machine;

@@ -1,0 +1,301 @@
+//! The replicated state: the state machine, the session table and replicated time.
+//!
+//! A running replica and an offline replay apply committed values with the same code.
+
+use crate::checkpoint::Head;
+use crate::state::replies::{PREPARED, READ_BYTES_MAX, Replies, next_items};
+use crate::state::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};
+use bytes::{Buf, Bytes};
+use quorate_consensus::batch::{
+    CONTROL_SESSION, Group, GroupHeader, NewCluster, SessionCommand, take_group, take_item,
+};
+use quorate_consensus::session::{Admission, SessionTable};
+use quorate_consensus::{Configuration, Slot, Value, ValueKind, prng};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// Everything that is equal on all replicas that have applied the same slots.
+pub(crate) struct ReplicatedState<M: StateMachine + ?Sized> {
+    pub(crate) machine: Box<M>,
+    pub(crate) sessions: SessionTable,
+    /// Replicated time: the newest time stamp of an applied batch, in milliseconds since 1970.
+    pub(crate) time_ms: u64,
+    /// See [`crate::Status::digest`].
+    pub(crate) digest: u64,
+    /// The last cluster that took over this state from another one; 0 if none did.
+    pub(crate) entered: u64,
+    /// The command that is being applied.
+    pub(crate) position: Position,
+    replies: Replies,
+}
+
+/// Position of a command in a value, as the distance of its item from the end. Other threads may
+/// read it.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Position(Arc<AtomicUsize>);
+
+impl Position {
+    pub(crate) fn get(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set(&self, from_end: usize) {
+        self.0.store(from_end, Ordering::Relaxed);
+    }
+}
+
+/// Where a group is in the log.
+#[derive(Clone, Copy)]
+struct Place {
+    slot: Slot,
+    /// Length of the value in that slot.
+    value_bytes: usize,
+    /// Bytes of the value behind the group.
+    bytes_after: usize,
+}
+
+/// Whether a replica that supports protocol versions up to `newest` may apply `value` and later
+/// slots. After a configuration that activates a newer version, commands may be unknown here, and
+/// skipping them would lead to another state than that of the other replicas (rule V3).
+pub(crate) fn is_supported(value: &Value, newest: u16) -> bool {
+    value.kind != ValueKind::Configuration
+        || Configuration::decode(&value.bytes).is_some_and(|known| known.protocol <= newest)
+}
+
+/// Receives the outcome of each command group while a value is applied.
+pub(crate) trait Outcomes {
+    /// The commands were applied for the first time.
+    fn on_applied(&mut self, _commands: &AppliedCommands<'_>) {}
+
+    /// All commands of the group had been applied before.
+    fn on_duplicate(&mut self, _group: &GroupHeader) {}
+
+    /// The session table contains the replies to the group, new or old.
+    fn on_recorded(&mut self, _session: u64, _sessions: &SessionTable) {}
+
+    /// An earlier group of the session is missing; the session expects `expected` next.
+    fn on_gap(&mut self, _group: &GroupHeader, _expected: u64) {}
+
+    /// The session is not open.
+    fn on_no_session(&mut self, _session: u64) {}
+
+    /// Sessions are about to be opened or closed. Closing a session discards its replies.
+    fn before_session_commands(&mut self, _sessions: &SessionTable) {}
+
+    /// A session was opened or closed.
+    fn on_session_command(&mut self, _command: SessionCommand) {}
+}
+
+/// Commands of one group that were applied for the first time.
+pub(crate) struct AppliedCommands<'a> {
+    pub(crate) session: u64,
+    /// Sequence number of the first one.
+    pub(crate) first: u64,
+    pub(crate) count: u32,
+    /// Commands before them in the group that had been applied before.
+    pub(crate) duplicates: u32,
+    /// One item per command.
+    pub(crate) replies: &'a Bytes,
+}
+
+impl<M: StateMachine + ?Sized> ReplicatedState<M> {
+    /// The state before the first slot.
+    pub(crate) fn new(machine: Box<M>) -> Self {
+        Self {
+            machine,
+            sessions: SessionTable::new(),
+            time_ms: 0,
+            digest: 0,
+            entered: 0,
+            position: Position::default(),
+            replies: Replies::default(),
+        }
+    }
+
+    /// Takes over everything but the state machine from a checkpoint.
+    pub(crate) fn resume(&mut self, head: &Head, sessions: SessionTable) {
+        self.time_ms = head.time_ms;
+        self.digest = head.id.digest;
+        self.entered = head.entered;
+        self.sessions = sessions;
+    }
+
+    /// Applies the committed value of `slot`.
+    pub(crate) fn apply(&mut self, slot: Slot, value: &Value, outcomes: &mut impl Outcomes) {
+        self.extend_digest(slot.0 << 32 | u64::from(value.checksum));
+        self.position.set(0);
+        if value.kind != ValueKind::Commands || value.bytes.len() < 8 {
+            return;
+        }
+
+        let mut bytes = value.bytes.clone();
+        let stamp = bytes.get_u64_le();
+        if stamp > self.time_ms {
+            self.time_ms = stamp;
+            self.sessions.advance(stamp);
+            self.machine.advance(stamp);
+        }
+
+        while let Some(group) = take_group(&mut bytes) {
+            let place = Place { slot, value_bytes: value.bytes.len(), bytes_after: bytes.len() };
+            self.apply_group(place, &group, outcomes);
+        }
+    }
+
+    fn apply_group(&mut self, place: Place, group: &Group, outcomes: &mut impl Outcomes) {
+        let header = &group.header;
+        if header.session == CONTROL_SESSION {
+            return self.apply_session_commands(place.slot, group, outcomes);
+        }
+
+        match self.sessions.admit(place.slot, header) {
+            Admission::Apply { known } => self.apply_commands(place, group, known, outcomes),
+            Admission::Duplicate => outcomes.on_duplicate(header),
+            Admission::Gap { expected } => return outcomes.on_gap(header, expected),
+            Admission::NoSession => return outcomes.on_no_session(header.session),
+        }
+        outcomes.on_recorded(header.session, &self.sessions);
+    }
+
+    fn apply_commands(
+        &mut self,
+        Place { slot, value_bytes, bytes_after }: Place,
+        group: &Group,
+        duplicates: u32,
+        outcomes: &mut impl Outcomes,
+    ) {
+        let context = Context { slot, time_ms: self.time_ms, reply_bytes_max: REPLY_BYTES_MAX };
+        let position = |rest: usize| self.position.set(bytes_after + rest);
+        let machine = &mut *self.machine;
+        let replies =
+            self.replies.apply(machine, &context, group, duplicates, value_bytes, position);
+        self.extend_digest(u64::from(crc32c::crc32c(&replies)));
+
+        let session = group.header.session;
+        let first = group.header.first_sequence + u64::from(duplicates);
+        let count = group.header.count - duplicates;
+        let commands = AppliedCommands { session, first, count, duplicates, replies: &replies };
+        outcomes.on_applied(&commands);
+        self.sessions.record(session, first, count, replies);
+    }
+
+    fn apply_session_commands(&mut self, slot: Slot, group: &Group, outcomes: &mut impl Outcomes) {
+        outcomes.before_session_commands(&self.sessions);
+        let mut commands = &group.commands[..];
+        while let Some(item) = take_item(&mut commands) {
+            if let Some(command) = SessionCommand::decode(item) {
+                self.sessions.control(slot, command);
+                outcomes.on_session_command(command);
+            } else if let Some(NewCluster { cluster }) = NewCluster::decode(item)
+                && cluster != self.entered
+            {
+                self.entered = cluster;
+                self.machine.enter_new_cluster(self.time_ms);
+            }
+        }
+    }
+
+    /// Runs queries, each a length-prefixed item, and returns one reply per query. `applied` is the
+    /// newest applied slot, `now_ms` the replicated time between two time stamps.
+    pub(crate) fn query(&mut self, applied: Slot, now_ms: u64, queries: &[u8]) -> Bytes {
+        let time_ms = now_ms.max(self.time_ms);
+        let context = Context { slot: applied, time_ms, reply_bytes_max: REPLY_BYTES_MAX };
+        let mut rest = queries;
+        self.replies.reserve(64);
+        for index in 0usize.. {
+            if index.is_multiple_of(PREPARED) {
+                self.machine.prepare_queries(next_items(rest, &mut [&[]; PREPARED]));
+            }
+            let Some(query) = take_item(&mut rest) else { break };
+            self.replies.add(READ_BYTES_MAX, &context, |context, reply| {
+                self.machine.query(context, query, reply)
+            });
+        }
+        self.replies.take()
+    }
+
+    /// Mixes another word into the digest. A difference anywhere changes all later digests.
+    fn extend_digest(&mut self, word: u64) {
+        self.digest = prng::mix((self.digest ^ word).wrapping_add(prng::INCREMENT));
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
+mod tests {
+    use super::*;
+    use bytes::{BufMut, BytesMut};
+    use quorate_consensus::batch::put_item;
+
+    /// Replies with the number of applied commands.
+    #[derive(Default)]
+    struct Counter(u8);
+
+    impl StateMachine for Counter {
+        fn apply(&mut self, _: &Context, _: &[u8], reply: &mut BytesMut) {
+            self.0 += 1;
+            reply.put_u8(self.0);
+        }
+
+        fn query(&self, _: &Context, _: &[u8], reply: &mut BytesMut) {
+            reply.put_u8(self.0);
+        }
+    }
+
+    /// Records the names of the calls.
+    #[derive(Default)]
+    struct Calls(Vec<&'static str>);
+
+    impl Outcomes for Calls {
+        fn on_applied(&mut self, _: &AppliedCommands<'_>) {
+            self.0.push("applied");
+        }
+
+        fn on_duplicate(&mut self, _: &GroupHeader) {
+            self.0.push("duplicate");
+        }
+
+        fn on_gap(&mut self, _: &GroupHeader, _: u64) {
+            self.0.push("gap");
+        }
+
+        fn on_no_session(&mut self, _: u64) {
+            self.0.push("no session");
+        }
+    }
+
+    /// A batch with the time stamp 1 and one group of one command.
+    fn batch(session: u64, sequence: u64) -> Value {
+        let mut commands = BytesMut::new();
+        put_item(&mut commands, b"+");
+        let header = GroupHeader {
+            session,
+            first_sequence: sequence,
+            acknowledged_below: 0,
+            count: 1,
+            length: commands.len() as u32,
+        };
+        let mut bytes = BytesMut::new();
+        bytes.put_u64_le(1);
+        header.encode(&mut bytes);
+        bytes.put_slice(&commands);
+        let bytes = bytes.freeze();
+        Value { kind: ValueKind::Commands, checksum: crc32c::crc32c(&bytes), bytes }
+    }
+
+    // Rules S1, S2.
+    #[test]
+    fn retries_gaps_and_unknown_sessions_do_not_reach_the_state_machine() {
+        let mut state = ReplicatedState::new(Box::new(Counter::default()));
+        let open = SessionCommand::Open { session: 7, owner: 0, idle_ms: 0 };
+        state.sessions.control(Slot(1), open);
+
+        let mut calls = Calls::default();
+        let groups = [(7, 1), (7, 1), (7, 3), (8, 1), (7, 2)];
+        for ((session, sequence), slot) in groups.into_iter().zip(2..) {
+            state.apply(Slot(slot), &batch(session, sequence), &mut calls);
+        }
+        assert_eq!(calls.0, ["applied", "duplicate", "gap", "no session", "applied"]);
+        assert_eq!((state.machine.0, state.time_ms), (2, 1));
+    }
+}

@@ -1,0 +1,102 @@
+//! The text format of Prometheus.
+
+use crate::status::distribution::{BUCKET_BOUNDS, Buckets, Quantiles};
+use std::fmt::Write;
+
+/// Microseconds per second.
+const MICROS: f64 = 1e6;
+
+/// Type of a metric.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Kind {
+    /// A value that can decrease.
+    Gauge,
+    /// A value that only increases.
+    Counter,
+    /// A distribution: see [`Page::latency`].
+    Histogram,
+}
+
+/// Metrics in the text format of Prometheus.
+#[derive(Clone, Debug, Default)]
+pub struct Page(String);
+
+impl Page {
+    /// The text, with the content type `text/plain; version=0.0.4`.
+    #[must_use]
+    pub fn into_text(self) -> String {
+        self.0
+    }
+
+    /// Writes all samples of one metric, each with its labels, for example `peer="2"`.
+    pub fn family(
+        &mut self,
+        kind: Kind,
+        name: &str,
+        help: &str,
+        samples: impl IntoIterator<Item = (String, f64)>,
+    ) {
+        self.head(kind, name, help);
+        for (labels, value) in samples {
+            self.sample(name, &labels, value);
+        }
+    }
+
+    /// Writes gauges without labels: name, help, value.
+    pub fn gauges(&mut self, gauges: impl IntoIterator<Item = (&'static str, &'static str, f64)>) {
+        for (name, help, value) in gauges {
+            self.family(Kind::Gauge, name, help, [(String::new(), value)]);
+        }
+    }
+
+    /// Writes counters without labels: name, help, value.
+    pub fn counters(
+        &mut self,
+        counters: impl IntoIterator<Item = (&'static str, &'static str, u64)>,
+    ) {
+        for (name, help, value) in counters {
+            self.family(Kind::Counter, name, help, [(String::new(), value as f64)]);
+        }
+    }
+
+    /// Writes a histogram of latencies, which are recorded in microseconds.
+    pub fn latency(&mut self, name: &str, help: &str, latency: &Quantiles) {
+        self.head(Kind::Histogram, name, help);
+        self.histogram(name, "", &latency.buckets, latency.count);
+    }
+
+    /// Writes the samples of a histogram of `total` values in microseconds.
+    pub(super) fn histogram(&mut self, name: &str, labels: &str, buckets: &Buckets, total: u64) {
+        let bucket = format!("{name}_bucket");
+        let comma = if labels.is_empty() { "" } else { "," };
+        let mut count = 0;
+        for (bound, in_bucket) in BUCKET_BOUNDS.iter().zip(buckets.counts) {
+            count += in_bucket;
+            let labels = format!("{labels}{comma}le=\"{}\"", *bound as f64 / MICROS);
+            self.sample(&bucket, &labels, count as f64);
+        }
+
+        self.sample(&bucket, &format!("{labels}{comma}le=\"+Inf\""), total as f64);
+        self.sample(&format!("{name}_sum"), labels, buckets.sum as f64 / MICROS);
+        self.sample(&format!("{name}_count"), labels, total as f64);
+    }
+
+    // Writing to a string cannot fail.
+
+    pub(super) fn head(&mut self, kind: Kind, name: &str, help: &str) {
+        let kind = match kind {
+            Kind::Gauge => "gauge",
+            Kind::Counter => "counter",
+            Kind::Histogram => "histogram",
+        };
+        let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
+    }
+
+    fn sample(&mut self, name: &str, labels: &str, value: f64) {
+        let _ = match labels {
+            "" => writeln!(self.0, "{name} {value}"),
+            labels => writeln!(self.0, "{name}{{{labels}}} {value}"),
+        };
+    }
+}

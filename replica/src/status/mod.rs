@@ -1,0 +1,323 @@
+//! The status of a replica: a snapshot for operators, metrics and tests.
+
+pub(crate) mod distribution;
+pub mod metrics;
+pub(crate) mod stages;
+
+mod json;
+
+use crate::status::distribution::{Distribution, Quantiles};
+use crate::status::stages::{Stage, StageLatency};
+use quorate_consensus::{Ballot, Configuration, NodeId, RoleName, Slot};
+use quorate_pmem_log::{Durability, LogStatistics, MediumKind};
+use quorate_transport::LinkStatus;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+
+/// A replica at one moment.
+///
+/// Its JSON form is the reply to `QUORATE STATUS`. Replicas of different versions read each
+/// other's: a field that is added later needs `#[serde(default)]`.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Status {
+    /// Replica ID.
+    #[serde(with = "json")]
+    pub node: NodeId,
+    /// Process ID.
+    pub process: u32,
+    /// Cluster ID; none before the bootstrap.
+    #[serde(with = "json")]
+    pub cluster: Option<u64>,
+    /// The cluster from which this one was recovered after a permanent quorum loss.
+    #[serde(with = "json")]
+    pub recovered_from: Option<u64>,
+    /// Active protocol version; 0 before the bootstrap.
+    pub protocol: u16,
+    /// Newest protocol version that this replica supports.
+    pub supported_protocol: u16,
+    /// Current role.
+    #[serde(with = "json")]
+    pub role: RoleName,
+    /// The leader that this replica follows, or itself.
+    #[serde(with = "json")]
+    pub leader: Option<NodeId>,
+    /// Current ballot.
+    #[serde(with = "json")]
+    pub ballot: Ballot,
+    /// Newest slot that is known to be chosen, with all slots below it.
+    #[serde(with = "json")]
+    pub commit_slot: Slot,
+    /// Newest slot applied to the state machine.
+    #[serde(with = "json")]
+    pub applied_slot: Slot,
+    /// Newest slot with an accepted value.
+    #[serde(with = "json")]
+    pub last_slot: Slot,
+    /// Digest of all commands and replies up to `applied_slot`. Replicas with the same applied slot
+    /// have the same digest, unless the state machine is not deterministic.
+    #[serde(with = "json")]
+    pub digest: u64,
+    /// Whether a majority of the voters has another digest at some slot. This replica then serves
+    /// no client and does not lead until [`crate::Handle::rebuild`].
+    pub diverged: bool,
+    /// Whether this replica's votes count.
+    pub votes: bool,
+    /// Whether this replica was started as a witness: it votes without payloads and serves no
+    /// clients.
+    pub witness: bool,
+    /// Whether this replica leads and serves linearizable reads under a lease.
+    pub holds_lease: bool,
+    /// Newest known configuration; none before the bootstrap.
+    #[serde(with = "json")]
+    pub configuration: Option<Configuration>,
+    /// Client address of each member, by replica ID: from the configuration, else from the settings
+    /// of this replica.
+    #[serde(default)]
+    pub clients: BTreeMap<u16, String>,
+    /// Log medium.
+    #[serde(with = "json")]
+    pub medium: MediumKind,
+    /// What an acknowledged write survives at this replica.
+    #[serde(with = "json")]
+    pub durability: Durability,
+    /// How far the wall clock of this machine is ahead of those of a majority, in milliseconds;
+    /// negative if it is behind.
+    #[serde(default)]
+    pub clock_skew_ms: i64,
+    /// The same for replicated time, by which keys and sessions expire.
+    #[serde(default)]
+    pub time_skew_ms: i64,
+    /// Whether writes are rejected here because the log failed or cannot grow.
+    #[serde(default)]
+    pub log_blocked: bool,
+    /// What is wrong and what to do, in one line; empty if the replica is healthy.
+    pub unhealthy_reason: String,
+    /// The other replicas.
+    pub peers: Vec<PeerStatus>,
+    /// Client requests in the queues.
+    pub waiting_requests: usize,
+    /// Commands that are proposed or forwarded and not yet applied here.
+    pub commands_in_flight: usize,
+    /// Payload bytes of the log in memory.
+    pub window_bytes: usize,
+    /// Counters since the start.
+    pub counters: Counters,
+    /// Counters of the log since the start.
+    #[serde(with = "json::LogForm")]
+    pub log: LogStatistics,
+    /// Checkpoints, and the log that remains beside them.
+    pub checkpoints: CheckpointStatus,
+    /// Latencies since the start.
+    pub latencies: Latencies,
+    /// Where the latency of writes went while this replica was leader.
+    #[serde(default)]
+    pub stages: BTreeMap<Stage, StageLatency>,
+    /// Commands per proposed batch since the start.
+    pub batch_commands: Quantiles,
+}
+
+/// Checkpoints of a replica.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct CheckpointStatus {
+    /// Whether the state machine supports checkpoints. Without them the log is never trimmed.
+    pub supported: bool,
+    /// Valid checkpoints on disk.
+    pub kept: usize,
+    /// Damaged checkpoints on disk.
+    pub bad: usize,
+    /// Slot of the newest checkpoint; 0 if there is none.
+    #[serde(with = "json")]
+    pub newest_slot: Slot,
+    /// Size of the newest checkpoint.
+    pub newest_bytes: u64,
+    /// Slot of the oldest checkpoint; 0 if there is none.
+    #[serde(with = "json")]
+    pub oldest_slot: Slot,
+    /// Bytes written so far of the checkpoint that is being taken.
+    pub taking_bytes: Option<u64>,
+    /// Whether the state machine is being restored from a checkpoint.
+    pub restoring: bool,
+    /// Progress of the checkpoint that is being fetched from a peer.
+    pub receiving: Option<Receiving>,
+    /// Checkpoints taken since the start.
+    pub taken: u64,
+    /// Checkpoints that failed since the start.
+    pub failed: u64,
+    /// Checkpoints fetched from peers since the start.
+    pub received: u64,
+    /// First slot that is still in the log.
+    #[serde(with = "json")]
+    pub log_first: Slot,
+    /// Disk space of the log.
+    pub log_disk_bytes: u64,
+    /// Why the last checkpoint failed; empty if it succeeded.
+    pub error: String,
+}
+
+/// Progress of a checkpoint that is fetched from a peer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Receiving {
+    /// Slot of the checkpoint.
+    #[serde(with = "json")]
+    pub slot: Slot,
+    /// Next block.
+    pub next: u64,
+    /// Total number of blocks.
+    pub blocks: u64,
+}
+
+/// A checkpoint that was taken on request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct CheckpointTaken {
+    /// Last slot that the checkpoint covers.
+    pub slot: Slot,
+    /// Size of the checkpoint.
+    pub bytes: u64,
+}
+
+/// A peer, as this replica sees it.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PeerStatus {
+    /// Replica ID of the peer.
+    #[serde(with = "json")]
+    pub node: NodeId,
+    /// Connection to the peer.
+    #[serde(with = "json::LinkForm")]
+    pub link: LinkStatus,
+    /// Milliseconds since the last contact; none before the first.
+    pub last_contact_ms: Option<u64>,
+    /// Whether the fields below were received over an earlier connection. The peer may have lost
+    /// state in a restart since then.
+    pub outdated: bool,
+    /// The peer's commit slot.
+    #[serde(with = "json")]
+    pub commit_slot: Slot,
+    /// The peer's applied slot.
+    #[serde(with = "json")]
+    pub applied_slot: Slot,
+    /// Slots for which the peer's vote is missing; none unless this replica leads.
+    pub lag: Option<u64>,
+    /// Slots among them that were already sent to the peer; none unless this replica leads.
+    pub in_flight: Option<u64>,
+    /// Whether a completed RDMA write counts as the peer's vote (decision 23); false unless this
+    /// replica leads.
+    pub passive: bool,
+    /// Ballot and slot of the peer's newest durable vote.
+    #[serde(with = "json")]
+    pub vote: (Ballot, Slot),
+    /// Leader priority. A leader transfers leadership to a peer with a higher one.
+    pub priority: u8,
+    /// Newest protocol version that the peer supports.
+    pub supported_protocol: u16,
+    /// Tag that the peer's application set: see [`crate::Handle::set_app_tag`].
+    pub app_tag: u32,
+    /// Whether the peer's votes count.
+    pub votes: bool,
+    /// Whether the peer's log failed.
+    pub log_failed: bool,
+    /// Whether the peer was started as a witness.
+    pub witness: bool,
+}
+
+/// Counters since the start of the replica's thread.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Counters {
+    /// Complete passes of the scrub over the log and the checkpoints.
+    pub scrub_passes: u64,
+    /// Damaged entries and checkpoints that the scrub found.
+    pub scrub_damage: u64,
+    /// Commands applied to the state machine.
+    pub commands_applied: u64,
+    /// Retried commands that had been applied before and returned their first outcome.
+    pub commands_deduplicated: u64,
+    /// Command groups rejected because an earlier group of their session is missing.
+    pub session_gaps: u64,
+    /// Batches proposed as leader.
+    pub batches_proposed: u64,
+    /// Commands in those batches.
+    pub commands_proposed: u64,
+    /// Linearizable reads.
+    pub reads: u64,
+    /// Linearizable reads among them that were served under a lease.
+    pub lease_reads: u64,
+    /// Stale reads.
+    pub stale_reads: u64,
+    /// Requests that failed.
+    pub requests_failed: u64,
+    /// Elections that this replica won.
+    pub elections_won: u64,
+    /// Changes of the known leader.
+    pub leader_changes: u64,
+    /// Iterations of the replica's loop.
+    pub steps: u64,
+    /// Times that the replica's thread blocked.
+    pub parks: u64,
+}
+
+/// Latencies in microseconds.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Latencies {
+    /// From the submission of a client's request at this replica to its reply.
+    pub request: Quantiles,
+    /// From the proposal of a batch to its commit, as leader.
+    pub commit: Quantiles,
+    /// Fsync of the log, or the flush of its cache lines.
+    pub log_fsync: Quantiles,
+}
+
+/// The distributions behind [`Latencies`] and [`Status::batch_commands`].
+#[derive(Clone, Debug)]
+pub(crate) struct Histograms {
+    /// Microseconds.
+    pub(crate) request: Distribution,
+    /// Microseconds.
+    pub(crate) commit: Distribution,
+    /// Commands.
+    pub(crate) batch: Distribution,
+    /// Microseconds.
+    pub(crate) log_fsync: Distribution,
+}
+
+impl Histograms {
+    pub(crate) fn new() -> Self {
+        let empty = Distribution::new;
+        Self { request: empty(), commit: empty(), batch: empty(), log_fsync: empty() }
+    }
+
+    pub(crate) fn latencies(&self) -> Latencies {
+        Latencies {
+            request: self.request.quantiles(),
+            commit: self.commit.quantiles(),
+            log_fsync: self.log_fsync.quantiles(),
+        }
+    }
+}
+
+/// The newest status. The replica's thread renews it a few times per second.
+#[derive(Clone, Debug)]
+pub(crate) struct SharedStatus(Arc<Mutex<Status>>);
+
+impl SharedStatus {
+    pub(crate) fn new(status: Status) -> Self {
+        Self(Arc::new(Mutex::new(status)))
+    }
+
+    pub(crate) fn get(&self) -> Status {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(crate) fn set(&self, status: Status) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = status;
+    }
+}

@@ -1,0 +1,381 @@
+//! Commands that the front end answers without the store.
+
+use crate::backend::{Backend, Freshness, Memory};
+use crate::commands::info;
+use crate::commands::quorate_command;
+use crate::commands::subscriptions;
+use crate::commands::{Local, Spec, accepts, lookup, subcommands, table};
+use crate::session::{ReplyMode, Session};
+use crate::users::{DEFAULT_USER, User};
+use crate::wire::errors::{NOT_AN_INTEGER, SYNTAX_ERROR, wrong_arity};
+use crate::wire::keyword::is;
+use crate::wire::writer::{Protocol, Writer};
+use bytes::BytesMut;
+use quorate_store::{Args, glob, parse_integer};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+/// The version of Redis that this front end matches. Clients enable features by it.
+pub(crate) const REDIS_VERSION: &str = "7.0.15";
+
+/// Executes a command and appends its reply. `CLIENT REPLY OFF` and `SKIP` have none.
+pub(crate) fn run<B: Backend>(
+    session: &mut Session,
+    local: Local,
+    args: Args<'_>,
+    backend: &B,
+    out: &mut BytesMut,
+) {
+    let mut writer = Writer::new(out, session.protocol);
+    let container = match local {
+        Local::Acl => "acl",
+        Local::Client => "client",
+        Local::Command => "command",
+        Local::Config => "config",
+        Local::PubSub => "pubsub",
+        Local::Quorate => "quorate",
+        Local::Script => "script",
+        _ => "",
+    };
+    if !container.is_empty() && args.get(1).is_some_and(|word| is(word, "help")) {
+        return help(container, &mut writer);
+    }
+
+    match local {
+        Local::Ping if args.len() > 2 => writer.error(&wrong_arity("ping")),
+        Local::Ping => subscriptions::ping(session, args, &mut writer),
+        Local::PubSub => subscriptions::run(args, backend, &mut writer),
+        Local::Echo => writer.bulk(args.at(1)),
+        Local::Select => match parse_integer(args.at(1)) {
+            Some(0) => writer.ok(),
+            Some(index) if i32::try_from(index).is_err() => writer
+                .error("ERR value is out of range, value must between -2147483648 and 2147483647"),
+            Some(_) => writer.error("ERR DB index is out of range"),
+            None => writer.error(&NOT_AN_INTEGER),
+        },
+        Local::Acl if is(args.at(1), "whoami") => {
+            writer.bulk(session.user().map_or("", User::name).as_bytes());
+        }
+        Local::Acl => session.settings.users.run(args, &mut writer),
+        Local::Auth => auth(session, args, &mut writer),
+        Local::Hello => hello(session, args, out),
+        Local::Client => client(session, args, out),
+        Local::Cluster => writer.error("ERR This instance has cluster support disabled"),
+        Local::Command => command(args, &mut writer),
+        Local::Config => config(session, args, backend.memory(), &mut writer),
+        Local::Info => {
+            writer.verbatim(&info::text(session, args.from(1), backend));
+        }
+        Local::Quorate => quorate_command::run(session, args, backend, &mut writer),
+        Local::ReadOnly => {
+            session.freshness = Freshness::Stale;
+            writer.ok();
+        }
+        Local::ReadWrite => {
+            session.freshness = Freshness::Linearizable;
+            writer.ok();
+        }
+        Local::Script => session.settings.scripts.run(args, &mut writer),
+        Local::Time => time(&mut writer),
+        Local::Unwatch => {
+            session.unwatch();
+            writer.ok();
+        }
+        Local::Wait => wait(args, backend.acknowledged_replicas(), &mut writer),
+    }
+}
+
+/// `HELP` of a command with subcommands.
+fn help(container: &str, writer: &mut Writer<'_>) {
+    let known = subcommands(container);
+    writer.array(known.len() + 1);
+    let container = container.to_ascii_uppercase();
+    writer.simple(&format!("{container} <subcommand> [<arg> ...]. Subcommands are:"));
+    known.iter().for_each(|(name, _)| writer.simple(&name.to_ascii_uppercase()));
+}
+
+/// `WAIT` returns immediately: a quorum has persisted every acknowledged write.
+fn wait(args: Args<'_>, replicas: u32, writer: &mut Writer<'_>) {
+    let (Some(_), Some(timeout)) = (parse_integer(args.at(1)), parse_integer(args.at(2))) else {
+        return writer.error(&NOT_AN_INTEGER);
+    };
+    if timeout < 0 {
+        return writer.error("ERR timeout is negative");
+    }
+    writer.int(i64::from(replicas));
+}
+
+fn time(writer: &mut Writer<'_>) {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    writer.array(2);
+    writer.bulk(now.as_secs().to_string().as_bytes());
+    writer.bulk(now.subsec_micros().to_string().as_bytes());
+}
+
+/// `AUTH [user] password`.
+fn auth(session: &mut Session, args: Args<'_>, writer: &mut Writer<'_>) {
+    let result = match args.len() {
+        2 if session.settings.users.of_new_connection().is_some() => {
+            let text = "ERR AUTH <password> called without any password configured for the \
+                        default user. Are you sure your configuration is correct?";
+            return writer.error(text);
+        }
+        2 => session.authenticate(DEFAULT_USER.as_bytes(), args.at(1)),
+        3 => session.authenticate(args.at(1), args.at(2)),
+        _ => Err(SYNTAX_ERROR),
+    };
+    match result {
+        Ok(()) => writer.ok(),
+        Err(error) => writer.error(&error),
+    }
+}
+
+/// `HELLO [protover [AUTH user password] [SETNAME name]]`.
+fn hello(session: &mut Session, args: Args<'_>, out: &mut BytesMut) {
+    let mut writer = Writer::new(out, session.protocol);
+    let mut protocol = session.protocol;
+    if let Some(version) = args.get(1) {
+        protocol = match parse_integer(version) {
+            Some(2) => Protocol::Resp2,
+            Some(3) => Protocol::Resp3,
+            Some(_) => return writer.error("NOPROTO unsupported protocol version"),
+            None => {
+                let text = "ERR Protocol version is not an integer or out of range";
+                return writer.error(text);
+            }
+        };
+    }
+
+    let mut name = None;
+    let mut at = 2;
+    while let Some(option) = args.get(at) {
+        if is(option, "setname") && at + 1 < args.len() {
+            name = Some(args.at(at + 1));
+            at += 2;
+        } else if is(option, "auth") && at + 2 < args.len() {
+            if let Err(error) = session.authenticate(args.at(at + 1), args.at(at + 2)) {
+                return writer.error(&error);
+            }
+            at += 3;
+        } else {
+            let option = String::from_utf8_lossy(option);
+            return writer.error(&format!("ERR Syntax error in HELLO option '{option}'"));
+        }
+    }
+
+    if session.user().is_none() {
+        let text = "NOAUTH HELLO must be called with the client already authenticated, otherwise \
+                    the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the \
+                    client and select the RESP protocol version at the same time";
+        return writer.error(text);
+    }
+    if let Some(name) = name {
+        if !is_valid_name(name) {
+            return writer.error(INVALID_NAME);
+        }
+        session.name = name.to_vec();
+    }
+    session.protocol = protocol;
+
+    let mut writer = Writer::new(out, protocol);
+    writer.map(7);
+    for (key, value) in [("server", "redis"), ("version", REDIS_VERSION)] {
+        writer.bulk(key.as_bytes());
+        writer.bulk(value.as_bytes());
+    }
+    writer.bulk(b"proto");
+    writer.int(if protocol == Protocol::Resp3 { 3 } else { 2 });
+    writer.bulk(b"id");
+    writer.int(session.id as i64);
+    for (key, value) in [("mode", "standalone"), ("role", "master")] {
+        writer.bulk(key.as_bytes());
+        writer.bulk(value.as_bytes());
+    }
+    writer.bulk(b"modules");
+    writer.array(0);
+}
+
+const INVALID_NAME: &str =
+    "ERR Client names cannot contain spaces, newlines or special characters.";
+/// Maximum length of a connection or library name.
+const MAX_NAME_BYTES: usize = 1_024;
+
+fn is_valid_name(name: &[u8]) -> bool {
+    name.len() <= MAX_NAME_BYTES && name.iter().all(u8::is_ascii_graphic)
+}
+
+fn client(session: &mut Session, args: Args<'_>, out: &mut BytesMut) {
+    let mut writer = Writer::new(out, session.protocol);
+    let word = String::from_utf8_lossy(args.at(1)).to_ascii_lowercase();
+    match word.as_str() {
+        "id" => writer.int(session.id as i64),
+        "getname" if session.name.is_empty() => writer.nil(),
+        "getname" => writer.bulk(&session.name),
+        "setname" if is_valid_name(args.at(2)) => {
+            session.name = args.at(2).to_vec();
+            writer.ok();
+        }
+        "setname" => writer.error(INVALID_NAME),
+        "setinfo" => set_info(session, args, &mut writer),
+        // A session has no access to other connections.
+        "info" | "list" => writer.verbatim(&client_line(session)),
+        "reply" => set_reply_mode(session, args.at(2), &mut writer),
+        _ if is(args.at(2), "on") || is(args.at(2), "off") => writer.ok(),
+        _ => writer.error(&SYNTAX_ERROR),
+    }
+}
+
+fn set_info(session: &mut Session, args: Args<'_>, writer: &mut Writer<'_>) {
+    let index = match args.at(2) {
+        word if is(word, "lib-name") => 0,
+        word if is(word, "lib-ver") => 1,
+        word => {
+            let word = String::from_utf8_lossy(word);
+            return writer.error(&format!("ERR Unrecognized option '{word}'"));
+        }
+    };
+    if !is_valid_name(args.at(3)) {
+        let word = String::from_utf8_lossy(args.at(2)).to_ascii_lowercase();
+        let text = "cannot contain spaces, newlines or special characters.";
+        return writer.error(&format!("ERR {word} {text}"));
+    }
+    session.library[index] = args.at(3).to_vec();
+    writer.ok();
+}
+
+fn set_reply_mode(session: &mut Session, word: &[u8], writer: &mut Writer<'_>) {
+    if is(word, "on") {
+        session.reply_mode = ReplyMode::On;
+        session.muted = false;
+        writer.ok();
+    } else if is(word, "off") {
+        session.reply_mode = ReplyMode::Off;
+    } else if is(word, "skip") {
+        if session.reply_mode != ReplyMode::Off {
+            session.reply_mode = ReplyMode::SkipNext;
+        }
+    } else {
+        writer.error(&SYNTAX_ERROR);
+    }
+}
+
+fn client_line(session: &mut Session) -> String {
+    let user = session.user().map_or("", User::name).to_owned();
+    let peer = session.peer.map_or_else(|| "?:0".to_owned(), |peer| peer.to_string());
+    format!(
+        "id={} addr={peer} name={} age={} idle=0 flags={} db=0 multi={} cmd=client user={user} \
+         resp={} \
+         lib-name={} lib-ver={}\n",
+        session.id,
+        String::from_utf8_lossy(&session.name),
+        session.since.elapsed().as_secs(),
+        if session.freshness == Freshness::Stale { "r" } else { "N" },
+        session.queued_len(),
+        if session.protocol == Protocol::Resp3 { 3 } else { 2 },
+        String::from_utf8_lossy(&session.library[0]),
+        String::from_utf8_lossy(&session.library[1]),
+    )
+}
+
+fn command(args: Args<'_>, writer: &mut Writer<'_>) {
+    let all = || table().iter();
+    match args.get(1) {
+        None => {
+            writer.array(table().len());
+            all().for_each(|spec| command_info(spec, writer));
+        }
+        Some(word) if is(word, "count") => writer.int(table().len() as i64),
+        Some(word) if is(word, "list") => {
+            writer.array(table().len());
+            all().for_each(|spec| writer.bulk(spec.name.as_bytes()));
+        }
+        Some(word) if is(word, "info") => {
+            writer.array(args.len() - 2);
+            for name in args.from(2).iter() {
+                match lookup(name) {
+                    Some(spec) => command_info(spec, writer),
+                    None => writer.nil_array(),
+                }
+            }
+        }
+        Some(_) => command_keys(args.from(2), writer),
+    }
+}
+
+/// The description of a command: ten elements as in Redis 7.
+fn command_info(spec: &Spec, writer: &mut Writer<'_>) {
+    writer.array(10);
+    writer.bulk(spec.name.as_bytes());
+    writer.int(i64::from(spec.arity));
+    writer.set(spec.flags.len());
+    spec.flags.iter().for_each(|flag| writer.simple(flag));
+    spec.keys.iter().for_each(|position| writer.int(*position));
+
+    // ACL categories, tips, key specifications and subcommands.
+    writer.set(0);
+    (0..3).for_each(|_| writer.array(0));
+}
+
+fn command_keys(args: Args<'_>, writer: &mut Writer<'_>) {
+    let Some(spec) = args.get(0).and_then(lookup) else {
+        return writer.error("ERR Invalid command specified");
+    };
+    if !accepts(spec.arity, args.len()) {
+        return writer.error("ERR Invalid number of arguments specified for command");
+    }
+
+    if !spec.has_keys() {
+        return writer.error("ERR The command has no key arguments");
+    }
+    let keys: Vec<&[u8]> = spec.keys_of(args).collect();
+    writer.array(keys.len());
+    keys.iter().for_each(|key| writer.bulk(key));
+}
+
+/// `CONFIG`: the Redis settings that tools read, as far as they apply here.
+fn config(session: &Session, args: Args<'_>, memory: Memory, writer: &mut Writer<'_>) {
+    let settings = &session.settings;
+    let word = args.at(1);
+    // `SET` changes only `notify-keyspace-events`, and subscribers always get their notifications.
+    if is(word, "resetstat") || is(word, "set") {
+        return writer.ok();
+    }
+
+    let idle_seconds = settings.idle_timeout.map_or(0, |timeout| timeout.as_secs());
+    let known = [
+        ("appendfsync", "always".to_owned()),
+        ("appendonly", "yes".to_owned()),
+        ("databases", "1".to_owned()),
+        ("maxclients", settings.max_clients.to_string()),
+        ("maxmemory", memory.max.to_string()),
+        ("maxmemory-policy", "noeviction".to_owned()),
+        ("notify-keyspace-events", "AKE".to_owned()),
+        ("proto-max-bulk-len", settings.max_bulk_bytes.to_string()),
+        ("save", String::new()),
+        ("timeout", idle_seconds.to_string()),
+    ];
+
+    let wanted: Vec<_> = known
+        .iter()
+        .filter(|(name, _)| {
+            args.from(2).iter().any(|pattern| glob::matches(pattern, name.as_bytes(), true))
+        })
+        .collect();
+
+    writer.map(wanted.len());
+    for (name, value) in wanted {
+        writer.bulk(name.as_bytes());
+        writer.bulk(value.as_bytes());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_with_spaces_are_rejected() {
+        assert!(is_valid_name(b"worker-1"));
+        assert!(!is_valid_name(b"worker 1"));
+        assert!(!is_valid_name(&[b'x'; MAX_NAME_BYTES + 1]));
+    }
+}

@@ -1,0 +1,447 @@
+//! The command table: names, arities and handlers.
+
+pub(crate) mod arguments;
+pub(crate) mod cluster_protocol;
+pub(crate) mod info;
+pub(crate) mod local;
+pub(crate) mod quorate_command;
+pub(crate) mod subscriptions;
+pub(crate) mod transaction;
+
+use crate::pubsub::Kind;
+use crate::scripts;
+use crate::users::Access;
+use crate::wire::errors::{ErrorText, wrong_arity};
+use crate::wire::keyword::is;
+use quorate_store::{Args, Command};
+
+/// Turns the arguments of a request, including the name, into a command of the store.
+type Parse = for<'a> fn(Args<'a>) -> Result<Command<'a>, ErrorText>;
+
+/// Commands that the front end answers without the store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "named as the Redis commands")]
+pub enum Local {
+    Acl,
+    Auth,
+    Client,
+    Cluster,
+    Command,
+    Config,
+    Echo,
+    Hello,
+    Info,
+    Ping,
+    PubSub,
+    Quorate,
+    ReadOnly,
+    ReadWrite,
+    Script,
+    Select,
+    Time,
+    Unwatch,
+    Wait,
+}
+
+impl Local {
+    /// Whether the preceding commands of the batch must be executed first. They affect the reply,
+    /// or this command affects how they are executed.
+    pub fn is_barrier(self) -> bool {
+        use Local::{Info, PubSub, Quorate, ReadOnly, ReadWrite, Wait};
+        matches!(self, Info | PubSub | Quorate | Wait | ReadOnly | ReadWrite)
+    }
+}
+
+/// Commands that control the transaction or the connection. `MULTI` does not queue them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "named as the Redis commands")]
+pub enum Control {
+    Discard,
+    Exec,
+    Multi,
+    Quit,
+    Reset,
+    Subscribe(Kind),
+    Unsubscribe(Kind),
+    Watch,
+    WatchChanges,
+}
+
+/// The part of the server that executes a command.
+#[derive(Clone, Copy, Debug)]
+pub enum Handler {
+    /// The store.
+    Store(Parse),
+    /// The front end.
+    Local(Local),
+    /// The front end, immediately even inside `MULTI`.
+    Control(Control),
+    /// The interpreter of scripts.
+    Script(scripts::Form),
+}
+
+/// One row of the command table.
+#[derive(Clone, Copy, Debug)]
+pub struct Spec {
+    /// The name in lower case.
+    pub name: &'static str,
+    /// The name as a number, by which the table is sorted.
+    key: u128,
+    /// The number of arguments, including the name. Negative: the minimum.
+    pub arity: i32,
+    /// What a user needs to call the command.
+    pub access: Access,
+    /// The flags of `COMMAND`.
+    pub flags: &'static [&'static str],
+    /// Positions of the first and the last key (negative: from the end), and the step.
+    pub keys: [i64; 3],
+    /// The part of the server that executes the command.
+    pub handler: Handler,
+}
+
+impl Spec {
+    /// Whether the command names its keys, at fixed positions.
+    pub fn has_keys(&self) -> bool {
+        self.keys != NO_KEY
+    }
+
+    /// The keys among the arguments of a request.
+    pub fn keys_of<'a>(&self, args: Args<'a>) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        let [first, last, step] = self.keys;
+        let last = if last < 0 { args.len() as i64 + last } else { last };
+        let positions = (first..=last).step_by(step.max(1) as usize);
+        positions.filter_map(move |at| args.get(at as usize))
+    }
+}
+
+/// The subcommands of a command with their arities. Empty for a command without subcommands.
+pub fn subcommands(name: &str) -> &'static [(&'static str, i32)] {
+    match name {
+        "acl" => &[
+            ("cat", 2),
+            ("deluser", -3),
+            ("getuser", 3),
+            ("help", 2),
+            ("list", 2),
+            ("load", 2),
+            ("save", 2),
+            ("setuser", -3),
+            ("users", 2),
+            ("whoami", 2),
+        ],
+        "client" => &[
+            ("getname", 2),
+            ("help", 2),
+            ("id", 2),
+            ("info", 2),
+            ("list", -2),
+            ("no-evict", 3),
+            ("no-touch", 3),
+            ("reply", 3),
+            ("setinfo", 4),
+            ("setname", 3),
+        ],
+        // Without `COMMAND DOCS`, redis-cli uses its own texts for help and completion.
+        "command" => &[("count", 2), ("getkeys", -4), ("help", 2), ("info", -2), ("list", -2)],
+        "config" => &[("get", -3), ("help", 2), ("resetstat", 2), ("set", -4)],
+        "pubsub" => &[("channels", -2), ("help", 2), ("numpat", 2), ("numsub", -2)],
+        "quorate" => &[
+            ("backup", 2),
+            ("checkpoint", 2),
+            ("help", 2),
+            ("members", 3),
+            ("read", 3),
+            ("rebuild", 2),
+            ("slot", 2),
+            ("status", 2),
+            ("transfer", -2),
+            ("watch", -3),
+        ],
+        "script" => &[("exists", -3), ("flush", -2), ("help", 2), ("kill", 2), ("load", 3)],
+        _ => &[],
+    }
+}
+
+/// Finds the command of a request, and checks the subcommand and the number of arguments.
+///
+/// # Errors
+/// The error reply of Redis 7.0.
+pub fn resolve(args: Args<'_>) -> Result<&'static Spec, ErrorText> {
+    let spec = args.get(0).and_then(lookup).ok_or_else(|| unknown_command(args))?;
+    if !accepts(spec.arity, args.len()) {
+        return Err(wrong_arity(spec.name));
+    }
+
+    let (known, Some(word)) = (subcommands(spec.name), args.get(1)) else {
+        return Ok(spec);
+    };
+    match known.iter().find(|(name, _)| word.eq_ignore_ascii_case(name.as_bytes())) {
+        _ if known.is_empty() => Ok(spec),
+        Some((name, arity)) if accepts(*arity, args.len()) => Ok(match (spec.name, *name) {
+            ("config", "set") if is(args.at(2), "notify-keyspace-events") => spec,
+            ("config", "set") => &CONFIG_SET,
+            ("acl", "cat" | "help" | "whoami") => &ACL_ANY,
+            ("quorate", "help" | "read" | "slot" | "status") => &QUORATE_ANY,
+            ("quorate", "watch") => &QUORATE_WATCH,
+            _ => spec,
+        }),
+        Some((name, _)) => Err(wrong_arity(&format!("{}|{name}", spec.name))),
+        None => {
+            let word = String::from_utf8_lossy(&word[..word.len().min(QUOTED_BYTES)]);
+            let container = spec.name.to_ascii_uppercase();
+            Err(format!("ERR unknown subcommand '{word}'. Try {container} HELP.").into())
+        }
+    }
+}
+
+/// The maximum length of request text quoted in an error.
+const QUOTED_BYTES: usize = 128;
+
+/// Whether `arity` permits this number of arguments, including the name.
+pub fn accepts(arity: i32, arguments: usize) -> bool {
+    let minimum = arity.unsigned_abs() as usize;
+    if arity < 0 { arguments >= minimum } else { arguments == minimum }
+}
+
+/// Finds a command by its name, ignoring case.
+pub fn lookup(name: &[u8]) -> Option<&'static Spec> {
+    let key = pack(name)?;
+    let index = TABLE.binary_search_by_key(&key, |spec| spec.key).ok()?;
+    // Keys are padded with zeros, so `get` and `get\0` have the same key.
+    Some(&TABLE[index]).filter(|spec| spec.name.len() == name.len())
+}
+
+/// A name in lower case as a number with the same order. Comparing numbers halves the search time.
+const fn pack(name: &[u8]) -> Option<u128> {
+    const MAX_NAME_BYTES: usize = size_of::<u128>();
+    if name.len() > MAX_NAME_BYTES {
+        return None;
+    }
+    let mut bytes = [0u8; MAX_NAME_BYTES];
+    let mut at = 0;
+    while at < name.len() {
+        bytes[at] = name[at].to_ascii_lowercase();
+        at += 1;
+    }
+    Some(u128::from_be_bytes(bytes))
+}
+
+/// The error for an unknown command.
+fn unknown_command(args: Args<'_>) -> ErrorText {
+    let quote = |bytes: &[u8], limit: usize| {
+        // Redis quotes C strings, which end at a zero byte.
+        let end = bytes.iter().take(limit).position(|byte| *byte == 0);
+        let end = end.unwrap_or(bytes.len().min(limit));
+        String::from_utf8_lossy(&bytes[..end]).into_owned()
+    };
+
+    let name = quote(args.get(0).unwrap_or(b""), QUOTED_BYTES);
+    let mut quoted = String::new();
+    for arg in args.from(1).iter() {
+        if quoted.len() >= QUOTED_BYTES {
+            break;
+        }
+        let limit = QUOTED_BYTES - quoted.len();
+        quoted.push_str(&format!("'{}' ", quote(arg, limit)));
+    }
+    format!("ERR unknown command '{name}', with args beginning with: {quoted}").into()
+}
+
+/// All commands, sorted by name.
+pub fn table() -> &'static [Spec] {
+    TABLE
+}
+
+/// What a command needs, and its flags.
+type Class = (Access, &'static [&'static str]);
+
+const READ: Class = (Access::Read, &["readonly", "fast"]);
+const SLOW_READ: Class = (Access::Read, &["readonly"]);
+const WRITE: Class = (Access::Write, &["write", "denyoom", "fast"]);
+const SLOW_WRITE: Class = (Access::Write, &["write", "denyoom"]);
+const REMOVE: Class = (Access::Write, &["write", "fast"]);
+const LOCAL: Class = (Access::Any, &["loading", "stale", "fast"]);
+const MESSAGE: Class = (Access::PubSub, &["pubsub", "loading", "stale", "fast"]);
+const SUBSCRIPTION: Class = (Access::PubSub, &["pubsub", "noscript", "loading", "stale"]);
+const ADMIN: Class = (Access::Admin, &["admin", "noscript", "loading", "stale"]);
+
+const NO_KEY: [i64; 3] = [0, 0, 0];
+const ONE_KEY: [i64; 3] = [1, 1, 1];
+const TWO_KEYS: [i64; 3] = [1, 2, 1];
+const ALL_KEYS: [i64; 3] = [1, -1, 1];
+const PAIRS: [i64; 3] = [1, -1, 2];
+
+/// The table key of a name, evaluated at compile time.
+const fn key(name: &str) -> u128 {
+    match pack(name.as_bytes()) {
+        Some(key) => key,
+        None => panic!("names in the table have at most 16 bytes"),
+    }
+}
+
+const fn spec(
+    name: &'static str,
+    arity: i32,
+    (access, flags): Class,
+    keys: [i64; 3],
+    handler: Handler,
+) -> Spec {
+    Spec { name, key: key(name), arity, access, flags, keys, handler }
+}
+
+const fn store(name: &'static str, arity: i32, class: Class, keys: [i64; 3], parse: Parse) -> Spec {
+    spec(name, arity, class, keys, Handler::Store(parse))
+}
+
+const fn local(name: &'static str, arity: i32, local: Local) -> Spec {
+    spec(name, arity, LOCAL, NO_KEY, Handler::Local(local))
+}
+
+const fn admin(name: &'static str, arity: i32, local: Local) -> Spec {
+    spec(name, arity, ADMIN, NO_KEY, Handler::Local(local))
+}
+
+const fn control(name: &'static str, arity: i32, keys: [i64; 3], control: Control) -> Spec {
+    spec(name, arity, LOCAL, keys, Handler::Control(control))
+}
+
+const fn script(name: &'static str, by_sha: bool, is_read_only: bool) -> Spec {
+    let class = (Access::Scripting, &["noscript", "movablekeys"] as &[_]);
+    spec(name, -3, class, NO_KEY, Handler::Script(scripts::Form { by_sha, is_read_only }))
+}
+
+const fn subscription(name: &'static str, arity: i32, control: Control) -> Spec {
+    spec(name, arity, SUBSCRIPTION, NO_KEY, Handler::Control(control))
+}
+
+/// `CONFIG SET` changes the replicated state.
+static CONFIG_SET: Spec = store("config|set", -4, ADMIN, NO_KEY, arguments::config_set);
+/// The subcommands of `ACL` and `QUORATE` for all users.
+static ACL_ANY: Spec = local("acl", -2, Local::Acl);
+static QUORATE_ANY: Spec = local("quorate", -2, Local::Quorate);
+static QUORATE_WATCH: Spec =
+    spec("quorate|watch", -3, SLOW_READ, NO_KEY, Handler::Control(Control::WatchChanges));
+
+#[rustfmt::skip]
+static TABLE: &[Spec] = &[
+    admin("acl", -2, Local::Acl),
+    store("append", 3, WRITE, ONE_KEY, arguments::append),
+    local("auth", -2, Local::Auth),
+    local("client", -2, Local::Client),
+    local("cluster", -2, Local::Cluster),
+    local("command", -1, Local::Command),
+    admin("config", -2, Local::Config),
+    store("dbsize", 1, READ, NO_KEY, arguments::dbsize),
+    store("decr", 2, WRITE, ONE_KEY, arguments::decr),
+    store("decrby", 3, WRITE, ONE_KEY, arguments::decrby),
+    store("del", -2, REMOVE, ALL_KEYS, arguments::del),
+    store("delex", -2, REMOVE, ONE_KEY, arguments::delex),
+    store("delifeq", 3, REMOVE, ONE_KEY, arguments::delifeq),
+    control("discard", 1, NO_KEY, Control::Discard),
+    local("echo", 2, Local::Echo),
+    script("eval", false, false),
+    script("eval_ro", false, true),
+    script("evalsha", true, false),
+    script("evalsha_ro", true, true),
+    control("exec", 1, NO_KEY, Control::Exec),
+    store("exists", -2, READ, ALL_KEYS, arguments::exists),
+    store("expire", -3, REMOVE, ONE_KEY, arguments::expire),
+    store("expireat", -3, REMOVE, ONE_KEY, arguments::expireat),
+    store("expiretime", 2, READ, ONE_KEY, arguments::expiretime),
+    store("flushall", -1, REMOVE, NO_KEY, arguments::flush),
+    store("flushdb", -1, REMOVE, NO_KEY, arguments::flush),
+    store("get", 2, READ, ONE_KEY, arguments::get),
+    store("getdel", 2, REMOVE, ONE_KEY, arguments::getdel),
+    store("getex", -2, REMOVE, ONE_KEY, arguments::getex),
+    store("getrange", 4, SLOW_READ, ONE_KEY, arguments::getrange),
+    store("getset", 3, WRITE, ONE_KEY, arguments::getset),
+    local("hello", -1, Local::Hello),
+    store("incr", 2, WRITE, ONE_KEY, arguments::incr),
+    store("incrby", 3, WRITE, ONE_KEY, arguments::incrby),
+    store("incrbyfloat", 3, WRITE, ONE_KEY, arguments::incrbyfloat),
+    local("info", -1, Local::Info),
+    store("keys", 2, SLOW_READ, NO_KEY, arguments::keys),
+    store("mget", -2, READ, ALL_KEYS, arguments::mget),
+    store("mset", -3, SLOW_WRITE, PAIRS, arguments::mset),
+    store("msetnx", -3, SLOW_WRITE, PAIRS, arguments::msetnx),
+    control("multi", 1, NO_KEY, Control::Multi),
+    store("persist", 2, REMOVE, ONE_KEY, arguments::persist),
+    store("pexpire", -3, REMOVE, ONE_KEY, arguments::pexpire),
+    store("pexpireat", -3, REMOVE, ONE_KEY, arguments::pexpireat),
+    store("pexpiretime", 2, READ, ONE_KEY, arguments::pexpiretime),
+    local("ping", -1, Local::Ping),
+    store("psetex", 4, SLOW_WRITE, ONE_KEY, arguments::psetex),
+    subscription("psubscribe", -2, Control::Subscribe(Kind::Pattern)),
+    store("pttl", 2, READ, ONE_KEY, arguments::pttl),
+    store("publish", 3, MESSAGE, NO_KEY, arguments::publish),
+    spec("pubsub", -2, SUBSCRIPTION, NO_KEY, Handler::Local(Local::PubSub)),
+    subscription("punsubscribe", -1, Control::Unsubscribe(Kind::Pattern)),
+    control("quit", -1, NO_KEY, Control::Quit),
+    admin("quorate", -2, Local::Quorate),
+    store("randomkey", 1, SLOW_READ, NO_KEY, arguments::randomkey),
+    local("readonly", 1, Local::ReadOnly),
+    local("readwrite", 1, Local::ReadWrite),
+    store("rename", 3, REMOVE, TWO_KEYS, arguments::rename),
+    store("renamenx", 3, REMOVE, TWO_KEYS, arguments::renamenx),
+    control("reset", 1, NO_KEY, Control::Reset),
+    store("scan", -2, SLOW_READ, NO_KEY, arguments::scan),
+    spec("script", -2, (Access::Scripting, &["noscript"]), NO_KEY, Handler::Local(Local::Script)),
+    local("select", 2, Local::Select),
+    store("set", -3, SLOW_WRITE, ONE_KEY, arguments::set),
+    store("setex", 4, SLOW_WRITE, ONE_KEY, arguments::setex),
+    store("setnx", 3, WRITE, ONE_KEY, arguments::setnx),
+    store("setrange", 4, SLOW_WRITE, ONE_KEY, arguments::setrange),
+    store("strlen", 2, READ, ONE_KEY, arguments::strlen),
+    subscription("subscribe", -2, Control::Subscribe(Kind::Channel)),
+    store("substr", 4, SLOW_READ, ONE_KEY, arguments::getrange),
+    local("time", 1, Local::Time),
+    store("touch", -2, READ, ALL_KEYS, arguments::exists),
+    store("ttl", 2, READ, ONE_KEY, arguments::ttl),
+    store("type", 2, READ, ONE_KEY, arguments::key_type),
+    store("unlink", -2, REMOVE, ALL_KEYS, arguments::del),
+    subscription("unsubscribe", -1, Control::Unsubscribe(Kind::Channel)),
+    local("unwatch", 1, Local::Unwatch),
+    local("wait", 3, Local::Wait),
+    spec("watch", -2, (Access::Read, LOCAL.1), ALL_KEYS, Handler::Control(Control::Watch)),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate_store::Span;
+
+    #[test]
+    fn every_command_is_found_by_its_name_in_any_case() {
+        assert!(TABLE.is_sorted_by(|a, b| a.name < b.name));
+        for spec in TABLE {
+            let found = lookup(spec.name.to_ascii_uppercase().as_bytes()).expect("in the table");
+            assert_eq!(found.name, spec.name);
+        }
+        assert!(lookup(b"nosuch").is_none());
+        assert!(lookup(b"get\0").is_none());
+        assert!(lookup(b"").is_none());
+        assert!(lookup(&[b'x'; 1_000]).is_none());
+    }
+
+    #[test]
+    fn commands_that_add_data_have_the_flag_that_says_so() {
+        for spec in TABLE {
+            let Handler::Store(parse) = spec.handler else { continue };
+            let ones = vec![Span { start: 0, end: 1 }; spec.arity.unsigned_abs() as usize];
+            let command = parse(Args::new(b"1", &ones)).expect(spec.name);
+            assert_eq!(command.adds_data(), spec.flags.contains(&"denyoom"), "{}", spec.name);
+        }
+    }
+
+    #[test]
+    fn every_command_is_documented() {
+        let page = include_str!("../../../../docs/redis.md");
+        for spec in TABLE {
+            let name = spec.name.to_ascii_uppercase();
+            // The name alone, or before a subcommand.
+            let is_listed = [format!("`{name}`"), format!("`{name} ")];
+            let is_listed = is_listed.iter().any(|name| page.contains(name));
+            assert!(is_listed, "{name} is not in docs/redis.md");
+        }
+    }
+}

@@ -1,0 +1,353 @@
+//! Publish/subscribe: `SUBSCRIBE` and its relatives, and the messages to the client.
+//!
+//! A subscription begins with a linearizable read. The replica has then applied every message that
+//! was published before, so a replica that restarted or lags behind does not deliver old ones.
+
+use crate::backend::Backend;
+use crate::batch::{Batch, Slot};
+use crate::commands::{Control, Handler, Local, Spec};
+use crate::pubsub::{Broker, Compacted, Delivery, Kind, Subscriber};
+use crate::session::{Flow, Session};
+use crate::users::Access;
+use crate::wire::errors::ErrorText;
+use crate::wire::keyword::is;
+use crate::wire::owned_args::OwnedArgs;
+use crate::wire::writer::{Protocol, Writer};
+use bytes::{Bytes, BytesMut};
+use quorate_store::{Args, Change, Command, glob, parse_integer};
+use std::io;
+use std::sync::Arc;
+
+/// Maximum length of a watched prefix.
+const PREFIX_BYTES_MAX: usize = 1024;
+/// Maximum number of steps to match all channels against a pattern, about 50 ms.
+const MATCH_STEPS_MAX: u64 = 10_000_000;
+
+/// `QUORATE WATCH` after its command was applied.
+#[derive(Debug)]
+pub(crate) struct RequestedChanges {
+    pub(crate) prefix: Bytes,
+    /// The last revision that the client has received.
+    pub(crate) after: Option<u64>,
+    /// The revision of the store.
+    pub(crate) revision: u64,
+}
+
+/// What precedes the name of a command about patterns, and of their messages.
+fn prefix(kind: Kind) -> &'static str {
+    match kind {
+        Kind::Channel => "",
+        Kind::Pattern => "p",
+    }
+}
+
+/// Checks whether the state of the connection permits a command.
+///
+/// # Errors
+/// The error reply.
+pub(crate) fn check_context(session: &Session, spec: &Spec) -> Result<(), ErrorText> {
+    use Control::{Subscribe, Unsubscribe, WatchChanges};
+    let is_subscription =
+        matches!(spec.handler, Handler::Control(Subscribe(_) | Unsubscribe(_) | WatchChanges));
+    if is_subscription && session.queued_len() >= 0 {
+        return Err("ERR Command not allowed inside a transaction".into());
+    }
+
+    let is_allowed = is_subscription
+        || matches!(
+            spec.handler,
+            Handler::Local(Local::Ping) | Handler::Control(Control::Quit | Control::Reset)
+        );
+    if !is_allowed && receives_only_messages(session) {
+        let name = spec.name;
+        return Err(format!(
+            "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / \
+             RESET are allowed in this context"
+        )
+        .into());
+    }
+    Ok(())
+}
+
+/// Whether the client cannot tell replies from messages: a subscriber with RESP2.
+fn receives_only_messages(session: &Session) -> bool {
+    session.subscriber.is_some() && session.protocol == Protocol::Resp2
+}
+
+/// `PING [text]`. In RESP2 the reply to a subscriber has the form of a message.
+pub(crate) fn ping(session: &Session, args: Args<'_>, writer: &mut Writer<'_>) {
+    let text = args.get(1);
+    if receives_only_messages(session) {
+        writer.array(2);
+        writer.bulk(b"pong");
+        return writer.bulk(text.unwrap_or(b""));
+    }
+    match text {
+        None => writer.simple("PONG"),
+        Some(text) => writer.bulk(text),
+    }
+}
+
+impl Session {
+    /// `SUBSCRIBE` and `PSUBSCRIBE`: requests a read. Its reply adds the subscriptions.
+    pub(crate) fn request_subscriptions(
+        &mut self,
+        kind: Kind,
+        args: Args<'_>,
+        batch: &mut Batch,
+    ) -> Flow {
+        // The read has a consistency of its own.
+        if batch.has_commands() {
+            return Flow::Defer;
+        }
+        // As in Redis, `CLIENT REPLY` does not affect the confirmations.
+        self.take_muted();
+        batch.is_linearizable = true;
+        Command::DbSize.encode_framed(&mut batch.commands);
+        let names = OwnedArgs::new(args.from(1));
+        let slot = Slot::Subscribe { protocol: self.protocol, kind, names };
+        batch.push_command(slot, &Command::DbSize);
+        Flow::Execute
+    }
+
+    /// Adds subscriptions and confirms each one.
+    pub(crate) fn subscribe(
+        &mut self,
+        kind: Kind,
+        names: Args<'_>,
+        broker: &Arc<Broker>,
+        writer: &mut Writer<'_>,
+    ) {
+        let subscriber = self.subscriber.get_or_insert_with(|| Subscriber::new(Arc::clone(broker)));
+        for name in names.iter() {
+            match subscriber.subscribe(kind, name) {
+                Ok(()) => {
+                    let reply = format!("{}subscribe", prefix(kind));
+                    confirm(&reply, Some(name), subscriber.count(), writer);
+                }
+                Err(error) => writer.error(&format!("ERR {error}")),
+            }
+        }
+        self.end_empty_subscriber();
+    }
+
+    /// `UNSUBSCRIBE` and `PUNSUBSCRIBE`. Without names they end all subscriptions of their kind.
+    pub(crate) fn unsubscribe(&mut self, kind: Kind, names: Args<'_>, writer: &mut Writer<'_>) {
+        let subscribed = self.subscriber.iter().flat_map(|it| it.names(kind)).cloned();
+        let names: Vec<Bytes> = match names.is_empty() {
+            true => subscribed.collect(),
+            false => names.iter().map(Bytes::copy_from_slice).collect(),
+        };
+
+        let reply = format!("{}unsubscribe", prefix(kind));
+        for name in &names {
+            if let Some(subscriber) = &mut self.subscriber {
+                subscriber.unsubscribe(kind, name);
+            }
+            confirm(&reply, Some(name), self.subscription_count(), writer);
+        }
+        if names.is_empty() {
+            confirm(&reply, None, self.subscription_count(), writer);
+        }
+        self.end_empty_subscriber();
+    }
+
+    /// `QUORATE WATCH prefix [FROM revision]`: every replica begins to record changes.
+    pub(crate) fn request_changes<B: Backend>(
+        &mut self,
+        args: Args<'_>,
+        batch: &mut Batch,
+        backend: &B,
+    ) -> Flow {
+        if batch.has_commands() {
+            return Flow::Defer;
+        }
+        let after = args.get(4).and_then(parse_integer).and_then(|it| u64::try_from(it).ok());
+        let is_valid = match args.len() {
+            3 => true,
+            5 => is(args.at(3), "from") && after.is_some(),
+            _ => false,
+        };
+        let (prefix, protocol) = (args.at(2), self.protocol);
+        let command = Command::WatchPrefix { prefix };
+        let checked = match is_valid && prefix.len() <= PREFIX_BYTES_MAX {
+            true => self.check_protocol("quorate watch", &command, backend),
+            false => Err("ERR QUORATE WATCH takes a prefix of at most 1024 bytes and optionally \
+                          FROM revision"
+                .into()),
+        };
+        if let Err(text) = checked {
+            return self.answer(batch, |writer| writer.error(&text));
+        }
+
+        self.take_muted();
+        command.encode_framed(&mut batch.commands);
+        let slot = Slot::WatchChanges { protocol, prefix: prefix.to_vec(), after };
+        batch.push_command(slot, &command);
+        Flow::Execute
+    }
+
+    /// Completes `QUORATE WATCH` after its command was applied.
+    pub(crate) async fn watch_changes(&mut self, broker: &Arc<Broker>, out: &mut BytesMut) {
+        let Some(RequestedChanges { prefix, after, revision }) = self.requested_changes.take()
+        else {
+            return;
+        };
+
+        let after = after.unwrap_or(revision);
+        let subscriber = self.subscriber.get_or_insert_with(|| Subscriber::new(Arc::clone(broker)));
+        let result = match after <= revision {
+            true => subscriber.watch(prefix, after).await,
+            false => Err(Compacted),
+        };
+        let mut writer = Writer::new(out, self.protocol);
+        match result {
+            Ok(()) => writer.int(after as i64),
+            Err(Compacted) => writer.error(&format!(
+                "COMPACTED this replica does not have all changes after revision {after}: watch \
+                 without FROM, then read the keys"
+            )),
+        }
+        self.end_empty_subscriber();
+    }
+
+    fn subscription_count(&self) -> usize {
+        self.subscriber.as_ref().map_or(0, Subscriber::count)
+    }
+
+    /// Without subscriptions the connection accepts all commands again.
+    fn end_empty_subscriber(&mut self) {
+        if self.subscriber.as_ref().is_some_and(|it| it.count() == 0 && !it.is_watching()) {
+            self.subscriber = None;
+        }
+    }
+
+    /// Resolves when there are messages for [`Session::put_messages`].
+    pub(crate) async fn has_messages(&self) {
+        match &self.subscriber {
+            Some(subscriber) => subscriber.has_messages().await,
+            None => std::future::pending().await,
+        }
+    }
+
+    /// Resolves when the connection must be closed because the subscriber missed messages.
+    pub(crate) async fn is_disconnected(&self) -> io::Error {
+        match &self.subscriber {
+            Some(subscriber) => subscriber.is_disconnected().await,
+            None => std::future::pending().await,
+        }
+        self.missed_messages()
+    }
+
+    fn missed_messages(&self) -> io::Error {
+        tracing::warn!(
+            peer = ?self.peer,
+            "subscriber disconnected because it would miss messages: it reads too slowly, or this \
+             replica was not up to date"
+        );
+        io::ErrorKind::TimedOut.into()
+    }
+
+    /// Appends the next messages, after those of the last call were sent.
+    ///
+    /// # Errors
+    /// If the subscriber missed messages, or lost its permission. The connection must be closed.
+    pub(crate) fn put_messages(&mut self, out: &mut BytesMut) -> io::Result<()> {
+        if self.subscriber.is_none() {
+            return Ok(());
+        }
+        let needs_channels = self.subscription_count() > 0;
+        let is_watching = self.subscriber.as_ref().is_some_and(Subscriber::is_watching);
+        let may_receive = self.user().is_some_and(|user| {
+            (!needs_channels || user.authorize(Access::PubSub, "subscribe").is_ok())
+                && (!is_watching || user.authorize(Access::Read, "quorate|watch").is_ok())
+        });
+        if !may_receive {
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+
+        let Some(subscriber) = &self.subscriber else { return Ok(()) };
+        let mut writer = Writer::new(out, self.protocol);
+        let messages = subscriber.take_messages().map_err(|_| self.missed_messages())?;
+        for delivery in messages {
+            let (pattern, channel, message) = match delivery {
+                Delivery::Message { pattern, channel, message } => (pattern, channel, message),
+                Delivery::Change(change) => {
+                    put_change(&change, &mut writer);
+                    continue;
+                }
+            };
+            // After `UNSUBSCRIBE` the client expects no more messages.
+            match pattern {
+                None if subscriber.names(Kind::Channel).contains(&channel) => {
+                    writer.push(3);
+                    writer.bulk(b"message");
+                }
+                Some(pattern) if subscriber.names(Kind::Pattern).contains(&pattern) => {
+                    writer.push(4);
+                    writer.bulk(b"pmessage");
+                    writer.bulk(&pattern);
+                }
+                _ => continue,
+            }
+            writer.bulk(&channel);
+            writer.bulk(&message);
+        }
+        Ok(())
+    }
+}
+
+/// `change`, the revision, the key and its value. Without a value the key was removed; without a
+/// key, all keys were.
+fn put_change(change: &Change, writer: &mut Writer<'_>) {
+    writer.push(4);
+    writer.bulk(b"change");
+    writer.int(change.revision as i64);
+    for part in [&change.key, &change.value] {
+        match part {
+            Some(bytes) => writer.bulk(bytes),
+            None => writer.nil(),
+        }
+    }
+}
+
+fn confirm(reply: &str, name: Option<&[u8]>, count: usize, writer: &mut Writer<'_>) {
+    writer.push(3);
+    writer.bulk(reply.as_bytes());
+    match name {
+        Some(name) => writer.bulk(name),
+        None => writer.nil(),
+    }
+    writer.int(count as i64);
+}
+
+/// `PUBSUB`: the subscriptions of this replica's clients.
+pub(crate) fn run<B: Backend>(args: Args<'_>, backend: &B, writer: &mut Writer<'_>) {
+    let broker = backend.broker();
+    match args.at(1) {
+        word if is(word, "numpat") => writer.int(broker.count(Kind::Pattern) as i64),
+        word if is(word, "numsub") => {
+            writer.array(2 * (args.len() - 2));
+            for channel in args.from(2).iter() {
+                writer.bulk(channel);
+                writer.int(broker.subscribers(channel) as i64);
+            }
+        }
+        word if args.len() > 3 => {
+            let word = String::from_utf8_lossy(word);
+            writer.error(&format!(
+                "ERR unknown subcommand or wrong number of arguments for '{word}'. Try PUBSUB HELP."
+            ));
+        }
+        _ => {
+            let (pattern, mut steps) = (args.get(2).unwrap_or(b"*"), MATCH_STEPS_MAX);
+            let mut channels = broker.names(Kind::Channel);
+            channels.retain(|name| glob::matches_within(pattern, name, false, &mut steps));
+            if steps == 0 {
+                return writer.error("ERR the pattern takes too long: use a shorter one");
+            }
+            writer.array(channels.len());
+            channels.iter().for_each(|channel| writer.bulk(channel));
+        }
+    }
+}

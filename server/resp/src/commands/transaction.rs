@@ -1,0 +1,88 @@
+//! The commands that `MULTI` queues until `EXEC`.
+
+use crate::commands::Local;
+use crate::wire::errors::ErrorText;
+use crate::wire::owned_args::OwnedArgs;
+use quorate_store::{Args, Command, PackedItems};
+
+/// The largest number of commands in one transaction.
+const MAX_QUEUED_COMMANDS: usize = 1 << 20;
+
+/// The source of one or more elements of the reply to `EXEC`.
+#[derive(Clone, Debug)]
+pub(crate) enum Queued {
+    /// The given number of consecutive commands of the store.
+    Store(usize),
+    /// `PUBLISH` to this channel.
+    Publish(Vec<u8>),
+    /// A command of the front end. Runs after the store has replied.
+    Local(Local, OwnedArgs),
+    /// A command with invalid arguments.
+    Invalid(ErrorText),
+}
+
+impl Queued {
+    /// The number of reply elements.
+    pub(crate) fn len(&self) -> usize {
+        match self {
+            Queued::Store(count) => *count,
+            Queued::Publish(_) | Queued::Local(..) | Queued::Invalid(_) => 1,
+        }
+    }
+}
+
+/// An open transaction.
+#[derive(Debug, Default)]
+pub(crate) struct Transaction {
+    pub(crate) queue: Vec<Queued>,
+    /// The commands of the store.
+    pub(crate) commands: PackedItems,
+    /// The number of requests, including those that were not queued.
+    pub(crate) count: usize,
+    /// The bytes of all arguments so far.
+    bytes: usize,
+    pub(crate) writes: bool,
+    /// Version of the users at `MULTI`.
+    pub(crate) users_version: u64,
+    /// A request could not be queued, so `EXEC` must fail.
+    pub(crate) aborted: bool,
+}
+
+impl Transaction {
+    pub(crate) fn new(users_version: u64) -> Self {
+        Self { users_version, ..Self::default() }
+    }
+
+    /// Counts a request towards the limits. Beyond them the transaction is aborted and its memory
+    /// released, and the result is `false`.
+    pub(crate) fn count_request(&mut self, args: Args<'_>, max_bytes: usize) -> bool {
+        self.bytes += args.total_bytes();
+        self.count += 1;
+
+        let fits = self.bytes <= max_bytes && self.count <= MAX_QUEUED_COMMANDS;
+        if !fits {
+            let (bytes, count) = (self.bytes, self.count);
+            *self = Transaction { aborted: true, bytes, count, ..Self::new(self.users_version) };
+        }
+        fits
+    }
+
+    /// Queues a command of the store.
+    pub(crate) fn push(&mut self, command: &Command<'_>) {
+        self.commands.push(|out| command.encode(out));
+        self.writes |= command.is_write();
+
+        match self.queue.last_mut() {
+            _ if let Command::Publish { channel, .. } = command => {
+                self.queue.push(Queued::Publish(channel.to_vec()));
+            }
+            Some(Queued::Store(count)) => *count += 1,
+            _ => self.queue.push(Queued::Store(1)),
+        }
+    }
+
+    /// Whether the front end has to run a command when the store has replied.
+    pub(crate) fn has_local(&self) -> bool {
+        self.queue.iter().any(|queued| matches!(queued, Queued::Local(..)))
+    }
+}

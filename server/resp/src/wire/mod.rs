@@ -1,0 +1,7 @@
+//! The bytes of the protocol: requests in, replies out.
+
+pub(crate) mod errors;
+pub(crate) mod keyword;
+pub(crate) mod owned_args;
+pub mod parser;
+pub mod writer;

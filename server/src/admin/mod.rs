@@ -1,0 +1,366 @@
+//! A blocking client for the administrative commands of a replica, over its Redis port.
+
+pub mod backup;
+pub mod checkpoint;
+pub mod members;
+pub mod rebuild;
+pub mod status;
+#[cfg(feature = "top")]
+pub mod top;
+pub mod transfer;
+
+use anyhow::{Result, bail};
+use quorate::{Change, RoleName, Status};
+use quorate_resp::TLS_REQUIRED;
+use quorate_resp::tls::client::{self, CA_VARIABLE, CERTIFICATE_VARIABLE, KEY_VARIABLE, Stream};
+use quorate_resp::users::DEFAULT_USER;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{TcpStream, ToSocketAddrs};
+use std::time::{Duration, Instant};
+
+/// Timeout for connecting, and for each read and write.
+const TIMEOUT: Duration = Duration::from_millis(1_000);
+/// Timeout for the next part of a backup. The replica reports its progress every second.
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Environment variable with `USER:PASSWORD`, or the password of the user `default`.
+const LOGIN_VARIABLE: &str = "QUORATE_AUTH";
+/// Maximum length of a reply of one line.
+const LINE_BYTES_MAX: u64 = 4096;
+/// A status is a few kilobytes.
+const STATUS_BYTES_MAX: usize = 1 << 20;
+/// Interval between polls while there is no leader.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Error codes of `QUORATE MEMBERS`: the first word of the reply. The text after it may change.
+pub mod code {
+    /// The cluster already has the requested configuration.
+    pub const UNCHANGED: &str = "UNCHANGED";
+    /// The change may be accepted later.
+    pub const TRY_AGAIN: &str = "TRYAGAIN";
+    /// The change is not possible.
+    pub const REJECTED: &str = "REJECTED";
+    /// The outcome is unknown: the change may have been proposed.
+    pub const UNKNOWN: &str = "UNKNOWN";
+    /// The request is malformed.
+    pub const ERROR: &str = "ERR";
+}
+
+/// Why a request failed.
+#[derive(Debug, thiserror::Error)]
+pub enum AdminError {
+    /// The connection could not be opened, or it broke.
+    #[error("{0}")]
+    Io(#[source] io::Error),
+    /// The replica has users.
+    #[error("the replica requires a login: set {LOGIN_VARIABLE}=USER:PASSWORD")]
+    NoLogin,
+    /// The replica accepts only TLS.
+    #[error("the replica requires TLS: set {CA_VARIABLE}=FILE to the CA of its certificate")]
+    NoTls,
+    /// The replica accepts only clients with a certificate.
+    #[error(
+        "the replica requires a client certificate: set {CERTIFICATE_VARIABLE}=FILE and \
+         {KEY_VARIABLE}=FILE"
+    )]
+    NoCertificate,
+    /// There is no TLS connection, for this reason.
+    #[error("{0}")]
+    Tls(String),
+    /// The reply is an error, or not from a compatible replica.
+    #[error("unexpected reply: {0}")]
+    Reply(String),
+}
+
+impl AdminError {
+    /// Whether a replica is running, but does not accept this client.
+    #[must_use]
+    pub fn is_rejection(&self) -> bool {
+        match self {
+            Self::Io(_) => false,
+            Self::Reply(text) => text.contains("WRONGPASS"),
+            _ => true,
+        }
+    }
+}
+
+impl From<io::Error> for AdminError {
+    fn from(error: io::Error) -> Self {
+        match client::is_certificate_missing(&error) {
+            true => Self::NoCertificate,
+            false => Self::Io(error),
+        }
+    }
+}
+
+/// Reply to a membership change.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ChangeReply {
+    /// The leader proposed the change.
+    Proposed,
+    /// The cluster already has this configuration.
+    Unchanged,
+    /// The change may be accepted later, for this reason.
+    TryAgain(String),
+    /// The change was rejected, for this reason.
+    Rejected(String),
+}
+
+impl ChangeReply {
+    /// `line` is a RESP integer or a RESP error.
+    fn parse(line: &str) -> Result<Self, AdminError> {
+        if line.starts_with(':') {
+            return Ok(Self::Proposed);
+        }
+        let unexpected = || AdminError::Reply(line.to_owned());
+        let error = line.strip_prefix('-').ok_or_else(unexpected)?;
+        let (code, reason) = error.split_once(' ').unwrap_or((error, ""));
+        let reason = reason.to_owned();
+
+        match code {
+            code::UNCHANGED => Ok(Self::Unchanged),
+            code::TRY_AGAIN => Ok(Self::TryAgain(reason)),
+            code::UNKNOWN => Err(AdminError::Reply(reason)),
+            _ => Ok(Self::Rejected(reason)),
+        }
+    }
+}
+
+/// The reply to a request.
+type Reply = BufReader<Box<dyn Stream>>;
+
+/// Sends one request to the replica at `address`. `timeout` is that of each read.
+fn request(address: &str, words: &[&str], timeout: Duration) -> Result<Reply, AdminError> {
+    let mut resolved = address.to_socket_addrs()?;
+    let target = resolved.next().ok_or_else(|| io::Error::other("the name has no address"))?;
+    let stream = TcpStream::connect_timeout(&target, TIMEOUT)?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
+    let mut stream = client::secure(stream, address).map_err(AdminError::Tls)?;
+
+    let login = std::env::var(LOGIN_VARIABLE).ok();
+    if let Some(login) = &login {
+        let (user, password) = login.split_once(':').unwrap_or((DEFAULT_USER, login));
+        stream.write_all(encode(&["AUTH", user, password]).as_bytes())?;
+    }
+    stream.write_all(encode(words).as_bytes())?;
+
+    let mut reader = BufReader::new(stream);
+    if login.is_some() {
+        let line = read_line(&mut reader)?;
+        if !line.starts_with('+') {
+            return Err(AdminError::Reply(line));
+        }
+    }
+    Ok(reader)
+}
+
+fn read_line(reader: &mut impl BufRead) -> Result<String, AdminError> {
+    let mut line = String::new();
+    reader.take(LINE_BYTES_MAX).read_line(&mut line)?;
+    if line.starts_with("-NOAUTH") {
+        return Err(AdminError::NoLogin);
+    }
+    if line.starts_with(TLS_REQUIRED) {
+        return Err(AdminError::NoTls);
+    }
+    Ok(line.trim_end().to_owned())
+}
+
+fn encode(words: &[&str]) -> String {
+    let length = format!("*{}\r\n", words.len());
+    words.iter().fold(length, |text, word| format!("{text}${}\r\n{word}\r\n", word.len()))
+}
+
+/// Sends one request and returns the first line of the reply.
+fn request_line(address: &str, words: &[&str]) -> Result<String, AdminError> {
+    read_line(&mut request(address, words, TIMEOUT)?)
+}
+
+/// Accepts `+…` as success.
+fn request_ok(address: &str, words: &[&str]) -> Result<(), AdminError> {
+    let line = request_line(address, words)?;
+    if line.starts_with('+') {
+        return Ok(());
+    }
+    Err(AdminError::Reply(line.trim_start_matches("-ERR ").to_owned()))
+}
+
+/// Requests a leadership transfer from the leader at `address`; without `to`, to the most suitable
+/// follower.
+///
+/// # Errors
+/// [`AdminError`], for example if the replica is not the leader.
+pub fn transfer(address: &str, to: Option<u16>) -> Result<(), AdminError> {
+    let node = to.map(|node| node.to_string());
+    let mut words = vec!["QUORATE", "TRANSFER"];
+    words.extend(node.as_deref());
+    request_ok(address, &words)
+}
+
+/// Requests a membership change from the leader at `address`.
+///
+/// # Errors
+/// [`AdminError`]: the change may have been proposed.
+pub fn change_members(address: &str, change: &Change) -> Result<ChangeReply, AdminError> {
+    let text = crate::admin::members::request::format(change);
+    ChangeReply::parse(&request_line(address, &["QUORATE", "MEMBERS", &text])?)
+}
+
+/// Starts a checkpoint at the replica at `address`.
+///
+/// # Errors
+/// [`AdminError`].
+pub fn begin_checkpoint(address: &str) -> Result<(), AdminError> {
+    request_ok(address, &["QUORATE", "CHECKPOINT"])
+}
+
+/// Starts the rebuild of the replica at `address`.
+///
+/// # Errors
+/// [`AdminError`].
+pub fn begin_rebuild(address: &str) -> Result<(), AdminError> {
+    request_ok(address, &["QUORATE", "REBUILD"])
+}
+
+/// Requests a backup from the replica at `address`. `backup.rs` describes the reply.
+///
+/// # Errors
+/// [`AdminError`].
+pub(crate) fn backup(address: &str) -> Result<impl BufRead, AdminError> {
+    // Its error explains a missing login or missing TLS.
+    status(address)?;
+    request(address, &["QUORATE", "BACKUP"], BACKUP_TIMEOUT)
+}
+
+/// Fetches the status of the replica at `address`.
+///
+/// # Errors
+/// [`AdminError`].
+pub fn status(address: &str) -> Result<Status, AdminError> {
+    let mut reader = request(address, &["QUORATE", "STATUS"], TIMEOUT)?;
+    let line = read_line(&mut reader)?;
+    let length: usize = line
+        .strip_prefix('$')
+        .and_then(|rest| rest.parse().ok())
+        .filter(|length| *length <= STATUS_BYTES_MAX)
+        .ok_or_else(|| AdminError::Reply(line.clone()))?;
+
+    let mut text = vec![0; length];
+    reader.read_exact(&mut text)?;
+    serde_json::from_slice(&text).map_err(|error| AdminError::Reply(error.to_string()))
+}
+
+/// Result of polling one replica.
+#[derive(Debug)]
+pub struct Poll {
+    /// Client address of the replica.
+    pub address: String,
+    /// Its status, or why there is none.
+    pub status: Result<Status, AdminError>,
+}
+
+impl Poll {
+    /// The status, if the replica replied.
+    #[must_use]
+    pub fn reachable(&self) -> Option<&Status> {
+        self.status.as_ref().ok()
+    }
+}
+
+/// Fetches the status of all replicas concurrently.
+#[must_use]
+pub fn poll(addresses: &[String]) -> Vec<Poll> {
+    std::thread::scope(|scope| {
+        let requests: Vec<_> =
+            addresses.iter().map(|address| scope.spawn(move || status(address))).collect();
+        let polls = addresses.iter().zip(requests).map(|(address, request)| {
+            let panicked = |_| Err(AdminError::Reply("the request panicked".into()));
+            let status = request.join().unwrap_or_else(panicked);
+            Poll { address: address.clone(), status }
+        });
+        polls.collect()
+    })
+}
+
+/// The first running replica that does not accept this client, and what to do.
+#[must_use]
+pub fn rejection(polls: &[Poll]) -> Option<String> {
+    let errors = polls.iter().filter_map(|poll| Some((&poll.address, poll.status.as_ref().err()?)));
+    let mut rejections = errors.filter(|(_, error)| error.is_rejection());
+    rejections.next().map(|(address, error)| format!("{address}: {error}"))
+}
+
+/// Fetches the status of all members of the cluster. `addresses` are those of some replicas, which
+/// report the others.
+#[must_use]
+pub fn poll_members(addresses: &[String]) -> Vec<Poll> {
+    let mut polls = poll(addresses);
+    loop {
+        let is_new = |address: &&String| polls.iter().all(|poll| poll.address != **address);
+        let unseen = newest(&polls).into_iter().flat_map(|status| unreached(&polls, status));
+        let unseen: Vec<String> = unseen.filter(is_new).cloned().collect();
+        if unseen.is_empty() {
+            return polls;
+        }
+        polls.extend(poll(&unseen));
+    }
+}
+
+/// The addresses of the members in `status` that did not reply.
+fn unreached<'a>(polls: &'a [Poll], status: &'a Status) -> impl Iterator<Item = &'a String> {
+    let has_replied =
+        move |node: u16| polls.iter().filter_map(Poll::reachable).any(|reply| reply.node.0 == node);
+    let members = status.clients.iter().filter(move |(node, _)| !has_replied(**node));
+    members.map(|(_, address)| address)
+}
+
+/// The status with the newest configuration: that of the leader, if there is one.
+#[must_use]
+pub fn newest(polls: &[Poll]) -> Option<&Status> {
+    let id = |status: &Status| status.configuration.as_ref().map(|members| members.id);
+    let replies = polls.iter().filter_map(Poll::reachable).filter(|status| id(status).is_some());
+    leader(polls)
+        .map(|(_, leader)| leader)
+        .or_else(|| replies.max_by_key(|status| (id(status), status.ballot)))
+}
+
+/// The leader with the highest ballot. A deposed leader may not have stepped down yet.
+#[must_use]
+pub fn leader(polls: &[Poll]) -> Option<(&str, &Status)> {
+    let replies = polls.iter().filter_map(|poll| Some((poll.address.as_str(), poll.reachable()?)));
+    replies
+        .filter(|(_, status)| status.role == RoleName::Leader)
+        .max_by_key(|(_, status)| status.ballot)
+}
+
+/// Waits for a leader and returns its client address.
+///
+/// # Errors
+/// When there is no leader within `timeout`.
+pub fn wait_for_leader(addresses: &[String], timeout: Duration) -> Result<String> {
+    let deadline = Instant::now() + timeout;
+    while Instant::now() < deadline {
+        if let Some((address, _)) = leader(&poll(addresses)) {
+            return Ok(address.to_owned());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    bail!("the cluster has no leader after {} s", timeout.as_secs())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn membership_replies_are_classified_by_their_code_alone() {
+        let parse = |line: &str| ChangeReply::parse(line).ok();
+        assert_eq!(parse(":17"), Some(ChangeReply::Proposed));
+        assert_eq!(parse("-UNCHANGED any text"), Some(ChangeReply::Unchanged));
+        assert_eq!(parse("-TRYAGAIN soon"), Some(ChangeReply::TryAgain("soon".into())));
+        assert_eq!(parse("-REJECTED no"), Some(ChangeReply::Rejected("no".into())));
+        assert_eq!(parse("-ERR bad"), Some(ChangeReply::Rejected("bad".into())));
+        assert_eq!(parse("-UNKNOWN no reply"), None);
+        assert_eq!(parse("+OK"), None);
+    }
+}

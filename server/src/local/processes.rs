@@ -1,0 +1,170 @@
+//! The processes of a local cluster, one per replica.
+
+use crate::local::manifest::Manifest;
+use anyhow::{Context, Result, bail};
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::time::{Duration, Instant};
+
+/// Replicas that have not stopped after this long are killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval between checks whether a process has ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The process of one replica.
+#[derive(Debug)]
+pub struct ReplicaProcess {
+    /// Replica ID.
+    pub node: u16,
+    /// Configuration file.
+    pub config: PathBuf,
+    /// Log output.
+    pub log: PathBuf,
+    child: Child,
+    exit: Option<ExitStatus>,
+}
+
+impl ReplicaProcess {
+    /// `quorate serve` of this program, with its output in `log`.
+    fn spawn(node: u16, config: PathBuf, log: PathBuf, log_filter: &str) -> Result<Self> {
+        let program = std::env::current_exe().context("cannot find the path of this program")?;
+        let output = File::options().create(true).append(true).open(&log);
+        let output = output.with_context(|| format!("cannot write {}", log.display()))?;
+        let child = Command::new(program)
+            .args(["--log", log_filter, "serve", "--stop-with-stdin", "--config"])
+            .arg(&config)
+            .stdin(Stdio::piped())
+            .stdout(output.try_clone().context("cannot duplicate the log's file descriptor")?)
+            .stderr(output)
+            .spawn()
+            .with_context(|| format!("cannot start replica {node}"))?;
+        Ok(Self { node, config, log, child, exit: None })
+    }
+
+    /// Process ID.
+    #[must_use]
+    pub fn id(&self) -> u32 {
+        self.child.id()
+    }
+
+    /// Whether the process has ended, as of the last call of [`Self::poll_exit`].
+    #[must_use]
+    pub fn has_ended(&self) -> bool {
+        self.exit.is_some()
+    }
+
+    /// The exit status, once: when the process has ended since the last call.
+    pub fn poll_exit(&mut self) -> Option<ExitStatus> {
+        if self.exit.is_some() {
+            return None;
+        }
+        self.exit = self.child.try_wait().ok().flatten();
+        self.exit
+    }
+
+    fn kill(&mut self) -> std::io::Result<()> {
+        self.child.kill()?;
+        self.exit = Some(self.child.wait()?);
+        Ok(())
+    }
+}
+
+/// The processes of a cluster. Dropping this stops them.
+#[derive(Debug)]
+pub struct ClusterProcesses {
+    /// Sorted by replica ID, from 1.
+    pub replicas: Vec<ReplicaProcess>,
+}
+
+impl ClusterProcesses {
+    /// Writes the configuration files and starts all replicas.
+    ///
+    /// # Errors
+    /// When a port is in use, or a file cannot be written.
+    pub fn start(manifest: &Manifest, directory: &Path, log_filter: &str) -> Result<Self> {
+        check_ports(manifest)?;
+
+        let mut replicas = Vec::new();
+        for node in 1..=manifest.replicas {
+            let home = directory.join(format!("replica-{node}"));
+            fs::create_dir_all(&home)
+                .with_context(|| format!("cannot create the directory {}", home.display()))?;
+
+            let config = home.join("replica.toml");
+            let text = toml::to_string(&manifest.config(directory, node))
+                .context("cannot encode the configuration")?;
+            fs::write(&config, text)
+                .with_context(|| format!("cannot write {}", config.display()))?;
+
+            let log = home.join("replica.log");
+            replicas.push(ReplicaProcess::spawn(node, config, log, log_filter)?);
+        }
+        Ok(Self { replicas })
+    }
+
+    /// Kills a replica, as `kill -9` does.
+    ///
+    /// # Errors
+    /// When the system refuses.
+    pub fn kill(&mut self, node: u16) -> Result<()> {
+        let replica = &mut self.replicas[usize::from(node) - 1];
+        replica.kill().with_context(|| format!("cannot kill replica {node}"))
+    }
+
+    /// Restarts a replica that has ended.
+    ///
+    /// # Errors
+    /// See [`ClusterProcesses::start`].
+    pub fn restart(&mut self, node: u16, log_filter: &str) -> Result<()> {
+        let replica = &mut self.replicas[usize::from(node) - 1];
+        let (config, log) = (replica.config.clone(), replica.log.clone());
+        *replica = ReplicaProcess::spawn(node, config, log, log_filter)?;
+        Ok(())
+    }
+
+    /// Stops all replicas, and kills those that do not stop in time.
+    pub fn stop(&mut self) {
+        // A replica stops when its standard input closes.
+        for replica in &mut self.replicas {
+            drop(replica.child.stdin.take());
+        }
+
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        for replica in &mut self.replicas {
+            while !replica.has_ended() {
+                replica.poll_exit();
+                if !replica.has_ended() && Instant::now() > deadline {
+                    // An error means that it has ended in the meantime.
+                    let _ = replica.kill();
+                    break;
+                }
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        }
+    }
+}
+
+impl Drop for ClusterProcesses {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+fn check_ports(manifest: &Manifest) -> Result<()> {
+    for node in 1..=manifest.replicas {
+        for (what, address) in [
+            ("clients", manifest.client_address(node)),
+            ("peers", manifest.peer_address(node)),
+            ("metrics", manifest.metrics_address(node)),
+        ] {
+            if let Err(error) = std::net::TcpListener::bind(&address) {
+                bail!(
+                    "replica {node} cannot listen for {what} on {address}: {error}. Stop the \
+                     process that uses the port, or choose other ports with --base-port"
+                );
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,291 @@
+//! Connects the Redis front end to the replica in the same process.
+
+use crate::admin::code;
+use crate::node::machine::Keyspace;
+use quorate::{
+    Bytes, Commands, Consistency, Failure, Handle, LATE_SLOTS, NodeId, Pending, Reason,
+    ReconfigurationError, RoleName, Slot,
+};
+use quorate_resp::pubsub::Broker;
+use quorate_resp::{Backend, ClusterProtocol, Freshness, Memory, SubmitError};
+use std::fmt::Write;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio::sync::mpsc;
+
+/// Timeout for a membership change to be proposed or rejected. The replica's thread needs one
+/// iteration of its loop.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How often a new replica is asked for its state before the first command.
+const STATUS_POLLS_MAX: usize = 20;
+const STATUS_INTERVAL: Duration = Duration::from_millis(50);
+
+/// How a follower processes commands.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum OnFollower {
+    /// Forward them to the leader, and reply when they are applied at the follower.
+    #[default]
+    Forward,
+    /// Reply with the leader's address.
+    Redirect,
+}
+
+/// A replica as a [`Backend`] of the front end.
+#[derive(Clone, Debug)]
+pub struct ReplicaBackend {
+    handle: Handle,
+    on_follower: OnFollower,
+    /// Client addresses of the initial members.
+    members: Arc<[(NodeId, String)]>,
+    keyspace: Arc<Keyspace>,
+    broker: Arc<Broker>,
+    /// Whether the state has been up to date since the start.
+    is_loaded: Arc<AtomicBool>,
+}
+
+impl ReplicaBackend {
+    /// A backend for the replica of `handle`.
+    #[must_use]
+    pub fn new(
+        handle: Handle,
+        on_follower: OnFollower,
+        members: Vec<(NodeId, String)>,
+        keyspace: Arc<Keyspace>,
+        broker: Arc<Broker>,
+    ) -> Self {
+        let is_loaded = Arc::default();
+        Self { handle, on_follower, members: members.into(), keyspace, broker, is_loaded }
+    }
+
+    /// Rejects commands while this replica applies its log after a restart. Their replies would
+    /// wait for that, up to the timeout.
+    async fn check_loaded(&self) -> Result<(), SubmitError> {
+        for _ in 0..STATUS_POLLS_MAX {
+            if self.is_loaded.load(Ordering::Relaxed) {
+                break;
+            }
+            let status = self.handle.status();
+            if status.applied_slot.0 + LATE_SLOTS < status.commit_slot.0 {
+                return Err(SubmitError::Loading);
+            }
+            // Without a cluster, the replica has not read its log yet, or it is a new one.
+            match status.cluster {
+                Some(_) => self.is_loaded.store(true, Ordering::Relaxed),
+                None => tokio::time::sleep(STATUS_INTERVAL).await,
+            }
+        }
+        Ok(())
+    }
+
+    /// Rejects a command at a follower in `Redirect` mode.
+    fn check_leader(&self) -> Result<(), SubmitError> {
+        if self.on_follower == OnFollower::Forward {
+            return Ok(());
+        }
+        let status = self.handle.status();
+        if status.role == RoleName::Leader {
+            return Ok(());
+        }
+        let Some(leader) = status.leader else { return Err(SubmitError::NoLeader) };
+
+        // The replicated configuration is newer than the configuration file.
+        let current = status.configuration.as_ref().and_then(|members| members.address(leader));
+        let current = current.map(|at| at.client.clone()).filter(|address| !address.is_empty());
+        let initial = || self.members.iter().find(|(node, _)| *node == leader);
+        let address = current.or_else(|| initial().map(|(_, address)| address.clone()));
+        Err(SubmitError::NotLeader { leader: address })
+    }
+
+    async fn outcome(pending: Pending) -> Result<Bytes, SubmitError> {
+        pending.await.map_err(|failure| match failure {
+            Failure::Unknown(reason) => SubmitError::Unknown(reason.to_string()),
+            Failure::Rejected(Reason::Busy) => SubmitError::Busy,
+            Failure::Rejected(Reason::NoLeader) => SubmitError::NoLeader,
+            Failure::Rejected(Reason::Stopped) => SubmitError::ShuttingDown,
+            Failure::Rejected(Reason::TooLarge { length, limit }) => {
+                SubmitError::TooLarge { bytes: length, limit }
+            }
+            Failure::Rejected(reason) => SubmitError::Rejected(reason.to_string()),
+        })
+    }
+}
+
+/// The error code of a rejected membership change.
+fn rejection_code(reason: &Reason) -> &'static str {
+    match reason {
+        Reason::Members(ReconfigurationError::Unchanged) => code::UNCHANGED,
+        Reason::Members(error) if error.is_temporary() => code::TRY_AGAIN,
+        _ => code::REJECTED,
+    }
+}
+
+impl Backend for ReplicaBackend {
+    async fn write(&self, count: usize, commands: Commands) -> Result<Bytes, SubmitError> {
+        self.check_loaded().await?;
+        self.check_leader()?;
+        Self::outcome(self.handle.propose_items(count as u32, commands)).await
+    }
+
+    async fn read(
+        &self,
+        count: usize,
+        queries: Bytes,
+        freshness: Freshness,
+    ) -> Result<Bytes, SubmitError> {
+        let consistency = match freshness {
+            Freshness::Stale => Consistency::Stale,
+            Freshness::AtLeast(slot) => Consistency::AtLeast(Slot(slot)),
+            Freshness::Linearizable => {
+                self.check_loaded().await?;
+                self.check_leader()?;
+                Consistency::Linearizable
+            }
+        };
+        Self::outcome(self.handle.query_items(count as u32, queries, consistency)).await
+    }
+
+    fn cluster_protocol(&self) -> ClusterProtocol {
+        let status = self.handle.status();
+        let peers = status.peers.iter().map(|peer| (peer.node, peer.supported_protocol));
+        let replicas = std::iter::once((status.node, status.supported_protocol)).chain(peers);
+
+        // A removed member can still be connected. Its version does not matter.
+        let is_member = |node: NodeId| {
+            let configuration = status.configuration.as_ref();
+            configuration.is_none_or(|known| known.members().any(|member| member.node == node))
+        };
+        let members = replicas.filter(|(node, _)| is_member(*node));
+        let mut supported: Vec<(u16, u16)> =
+            members.map(|(node, newest)| (node.0, newest)).collect();
+        supported.sort_unstable();
+
+        ClusterProtocol { active: status.protocol, supported }
+    }
+
+    fn broker(&self) -> &Arc<Broker> {
+        &self.broker
+    }
+
+    fn applied_slot(&self) -> u64 {
+        self.handle.applied_slot().0
+    }
+
+    fn transfer(&self, to: Option<u16>) -> Result<(), String> {
+        let status = self.handle.status();
+        if status.role != RoleName::Leader {
+            return Err(match status.leader {
+                Some(leader) => format!("not the leader: send this to replica {leader}"),
+                None => "there is no leader".into(),
+            });
+        }
+        // The transfer continues without this connection. The status shows its outcome.
+        drop(self.handle.transfer(to.map(NodeId)));
+        Ok(())
+    }
+
+    fn begin_checkpoint(&self) -> Result<(), String> {
+        // A connection does not wait for a disk. The status shows the outcome.
+        drop(self.handle.checkpoint());
+        Ok(())
+    }
+
+    fn begin_rebuild(&self) -> Result<(), String> {
+        if !self.handle.status().diverged {
+            return Err(Reason::NotDiverged.to_string());
+        }
+        drop(self.handle.rebuild());
+        Ok(())
+    }
+
+    fn backup(&self) -> Result<mpsc::Receiver<Bytes>, String> {
+        // One piece is sent while the next one is read.
+        let (pieces, reply) = mpsc::channel(1);
+        tokio::spawn(crate::admin::backup::send(self.handle.clone(), pieces));
+        Ok(reply)
+    }
+
+    fn time_ms(&self) -> u64 {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        (now.as_millis() as u64).saturating_add_signed(-self.handle.status().clock_skew_ms)
+    }
+
+    fn status_json(&self) -> String {
+        serde_json::to_string(&self.handle.status())
+            .unwrap_or_else(|error| format!("{{\"error\":\"{error}\"}}"))
+    }
+
+    fn change_members(&self, what: &str) -> Result<u64, String> {
+        let change = crate::admin::members::request::parse(what)
+            .map_err(|error| format!("{} {error}", code::ERROR))?;
+        let pending = self.handle.change_members(change);
+
+        // `Pending::wait` has no timeout, and this thread belongs to the runtime.
+        let (sender, receiver) = std::sync::mpsc::channel();
+        std::thread::spawn(move || sender.send(pending.wait()));
+        let failure = match receiver.recv_timeout(CHANGE_TIMEOUT) {
+            Ok(Ok(slot)) => {
+                return Ok(slot.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes)));
+            }
+            Ok(Err(failure)) => failure,
+            Err(_) => return Err(format!("{} the replica did not reply in time", code::UNKNOWN)),
+        };
+
+        let (code, reason) = match failure {
+            Failure::Rejected(reason) => (rejection_code(&reason), reason),
+            Failure::Unknown(reason) => (code::UNKNOWN, reason),
+        };
+        Err(format!("{code} {reason}"))
+    }
+
+    fn info(&self) -> String {
+        let status = self.handle.status();
+        let mut info = String::new();
+        let role = if status.role == RoleName::Leader { "master" } else { "slave" };
+        let connected = status.peers.iter().filter(|peer| peer.link.data_up).count();
+        let leader = status.leader.map_or(String::from("none"), |node| node.to_string());
+        // Writing to a string cannot fail.
+        let _ = write!(
+            info,
+            "# Replication\r\nrole:{role}\r\nconnected_slaves:{connected}\r\n\
+             quorate_node:{}\r\nquorate_role:{}\r\nquorate_leader:{leader}\r\nquorate_ballot:{}\r\n\
+             quorate_commit_slot:{}\r\nquorate_applied_slot:{}\r\n\r\n\
+             # Persistence\r\nloading:{}\r\nrdb_bgsave_in_progress:{}\r\n\
+             aof_rewrite_in_progress:0\r\naof_enabled:1\r\nquorate_medium:{}\r\n\
+             quorate_durability:{}\r\n\r\n# Keyspace\r\n",
+            status.node,
+            status.role,
+            status.ballot,
+            status.commit_slot,
+            status.applied_slot,
+            u8::from(status.checkpoints.restoring),
+            u8::from(status.checkpoints.taking_bytes.is_some()),
+            status.medium,
+            status.durability,
+        );
+
+        // As in Redis, an empty database has no line.
+        let keys = self.keyspace.keys.load(Ordering::Relaxed);
+        let expiring = self.keyspace.expiring.load(Ordering::Relaxed);
+        if keys > 0 {
+            let _ = write!(info, "db0:keys={keys},expires={expiring},avg_ttl=0\r\n");
+        }
+        info
+    }
+
+    fn memory(&self) -> Memory {
+        self.keyspace.memory()
+    }
+
+    fn acknowledged_replicas(&self) -> u32 {
+        let known = self.handle.status().configuration;
+        // With witnesses, this many voters have persisted a write (rule W1), the leader included.
+        let copies = known.as_ref().map_or(0, |known| known.min_data_copies);
+        if copies > 0 {
+            return u32::from(copies) - 1;
+        }
+        let voters = known.map_or(self.members.len(), |known| known.electors().count());
+        (voters / 2) as u32
+    }
+}

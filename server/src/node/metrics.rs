@@ -1,0 +1,119 @@
+//! The metrics of a server, for Prometheus.
+
+use crate::node::machine::Keyspace;
+use quorate::Handle;
+use quorate::metrics::{Kind, Page};
+use quorate_resp::Statistics;
+use quorate_resp::process_usage::ProcessUsage;
+use rustix::fs::statvfs;
+use rustix::process::{Resource, getrlimit};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// The parts of a server that have metrics.
+#[derive(Clone, Debug)]
+pub struct Monitored {
+    /// The replica.
+    pub replica: Handle,
+    /// Size of the store.
+    pub keyspace: Arc<Keyspace>,
+    /// Counters of the front end.
+    pub statistics: Arc<Statistics>,
+    /// Data directory of the replica.
+    pub directory: PathBuf,
+}
+
+/// All metrics of a server. `docs/metrics.md` lists them.
+#[must_use]
+pub fn text(server: &Monitored) -> String {
+    let mut page = Page::new(&server.replica.status());
+    store(&mut page, &server.keyspace);
+    clients(&mut page, &server.statistics);
+    disk(&mut page, &server.directory);
+    process(&mut page);
+    page.into_text()
+}
+
+fn store(page: &mut Page, keyspace: &Keyspace) {
+    let memory = keyspace.memory();
+    page.gauges([
+        ("quorate_store_keys", "Keys.", keyspace.keys.load(Ordering::Relaxed) as f64),
+        (
+            "quorate_store_bytes",
+            "Size of the keys and values, as maxmemory counts it.",
+            memory.used as f64,
+        ),
+        ("quorate_store_max_bytes", "The limit maxmemory; 0: none.", memory.max as f64),
+    ]);
+}
+
+fn clients(page: &mut Page, statistics: &Statistics) {
+    let load = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+    page.gauges([(
+        "quorate_client_connections",
+        "Open client connections.",
+        load(&statistics.connected) as f64,
+    )]);
+    page.counters([
+        (
+            "quorate_client_connections_accepted_total",
+            "Accepted client connections.",
+            load(&statistics.accepted),
+        ),
+        (
+            "quorate_client_connections_rejected_total",
+            "Client connections rejected at the limit.",
+            load(&statistics.rejected),
+        ),
+        (
+            "quorate_client_commands_total",
+            "Commands received from clients.",
+            load(&statistics.commands),
+        ),
+        ("quorate_client_errors_total", "Error replies to clients.", load(&statistics.errors)),
+        ("quorate_client_logins_failed_total", "Failed logins.", load(&statistics.denied)),
+    ]);
+}
+
+/// The file system with the data. Omitted if it cannot be read.
+fn disk(page: &mut Page, directory: &Path) {
+    let Ok(disk) = statvfs(directory) else { return };
+    let bytes = |blocks: u64| (blocks * disk.f_frsize) as f64;
+    page.gauges([
+        (
+            "quorate_disk_available_bytes",
+            "Free space for the data directory.",
+            bytes(disk.f_bavail),
+        ),
+        (
+            "quorate_disk_size_bytes",
+            "Size of the file system with the data directory.",
+            bytes(disk.f_blocks),
+        ),
+    ]);
+}
+
+/// The metrics that every exporter of Prometheus has, under their usual names. Omitted without
+/// `/proc`.
+fn process(page: &mut Page) {
+    let Ok(usage) = ProcessUsage::now() else { return };
+    let files_max = getrlimit(Resource::Nofile).current.map_or(f64::INFINITY, |max| max as f64);
+    let cpu_seconds = usage.user_seconds + usage.system_seconds;
+    page.family(
+        Kind::Counter,
+        "process_cpu_seconds_total",
+        "User and system processor time.",
+        [(String::new(), cpu_seconds)],
+    );
+    page.gauges([
+        ("process_resident_memory_bytes", "Resident memory.", usage.resident_bytes as f64),
+        ("process_open_fds", "Open file descriptors.", usage.open_files as f64),
+        ("process_max_fds", "Limit of open file descriptors.", files_max),
+        (
+            "process_start_time_seconds",
+            "Start of the process, since 1970.",
+            usage.started_at_seconds,
+        ),
+    ]);
+}

@@ -1,0 +1,8 @@
+//! `quorate serve`: one replica, with the store as its state machine and Redis clients in front.
+
+pub mod backend;
+pub mod http;
+pub mod machine;
+pub mod memory;
+pub mod metrics;
+pub mod serve;

@@ -1,0 +1,450 @@
+//! `quorate serve`: runs one replica with its Redis front end.
+
+use crate::config::{ClientConfig, Config, RdmaConfig, ReplicaConfig, TransportKind};
+use crate::node::backend::{OnFollower, ReplicaBackend};
+use crate::node::http;
+use crate::node::machine::{Keyspace, KvMachine};
+use crate::node::memory::default_limit;
+use crate::node::metrics::Monitored;
+use anyhow::{Context, Result, bail};
+use quorate::connections::descriptors_for_clients;
+use quorate::{Builder, BytesMut, Handle, Nanos, NodeId, Replica, random};
+use quorate_resp::pubsub::{self, Broker, Publisher};
+use quorate_resp::tls::{CertificateFiles, Certificates};
+use quorate_resp::users::Users;
+use quorate_resp::{self as resp, EventLoop};
+use quorate_store::{Command, Limits};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use sd_notify::NotifyState;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpSocket};
+use tokio::signal::unix::{SignalKind, signal};
+
+/// Maximum number of front-end threads if the configuration does not set it.
+const THREADS_MAX: usize = 4;
+/// Length of the accept queue. When it is full the kernel drops a client's first packet, and the
+/// client retries after a second. The kernel's own limit (`somaxconn`) is 4096 by default.
+const BACKLOG: u32 = 4096;
+/// Minimum length of the secret of a cluster.
+const SECRET_BYTES_MIN: usize = 16;
+/// Pause between two attempts to set the parameters of a new store.
+const INITIALIZE_PAUSE: Duration = Duration::from_millis(100);
+
+/// Runs a replica until a signal, the end of standard input or a defect stops it.
+///
+/// # Errors
+/// What prevented the start, and what to do.
+pub fn serve(config: &Config, stop_with_stdin: bool) -> Result<()> {
+    raise_descriptor_limit();
+    let threads = match config.client.threads {
+        0 => default_threads(),
+        threads => threads,
+    };
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(threads)
+        .thread_name("quorate-client")
+        .enable_all()
+        .build()
+        .context("cannot start the threads of the front end")?;
+    let ran = runtime.block_on(run(config, stop_with_stdin));
+    // A thread may still read from standard input.
+    runtime.shutdown_background();
+    ran
+}
+
+/// One core is for the replica's thread: a second idle thread for clients is woken in vain.
+fn default_threads() -> usize {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    (cores - 1).clamp(1, THREADS_MAX)
+}
+
+/// Raises the soft limit of open files to the hard limit. The usual soft limit of 1024 is less than
+/// `connections_max`, and clients would take the descriptors that the log needs.
+fn raise_descriptor_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
+    if let Err(error) = setrlimit(Resource::Nofile, raised) {
+        tracing::warn!(%error, "cannot raise the limit of open files");
+    }
+}
+
+async fn run(config: &Config, stop_with_stdin: bool) -> Result<()> {
+    let stop = stop_request(stop_with_stdin)?;
+    let is_starting = Arc::new(AtomicBool::new(true));
+    let interrupts = Arc::clone(&is_starting);
+    let stop = tokio::spawn(async move {
+        stop.await;
+        // Opening a log takes long and blocks its thread. There is nothing to finish yet.
+        if interrupts.load(Ordering::Acquire) {
+            std::process::exit(0);
+        }
+    });
+    let event_loop = EventLoop::new(tokio::runtime::Handle::current())?;
+    let settings = Arc::new(front_end_settings(config, &event_loop)?);
+    let (publisher, dispatcher) = pubsub::new();
+    let broker = publisher.broker();
+    tokio::spawn(dispatcher.run());
+    let statistics = Arc::<resp::Statistics>::default();
+    let (listener, replica, keyspace) = start(config, publisher, event_loop, &statistics).await?;
+    is_starting.store(false, Ordering::Release);
+
+    let handle = replica.handle();
+    if !config.replica.witness {
+        let memory_max = config.limits.memory_max.unwrap_or_else(|| default_limit(1));
+        tokio::spawn(initialize_store(handle.clone(), Arc::clone(&keyspace), memory_max));
+    }
+    let backend = backend(config, handle.clone(), keyspace, broker);
+    let stop = async {
+        tokio::select! {
+            _ = stop => {}
+            () = handle.stopped() => tracing::error!("the replica's thread ended"),
+        }
+        notify_supervisor(NotifyState::Stopping);
+    };
+    notify_supervisor(NotifyState::Ready);
+    resp::serve(listener, backend, settings, statistics, stop).await;
+
+    tracing::info!("stopping");
+    finish(replica).await
+}
+
+/// Reports a new state to systemd, if it started this process.
+fn notify_supervisor(state: NotifyState<'_>) {
+    if let Err(error) = sd_notify::notify(&[state]) {
+        tracing::warn!(%error, "cannot notify systemd");
+    }
+}
+
+/// Opens the ports, then the log, and starts the replica.
+async fn start(
+    config: &Config,
+    publisher: Publisher,
+    event_loop: Arc<EventLoop>,
+    statistics: &Arc<resp::Statistics>,
+) -> Result<(TcpListener, Replica, Arc<Keyspace>)> {
+    let Some(own) = config.member(config.replica.node) else {
+        bail!("replica {} is not among the members", config.replica.node);
+    };
+
+    // The ports come first: a replica that cannot serve clients must not join its cluster.
+    let address = config.client.listen.as_ref().unwrap_or(&own.client);
+    let listener = listen(address).with_context(|| {
+        format!(
+            "cannot listen for clients on {address}: choose another client address or port, or \
+             stop what uses it"
+        )
+    })?;
+    let started = http::Started::default();
+    if let Some(address) = &config.metrics.listen {
+        tokio::spawn(http::serve(http::listen(address).await?, Arc::clone(&started)));
+    }
+
+    // Only reads under a lease use the store on other threads than the replica's.
+    let has_leases = config.node_options().consensus.lease > Nanos(0);
+    let machine = if has_leases { KvMachine::shared } else { KvMachine::new };
+    let machine = machine(Limits::default()).with_publisher(publisher);
+    let keyspace = machine.keyspace();
+    let replica = start_replica(config, machine, event_loop)?;
+    let handle = replica.handle();
+    started.get_or_init(|| Monitored {
+        replica: handle.clone(),
+        keyspace: Arc::clone(&keyspace),
+        statistics: Arc::clone(statistics),
+        directory: config.replica.directory.clone(),
+    });
+    let status = handle.status();
+    tracing::info!(
+        node = config.replica.node,
+        clients = %listener.local_addr()?,
+        peers = %own.peer,
+        medium = %status.medium,
+        "serving; an acknowledged write survives: {}",
+        status.durability
+    );
+    if status.durability == quorate::Durability::Volatile {
+        tracing::warn!("durability is `memory`: all data is lost when this process ends");
+    }
+    Ok((listener, replica, keyspace))
+}
+
+fn backend(
+    config: &Config,
+    handle: Handle,
+    keyspace: Arc<Keyspace>,
+    broker: Arc<Broker>,
+) -> ReplicaBackend {
+    let on_follower = match config.client.on_follower.as_str() {
+        "redirect" => OnFollower::Redirect,
+        _ => OnFollower::Forward,
+    };
+    let members = config.members.iter();
+    let members = members.map(|member| (NodeId(member.node), member.client.clone())).collect();
+    ReplicaBackend::new(handle, on_follower, members, keyspace, broker)
+}
+
+/// Sets the parameters of the store in a new cluster. Each replica proposes its own; the first ones
+/// count.
+async fn initialize_store(handle: Handle, keyspace: Arc<Keyspace>, memory_max: u64) {
+    let mut command = BytesMut::new();
+    Command::Initialize { hash_key: [random(), random()], memory_max }.encode(&mut command);
+
+    while !keyspace.initialized.load(Ordering::Relaxed) && !handle.is_stopped() {
+        // Without a quorum this fails.
+        if handle.propose(&command).await.is_err() {
+            tokio::time::sleep(INITIALIZE_PAUSE).await;
+        }
+    }
+}
+
+/// Stops the replica.
+///
+/// # Errors
+/// When its thread had already ended, which only a panic causes.
+async fn finish(replica: Replica) -> Result<()> {
+    let failed = replica.handle().is_stopped();
+    // Joining blocks, so it happens outside of the runtime's threads.
+    tokio::task::spawn_blocking(move || replica.stop()).await.context("the replica panicked")?;
+    if failed {
+        bail!("the replica's thread panicked; the log has the reason. Restart the replica");
+    }
+    Ok(())
+}
+
+/// Listens on the first usable IP address of `address`.
+fn listen(address: &str) -> io::Result<TcpListener> {
+    let mut failure = io::Error::other("the name has no address");
+    for address in quorate::listen_addresses(address)? {
+        let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+        // A restarted replica reuses the port at once.
+        socket.set_reuseaddr(true)?;
+        match socket.bind(address).and_then(|()| socket.listen(BACKLOG)) {
+            Ok(listener) => return Ok(listener),
+            Err(error) => failure = error,
+        }
+    }
+    Err(failure)
+}
+
+/// A replica with the network of the configuration.
+pub fn network(config: &Config) -> Builder {
+    let builder = Replica::builder(config.replica.node);
+    let mut builder = replicate_over(builder, config.replica.transport, &config.rdma);
+    for member in &config.members {
+        builder = builder.member(member.node, &member.peer);
+    }
+    if let Some(listen) = &config.replica.listen_peer {
+        builder = builder.listen(listen);
+    }
+    builder
+}
+
+/// Selects the transport between replicas, which [`crate::config::check_transport`] has accepted.
+pub(crate) fn replicate_over(
+    builder: Builder,
+    transport: TransportKind,
+    _rdma: &RdmaConfig,
+) -> Builder {
+    match transport {
+        #[cfg(feature = "rdma")]
+        TransportKind::Rdma => builder.rdma_with(_rdma.adapter_options()),
+        #[cfg(feature = "shm")]
+        TransportKind::Shm => builder.shared_memory(shared_memory_file()),
+        _ => builder,
+    }
+}
+
+/// The file that all replicas of this user share. Its name has the PID namespace, since processes
+/// of another one, such as a container, cannot be reached. It has the format, since the file
+/// outlasts an upgrade; replicas with different files use TCP.
+#[cfg(feature = "shm")]
+fn shared_memory_file() -> PathBuf {
+    use std::os::unix::fs::MetadataExt;
+    let user = rustix::process::getuid().as_raw();
+    let namespace = std::fs::metadata("/proc/self/ns/pid").map_or(0, |file| file.ino());
+    format!("/dev/shm/quorate-{user}-{namespace}-{}", quorate::SHARED_MEMORY_FORMAT).into()
+}
+
+fn start_replica(
+    config: &Config,
+    machine: KvMachine,
+    event_loop: Arc<EventLoop>,
+) -> Result<Replica> {
+    let mut builder = network(config)
+        .front_end(event_loop)
+        .medium(config.medium())
+        .directory(&config.replica.directory)
+        .segment_bytes(config.replica.segment_bytes)
+        .options(config.node_options());
+    if let Some(file) = &config.replica.secret_file {
+        builder = builder.secret(read_secret(file)?);
+    }
+    let ReplicaConfig { tls_certificate, tls_key, tls_ca, .. } = &config.replica;
+    if let Some(certificates) =
+        certificates(certificate_files("replica", tls_certificate, tls_key, tls_ca))?
+    {
+        builder = builder.tls(certificates.between_replicas());
+    }
+    Ok(builder.start(machine)?)
+}
+
+/// Checks the files that a configuration names, without starting a replica.
+///
+/// # Errors
+/// The first unusable file, and what to do.
+pub fn check_files(config: &Config) -> Result<()> {
+    if let Some(file) = &config.client.users {
+        Users::open(file).map_err(anyhow::Error::msg)?;
+    }
+    if let Some(file) = &config.replica.secret_file {
+        read_secret(file)?;
+    }
+    let (replica, client) = (&config.replica, &config.client);
+    let replica = ("replica", &replica.tls_certificate, &replica.tls_key, &replica.tls_ca);
+    let client = ("client", &client.tls_certificate, &client.tls_key, &client.tls_ca);
+    for (section, certificate, key, ca) in [replica, client] {
+        if let Some(files) = certificate_files(section, certificate, key, ca) {
+            files.check().map_err(anyhow::Error::msg)?;
+        }
+    }
+    Ok(())
+}
+
+/// The files that a section of the configuration names, if it enables TLS.
+fn certificate_files(
+    section: &'static str,
+    certificate: &Option<PathBuf>,
+    key: &Option<PathBuf>,
+    ca: &Option<PathBuf>,
+) -> Option<CertificateFiles> {
+    let (certificate, key) = (certificate.clone()?, key.clone()?);
+    Some(CertificateFiles { section, certificate, key, ca: ca.clone() })
+}
+
+fn certificates(files: Option<CertificateFiles>) -> Result<Option<Certificates>> {
+    files.map(Certificates::open).transpose().map_err(anyhow::Error::msg)
+}
+
+/// Reads the secret of the cluster, without the line end.
+fn read_secret(file: &Path) -> Result<Vec<u8>> {
+    let text = std::fs::read(file).with_context(|| {
+        format!(
+            "cannot read the secret of the cluster in {}: copy it from another replica, or \
+                 create it with `openssl rand -hex 32`",
+            file.display()
+        )
+    })?;
+    let secret = text.trim_ascii_end();
+    if secret.len() < SECRET_BYTES_MIN {
+        bail!("the secret in {} is shorter than {SECRET_BYTES_MIN} bytes", file.display());
+    }
+    Ok(secret.to_vec())
+}
+
+/// The configured number of connections, or as many as there are descriptors for clients.
+fn connections_max(configured: usize, descriptors: u64) -> usize {
+    let possible = usize::try_from(descriptors).unwrap_or(usize::MAX);
+    if configured > possible {
+        tracing::warn!(
+            "client.connections_max is reduced from {configured} to {possible}: raise the hard \
+             limit of open files (LimitNOFILE in the systemd unit)"
+        );
+    }
+    configured.min(possible)
+}
+
+fn front_end_settings(config: &Config, event_loop: &Arc<EventLoop>) -> Result<resp::Settings> {
+    let users = match &config.client.users {
+        Some(file) => Arc::new(Users::open(file).map_err(anyhow::Error::msg)?),
+        None => Arc::default(),
+    };
+    let ClientConfig { tls_certificate, tls_key, tls_ca, tls_only, .. } = &config.client;
+    let tls = certificates(certificate_files("client", tls_certificate, tls_key, tls_ca))?
+        .map(|certificates| resp::Tls { certificates, is_required: *tls_only });
+    let value_bytes = config.client.value_bytes_max;
+    let options = config.node_options();
+    let command_bytes = options.command_bytes_max;
+    let idle_timeout = Duration::from_secs(config.client.idle_timeout_s);
+    Ok(resp::Settings {
+        max_clients: connections_max(config.client.connections_max, descriptors_for_clients()),
+        max_bulk_bytes: value_bytes,
+        max_request_bytes: value_bytes * 2,
+        max_command_bytes: command_bytes - (64 << 10),
+        max_batch_bytes: options.batch_bytes_max.min(command_bytes / 2),
+        idle_timeout: Some(idle_timeout).filter(|timeout| !timeout.is_zero()),
+        users,
+        allows_scripts: config.client.scripts,
+        tls,
+        event_loop: Some(Arc::clone(event_loop)),
+        ..resp::Settings::default()
+    })
+}
+
+/// Waits for `SIGTERM`, `SIGINT` or the end of the parent process. The signals are handled from the
+/// call on: the first process of a container ignores them before.
+fn stop_request(stop_with_stdin: bool) -> io::Result<impl Future<Output = ()>> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    // Log rotation sends it. It would end the process, and there is nothing to open again.
+    let _ignored = signal(SignalKind::hangup())?;
+    let orphaned = async move {
+        if !stop_with_stdin {
+            return std::future::pending().await;
+        }
+        let mut stdin = tokio::io::stdin();
+        let mut bytes = [0; 64];
+        loop {
+            match tokio::io::AsyncReadExt::read(&mut stdin, &mut bytes).await {
+                Ok(0) => return,
+                Ok(_) => {}
+                // The runtime ends after a failed start, whose error is still to be reported.
+                Err(_) => std::future::pending().await,
+            }
+        }
+    };
+    Ok(async move {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+            () = orphaned => {}
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quorate::{BytesMut, Context, MediumKind, StateMachine};
+
+    struct Nothing;
+
+    impl StateMachine for Nothing {
+        fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+        fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+    }
+
+    fn start(is_eligible: fn() -> bool) -> Replica {
+        let builder = Replica::builder(1).member(1, "127.0.0.1:0").medium(MediumKind::Memory);
+        builder.leader_eligible(is_eligible).start(Nothing).expect("a replica without peers")
+    }
+
+    #[test]
+    fn connections_are_reduced_to_the_available_descriptors() {
+        assert_eq!(connections_max(10_000, 896), 896);
+        assert_eq!(connections_max(100, 896), 100);
+        assert_eq!(connections_max(100, u64::MAX), 100);
+    }
+
+    #[tokio::test]
+    async fn serve_fails_when_the_thread_of_its_replica_panicked() {
+        finish(start(|| true)).await.expect("a replica that runs can be stopped");
+
+        let replica = start(|| panic!("a defect"));
+        replica.handle().stopped().await;
+        let error = finish(replica).await.expect_err("its thread is gone");
+        assert!(error.to_string().contains("panicked"), "{error}");
+    }
+}

@@ -1,0 +1,108 @@
+//! `quorate replay`: the state in a stopped replica's directory, as of a slot.
+
+use crate::cli::ReplayArgs;
+use crate::node::machine::KvMachine;
+use crate::offline::log_command::value_kind_name;
+use anyhow::{Context, Result};
+use quorate::{Replay, Slot};
+use quorate_resp::files;
+use quorate_store::{Limits, Store};
+use serde_json::{Map, Value, json};
+use std::io::{BufWriter, Write};
+use std::path::Path;
+use std::process::ExitCode;
+
+/// Runs the command.
+///
+/// # Errors
+/// When the directory is not a log or is in use, the slot cannot be reached, or writing fails.
+pub fn run(args: &ReplayArgs) -> Result<ExitCode> {
+    let machine = KvMachine::new(Limits::default());
+    let mut replay = Replay::open(&args.directory, machine, args.to.map(Slot))?;
+
+    let mut out = BufWriter::new(std::io::stdout().lock());
+    let mut write_error = None;
+    replay.run(&mut |step| {
+        if args.slots && write_error.is_none() {
+            let kind = value_kind_name(step.kind);
+            let (slot, commands, digest) = (step.slot.0, step.commands, step.digest);
+            write_error = writeln!(out, "{slot:>12} {digest:016x} {kind:<13} {commands}").err();
+        }
+    })?;
+
+    let written = write_error.map_or(Ok(()), Err).and_then(|()| {
+        write!(out, "{}", summary(&replay))?;
+        out.flush()
+    });
+    if let Err(error) = written
+        && error.kind() != std::io::ErrorKind::BrokenPipe
+    {
+        return Err(error).context("cannot write to standard output");
+    }
+
+    if let Some(path) = &args.export {
+        let exported = replay.machine().read(|store| export(store, path));
+        exported.with_context(|| format!("cannot write {}", path.display()))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn summary(replay: &Replay<KvMachine>) -> String {
+    let (digest, keys, expiring) =
+        replay.machine().read(|store| (store.digest(), store.len(), store.expiring_len()));
+    let from = match replay.from() {
+        Slot::ZERO => "the beginning of the log".to_owned(),
+        slot => format!("the checkpoint at slot {slot}"),
+    };
+    let (chosen, accepted) = (replay.chosen(), replay.accepted());
+    let above = match accepted > chosen {
+        true => {
+            format!("; slots {} to {accepted} are accepted, possibly not committed", chosen.next())
+        }
+        false => String::new(),
+    };
+
+    format!(
+        "replica {}, cluster {:016x}, from {from}\nslot {} of {chosen} committed{above}\n\
+         digest {:016x} (equals `digest` in the status of a replica at this slot)\nstate {:016x} \
+         (keys, values and expirations only), {} keys, {} of them expire, {} sessions, replicated \
+         time {} ms\n",
+        replay.node(),
+        replay.cluster(),
+        replay.applied(),
+        replay.digest(),
+        digest,
+        keys,
+        expiring,
+        replay.sessions(),
+        replay.time_ms(),
+    )
+}
+
+/// Writes one JSON object per line, sorted by key. The file gets its name when it is complete.
+fn export(store: &Store, path: &Path) -> std::io::Result<()> {
+    let mut out = BufWriter::new(files::create(path)?);
+    let mut entries: Vec<_> = store.entries().collect();
+    entries.sort_unstable_by_key(|(key, ..)| *key);
+
+    for (key, value, deadline_ms) in entries {
+        let mut object = Map::new();
+        put(&mut object, "key", key);
+        put(&mut object, "value", value);
+        if deadline_ms != 0 {
+            object.insert("deadline_ms".into(), json!(deadline_ms));
+        }
+        writeln!(out, "{}", Value::Object(object))?;
+    }
+
+    let file = out.into_inner().map_err(std::io::IntoInnerError::into_error)?;
+    files::finish(path, &file)
+}
+
+/// Inserts UTF-8 text under `name`, and other bytes in hexadecimal under `NAME_hex`.
+fn put(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => object.insert(name.into(), json!(text)),
+        Err(_) => object.insert(format!("{name}_hex"), json!(quorate_resp::hex::encode(bytes))),
+    };
+}

@@ -1,0 +1,150 @@
+//! The RDMA device of a transport. It can be lost while the transport runs, by a firmware update, a
+//! driver reload, a PCI error or the removal of a virtual function. It is then closed, and opened
+//! again when it is back.
+
+use crate::peer::{RETRY_MAX, RETRY_MIN};
+use crate::proof::{self, FenceProof};
+use crate::setup::tasks::{Task, Tasks};
+use crate::staging::Staging;
+use crate::{Adapter, AdapterOptions, StartError};
+use quorate_ffi::verbs::{Library, ProtectionDomain};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+#[derive(Debug)]
+pub(crate) struct Hardware {
+    library: Library,
+    options: AdapterOptions,
+    state: State,
+    /// Delay before the next attempt to open the lost device.
+    retry_after: Duration,
+    /// Why the last attempt failed.
+    last_error: String,
+    /// Whether the lost device failed requests with inline data.
+    inline_failed: bool,
+}
+
+/// An open device, and the memory that it sends from.
+#[derive(Debug)]
+pub(crate) struct Open {
+    pub(crate) adapter: Arc<Adapter>,
+    pub(crate) staging: Staging,
+}
+
+#[derive(Debug)]
+enum State {
+    Open(Open),
+    Lost { retry_at: Instant },
+    Opening(Task<Result<Open, StartError>>),
+}
+
+impl Open {
+    /// Opens the device, and proves its fence if this is required. If another device takes its
+    /// place meanwhile, this one reports that it was lost.
+    fn new(library: &Library, options: &AdapterOptions) -> Result<Self, StartError> {
+        let adapter = Adapter::open(library, options)?;
+        let staging = Staging::new(adapter.domain())?;
+        proof::prove(library, &adapter)?;
+        Ok(Self { adapter: Arc::new(adapter), staging })
+    }
+}
+
+impl Hardware {
+    pub(crate) fn open(library: &Library, options: &AdapterOptions) -> Result<Self, StartError> {
+        let open = Open::new(library, options)?;
+        // What returns after a reset can be another card, or have other firmware.
+        let fence_proof = match options.fence_proof {
+            FenceProof::NotRequired => FenceProof::NotRequired,
+            FenceProof::Required | FenceProof::StoredIn(_) => FenceProof::Required,
+        };
+        Ok(Self {
+            library: library.clone(),
+            // A device of another name would be in another network.
+            options: AdapterOptions { fence_proof, ..open.adapter.options().clone() },
+            state: State::Open(open),
+            retry_after: RETRY_MIN,
+            last_error: String::new(),
+            inline_failed: false,
+        })
+    }
+
+    /// The device, unless it was lost.
+    pub(crate) const fn get(&self) -> Option<&Open> {
+        match &self.state {
+            State::Open(open) => Some(open),
+            _ => None,
+        }
+    }
+
+    pub(crate) const fn get_mut(&mut self) -> Option<&mut Open> {
+        match &mut self.state {
+            State::Open(open) => Some(open),
+            _ => None,
+        }
+    }
+
+    /// Why there is no device.
+    pub(crate) fn reason_of_loss(&self) -> String {
+        let reason = "the RDMA device was lost and is not back yet";
+        match self.last_error.as_str() {
+            "" => reason.to_owned(),
+            error => format!("{reason}: {error}"),
+        }
+    }
+
+    pub(crate) fn domain(&self) -> Option<&ProtectionDomain> {
+        self.get().map(|open| open.adapter.domain())
+    }
+
+    /// Closes the lost device. The caller has released the objects on it.
+    pub(crate) fn close(&mut self, now: Instant) {
+        self.inline_failed = self.get().is_some_and(|open| open.adapter.avoid_inline_data());
+        self.retry_after = RETRY_MIN;
+        self.last_error.clear();
+        self.state = State::Lost { retry_at: now + self.retry_after };
+    }
+
+    /// Tries to open the lost device when this is due. Returns whether it is open again.
+    pub(crate) fn reopen(&mut self, tasks: &Tasks, now: Instant) -> bool {
+        let failure = match &self.state {
+            State::Lost { retry_at } if *retry_at <= now => {
+                let (library, options) = (self.library.clone(), self.options.clone());
+                match tasks.start(move || Open::new(&library, &options)) {
+                    Ok(task) => {
+                        self.state = State::Opening(task);
+                        return false;
+                    }
+                    Err(reason) => reason,
+                }
+            }
+            State::Opening(task) => match task.take() {
+                Some(Ok(open)) => {
+                    if self.inline_failed {
+                        open.adapter.avoid_inline_data();
+                    }
+                    self.state = State::Open(open);
+                    return true;
+                }
+                Some(Err(error)) => error.to_string(),
+                None => return false,
+            },
+            _ => return false,
+        };
+
+        if failure != self.last_error {
+            tracing::warn!(reason = failure, "the lost RDMA device is not back");
+            self.last_error = failure;
+        }
+        self.retry_after = (self.retry_after * 2).min(RETRY_MAX);
+        self.state = State::Lost { retry_at: now + self.retry_after };
+        false
+    }
+
+    /// Time of the next attempt to open the lost device.
+    pub(crate) const fn retry_at(&self) -> Option<Instant> {
+        match &self.state {
+            State::Lost { retry_at } => Some(*retry_at),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,9 @@
+//! From a device to a connection: its selection, the handshake over TCP, and the probes.
+
+pub(crate) mod adapter;
+pub(crate) mod channel_setup;
+pub(crate) mod handshake;
+pub(crate) mod hardware;
+pub(crate) mod negotiation;
+pub(crate) mod selection;
+pub(crate) mod tasks;
