@@ -11,7 +11,6 @@ use crate::maintenance::Maintenance;
 use crate::medium::{Area, Medium, open_medium};
 use crate::recovery::{self, Segment};
 use crate::segments::{SegmentAllocator, ZeroFill, segment_name};
-use crate::sync::flush::Flush;
 use crate::sync::group::{Failure, Group, Outcome, STAGED_BYTES_MAX};
 use crate::sync::pending::Retired;
 use crate::sync::pool::SyncPool;
@@ -28,8 +27,6 @@ use std::time::Instant;
 /// Without a sync thread only one flush in this number is timed: a flush takes less time than two
 /// clock reads.
 const FLUSHES_PER_SAMPLE: u64 = 16;
-/// Most staged bytes for [`Log::flush_in_place`].
-const IN_PLACE_BYTES_MAX: usize = 64 << 10;
 
 /// The durable log of one replica, for use by one thread. See the crate documentation.
 #[derive(Debug)]
@@ -266,28 +263,6 @@ impl Log {
                 self.advance()
             }
         }
-    }
-
-    /// As [`Log::flush`], but returns the work instead of waking the sync thread, if that is idle
-    /// and the staged records are at most 64 KiB in an existing segment.
-    ///
-    /// # Errors
-    /// As [`Log::flush`].
-    pub fn flush_in_place(&mut self) -> Result<Option<Flush>, LogError> {
-        self.check()?;
-        if let Writer::Grouped(grouped) = &mut self.writer
-            && grouped.thread.can_lend()
-            && grouped.staged.len() <= IN_PLACE_BYTES_MAX
-            && let [piece] = &grouped.staged.pieces[..]
-            && let Some(Segment { number, area: Some(area), .. }) = self.segments.back()
-            && piece.segment == *number
-        {
-            let (group, padding) = grouped.take_staged(self.geometry.alignment);
-            let flush = grouped.thread.lend(group, Arc::clone(area), Arc::clone(&self.allocator));
-            self.end_batch(padding);
-            return Ok(Some(flush));
-        }
-        self.flush().map(|()| None)
     }
 
     /// The last durable record. Never blocks. Starts the next sync if one was requested and the

@@ -24,46 +24,6 @@ fn batch(log: &mut Log, slots: std::ops::RangeInclusive<u64>) {
 }
 
 #[test]
-fn a_flush_in_place_is_durable_after_it_has_run_or_was_dropped() {
-    let medium = SimMedium::new(GROUPED);
-    let (mut log, _) = open(&medium).unwrap();
-    batch(&mut log, 1..=1);
-
-    // Later records wait for a flush that the caller holds.
-    let first = append(&mut log, 2, 1, 100).unwrap();
-    let flush = log.flush_in_place().unwrap().unwrap();
-    let second = append(&mut log, 3, 1, 100).unwrap();
-    assert!(log.flush_in_place().unwrap().is_none());
-    assert!(log.durable().unwrap() < first);
-    flush.run();
-    assert!(log.durable().unwrap() >= first);
-    log.wait_durable(second).unwrap();
-
-    let third = append(&mut log, 4, 1, 100).unwrap();
-    drop(log.flush_in_place().unwrap().unwrap());
-    log.wait_durable(third).unwrap();
-
-    append(&mut log, 5, 1, 100).unwrap();
-    log.flush_in_place().unwrap().unwrap().run();
-    let (_, recovered) = open(&medium.crashed(|| false)).unwrap();
-    assert_eq!(recovered.last_slot, Slot(5));
-}
-
-#[test]
-fn a_log_closes_after_its_flush_in_place() {
-    let (mut log, _) = open(&SimMedium::new(GROUPED)).unwrap();
-    append(&mut log, 1, 1, 100).unwrap();
-    let flush = log.flush_in_place().unwrap().unwrap();
-
-    let (closed, was_closed) = std::sync::mpsc::channel::<()>();
-    let closing = std::thread::spawn(move || drop((log, closed)));
-    let waited = was_closed.recv_timeout(std::time::Duration::from_millis(100));
-    assert_eq!(waited, Err(std::sync::mpsc::RecvTimeoutError::Timeout));
-    flush.run();
-    closing.join().unwrap();
-}
-
-#[test]
 fn a_flush_needs_one_persist_and_few_extra_bytes() {
     let medium = SimMedium::new(DIRECT);
     let (mut log, _) = open(&medium).unwrap();

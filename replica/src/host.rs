@@ -7,15 +7,14 @@
 use crate::client::handle::Handle;
 use crate::clock::Clock;
 use crate::node::{Node, Task, Turn};
-use crate::threads::driver::{Driver, Replicas};
-use crate::threads::runner::StopGuard;
+use crate::threads::{Driver, Hosted, Parking, Replicas};
 use crossbeam_queue::ArrayQueue;
 use quorate_consensus::{Nanos, NodeId};
 use quorate_transport::Wake;
 use quorate_transport::shards::{Multiplexer, SHARDS_MAX, ShardError, ShardId, ShardTransport};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::atomic::{AtomicBool, Ordering, fence};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -26,15 +25,14 @@ const PARK_MAX: Nanos = Nanos::from_millis(1_000);
 /// The shards that have work. Any thread may add one.
 struct Ready {
     queue: ArrayQueue<ShardId>,
-    parked: AtomicBool,
+    parking: Parking,
     multiplexer: Arc<dyn Wake>,
 }
 
 impl Wake for Ready {
-    /// Wakes the host's thread if it is blocked; see `Shared::wake` for the fence.
+    /// Wakes the host's thread if it is blocked.
     fn wake(&self) {
-        fence(Ordering::SeqCst);
-        if self.parked.load(Ordering::Relaxed) && self.parked.swap(false, Ordering::AcqRel) {
+        if self.parking.needs_wake() {
             self.multiplexer.wake();
         }
     }
@@ -60,9 +58,8 @@ impl Wake for ShardWaker {
 
 /// A running shard.
 struct Shard {
-    node: Box<Node>,
+    replica: Box<Hosted>,
     waker: Arc<ShardWaker>,
-    stop_guard: StopGuard,
     /// Time of the next turn.
     due: Nanos,
     /// Whether its turn has begun and not ended.
@@ -71,7 +68,7 @@ struct Shard {
 
 /// A request to the host's thread.
 enum Order {
-    Run(ShardId, Box<Node>, Arc<ShardWaker>),
+    Run(ShardId, Box<Hosted>, Arc<ShardWaker>),
     Stop(ShardId),
 }
 
@@ -87,8 +84,6 @@ struct Host {
     /// Whether the transport reports the writes of peers. Without that, every turn visits all
     /// shards.
     hints: bool,
-    /// Start of the monotonic clock.
-    start: Instant,
     now: Nanos,
     stopping: Arc<AtomicBool>,
 }
@@ -101,6 +96,8 @@ pub struct HostRunner {
     orders: Sender<Order>,
     wakers: Mutex<BTreeMap<ShardId, Arc<ShardWaker>>>,
     stopping: Arc<AtomicBool>,
+    /// Start of the monotonic clock.
+    start: Instant,
     driver: Driver,
 }
 
@@ -126,7 +123,7 @@ impl HostRunner {
         let ready = Arc::new(Ready {
             // A new shard may be in the queue twice for a moment.
             queue: ArrayQueue::new(2 * usize::from(SHARDS_MAX)),
-            parked: AtomicBool::new(false),
+            parking: Parking::default(),
             multiplexer: multiplexer.waker(),
         });
         let (orders, receiver) = channel();
@@ -141,12 +138,11 @@ impl HostRunner {
             shards: BTreeMap::new(),
             timers: BTreeSet::new(),
             turns: VecDeque::new(),
-            start,
             now: Nanos(0),
             stopping: Arc::clone(&stopping),
         };
         let driver = Driver::start("quorate-host", host, None, start, spin)?;
-        Ok(Self { multiplexer, ready, orders, wakers: Mutex::default(), stopping, driver })
+        Ok(Self { multiplexer, ready, orders, wakers: Mutex::default(), stopping, start, driver })
     }
 
     /// Creates the transport of a new shard, with the peers of the multiplexer.
@@ -187,17 +183,11 @@ impl HostRunner {
     /// does not run, and its requests fail.
     pub fn run(&self, id: ShardId, node: Node) -> Handle {
         let handle = node.handle();
-        node.drive_checkpoints();
-        let waker = self.wakers().get(&id).cloned();
-        let runs = waker.is_some_and(|waker| {
-            let order = Order::Run(id, Box::new(node), Arc::clone(&waker));
-            let sent = self.orders.send(order).is_ok();
+        // If the shard was not opened, or the host's thread has ended, the replica is dropped here.
+        let replica = Box::new(Hosted::new(node, self.start));
+        if let Some(waker) = self.wakers().get(&id) {
+            let _ = self.orders.send(Order::Run(id, replica, Arc::clone(waker)));
             waker.wake();
-            sent
-        });
-        if !runs {
-            // The shard was not opened, or the host's thread has ended.
-            drop(StopGuard(Arc::clone(&handle.shared)));
         }
         handle
     }
@@ -267,7 +257,7 @@ impl Replicas for Host {
 
     fn next_task(&mut self) -> Option<(ShardId, Task)> {
         while let Some(&(id, busy)) = self.turns.front() {
-            if let Some(task) = self.with_node(id, Node::next_task).flatten() {
+            if let Some(task) = self.with_node(id, Hosted::next_task).flatten() {
                 return Some((id, task));
             }
             self.turns.pop_front();
@@ -286,7 +276,9 @@ impl Replicas for Host {
             // The standby thread may have ended the turn in which the task began.
             shard.waker.wake();
         }
-        if let Some((_, busy)) = self.turns.front_mut().filter(|(first, _)| *first == id) {
+        if let Some((first, busy)) = self.turns.front_mut()
+            && *first == id
+        {
             *busy = true;
         }
     }
@@ -302,12 +294,11 @@ impl Replicas for Host {
     }
 
     fn park(&mut self, timeout: Duration, interrupted: &dyn Fn() -> bool) {
-        self.ready.parked.store(true, Ordering::Relaxed);
-        fence(Ordering::SeqCst);
+        self.ready.parking.announce();
         if self.ready.queue.is_empty() && !self.is_stopping() && !interrupted() {
             self.multiplexer.park(timeout);
         }
-        self.ready.parked.store(false, Ordering::Relaxed);
+        self.ready.parking.end();
     }
 
     fn waker(&self) -> Arc<dyn Wake> {
@@ -331,14 +322,12 @@ impl Host {
     fn process_orders(&mut self) {
         while let Ok(order) = self.orders.try_recv() {
             match order {
-                Order::Run(id, node, waker) => {
-                    let stop_guard = StopGuard(Arc::clone(node.shared()));
-                    node.shared().lease_reads.set_start(self.start);
+                Order::Run(id, replica, waker) => {
                     // A wake-up before the start found no shard: allow the next one.
                     waker.queued.store(false, Ordering::Release);
                     let due = Nanos(0);
                     self.timers.insert((due, id));
-                    self.shards.insert(id, Shard { node, waker, stop_guard, due, in_turn: false });
+                    self.shards.insert(id, Shard { replica, waker, due, in_turn: false });
                 }
                 Order::Stop(id) => self.stop_shard(id),
             }
@@ -349,7 +338,7 @@ impl Host {
     fn begin_shard(&mut self, id: ShardId, clock: Clock) {
         let Some(shard) = self.shards.get_mut(&id) else { return };
         shard.waker.queued.store(false, Ordering::Release);
-        shard.stop_guard.0.parked.store(false, Ordering::Relaxed);
+        shard.replica.end_park();
         if !std::mem::replace(&mut shard.in_turn, true)
             && let Some(busy) = self.with_node(id, |node| node.begin_turn(clock))
         {
@@ -358,10 +347,10 @@ impl Host {
     }
 
     /// Calls a replica. If it panics, only its shard ends.
-    fn with_node<R>(&mut self, id: ShardId, call: impl FnOnce(&mut Node) -> R) -> Option<R> {
+    fn with_node<R>(&mut self, id: ShardId, call: impl FnOnce(&mut Hosted) -> R) -> Option<R> {
         let shard = self.shards.get_mut(&id)?;
         // After a panic the node is dropped and not used again, so its state does not matter.
-        let returned = catch_unwind(AssertUnwindSafe(|| call(&mut shard.node))).ok();
+        let returned = catch_unwind(AssertUnwindSafe(|| call(&mut shard.replica))).ok();
         if returned.is_none() {
             self.drop_shard(id);
         }
@@ -373,7 +362,7 @@ impl Host {
         let turn = self.with_node(id, |node| node.end_turn(busy));
         let (Some(turn), Some(shard)) = (turn, self.shards.get_mut(&id)) else { return true };
         shard.in_turn = false;
-        if shard.stop_guard.0.stopping.load(Ordering::Acquire) {
+        if shard.replica.is_stopping() {
             self.stop_shard(id);
             return true;
         }
@@ -381,7 +370,7 @@ impl Host {
         self.timers.remove(&(shard.due, id));
         self.timers.insert((turn.next, id));
         shard.due = turn.next;
-        if turn.busy || !shard.stop_guard.0.announce_park() {
+        if turn.busy || !shard.replica.announce_park() {
             shard.waker.wake();
         }
         turn.busy
@@ -400,7 +389,7 @@ impl Host {
     fn stop_shard(&mut self, id: ShardId) {
         if let Some(mut shard) = self.shards.remove(&id) {
             self.timers.remove(&(shard.due, id));
-            shard.node.stop();
+            shard.replica.stop();
         }
     }
 }

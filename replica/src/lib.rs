@@ -25,7 +25,7 @@ mod options;
 mod role;
 mod state;
 mod status;
-mod threads;
+pub mod threads;
 
 pub use checkpoint::{CheckpointSteps, IMAGE_PIECE_BYTES};
 pub use client::commands::Commands;

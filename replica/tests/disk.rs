@@ -22,7 +22,7 @@ struct Disk {
 #[derive(Debug, Default)]
 struct Faults {
     is_full: AtomicBool,
-    /// Syncs on the replica's own thread do not return.
+    /// Syncs do not return.
     hangs: AtomicBool,
     has_hung: AtomicBool,
 }
@@ -90,8 +90,7 @@ impl Area for File {
     }
 
     fn persist(&self, offset: u64, bytes: u64) -> io::Result<()> {
-        let is_in_place = std::thread::current().name() == Some("quorate-1");
-        while is_in_place && self.faults.hangs.load(Ordering::Relaxed) {
+        while self.faults.hangs.load(Ordering::Relaxed) {
             self.faults.has_hung.store(true, Ordering::Relaxed);
             std::thread::park_timeout(Duration::from_millis(1));
         }
@@ -133,7 +132,7 @@ fn replicas_report_full_disks_until_there_is_space() {
 
 // Rule P9.
 #[test]
-fn leader_serves_while_an_fsync_on_its_own_thread_hangs() {
+fn leader_serves_while_its_fsync_hangs() {
     /// Ends the hang before the replicas stop, also after a panic.
     struct Repair(Arc<Faults>);
 
@@ -145,7 +144,10 @@ fn leader_serves_while_an_fsync_on_its_own_thread_hangs() {
 
     let (network, faults) = (MemoryNetwork::new(1), Arc::<Faults>::default());
     let start = |node: NodeId| {
-        let mut start = Start { medium: Disk::new(&faults), ..Start::at_random(node) };
+        let mut start = Start::at_random(node);
+        if node == NodeId(1) {
+            start.medium = Disk::new(&faults);
+        }
         start.options.leader_eligible = LeaderEligibility::new(move || node == NodeId(1));
         // A starved machine must not cause an election: the leader could not promise.
         start.options.consensus.election_timeout_min = Nanos::from_millis(1_000);
@@ -163,14 +165,13 @@ fn leader_serves_while_an_fsync_on_its_own_thread_hangs() {
 
     let repair = Repair(Arc::clone(&faults));
     faults.hangs.store(true, Ordering::Relaxed);
-    until("an fsync in place", || {
+    until("an fsync that hangs", || {
         write();
         faults.has_hung.load(Ordering::Relaxed)
     });
     (0..100).for_each(|_| write());
     leader.query(b"", Consistency::Linearizable).wait().unwrap();
 
-    // The main thread resumes, with the state machine that the other one has used.
     let flushes = leader.status().log.flushes;
     drop(repair);
     until("further fsyncs", || {

@@ -1,6 +1,5 @@
 //! The way of records to a medium that is slow to persist: groups, and the worker that syncs them.
 
-pub(crate) mod flush;
 pub(crate) mod group;
 pub(crate) mod mailbox;
 pub(crate) mod pending;

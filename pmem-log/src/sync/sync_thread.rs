@@ -2,7 +2,6 @@
 
 use crate::medium::Area;
 use crate::segments::SegmentAllocator;
-use crate::sync::flush::Flush;
 use crate::sync::group::{Failure, Group, Outcome};
 use crate::sync::mailbox::Mailbox;
 use crate::sync::pending::Retired;
@@ -99,23 +98,6 @@ impl SyncThread {
         self.notify_worker();
     }
 
-    /// Whether [`SyncThread::lend`] is possible now.
-    pub(crate) fn can_lend(&self) -> bool {
-        self.thread.is_some() && self.is_idle()
-    }
-
-    /// Submits a group of one piece in `area` to the caller instead of the worker.
-    pub(crate) fn lend(
-        &mut self,
-        group: Arc<Group>,
-        area: Arc<dyn Area>,
-        allocator: Arc<SegmentAllocator>,
-    ) -> Flush {
-        assert!(self.can_lend(), "one group at a time is in flight");
-        self.in_flight = Some(Arc::clone(&group));
-        Flush { group: Some(group), area, allocator, mailbox: Arc::clone(&self.mailbox) }
-    }
-
     fn notify_worker(&self) {
         match &self.pooled {
             Some(pooled) => pooled.wake(),
@@ -177,10 +159,6 @@ impl SyncThread {
 
     /// Ends the worker after the group in flight and all retirements.
     pub(crate) fn stop(&mut self) {
-        if self.thread.is_some() {
-            // The write of a `Flush` must not land in a log that has been opened again.
-            self.wait();
-        }
         self.mailbox.lock().stop = true;
         self.notify_worker();
 

@@ -8,10 +8,11 @@
 use crate::clock::{CLOCK_JUMP_NANOS, Clock};
 use crate::state::replies::{READ_BYTES_MAX, Replies};
 use crate::state::state_machine::{Context, REPLY_BYTES_MAX, StateReader};
+use crate::threads::lease::PublishedLease;
 use bytes::Bytes;
 use quorate_consensus::batch::take_item;
 use quorate_consensus::{Nanos, Slot};
-use std::sync::atomic::{AtomicI64, AtomicU64, Ordering, fence};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -20,10 +21,7 @@ pub(crate) struct LeaseReads {
     reader: Option<Arc<dyn StateReader>>,
     /// Start of the replica's monotonic clock; unset while no thread drives the replica.
     start: OnceLock<Instant>,
-    /// End of the lease, in nanoseconds of the replica's clock; 0 without a lease.
-    until: AtomicU64,
-    committed: AtomicU64,
-    applied: AtomicU64,
+    lease: PublishedLease,
     /// Newest applied time stamp in milliseconds.
     time_ms: AtomicU64,
     /// Replicated time minus the replica's clock, in nanoseconds.
@@ -51,9 +49,7 @@ impl LeaseReads {
         Self {
             reader,
             start: OnceLock::new(),
-            until: AtomicU64::new(0),
-            committed: AtomicU64::new(0),
-            applied: AtomicU64::new(0),
+            lease: PublishedLease::default(),
             time_ms: AtomicU64::new(0),
             time_offset: AtomicI64::new(0),
             clock_offset: AtomicI64::new(0),
@@ -71,31 +67,22 @@ impl LeaseReads {
         self.served.load(Ordering::Relaxed)
     }
 
-    /// Called by the replica's thread before anything leaves that shows the new state. The lease is
-    /// stored last: a client that sees it also sees the commit slot.
+    /// Called by the replica's thread before anything leaves that shows the new state.
     pub(crate) fn publish(&self, now: Published) {
         if self.reader.is_none() {
             return;
         }
-        let until = now.until.map_or(0, |until| until.0);
-        let changed = self.committed.load(Ordering::Relaxed) != now.committed.0
-            || self.until.load(Ordering::Relaxed) != until;
-
+        // The offsets first, so that a client that sees the lease compares its clock with them.
         self.clock_offset.store(now.clock_offset, Ordering::Release);
         self.time_offset.store(now.time_offset, Ordering::Relaxed);
-        self.committed.store(now.committed.0, Ordering::Release);
-        self.until.store(until, Ordering::Release);
-        if changed {
-            // Orders the stores before writes to a device, too.
-            fence(Ordering::SeqCst);
-        }
+        self.lease.publish(now.until, now.committed);
     }
 
     /// The state machine includes all slots up to `slot`.
     pub(crate) fn on_applied(&self, slot: Slot, time_ms: u64) {
         if self.reader.is_some() {
             self.time_ms.store(time_ms, Ordering::Relaxed);
-            self.applied.store(slot.0, Ordering::Release);
+            self.lease.on_applied(slot);
         }
     }
 
@@ -105,11 +92,6 @@ impl LeaseReads {
     }
 
     /// Runs `count` queries if the lease is valid. `None`: submit them to the replica's thread.
-    ///
-    /// The order of the steps makes this linearizable: first the end of the lease, then the clock,
-    /// last the commit slot. The clock shows that the lease was valid at the first step, so no
-    /// other replica had chosen a value by then, and everything acknowledged by then is at or below
-    /// the published commit slot. The state includes that slot.
     pub(crate) fn read(
         &self,
         clock: impl FnOnce() -> Option<Clock>,
@@ -117,28 +99,18 @@ impl LeaseReads {
         queries: &[u8],
     ) -> Option<Bytes> {
         let reader = self.reader.as_ref()?;
-        let until = self.until.load(Ordering::Acquire);
-        if until == 0 {
-            return None;
-        }
+        let mut now = Nanos(0);
+        let slot = self.lease.readable_slot(|until| {
+            let Some(clock) = clock() else { return false };
+            now = clock.now;
+            let published_offset = i128::from(self.clock_offset.load(Ordering::Acquire));
+            let clock_jumped = (clock.offset() - published_offset).abs() > CLOCK_JUMP_NANOS;
+            now < until && !clock_jumped
+        })?;
 
-        let clock = clock()?;
-        let published_offset = i128::from(self.clock_offset.load(Ordering::Acquire));
-        let clock_jumped = (clock.offset() - published_offset).abs() > CLOCK_JUMP_NANOS;
-        let expired = clock.now.0 >= until || clock_jumped;
-        if expired {
-            return None;
-        }
-
-        let committed = self.committed.load(Ordering::Acquire);
-        let applied = self.applied.load(Ordering::Acquire);
-        if applied < committed {
-            return None;
-        }
-
-        let time = self.time_offset.load(Ordering::Relaxed).saturating_add_unsigned(clock.now.0);
+        let time = self.time_offset.load(Ordering::Relaxed).saturating_add_unsigned(now.0);
         let time_ms = (time.max(0) as u64 / 1_000_000).max(self.time_ms.load(Ordering::Relaxed));
-        let context = Context { slot: Slot(applied), time_ms, reply_bytes_max: REPLY_BYTES_MAX };
+        let context = Context { slot, time_ms, reply_bytes_max: REPLY_BYTES_MAX };
         let mut rest = queries;
         let mut replies = Replies::with_capacity(256);
         while let Some(query) = take_item(&mut rest) {

@@ -7,15 +7,14 @@ use crate::client::pending::{CheckpointSender, GroupSender, ReplySender};
 use crate::client::session_proxy;
 use crate::options::NodeOptions;
 use crate::status::{SharedStatus, Status};
+use crate::threads::Parking;
 use bytes::Bytes;
 use crossbeam_queue::ArrayQueue;
 use quorate_consensus::batch::take_item;
 use quorate_consensus::{Ballot, Change, NodeId, RoleName, Slot};
 use quorate_transport::Wake;
 use std::sync::Arc;
-use std::sync::atomic::{
-    AtomicBool, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence,
-};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 use tokio::sync::{Notify, broadcast};
 
 /// Maximum number of payload bytes in the request queue.
@@ -161,8 +160,7 @@ pub(crate) struct Shared {
     pub(crate) requests: ArrayQueue<Request>,
     /// Payload bytes in `requests` and in the inbox.
     pub(crate) request_bytes: AtomicUsize,
-    /// Whether the replica's thread is blocked, or about to block.
-    pub(crate) parked: AtomicBool,
+    pub(crate) parking: Parking,
     pub(crate) stopping: AtomicBool,
     pub(crate) stopped: AtomicBool,
     /// Notifies all waiters when `stopped` is set.
@@ -202,7 +200,7 @@ impl Shared {
         Arc::new(Self {
             requests: ArrayQueue::new(options.requests_max),
             request_bytes: AtomicUsize::new(0),
-            parked: AtomicBool::new(false),
+            parking: Parking::default(),
             stopping: AtomicBool::new(false),
             stopped: AtomicBool::new(false),
             on_stop: Notify::new(),
@@ -276,22 +274,11 @@ impl Shared {
         }
     }
 
-    /// Wakes the replica's thread if it is blocked. The fence pairs with the one in
-    /// [`Shared::announce_park`]: either this thread sees the flag, or that thread sees the
-    /// request.
+    /// Wakes the replica's thread if it is blocked.
     pub(crate) fn wake(&self) {
-        fence(Ordering::SeqCst);
-        if self.parked.load(Ordering::Relaxed) && self.parked.swap(false, Ordering::AcqRel) {
+        if self.parking.needs_wake() {
             self.waker.wake();
         }
-    }
-
-    /// Makes clients wake the thread from now on. Returns whether it may block: false if a request
-    /// arrived before.
-    pub(crate) fn announce_park(&self) -> bool {
-        self.parked.store(true, Ordering::Relaxed);
-        fence(Ordering::SeqCst);
-        self.requests.is_empty()
     }
 
     /// Sends a notification to all subscribers; there may be none.

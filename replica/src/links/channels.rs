@@ -40,13 +40,6 @@ struct Stall {
     answered: u32,
 }
 
-/// The newest pings in the rows to and from a peer.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Pings {
-    pub(super) sent: u64,
-    pub(super) received: u64,
-}
-
 /// State of the channels to one peer.
 #[derive(Debug)]
 pub(super) struct Channels {
@@ -77,7 +70,8 @@ pub(super) struct Channels {
     pub(super) row_reader: RowReader,
     /// Ring position in the last row that was sent to the peer.
     credit_sent: u64,
-    pub(super) pings: Pings,
+    /// The newest ping in a row to the peer.
+    ping_sent: u64,
     stall: Option<Stall>,
     /// Wall clock in the newest row of the peer, until this replica reads its own clock again.
     pub(super) clock_ms: Option<u64>,
@@ -130,7 +124,7 @@ impl Channels {
             row_writer: RowWriter::new(local).with_buggify(buggify.clone()),
             row_reader: RowReader::new(peer),
             credit_sent: 0,
-            pings: Pings::default(),
+            ping_sent: 0,
             stall: None,
             clock_ms: None,
             clock_offset: None,
@@ -189,7 +183,7 @@ impl Channels {
     /// A row was sent, with the position up to which the peer's ring was read.
     pub(super) fn on_row_sent(&mut self, row: &Row, consumed: u64) {
         self.credit_sent = consumed;
-        self.pings.sent = row.ping;
+        self.ping_sent = row.ping;
     }
 
     /// A row of the peer contains the position up to which it has read its ring. Returns whether
@@ -209,7 +203,7 @@ impl Channels {
             return false;
         }
 
-        let ping = self.pings.sent;
+        let ping = self.ping_sent;
         let stall = self.stall.get_or_insert(Stall { since: now, ping, answered: 0 });
         if row.pong > stall.ping {
             stall.answered += 1;

@@ -101,12 +101,6 @@ impl Links {
         self.channels.iter().find(|channels| channels.peer == peer)?.clock_offset
     }
 
-    /// A number that changes with each new ping from or to a peer.
-    pub(crate) fn pings(&self) -> u64 {
-        let pings = self.channels.iter().flat_map(|at| [at.pings.sent, at.pings.received]);
-        pings.fold(0, u64::wrapping_add)
-    }
-
     fn channels_of(&mut self, peer: NodeId) -> Option<&mut Channels> {
         self.channels.iter_mut().find(|channels| channels.peer == peer)
     }

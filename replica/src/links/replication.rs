@@ -81,7 +81,6 @@ impl Links {
             return false;
         };
         channels.clock_ms = Some(row.clock_ms).filter(|clock_ms| *clock_ms > 0);
-        channels.pings.received = row.ping;
         let records_lost = channels.on_credit(now, &row, consumed);
         core.on_row(now, peer, row);
         self.serve_fences(core, now);

@@ -1,12 +1,11 @@
 //! The durable log, and what the replica does when it is full or fails.
 
 use super::Node;
-use super::in_place::{InPlace, Load};
 use super::peer_reads::PeerReads;
 use crate::client::outcome::Reason;
 use quorate_consensus::buggify::Point;
 use quorate_consensus::{Entry, Nanos, Paxos, Persist, PersistNumber, Repair, Run, Slot};
-use quorate_pmem_log::{Damage, Flush, Log, LogError, MediumKind, Record, Recovered};
+use quorate_pmem_log::{Damage, Log, LogError, Record, Recovered};
 use std::sync::Arc;
 
 /// Payload bytes per read while accepted entries are restored.
@@ -27,7 +26,6 @@ pub(crate) struct ReplicaLog {
     /// Why this replica no longer votes until its restart.
     pub(super) failure: Option<String>,
     pub(super) peer_reads: PeerReads,
-    in_place: InPlace,
 }
 
 impl ReplicaLog {
@@ -39,7 +37,6 @@ impl ReplicaLog {
             full: None,
             failure: None,
             peer_reads: PeerReads::default(),
-            in_place: InPlace::default(),
         }
     }
 
@@ -152,35 +149,12 @@ impl Node {
         busy
     }
 
-    /// The caller runs [`Node::take_flush`] after each turn, and continues the turns within `stall`
-    /// if a flush blocks. Without effect if the timers are too short for such a pause.
-    pub(crate) fn allow_flush_in_place(&mut self, stall: Nanos) {
-        let is_tolerated = 2 * stall.0 <= self.options.consensus.election_timeout_min.0;
-        self.log.in_place.is_allowed = is_tolerated && self.log.log.medium() == MediumKind::File;
-    }
-
-    /// The fsync that the last turn left to its thread, if any. It must run or be dropped before
-    /// that thread uses the replica again.
-    pub(crate) fn take_flush(&mut self) -> Option<Flush> {
-        if !self.log.in_place.is_allowed || self.log.has_failed() {
-            return None;
-        }
-        let flush = match self.log.in_place.is_due() {
-            true => self.log.log.flush_in_place(),
-            false => self.log.log.flush().map(|()| None),
-        };
-        flush.inspect_err(|error| self.on_log_error(error)).ok()?
-    }
-
-    /// Starts the fsync of appended records, unless it is left to [`Node::take_flush`]. Returns
-    /// whether any became durable.
+    /// Starts the fsync of appended records. Returns whether any became durable.
     pub(super) fn flush(&mut self) -> bool {
         if self.log.has_failed() || self.buggify(Point::LateFlush) {
             return false;
         }
-        if !self.log.in_place.is_due()
-            && let Err(error) = self.log.log.flush()
-        {
+        if let Err(error) = self.log.log.flush() {
             self.on_log_error(&error);
         }
         let is_busy = self.poll_durable();
@@ -203,23 +177,14 @@ impl Node {
                     return false;
                 }
                 core.on_persisted(number);
-                self.on_fsync(Nanos(self.log.log.statistics().last_flush_nanos));
+                let micros = self.log.log.statistics().last_flush_nanos / 1_000;
+                self.metrics.histograms.log_fsync.record(micros);
                 true
             }
             Err(error) => {
                 self.on_log_error(&error);
                 false
             }
-        }
-    }
-
-    fn on_fsync(&mut self, took: Nanos) {
-        self.metrics.histograms.log_fsync.record(took.0 / 1_000);
-        if self.log.in_place.is_allowed {
-            let counters = &self.metrics.counters;
-            let local = counters.reads + counters.stale_reads + self.shared.lease_reads.served();
-            let reads = local.wrapping_add(self.links.pings());
-            self.log.in_place.on_fsync(took, Load { commands: counters.commands_applied, reads });
         }
     }
 

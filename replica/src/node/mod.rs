@@ -13,7 +13,6 @@ mod clients;
 mod divergence;
 mod events;
 mod health;
-mod in_place;
 mod inbox;
 mod log;
 mod outbox;

@@ -1,6 +1,22 @@
-//! The threads that drive a replica.
+//! The threads that drive a replica, and the lock-free protocols between them.
+//!
+//! `ARCHITECTURE.md` has the table of all threads. [`crate::Runner`] drives one replica. The types
+//! here are for programs that drive many on the same threads, as the shards of `quorate` do.
+//!
+//! `handover`, `parking` and `lease` depend on nothing but `atomic`. `tests/loom.rs` compiles the
+//! same files with the atomics of loom, and explores all their interleavings.
 
-pub(crate) mod driver;
+mod driver;
 pub(crate) mod front_end;
+mod handover;
+mod hosted;
+pub(crate) mod lease;
+mod parking;
 pub(crate) mod runner;
-pub(crate) mod spin;
+mod spin;
+
+pub use driver::{Driver, Replicas};
+pub use hosted::Hosted;
+pub use parking::Parking;
+
+use std::sync::atomic;

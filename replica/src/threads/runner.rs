@@ -1,16 +1,11 @@
 //! A replica with threads of its own.
 
+use super::driver::Driver;
+use super::front_end::FrontEnd;
+use super::hosted::Hosted;
 use crate::client::handle::Handle;
-use crate::client::request::Shared;
-use crate::clock::Clock;
-use crate::node::{Node, Task, Turn};
-use crate::options::nanos;
-use crate::threads::driver::{Driver, Replicas, TAKEOVER_MAX};
-use crate::threads::front_end::FrontEnd;
-use quorate_pmem_log::Flush;
-use quorate_transport::Wake;
+use crate::node::Node;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// A replica on its own threads. Dropping it stops them.
@@ -42,14 +37,9 @@ impl Runner {
             node.transport().wake_on(front_end.as_fd())?;
         }
         let handle = node.handle();
-        node.drive_checkpoints();
-        node.allow_flush_in_place(nanos(TAKEOVER_MAX));
-        let start = Instant::now();
-        node.shared().lease_reads.set_start(start);
-
         let name = format!("quorate-{}", handle.status().node);
-        let stop_guard = StopGuard(Arc::clone(node.shared()));
-        let driver = Driver::start(&name, Single { node, stop_guard }, front_end, start, spin)?;
+        let start = Instant::now();
+        let driver = Driver::start(&name, Hosted::new(node, start), front_end, start, spin)?;
         Ok(Self { handle, driver })
     }
 
@@ -76,76 +66,5 @@ impl Runner {
 impl Drop for Runner {
     fn drop(&mut self) {
         self.stop();
-    }
-}
-
-/// Marks a replica as stopped and fails its queued requests, also after a panic.
-#[derive(Debug)]
-pub(crate) struct StopGuard(pub(crate) Arc<Shared>);
-
-impl Drop for StopGuard {
-    fn drop(&mut self) {
-        self.0.on_stopped();
-    }
-}
-
-/// The replica of a [`Runner`].
-struct Single {
-    /// Dropped first: the replica counts as stopped once its files are released.
-    node: Node,
-    stop_guard: StopGuard,
-}
-
-impl Replicas for Single {
-    type Task = Task;
-
-    fn begin_turn(&mut self, clock: Clock) -> bool {
-        self.node.begin_turn(clock)
-    }
-
-    fn next_task(&mut self) -> Option<Task> {
-        self.node.next_task()
-    }
-
-    fn run(task: &mut Task) {
-        task.run();
-    }
-
-    fn complete(&mut self, task: Task) {
-        self.node.complete(task);
-    }
-
-    fn end_turn(&mut self, busy: bool) -> Turn {
-        let turn = self.node.end_turn(busy);
-        Turn { busy: turn.busy || !self.stop_guard.0.requests.is_empty(), ..turn }
-    }
-
-    fn take_flush(&mut self) -> Option<Flush> {
-        self.node.take_flush()
-    }
-
-    fn take_readable(&mut self) -> bool {
-        self.node.transport().take_readable()
-    }
-
-    fn park(&mut self, timeout: Duration, interrupted: &dyn Fn() -> bool) {
-        let shared = &self.stop_guard.0;
-        if shared.announce_park() && !self.is_stopping() && !interrupted() {
-            self.node.count_park();
-            self.node.transport().park(timeout);
-        }
-        shared.parked.store(false, Ordering::Relaxed);
-    }
-
-    fn waker(&self) -> Arc<dyn Wake> {
-        Arc::<Shared>::clone(&self.stop_guard.0)
-    }
-
-    fn is_stopping(&self) -> bool {
-        self.stop_guard.0.stopping.load(Ordering::Acquire)
-    }
-
-    fn stop(&mut self) {
-        self.node.stop();
     }
 }

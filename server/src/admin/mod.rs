@@ -202,7 +202,7 @@ pub fn transfer(address: &str, to: Option<u16>) -> Result<(), AdminError> {
 /// # Errors
 /// [`AdminError`]: the change may have been proposed.
 pub fn change_members(address: &str, change: &Change) -> Result<ChangeReply, AdminError> {
-    let text = crate::admin::members::request::format(change);
+    let text = members::request::format(change);
     ChangeReply::parse(&request_line(address, &["QUORATE", "MEMBERS", &text])?)
 }
 

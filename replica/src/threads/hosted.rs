@@ -1,0 +1,100 @@
+//! A replica on the threads of a [`super::Driver`].
+
+use super::driver::Replicas;
+use crate::client::request::Shared;
+use crate::clock::Clock;
+use crate::node::{Node, Task, Turn};
+use quorate_transport::Wake;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+/// A replica that threads drive. When it is dropped, also by a panic, its handles report it as
+/// stopped and its queued requests fail.
+#[derive(Debug)]
+pub struct Hosted {
+    /// Dropped first: the replica counts as stopped once its files are released.
+    node: Node,
+    guard: StopGuard,
+}
+
+#[derive(Debug)]
+struct StopGuard(Arc<Shared>);
+
+impl Drop for StopGuard {
+    fn drop(&mut self) {
+        self.0.on_stopped();
+    }
+}
+
+impl Hosted {
+    /// Gives the checkpoint worker of `node` a thread. `start` is that of the driver's clock.
+    #[must_use]
+    pub fn new(node: Node, start: Instant) -> Self {
+        node.drive_checkpoints();
+        node.shared().lease_reads.set_start(start);
+        Self { guard: StopGuard(Arc::clone(node.shared())), node }
+    }
+
+    /// Makes clients wake the transport from now on. Returns whether the replica may be left alone:
+    /// false if a request arrived before.
+    #[must_use]
+    pub fn announce_park(&self) -> bool {
+        self.guard.0.parking.announce();
+        self.guard.0.requests.is_empty()
+    }
+
+    /// The replica runs turns again: clients need not wake it.
+    pub fn end_park(&self) {
+        self.guard.0.parking.end();
+    }
+}
+
+impl Replicas for Hosted {
+    type Task = Task;
+
+    fn begin_turn(&mut self, clock: Clock) -> bool {
+        self.node.begin_turn(clock)
+    }
+
+    fn next_task(&mut self) -> Option<Task> {
+        self.node.next_task()
+    }
+
+    fn run(task: &mut Task) {
+        task.run();
+    }
+
+    fn complete(&mut self, task: Task) {
+        self.node.complete(task);
+    }
+
+    fn end_turn(&mut self, busy: bool) -> Turn {
+        let turn = self.node.end_turn(busy);
+        Turn { busy: turn.busy || !self.guard.0.requests.is_empty(), ..turn }
+    }
+
+    fn take_readable(&mut self) -> bool {
+        self.node.transport().take_readable()
+    }
+
+    fn park(&mut self, timeout: Duration, interrupted: &dyn Fn() -> bool) {
+        if self.announce_park() && !self.is_stopping() && !interrupted() {
+            self.node.count_park();
+            self.node.transport().park(timeout);
+        }
+        self.end_park();
+    }
+
+    fn waker(&self) -> Arc<dyn Wake> {
+        Arc::<Shared>::clone(&self.guard.0)
+    }
+
+    fn is_stopping(&self) -> bool {
+        self.guard.0.stopping.load(Ordering::Acquire)
+    }
+
+    fn stop(&mut self) {
+        self.node.stop();
+    }
+}
