@@ -88,5 +88,5 @@ pub use maintenance::Maintenance;
 pub use medium::{Area, FileMedium, MappedMedium, Medium, Profile, open_medium};
 pub use new_log::NewLog;
 pub use scrub::ScrubPiece;
-pub use sync::pool::SyncPool;
+pub use sync::executor::{SyncExecutor, SyncWorker};
 pub use sync::sync_thread::SyncSteps;

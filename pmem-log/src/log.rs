@@ -11,9 +11,9 @@ use crate::maintenance::Maintenance;
 use crate::medium::{Area, Medium, open_medium};
 use crate::recovery::{self, Segment};
 use crate::segments::{SegmentAllocator, ZeroFill, segment_name};
+use crate::sync::executor::SyncExecutor;
 use crate::sync::group::{Failure, Group, Outcome, STAGED_BYTES_MAX};
 use crate::sync::pending::Retired;
-use crate::sync::pool::SyncPool;
 use crate::sync::staging::Staging;
 use crate::sync::sync_thread::{Driver, SyncSteps, SyncThread};
 use crate::sync::worker::Wake;
@@ -115,22 +115,22 @@ impl Log {
         fresh: Incarnation,
         wake: Arc<dyn Fn() + Send + Sync>,
     ) -> Result<(Self, Recovered), OpenError> {
-        Self::open_with(medium, options, fresh, wake, Driver::Thread)
+        Self::open_by(medium, options, fresh, wake, Driver::Thread)
     }
 
-    /// Opens the log in `options.directory` like [`Log::open`], but syncs on the threads of `pool`.
-    /// For processes with many logs.
+    /// Opens the log in `options.directory` like [`Log::open`], but syncs on the threads of
+    /// `executor`. For processes with many logs.
     ///
     /// # Errors
     /// As [`Log::open`].
-    pub fn open_pooled(
+    pub fn open_with(
         options: &LogOptions,
         fresh: Incarnation,
         wake: Arc<dyn Fn() + Send + Sync>,
-        pool: &SyncPool,
+        executor: &dyn SyncExecutor,
     ) -> Result<(Self, Recovered), OpenError> {
         let medium = open_medium(options.medium, &options.directory)?;
-        Self::open_with(medium, options, fresh, wake, Driver::Pool(pool))
+        Self::open_by(medium, options, fresh, wake, Driver::Executor(executor))
     }
 
     /// Opens the log on `medium` without a sync thread, for simulators.
@@ -146,10 +146,10 @@ impl Log {
         fresh: Incarnation,
         steps: &SyncSteps,
     ) -> Result<(Self, Recovered), OpenError> {
-        Self::open_with(medium, options, fresh, Arc::new(|| {}), Driver::Steps(steps))
+        Self::open_by(medium, options, fresh, Arc::new(|| {}), Driver::Steps(steps))
     }
 
-    fn open_with(
+    fn open_by(
         medium: Arc<dyn Medium>,
         options: &LogOptions,
         fresh: Incarnation,
@@ -158,7 +158,7 @@ impl Log {
     ) -> Result<(Self, Recovered), OpenError> {
         let steps = match driver {
             Driver::Steps(steps) => Some(steps),
-            Driver::Thread | Driver::Pool(_) => None,
+            Driver::Thread | Driver::Executor(_) => None,
         };
 
         let opened = recovery::open(&medium, options, fresh)?;

@@ -5,9 +5,9 @@ use crate::{
     Runner, StateMachine, Status,
 };
 use quorate_consensus::Incarnation;
-use quorate_pmem_log::{Log, OpenError, Recovered, SyncPool};
+use quorate_pmem_log::{Log, OpenError};
 use quorate_replica::{LeaderEligibility, Node, NodeError};
-use quorate_transport::{Transport, Wake};
+use quorate_transport::Transport;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -51,14 +51,14 @@ pub enum StartError {
 /// Options of a replica. Created by [`Replica::builder`].
 #[derive(Debug)]
 pub struct Builder {
-    node: NodeId,
-    members: Vec<(NodeId, String)>,
-    join: bool,
+    pub(crate) node: NodeId,
+    pub(crate) members: Vec<(NodeId, String)>,
+    pub(crate) join: bool,
     witness: bool,
     directory: Option<PathBuf>,
     medium: MediumKind,
     min_durability: Option<Durability>,
-    segment_bytes: Option<u64>,
+    pub(crate) segment_bytes: Option<u64>,
     listen: Option<String>,
     #[cfg(feature = "tcp")]
     secret: Option<quorate_transport_tcp::Secret>,
@@ -71,17 +71,17 @@ pub struct Builder {
     adapter: Option<quorate_transport_rdma::AdapterOptions>,
     #[cfg(feature = "shm")]
     shared_memory: Option<PathBuf>,
-    adjustments: Adjustments,
-    options: Option<NodeOptions>,
+    pub(crate) adjustments: Adjustments,
+    pub(crate) options: Option<NodeOptions>,
     leader_eligible: Option<LeaderEligibility>,
-    front_end: Option<Arc<dyn crate::FrontEnd>>,
+    pub(crate) front_end: Option<Arc<dyn crate::FrontEnd>>,
 }
 
 type Adjustment = Box<dyn Fn(&mut NodeOptions) + Send + Sync>;
 
 /// Changes of the default options, in order. Each shard of a host repeats them.
 #[derive(Default)]
-struct Adjustments(Vec<Adjustment>);
+pub(crate) struct Adjustments(pub(crate) Vec<Adjustment>);
 
 impl std::fmt::Debug for Adjustments {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -359,7 +359,7 @@ impl Builder {
     }
 
     /// Runs an event loop for your clients on the replica's thread, which saves two thread switches
-    /// per command. Not available for a [`Builder::host`].
+    /// per command. Not available for shards.
     #[must_use]
     pub fn front_end(mut self, front_end: Arc<dyn crate::FrontEnd>) -> Self {
         self.front_end = Some(front_end);
@@ -388,7 +388,9 @@ impl Builder {
         }
 
         let transport = self.take_transport()?;
-        let (log, recovered) = self.open_log(transport.waker(), None)?;
+        let waker = transport.waker();
+        let wake = Arc::new(move || waker.wake());
+        let (log, recovered) = Log::open(&self.log_options()?, Incarnation(crate::random()), wake)?;
         let spin = options.spin;
         let node = Node::new(options, transport, log, recovered, Box::new(machine))?;
         #[cfg(feature = "client")]
@@ -403,18 +405,6 @@ impl Builder {
         })
     }
 
-    /// Starts a [`crate::Host`] for many replicated state machines instead of a single replica. The
-    /// limits apply to each of them, and have much smaller defaults.
-    ///
-    /// # Errors
-    /// [`StartError`].
-    pub fn host(self) -> Result<crate::Host, StartError> {
-        if self.front_end.is_some() {
-            return Err(StartError::Options("a host runs no front end: omit `front_end`".into()));
-        }
-        crate::Host::start(self)
-    }
-
     pub(crate) fn take_transport(&mut self) -> Result<Box<dyn Transport>, StartError> {
         match self.transport.take() {
             Some(transport) => Ok(transport),
@@ -422,29 +412,8 @@ impl Builder {
         }
     }
 
-    /// Changes defaults, before the changes of the user.
-    pub(crate) fn adjust_first(&mut self, change: fn(&mut NodeOptions)) {
-        if self.options.is_none() {
-            self.adjustments.0.insert(0, Box::new(change));
-        }
-    }
-
-    pub(crate) fn default_segment_bytes(&mut self, bytes: u64) {
-        self.segment_bytes.get_or_insert(bytes);
-    }
-
     pub(crate) fn node_options(&self) -> Result<NodeOptions, StartError> {
         self.node_options_among(&self.members, self.join)
-    }
-
-    /// The ID and the peer address of this process, and whether it joins.
-    pub(crate) fn own(&self) -> (NodeId, Option<&str>, bool) {
-        let own = self.members.iter().find(|(node, _)| *node == self.node);
-        (self.node, own.map(|(_, address)| address.as_str()), self.join)
-    }
-
-    pub(crate) fn members_named(&self) -> &[(NodeId, String)] {
-        &self.members
     }
 
     pub(crate) fn node_options_among(
@@ -488,18 +457,13 @@ impl Builder {
         Ok(options)
     }
 
-    /// Opens the log of the replica, or that of a shard.
-    pub(crate) fn open_log(
-        &self,
-        waker: Arc<dyn Wake>,
-        shard: Option<(u16, &SyncPool)>,
-    ) -> Result<(Log, Recovered), StartError> {
+    pub(crate) fn log_options(&self) -> Result<LogOptions, StartError> {
         let provided = self.medium.durability();
         if let Some(required) = self.min_durability.filter(|required| *required > provided) {
             return Err(StartError::Durability { medium: self.medium, provided, required });
         }
 
-        let mut directory = match (&self.directory, self.medium) {
+        let directory = match (&self.directory, self.medium) {
             (Some(directory), _) => directory.clone(),
             (None, MediumKind::Memory) => PathBuf::new(),
             (None, medium) => {
@@ -507,22 +471,8 @@ impl Builder {
                 return Err(StartError::Options(text));
             }
         };
-        if let Some((id, _)) = shard {
-            directory.push(format!("shard-{id}"));
-        }
-
-        let options = LogOptions {
-            directory,
-            medium: self.medium,
-            node: self.node,
-            segment_bytes: self.segment_bytes.unwrap_or(SEGMENT_BYTES),
-        };
-        let wake = Arc::new(move || waker.wake());
-        let incarnation = Incarnation(crate::random());
-        Ok(match shard {
-            Some((_, pool)) => Log::open_pooled(&options, incarnation, wake, pool)?,
-            None => Log::open(&options, incarnation, wake)?,
-        })
+        let segment_bytes = self.segment_bytes.unwrap_or(SEGMENT_BYTES);
+        Ok(LogOptions { directory, medium: self.medium, node: self.node, segment_bytes })
     }
 
     #[cfg(feature = "tcp")]

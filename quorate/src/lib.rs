@@ -68,7 +68,7 @@
 //! | [`Handle`] | proposes commands and executes queries in the replica's process |
 //! | [`Client`] | the same from another process, through the port of [`Builder::clients`] |
 //! | [`Status`] | role, progress, peers, latencies, and what is wrong |
-//! | [`Host`] | many replicated state machines in one process, with shared connections |
+//! | `shards` (a feature) | many replicated state machines in one process, with shared connections |
 //!
 //! # Guarantees
 //!
@@ -92,17 +92,17 @@
 mod builder;
 #[cfg(feature = "client")]
 pub mod connections;
-mod host;
 #[cfg(any(feature = "tcp", feature = "client"))]
 mod listen;
 #[cfg(feature = "client")]
 mod remote;
+#[cfg(feature = "shards")]
+pub mod shards;
 #[cfg(feature = "typed")]
 pub mod typed;
 
 pub use builder::{Builder, Replica, SEGMENT_BYTES, StartError};
 pub use bytes::{Bytes, BytesMut};
-pub use host::{Host, ShardBuilder};
 #[cfg(any(feature = "tcp", feature = "client"))]
 pub use listen::listen_addresses;
 pub use quorate_consensus::batch::{put_item, take_item};

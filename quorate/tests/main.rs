@@ -4,11 +4,10 @@
 
 mod client;
 mod front_end;
-mod host;
 mod lifecycle;
 mod panic;
-#[cfg(feature = "rdma")]
 mod passive;
+mod shards;
 mod tcp;
 #[cfg(feature = "typed")]
 mod typed;

@@ -1,14 +1,23 @@
-//! A replica: the consensus core, a transport, a log and the application's state machine on one
-//! thread.
+//! A replica: the consensus core, a transport, a log and the application's state machine.
 //!
-//! [`Node`] runs turn by turn and takes time as an argument. [`Runner`] drives one replica on a
-//! thread of its own, [`HostRunner`] many replicas on one. Clients in the same process use a
-//! [`Handle`]: a request gets a reply or a [`Failure`], which states whether it may have taken
-//! effect. Applications implement [`StateMachine`].
+//! [`Node`] runs turn by turn and takes time as an argument. [`Runner`] drives it on threads of its
+//! own. Clients in the same process use a [`Handle`]: a request gets a reply or a [`Failure`],
+//! which states whether it may have taken effect. Applications implement [`StateMachine`].
+//!
+//! | module | content |
+//! | --- | --- |
+//! | `node` | the turn, and the parts of a replica that it coordinates |
+//! | `links` | the channels to the peers: rings, rows and messages |
+//! | `client` | requests of this process, their sessions and their replies |
+//! | `state` | what is replicated: the state machine, sessions, time, digests |
+//! | `checkpoint` | the worker that writes, reads and restores checkpoints |
+//! | [`threads`] | the main and the standby thread |
+//! | `status` | status and [`metrics`] |
+//! | `offline` | recovery, replay and restore of a stopped replica's directory |
 //!
 //! Guarantees, all tested:
-//! * The replica's thread takes no lock, except inside a state machine with a [`StateReader`]. In
-//!   the steady state it allocates no memory per command (`tests/protocol/tests/allocations.rs`).
+//! * A turn never waits for a client, a peer or the state machine. In the steady state it allocates
+//!   no memory per command (`tests/protocol/tests/allocations.rs`).
 //! * Every queue has a named limit. Requests beyond it fail.
 //! * A reply is sent after its command is durable at a majority and applied here.
 #![forbid(unsafe_code)]
@@ -17,7 +26,6 @@ mod arena;
 mod checkpoint;
 mod client;
 mod clock;
-mod host;
 mod links;
 mod node;
 mod offline;
@@ -35,7 +43,6 @@ pub use client::pending::{Pending, PendingCheckpoint, PendingGroup, Responder};
 pub use client::request::{Consistency, NOTIFICATIONS_MAX, Notification, REQUEST_BYTES_MAX};
 pub use client::session_proxy::GROUPS_MAX;
 pub use clock::Clock;
-pub use host::HostRunner;
 pub use node::{Node, NodeError, Task, Turn};
 pub use offline::recovery::{RecoverError, RecoveredCluster, Recovery};
 pub use offline::replay::{Replay, ReplayError, Replayed};

@@ -8,8 +8,6 @@ mod checkpoint;
 mod cluster;
 mod commit_notice;
 mod disk;
-mod host;
-mod host_members;
 mod large_values;
 mod new_leader;
 mod passive;

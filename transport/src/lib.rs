@@ -18,7 +18,6 @@ pub mod memory;
 pub mod region;
 pub mod ring;
 pub mod row;
-pub mod shards;
 
 pub use contract::{
     Channel, Event, Level, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId,

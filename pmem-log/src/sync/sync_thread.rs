@@ -2,36 +2,49 @@
 
 use crate::medium::Area;
 use crate::segments::SegmentAllocator;
+use crate::sync::executor::{SyncExecutor, SyncWorker};
 use crate::sync::group::{Failure, Group, Outcome};
 use crate::sync::mailbox::Mailbox;
 use crate::sync::pending::Retired;
-use crate::sync::pool::{PoolHandle, SyncPool};
 use crate::sync::worker::{Wake, Worker};
 use quorate_consensus::Buggify;
 use std::fmt;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 /// The delay before a write to a full disk is retried.
 const FULL_RETRY: Duration = Duration::from_millis(20);
 
-/// Polling interval for the end of a pooled worker, in case its notification is missed.
+/// Polling interval for the end of an executor's worker, in case its notification is missed.
 const END_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The log's handle of its sync worker.
 pub(crate) struct SyncThread {
     mailbox: Arc<Mailbox>,
-    /// The thread, if the log has its own.
-    thread: Option<JoinHandle<()>>,
-    /// Set if the caller steps the worker.
-    steps: Option<SyncSteps>,
-    /// Set if a pool runs the worker.
-    pooled: Option<PoolHandle>,
-    /// A group that did not fit on the disk, when that happened, and the error.
-    waiting: Option<(Arc<Group>, Instant, Arc<str>)>,
+    /// `None` after the stop.
+    running: Option<Running>,
+    waiting: Option<DiskFull>,
     in_flight: Option<Arc<Group>>,
+}
+
+/// Where the worker runs. See [`Driver`].
+enum Running {
+    Thread(JoinHandle<()>),
+    Steps(SyncSteps),
+    Executor {
+        notify: Box<dyn Fn() + Send + Sync>,
+        /// Can be upgraded while the worker exists.
+        alive: Weak<()>,
+    },
+}
+
+/// A group that did not fit on the disk. It is submitted again after [`FULL_RETRY`].
+struct DiskFull {
+    group: Arc<Group>,
+    since: Instant,
+    error: Arc<str>,
 }
 
 impl fmt::Debug for SyncThread {
@@ -52,28 +65,24 @@ impl SyncThread {
         driver: Driver<'_>,
     ) -> io::Result<Self> {
         let mailbox = Arc::<Mailbox>::default();
-        let worker = Worker::new(Arc::clone(&mailbox), allocator, current, wake);
-        let mut this = Self {
-            mailbox,
-            thread: None,
-            steps: None,
-            pooled: None,
-            waiting: None,
-            in_flight: None,
-        };
-
-        match driver {
-            Driver::Steps(steps) => {
-                this.steps = Some(steps.clone());
-                *steps.worker() = Some(worker);
-            }
-            Driver::Pool(pool) => this.pooled = Some(pool.register(worker)),
+        let mut worker = Worker::new(Arc::clone(&mailbox), allocator, current, wake);
+        let running = match driver {
             Driver::Thread => {
                 let builder = thread::Builder::new().name("quorate-sync".to_owned());
-                this.thread = Some(builder.spawn(move || worker.run())?);
+                Running::Thread(builder.spawn(move || worker.run())?)
             }
-        }
-        Ok(this)
+            Driver::Steps(steps) => {
+                *steps.worker() = Some(worker);
+                Running::Steps(steps.clone())
+            }
+            Driver::Executor(executor) => {
+                let token = Arc::new(());
+                let alive = Arc::downgrade(&token);
+                worker.set_alive(token);
+                Running::Executor { notify: executor.adopt(SyncWorker(Some(worker))), alive }
+            }
+        };
+        Ok(Self { mailbox, running: Some(running), waiting: None, in_flight: None })
     }
 
     pub(crate) fn is_idle(&self) -> bool {
@@ -82,12 +91,12 @@ impl SyncThread {
 
     /// The group that was submitted and is not durable yet.
     pub(crate) fn unfinished(&self) -> Option<&Arc<Group>> {
-        self.in_flight.as_ref().or_else(|| self.waiting.as_ref().map(|(group, ..)| group))
+        self.in_flight.as_ref().or_else(|| self.waiting.as_ref().map(|full| &full.group))
     }
 
     /// The error of the group that did not fit on the disk.
     pub(crate) fn full(&self) -> Option<Arc<str>> {
-        self.waiting.as_ref().map(|(.., what)| Arc::clone(what))
+        self.waiting.as_ref().map(|full| Arc::clone(&full.error))
     }
 
     /// Submits a group. The worker must be idle.
@@ -99,9 +108,9 @@ impl SyncThread {
     }
 
     fn notify_worker(&self) {
-        match &self.pooled {
-            Some(pooled) => pooled.wake(),
-            None => self.mailbox.changed.notify_all(),
+        match &self.running {
+            Some(Running::Executor { notify, .. }) => notify(),
+            _ => self.mailbox.changed.notify_all(),
         }
     }
 
@@ -115,15 +124,15 @@ impl SyncThread {
     /// the disk was full: then the group is retried after a delay.
     pub(crate) fn poll(&mut self) -> Option<(Outcome, Option<Arc<Group>>)> {
         if self.retry_is_due()
-            && let Some((group, ..)) = self.waiting.take()
+            && let Some(full) = self.waiting.take()
         {
-            self.submit(group);
+            self.submit(full.group);
         }
 
         let outcome = self.mailbox.take_outcome()?;
         let group = self.in_flight.take()?;
         if let Err(Failure::Full(what)) = &outcome.result {
-            self.waiting = Some((group, Instant::now(), Arc::clone(what)));
+            self.waiting = Some(DiskFull { group, since: Instant::now(), error: Arc::clone(what) });
             return Some((outcome, None));
         }
         Some((outcome, Some(group)))
@@ -131,8 +140,8 @@ impl SyncThread {
 
     /// With [`SyncSteps`] each poll retries: a simulation must not depend on the clock.
     fn retry_is_due(&self) -> bool {
-        let Some((_, since, _)) = &self.waiting else { return false };
-        self.steps.is_some() || since.elapsed() >= FULL_RETRY
+        let Some(full) = &self.waiting else { return false };
+        matches!(self.running, Some(Running::Steps(_))) || full.since.elapsed() >= FULL_RETRY
     }
 
     /// The first failure to retire segments.
@@ -142,7 +151,7 @@ impl SyncThread {
 
     /// Blocks until the group in flight has an outcome.
     pub(crate) fn wait(&self) {
-        if let Some(steps) = &self.steps {
+        if let Some(Running::Steps(steps)) = &self.running {
             while self.in_flight.is_some() && self.mailbox.lock().outcome.is_none() && steps.step()
             {
             }
@@ -162,22 +171,20 @@ impl SyncThread {
         self.mailbox.lock().stop = true;
         self.notify_worker();
 
-        if let Some(pooled) = self.pooled.take() {
-            let mut messages = self.mailbox.lock();
-            while !pooled.has_ended() {
-                let waited = self.mailbox.changed.wait_timeout(messages, END_POLL_INTERVAL);
-                messages = waited.unwrap_or_else(PoisonError::into_inner).0;
+        // No write of the worker may land in a log that has been opened again.
+        match self.running.take() {
+            Some(Running::Thread(thread)) => {
+                let _ = thread.join().inspect_err(|_| tracing::error!("the sync thread panicked"));
             }
-        }
-
-        if let Some(steps) = self.steps.take() {
-            while steps.step() {}
-        }
-
-        if let Some(thread) = self.thread.take()
-            && thread.join().is_err()
-        {
-            tracing::error!("the sync thread of the log panicked");
+            Some(Running::Steps(steps)) => while steps.step() {},
+            Some(Running::Executor { alive, notify: _keeps_the_executor }) => {
+                let mut messages = self.mailbox.lock();
+                while alive.strong_count() > 0 {
+                    let waited = self.mailbox.changed.wait_timeout(messages, END_POLL_INTERVAL);
+                    messages = waited.unwrap_or_else(PoisonError::into_inner).0;
+                }
+            }
+            None => {}
         }
     }
 }
@@ -234,6 +241,6 @@ pub(crate) enum Driver<'a> {
     Thread,
     /// The caller, step by step.
     Steps(&'a SyncSteps),
-    /// A pool that also serves other logs.
-    Pool(&'a SyncPool),
+    /// Threads that also serve other logs.
+    Executor(&'a dyn SyncExecutor),
 }

@@ -23,7 +23,7 @@ const RECENT_GROUPS: usize = 16;
 /// Callback of the sync thread for a finished sync.
 pub(crate) type Wake = Arc<dyn Fn() + Send + Sync>;
 
-/// The worker's state. A thread of the log, a [`crate::SyncPool`] or a simulator runs it.
+/// The worker's state. A thread of the log, a [`crate::SyncExecutor`] or a simulator runs it.
 pub(crate) struct Worker {
     mailbox: Arc<Mailbox>,
     allocator: Arc<SegmentAllocator>,
@@ -88,12 +88,8 @@ impl Worker {
         self.alive = Some(alive);
     }
 
-    /// Ends the worker after a panic and reports the panic as a failure of the log.
-    pub(crate) fn end_after_panic(self) {
-        self.report_panic();
-    }
-
-    fn report_panic(&self) {
+    /// Reports a panic as a failure of the log.
+    pub(crate) fn report_panic(&self) {
         // Without an outcome the log would wait forever for the group in flight.
         let result = Err(Failure::Fatal("the sync thread panicked".into()));
         self.report(Outcome { made: Vec::new(), syncs: 0, nanos: 0, result });

@@ -141,7 +141,7 @@ struct Metrics {
     reported_at: Nanos,
 }
 
-/// A replica. [`crate::Runner`] and [`crate::HostRunner`] drive it on a thread.
+/// A replica. [`crate::Runner`] drives it on threads of its own.
 pub struct Node {
     options: NodeOptions,
     role: ReplicaRole,

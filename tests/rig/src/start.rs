@@ -2,14 +2,12 @@
 
 use quorate_consensus::{Incarnation, NodeId};
 use quorate_pmem_log::{Log, LogOptions, MappedMedium, Medium};
-use quorate_replica::{HostRunner, Node, NodeError, NodeOptions, StateMachine};
+use quorate_replica::{Node, NodeError, NodeOptions, StateMachine};
 use quorate_transport::Transport;
 use quorate_transport::memory::MemoryNetwork;
-use quorate_transport::shards::Multiplexer;
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 /// Replicas 1, 2 and 3.
 #[must_use]
@@ -105,15 +103,4 @@ impl Start {
         let node = self.options.consensus.node;
         self.node(network.endpoint(node, &peers_of(node)), machine)
     }
-}
-
-/// One shard host per replica, each on its own thread, which sleeps when idle.
-#[must_use]
-pub fn hosts(network: &MemoryNetwork) -> Vec<HostRunner> {
-    let host = |node: NodeId| {
-        let multiplexer =
-            Multiplexer::new(Box::new(network.endpoint(node, &peers_of(node))), random());
-        HostRunner::start(multiplexer, Duration::ZERO).unwrap()
-    };
-    members().into_iter().map(host).collect()
 }

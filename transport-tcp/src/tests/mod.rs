@@ -10,7 +10,6 @@ mod adversity;
 mod embedding;
 mod partition;
 mod peers;
-mod shards;
 mod streams;
 #[cfg(feature = "tls")]
 mod tls;

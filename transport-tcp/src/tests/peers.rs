@@ -9,7 +9,7 @@ use std::io::Write;
 use std::net::TcpStream;
 
 /// Replica A, its address, and an address without a listener.
-pub(super) fn moved() -> (TcpTransport, String, String) {
+fn moved() -> (TcpTransport, String, String) {
     let a = TcpTransport::bind(options(A, &[], 0)).unwrap();
     let address = a.local_addr().to_string();
     let unused = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

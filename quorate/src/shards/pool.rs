@@ -1,12 +1,11 @@
 //! [`SyncPool`]: a few threads that run the sync workers of many logs.
 
-use crate::sync::worker::Worker;
+use quorate_pmem_log::{SyncExecutor, SyncWorker};
 use std::collections::VecDeque;
 use std::fmt;
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 
 /// Threads that write and sync for all logs opened with the pool, instead of one thread per log.
@@ -37,17 +36,8 @@ struct QueueState {
 
 /// The worker of one log.
 struct PooledWorker {
-    /// `None` after its end.
-    worker: Mutex<Option<Worker>>,
+    worker: Mutex<SyncWorker>,
     queued: AtomicBool,
-}
-
-/// A log's handle of its worker. It keeps the pool alive.
-pub(crate) struct PoolHandle {
-    worker: Arc<PooledWorker>,
-    pool: SyncPool,
-    /// Can be upgraded while the worker exists.
-    alive: Weak<()>,
 }
 
 impl fmt::Debug for SyncPool {
@@ -71,30 +61,17 @@ impl SyncPool {
         }
         Ok(Self(Arc::new(pool)))
     }
-
-    /// Adds the worker of a log, and queues its first task: preparing the next segment.
-    pub(crate) fn register(&self, mut worker: Worker) -> PoolHandle {
-        let token = Arc::new(());
-        let alive = Arc::downgrade(&token);
-        worker.set_alive(token);
-
-        let worker =
-            PooledWorker { worker: Mutex::new(Some(worker)), queued: AtomicBool::new(false) };
-        let handle = PoolHandle { worker: Arc::new(worker), pool: self.clone(), alive };
-        handle.wake();
-        handle
-    }
 }
 
-impl PoolHandle {
-    /// Queues the worker: its mailbox has a task.
-    pub(crate) fn wake(&self) {
-        self.pool.0.queue.put(&self.worker);
-    }
-
-    /// Whether the worker has ended and no longer accesses the log.
-    pub(crate) fn has_ended(&self) -> bool {
-        self.alive.strong_count() == 0
+impl SyncExecutor for SyncPool {
+    fn adopt(&self, worker: SyncWorker) -> Box<dyn Fn() + Send + Sync> {
+        let worker = PooledWorker { worker: Mutex::new(worker), queued: AtomicBool::new(false) };
+        let worker = Arc::new(worker);
+        // The log keeps the pool alive.
+        let pool = self.clone();
+        let notify = move || pool.0.queue.put(&worker);
+        notify();
+        Box::new(notify)
     }
 }
 
@@ -127,23 +104,9 @@ impl Queue {
         while let Some(pooled) = self.next() {
             // Tasks that arrive from here on queue the worker again.
             pooled.queued.store(false, Ordering::Release);
-            let mut guard = pooled.worker.lock().unwrap_or_else(PoisonError::into_inner);
-
-            // A panic ends the worker of this log only, and is reported as a failure of that log.
-            let continues = catch_unwind(AssertUnwindSafe(|| {
-                guard.as_mut().is_some_and(|worker| worker.step().unwrap_or(true))
-            }));
-
-            let has_more = guard.as_ref().is_some_and(Worker::is_due);
-            match continues {
-                Ok(true) if has_more => self.put(&pooled),
-                Ok(true) => {}
-                Ok(false) => *guard = None,
-                Err(_) => {
-                    if let Some(worker) = guard.take() {
-                        worker.end_after_panic();
-                    }
-                }
+            let is_due = pooled.worker.lock().unwrap_or_else(PoisonError::into_inner).step();
+            if is_due {
+                self.put(&pooled);
             }
         }
     }

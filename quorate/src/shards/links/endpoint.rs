@@ -2,11 +2,11 @@
 
 use super::multiplexer::{MESSAGE, MESSAGE_HEADER_BYTES, Multiplexer};
 use super::{ShardId, region_of, shard_of};
-use crate::{
-    Event, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId, Transport, Wake,
-};
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_consensus::NodeId;
+use quorate_transport::{
+    Event, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId, Transport, Wake,
+};
 use std::sync::Arc;
 use std::time::Duration;
 

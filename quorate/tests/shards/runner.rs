@@ -1,11 +1,13 @@
 //! Many shards on one thread per process: each has its own leader, and each fails alone.
 
+use super::hosts::hosts;
+use quorate::shards::HostRunner;
+use quorate::shards::links::ShardId;
 use quorate_consensus::{NodeId, RoleName};
-use quorate_replica::{Consistency, Failure, Handle, HostRunner, Reason};
+use quorate_replica::{Consistency, Failure, Handle, Reason};
 use quorate_rig::machines::Counter;
-use quorate_rig::{Start, hosts, until};
+use quorate_rig::{Start, until};
 use quorate_transport::memory::MemoryNetwork;
-use quorate_transport::shards::ShardId;
 
 fn run(host: &HostRunner, node: u16, shard: u16) -> Handle {
     let mut start = Start::at_random(NodeId(node));

@@ -2,10 +2,10 @@
 
 use super::detach::{DetachMessages, Detachments};
 use super::{SHARDS_MAX, ShardError, ShardId, ShardTransport, shard_of};
-use crate::integrity::{Randomness, mix};
-use crate::{Channel, Event, Level, OpNumber, PostError, RegionId, Transport, Wake};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_consensus::{Incarnation, NodeId};
+use quorate_transport::integrity::{Randomness, mix};
+use quorate_transport::{Channel, Event, Level, OpNumber, PostError, RegionId, Transport, Wake};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};

@@ -17,9 +17,9 @@ use super::multiplexer::{
     Inner, MESSAGE, MESSAGE_HEADER_BYTES, MULTIPLEXER, SHARDS_PER_MESSAGE_MAX, Shard,
 };
 use super::{ShardId, region_of, shard_of};
-use crate::{OpNumber, RegionError, RegionId};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_consensus::NodeId;
+use quorate_transport::{OpNumber, RegionError, RegionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 const DETACH: u8 = 0;

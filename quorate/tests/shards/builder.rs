@@ -1,8 +1,9 @@
 //! Many state machines per process, over TCP with logs in files.
 
+use quorate::shards::Host;
 use quorate::{
-    Address, BytesMut, Change, Consistency, Context, Handle, Host, NodeId, Replica, RoleName,
-    StartError, StateMachine,
+    Address, BytesMut, Change, Consistency, Context, Handle, NodeId, Replica, RoleName, StartError,
+    StateMachine,
 };
 use quorate_rig::loopback_addresses;
 use std::path::Path;

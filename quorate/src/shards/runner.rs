@@ -4,14 +4,12 @@
 //! A turn visits only the shards that their transport, log, clients or timers woke, so that an idle
 //! shard costs only its timers.
 
-use crate::client::handle::Handle;
-use crate::clock::Clock;
-use crate::node::{Node, Task, Turn};
-use crate::threads::{Driver, Hosted, Parking, Replicas};
+use super::links::{Multiplexer, SHARDS_MAX, ShardError, ShardId, ShardTransport};
 use crossbeam_queue::ArrayQueue;
 use quorate_consensus::{Nanos, NodeId};
+use quorate_replica::threads::{Driver, Hosted, Parking, Replicas};
+use quorate_replica::{Clock, Handle, Node, Task, Turn};
 use quorate_transport::Wake;
-use quorate_transport::shards::{Multiplexer, SHARDS_MAX, ShardError, ShardId, ShardTransport};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -3,13 +3,25 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod support;
-
-use crate::support::*;
-use quorate_consensus::Slot;
-use quorate_pmem_log::{Log, LogOptions, Lsn, MediumKind, Record, SyncPool};
+use quorate::Bytes;
+use quorate::shards::SyncPool;
+use quorate_consensus::{Ballot, Entry, Incarnation, NodeId, Slot, Value, ValueKind};
+use quorate_pmem_log::{Log, LogOptions, Lsn, MediumKind, Record};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+
+const FRESH: Incarnation = Incarnation(7);
+
+fn options(directory: PathBuf) -> LogOptions {
+    LogOptions { directory, medium: MediumKind::File, node: NodeId(1), segment_bytes: 64 << 10 }
+}
+
+fn entry(slot: u64, length: usize) -> Record {
+    let bytes = Bytes::from(vec![slot as u8; length]);
+    let value = Value { kind: ValueKind::Commands, checksum: crc32c::crc32c(&bytes), bytes };
+    Record::Entry(Entry { slot: Slot(slot), ballot: Ballot { round: 1, node: NodeId(1) }, value })
+}
 
 /// The number of sync threads in this process that belong to a single log.
 fn own_threads() -> usize {
@@ -23,21 +35,16 @@ fn own_threads() -> usize {
 
 #[test]
 fn forty_logs_share_two_threads() {
-    let home = directory_for(MediumKind::File);
+    let home = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let pool = SyncPool::start(2).unwrap();
     let woken = Arc::new(AtomicUsize::new(0));
     let open = |number: usize| {
-        let options = LogOptions {
-            directory: home.path().join(number.to_string()),
-            medium: MediumKind::File,
-            node: NODE,
-            segment_bytes: 64 << 10,
-        };
+        let options = options(home.path().join(number.to_string()));
         let woken = Arc::clone(&woken);
         let wake = Arc::new(move || {
             woken.fetch_add(1, Ordering::Relaxed);
         });
-        Log::open_pooled(&options, FRESH, wake, &pool).unwrap()
+        Log::open_with(&options, FRESH, wake, &pool).unwrap()
     };
 
     let mut logs: Vec<Log> = (0..40).map(|number| open(number).0).collect();
@@ -45,7 +52,7 @@ fn forty_logs_share_two_threads() {
     for round in 1..=60u64 {
         let mut last = Vec::new();
         for (number, log) in logs.iter_mut().enumerate() {
-            let record = Record::Entry(entry(round, 1, 2_000 + number));
+            let record = entry(round, 2_000 + number);
             last.push(log.append(&record, Slot(round - 1)).unwrap());
             log.flush().unwrap();
         }
@@ -75,13 +82,12 @@ fn forty_logs_share_two_threads() {
 
 #[test]
 fn pool_threads_end_with_the_last_log() {
-    let home = directory_for(MediumKind::File);
-    let options = LogOptions { directory: home.path().join("log"), ..options() };
-    let options = LogOptions { medium: MediumKind::File, ..options };
+    let home = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let options = options(home.path().join("log"));
     let pool = SyncPool::start(1).unwrap();
-    let (mut log, _) = Log::open_pooled(&options, FRESH, Arc::new(|| {}), &pool).unwrap();
+    let (mut log, _) = Log::open_with(&options, FRESH, Arc::new(|| {}), &pool).unwrap();
     drop(pool);
-    let lsn = log.append(&Record::Entry(entry(1, 1, 100)), Slot(0)).unwrap();
+    let lsn = log.append(&entry(1, 100), Slot(0)).unwrap();
     log.wait_durable(lsn).unwrap();
     log.close().unwrap();
 }

@@ -1,11 +1,12 @@
 //! Membership changes of a shard during writes to it and to other shards.
 
 use bytes::BytesMut;
+use quorate::shards::HostRunner;
+use quorate::shards::links::{Multiplexer, ShardId};
 use quorate_consensus::{Address, Change, NodeId, RoleName};
-use quorate_replica::{CheckpointView, Consistency, Context, Handle, HostRunner, StateMachine};
+use quorate_replica::{CheckpointView, Consistency, Context, Handle, StateMachine};
 use quorate_rig::{Start, random, until};
 use quorate_transport::memory::MemoryNetwork;
-use quorate_transport::shards::{Multiplexer, ShardId};
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

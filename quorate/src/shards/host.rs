@@ -1,11 +1,14 @@
 //! [`Host`]: many replicated state machines in one process.
 
+use super::links::{Multiplexer, ShardId};
+use super::{HostRunner, SyncPool};
 use crate::builder::{Builder, StartError};
 use crate::{Handle, NodeId, NodeOptions, StateMachine};
-use quorate_pmem_log::SyncPool;
-use quorate_replica::{HostRunner, Node};
+use quorate_consensus::Incarnation;
+use quorate_pmem_log::Log;
+use quorate_replica::Node;
 use quorate_transport::Transport;
-use quorate_transport::shards::{Multiplexer, ShardId};
+use std::sync::Arc;
 
 /// Default limits of a shard, so that a process can have a thousand of them. [`Builder::options`]
 /// and [`Builder::adjust`] change them.
@@ -40,8 +43,22 @@ pub struct Host {
     builder: Builder,
 }
 
+impl Builder {
+    /// Starts a [`Host`] for many replicated state machines instead of a single replica. The
+    /// limits apply to each of them, and have much smaller defaults.
+    ///
+    /// # Errors
+    /// [`StartError`].
+    pub fn host(self) -> Result<Host, StartError> {
+        if self.front_end.is_some() {
+            return Err(StartError::Options("a host runs no front end: omit `front_end`".into()));
+        }
+        Host::start(self)
+    }
+}
+
 impl Host {
-    pub(crate) fn start(mut builder: Builder) -> Result<Self, StartError> {
+    fn start(mut builder: Builder) -> Result<Self, StartError> {
         if builder.node_options()?.passive {
             return Err(StartError::Options(
                 "the shards of a host share their connections, which passive followers do not \
@@ -52,8 +69,11 @@ impl Host {
 
         let transport = builder.take_transport()?;
         let multiplexer = Multiplexer::new(transport, crate::random());
-        builder.adjust_first(shard_options);
-        builder.default_segment_bytes(SEGMENT_BYTES);
+        // The defaults of shards come before the changes of the user.
+        if builder.options.is_none() {
+            builder.adjustments.0.insert(0, Box::new(shard_options));
+        }
+        builder.segment_bytes.get_or_insert(SEGMENT_BYTES);
         let spin = builder.node_options()?.spin;
         let syncs = SyncPool::start(SYNC_THREADS)?;
         Ok(Self { runner: HostRunner::start(multiplexer, spin)?, syncs, builder })
@@ -71,7 +91,7 @@ impl Host {
     /// Configures this process's replica of shard `id` (0..=16383) with members of its own.
     #[must_use]
     pub fn shard(&self, id: u16) -> ShardBuilder<'_> {
-        ShardBuilder { host: self, id, members: Vec::new(), join: self.builder.own().2 }
+        ShardBuilder { host: self, id, members: Vec::new(), join: self.builder.join }
     }
 
     /// Stops this process's replica of a shard and notifies its peers. Requests in flight fail. The
@@ -121,11 +141,12 @@ impl ShardBuilder<'_> {
     /// [`StartError`]; also if the shard is open in this process.
     pub fn open(self, machine: impl StateMachine) -> Result<Handle, StartError> {
         let Self { host, id, mut members, join } = self;
-        let (own, address, _) = host.builder.own();
+        let own = host.builder.node;
         if members.is_empty() {
-            members = host.builder.members_named().to_vec();
+            members = host.builder.members.clone();
         } else if !members.iter().any(|(node, _)| *node == own) {
-            members.push((own, address.unwrap_or_default().to_owned()));
+            let known = host.builder.members.iter().find(|(node, _)| *node == own);
+            members.push(known.cloned().unwrap_or((own, String::new())));
         }
         let options = host.builder.node_options_among(&members, join)?;
 
@@ -134,7 +155,13 @@ impl ShardBuilder<'_> {
             .runner
             .open_among(ShardId(id), &members)
             .map_err(|error| StartError::Options(error.to_string()))?;
-        let (log, recovered) = host.builder.open_log(transport.waker(), Some((id, &host.syncs)))?;
+
+        let mut log = host.builder.log_options()?;
+        log.directory.push(format!("shard-{id}"));
+        let waker = transport.waker();
+        let wake = Arc::new(move || waker.wake());
+        let incarnation = Incarnation(crate::random());
+        let (log, recovered) = Log::open_with(&log, incarnation, wake, &host.syncs)?;
         let node = Node::new(options, Box::new(transport), log, recovered, Box::new(machine))?;
         Ok(host.runner.run(ShardId(id), node))
     }

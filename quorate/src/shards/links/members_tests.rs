@@ -4,10 +4,10 @@
 
 use super::multiplexer::Multiplexer;
 use super::*;
-use crate::memory::MemoryNetwork;
-use crate::{Channel, Event, OpNumber, PostError, RegionError, Transport, Wake};
 use bytes::Bytes;
 use quorate_consensus::NodeId;
+use quorate_transport::memory::MemoryNetwork;
+use quorate_transport::{Channel, Event, OpNumber, PostError, RegionError, Transport, Wake};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

@@ -3,10 +3,10 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::*;
-use crate::memory::MemoryNetwork;
-use crate::{Channel, Event, RegionId, Transport, Wake, conformance};
 use bytes::Bytes;
 use quorate_consensus::NodeId;
+use quorate_transport::memory::MemoryNetwork;
+use quorate_transport::{Channel, Event, RegionId, Transport, Wake, conformance};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -212,7 +212,7 @@ fn the_channels_of_a_shard_come_up_when_the_peer_opens_it() {
     assert!(here.events.is_empty(), "{:?}", here.events);
     let write =
         here.shard.write(peer, RegionId::inbox(NodeId(1)), 0, &[Bytes::from_static(b"12345678")]);
-    assert_eq!(write, Err(crate::PostError::Down(peer)));
+    assert_eq!(write, Err(quorate_transport::PostError::Down(peer)));
     let mut late = End::new(&right, 1);
     until(&mut [&mut here, &mut other, &mut late], "the channels are up", |ends| {
         ends[0].up(Channel::Data) && ends[2].up(Channel::Data)

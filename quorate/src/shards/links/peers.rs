@@ -2,15 +2,15 @@
 
 use super::ShardId;
 use super::multiplexer::{Attachment, Inner, Link};
-use crate::PeerError;
 use quorate_consensus::NodeId;
+use quorate_transport::PeerError;
 use std::time::{Duration, Instant};
 
 /// How long a peer may be unreachable before the address of another shard is tried.
 const ADDRESS_PATIENCE: Duration = Duration::from_secs(2);
 
 impl Inner {
-    /// See [`crate::Transport::add_peer`].
+    /// See [`quorate_transport::Transport::add_peer`].
     pub(super) fn add_peer(
         &mut self,
         id: ShardId,
@@ -62,7 +62,7 @@ impl Inner {
         Ok(())
     }
 
-    /// See [`crate::Transport::remove_peer`].
+    /// See [`quorate_transport::Transport::remove_peer`].
     pub(super) fn remove_peer(&mut self, id: ShardId, peer: NodeId) {
         let Some(shard) = self.shards.get_mut(&id) else { return };
         if shard.attachments.remove(&peer).is_some() {

@@ -3,12 +3,17 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+#[path = "shards/hosts.rs"]
+mod hosts;
+
+use hosts::hosts;
+use quorate::shards::HostRunner;
+use quorate::shards::links::ShardId;
 use quorate_consensus::NodeId;
-use quorate_replica::{Consistency, Handle, HostRunner};
+use quorate_replica::{Consistency, Handle};
+use quorate_rig::Start;
 use quorate_rig::machines::Counter;
-use quorate_rig::{Start, hosts};
 use quorate_transport::memory::MemoryNetwork;
-use quorate_transport::shards::ShardId;
 use std::time::{Duration, Instant};
 
 /// Shards on each of three hosts in this process.

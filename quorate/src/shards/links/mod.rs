@@ -1,11 +1,11 @@
 //! Shards: many state machines over one transport.
 //!
 //! A [`Multiplexer`] shares the links of a process among *shards*. Each shard uses a
-//! [`ShardTransport`], which implements [`Transport`](crate::Transport).
+//! [`ShardTransport`], which implements [`Transport`](quorate_transport::Transport).
 //!
 //! Each end chooses a random *epoch* for each shard and peer, and sends it in a `hello`. The
 //! incarnation of a shard's channel is a hash of the link's incarnation and both epochs. So one
-//! shard can reset its channels to a peer ([`Transport::reset`](crate::Transport::reset)) without
+//! shard can reset its channels to a peer ([`Transport::reset`](quorate_transport::Transport::reset)) without
 //! an effect on the link and other shards. Contract TC5 holds, since ring records and rows contain
 //! the incarnation, and control messages a part of it.
 //!
@@ -18,7 +18,7 @@
 //! ```
 //!
 //! Shards are not isolated in one case: if a peer writes to a region after
-//! [`Transport::revoke`](crate::Transport::revoke), the data channel fails for all shards. Replicas
+//! [`Transport::revoke`](quorate_transport::Transport::revoke), the data channel fails for all shards. Replicas
 //! do not revoke grants of current members.
 
 mod detach;
@@ -34,7 +34,7 @@ mod tests;
 pub use endpoint::ShardTransport;
 pub use multiplexer::Multiplexer;
 
-use crate::{PeerError, RegionId};
+use quorate_transport::{PeerError, RegionId};
 
 /// The largest number of shards in one process.
 pub const SHARDS_MAX: u16 = 1 << 14;

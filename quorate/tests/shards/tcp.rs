@@ -1,9 +1,39 @@
 //! Shards over sockets.
 
-use super::peers::moved;
-use super::*;
-use quorate_transport::RegionId;
-use quorate_transport::shards::{Multiplexer, ShardId, ShardTransport};
+use quorate::NodeId;
+use quorate::shards::links::{Multiplexer, ShardId, ShardTransport};
+use quorate_rig::{loopback_addresses, until};
+use quorate_transport::{RegionId, Transport, conformance};
+use quorate_transport_tcp::{TcpOptions, TcpTransport};
+
+const A: NodeId = NodeId(1);
+const B: NodeId = NodeId(2);
+
+/// Options with a free loopback port, and no peers.
+fn options(local: NodeId) -> TcpOptions {
+    TcpOptions::new(local, "127.0.0.1:0".parse().unwrap(), Vec::new(), 0)
+}
+
+/// Transports that have each other's addresses.
+fn endpoints(count: u16) -> Vec<TcpTransport> {
+    let bind = |node| TcpTransport::bind(options(NodeId(node))).unwrap();
+    let mut ends: Vec<_> = (1..=count).map(bind).collect();
+    let addresses: Vec<_> = ends.iter().map(|end| (end.local(), end.local_addr())).collect();
+    for end in &mut ends {
+        let local = end.local();
+        for (peer, address) in addresses.iter().filter(|(peer, _)| *peer != local) {
+            end.add_peer(*peer, &address.to_string()).unwrap();
+        }
+    }
+    ends
+}
+
+/// Replica A, its address, and an address without a listener.
+fn moved() -> (TcpTransport, String, String) {
+    let a = TcpTransport::bind(options(A)).unwrap();
+    let address = a.local_addr().to_string();
+    (a, address, loopback_addresses(1).remove(0))
+}
 
 fn shard(multiplexer: &Multiplexer, id: u16, peers: &[(NodeId, String)]) -> ShardTransport {
     multiplexer.shard_with_peers(ShardId(id), peers, multiplexer.waker()).unwrap()
@@ -30,7 +60,7 @@ fn conformance_of_a_shard_beside_another() {
 #[test]
 fn a_shard_finds_a_peer_at_its_configured_address() {
     let (a, address, outdated) = moved();
-    let options = TcpOptions { peers: vec![(A, address)], ..options(B, &[], 0) };
+    let options = TcpOptions { peers: vec![(A, address)], ..options(B) };
     let b = TcpTransport::bind(options).unwrap();
     let (left, right) = (Multiplexer::new(Box::new(a), 1), Multiplexer::new(Box::new(b), 2));
     let mut ends =
@@ -57,15 +87,10 @@ fn a_shard_finds_a_peer_at_its_configured_address() {
 
 #[test]
 fn an_outdated_address_of_one_shard_does_not_affect_the_others() {
-    // An address without a listener.
-    let held = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let outdated = held.local_addr().unwrap().to_string();
-    drop(held);
-    let listening = TcpTransport::bind(options(A, &[], 0)).unwrap();
-    let address = listening.local_addr().to_string();
+    let (listening, address, outdated) = moved();
     let (left, right) = (
         Multiplexer::new(Box::new(listening), 1),
-        Multiplexer::new(Box::new(TcpTransport::bind(options(B, &[], 0)).unwrap()), 2),
+        Multiplexer::new(Box::new(TcpTransport::bind(options(B)).unwrap()), 2),
     );
     let mut ends = [
         shard(&left, 1, &[(B, String::new())]),

@@ -1,0 +1,7 @@
+//! Many replicas in one process.
+
+mod builder;
+mod hosts;
+mod members;
+mod runner;
+mod tcp;
