@@ -1,7 +1,7 @@
 //! The checkpoint store: a crash leaves a complete checkpoint or none, and damaged bytes are never
 //! returned.
 
-use crate::support::{PAGED, PROFILES, Random, SimMedium};
+use crate::support::{Disk, PAGED, PROFILES, Random};
 use quorate_consensus::{Incarnation, NodeId, Slot};
 use quorate_pmem_log::{
     BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, Checkpoint, CheckpointError, CheckpointId, CheckpointStore,
@@ -86,7 +86,7 @@ fn images_of_all_sizes_read_back_on_every_medium() {
     let directory = tempfile::tempdir().unwrap();
     reads_back(&Arc::new(MappedMedium::open(directory.path()).unwrap()));
     for profile in PROFILES {
-        reads_back(&SimMedium::new(profile));
+        reads_back(&Disk::new(profile));
     }
     // The default directory for temporary files may be in memory.
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
@@ -97,7 +97,7 @@ fn images_of_all_sizes_read_back_on_every_medium() {
 
 /// Checks the store after a crash: installed checkpoints are valid, and the previous one remains
 /// until the next is installed.
-fn judge(medium: &Arc<SimMedium>, before: &[u64], after: &[u64], bytes: usize) -> Vec<u64> {
+fn judge(medium: &Arc<Disk>, before: &[u64], after: &[u64], bytes: usize) -> Vec<u64> {
     let store = open(medium);
     let found = slots(&store);
     assert!(store.damaged().is_empty(), "{:?} are damaged", store.damaged());
@@ -115,9 +115,9 @@ fn judge(medium: &Arc<SimMedium>, before: &[u64], after: &[u64], bytes: usize) -
 
 /// Crashes at every operation, with three ways to lose unpersisted data, and then repeats the work.
 /// A second crash occurs during recovery.
-fn crash_everywhere(work: impl Fn(&Arc<SimMedium>) -> Result<(), CheckpointError>, bytes: usize) {
+fn crash_everywhere(work: impl Fn(&Arc<Disk>) -> Result<(), CheckpointError>, bytes: usize) {
     for profile in PROFILES {
-        let begin = SimMedium::new(profile);
+        let begin = Disk::new(profile);
         take(&mut open(&begin), 10, bytes).unwrap();
         take(&mut open(&begin), 20, bytes).unwrap();
         let mut crashes = 0;
@@ -165,20 +165,20 @@ fn a_crash_at_any_operation_leaves_a_complete_checkpoint() {
     crash_everywhere(|medium| take(&mut reopened(medium)?, 30, bytes).map(|_| ()), bytes);
 }
 
-fn reopened(medium: &Arc<SimMedium>) -> Result<CheckpointStore, CheckpointError> {
+fn reopened(medium: &Arc<Disk>) -> Result<CheckpointStore, CheckpointError> {
     CheckpointStore::open(Arc::clone(medium) as Arc<dyn Medium>, KEEP)
         .map_err(|error| CheckpointError::Failed { what: error.to_string().into() })
 }
 
 /// The blocks of a checkpoint, as a peer sends them.
 fn source(slot: u64, bytes: usize) -> (CheckpointStore, Checkpoint) {
-    let mut store = open(&SimMedium::new(PAGED));
+    let mut store = open(&Disk::new(PAGED));
     let checkpoint = take(&mut store, slot, bytes).unwrap();
     (store, checkpoint)
 }
 
 fn receive(
-    medium: &Arc<SimMedium>,
+    medium: &Arc<Disk>,
     peer: &(CheckpointStore, Checkpoint),
 ) -> Result<u64, CheckpointError> {
     let mut store = reopened(medium)?;
@@ -204,7 +204,7 @@ fn a_receiver_resumes_after_a_crash_at_any_operation() {
 fn a_partly_received_checkpoint_resumes_from_another_peer() {
     let bytes = 6 * BLOCK_PAYLOAD_BYTES;
     let (first, second) = (source(30, bytes), source(30, bytes));
-    let medium = SimMedium::new(PAGED);
+    let medium = Disk::new(PAGED);
     let mut receiver = open(&medium).receive(first.1.id).unwrap();
     receiver.take(&first.0.blocks(&first.1, 0, 4 * BLOCK_BYTES).unwrap()).unwrap();
     drop(receiver);
@@ -236,7 +236,7 @@ fn unsynced_blocks_of_a_crashed_process_are_synced() {
     let bytes = 3 * BLOCK_PAYLOAD_BYTES;
     let peer = source(30, bytes);
     for profile in PROFILES {
-        let medium = SimMedium::new(profile);
+        let medium = Disk::new(profile);
         let mut receiver = open(&medium).receive(peer.1.id).unwrap();
         medium.control.fail_persist.store(true, Ordering::SeqCst);
         receiver.take(&peer.0.blocks(&peer.1, 0, usize::MAX).unwrap()).unwrap_err();
@@ -251,7 +251,7 @@ fn unsynced_blocks_of_a_crashed_process_are_synced() {
 #[test]
 fn a_corrupted_block_is_rejected_and_can_be_sent_again() {
     let peer = source(30, 3 * BLOCK_PAYLOAD_BYTES);
-    let medium = SimMedium::new(PAGED);
+    let medium = Disk::new(PAGED);
     let mut store = open(&medium);
     let mut receiver = store.receive(peer.1.id).unwrap();
     let whole = peer.0.blocks(&peer.1, 0, usize::MAX).unwrap();
@@ -275,7 +275,7 @@ fn a_corrupted_block_is_rejected_and_can_be_sent_again() {
 #[test]
 fn a_corrupted_checkpoint_is_detected_and_the_previous_one_remains_usable() {
     let bytes = 2 * BLOCK_PAYLOAD_BYTES + 500;
-    let begin = SimMedium::new(PAGED);
+    let begin = Disk::new(PAGED);
     take(&mut open(&begin), 10, bytes).unwrap();
     take(&mut open(&begin), 20, bytes).unwrap();
     let names = begin.names().unwrap();
@@ -317,7 +317,7 @@ fn a_corrupted_checkpoint_is_detected_and_the_previous_one_remains_usable() {
 #[test]
 fn a_missing_or_foreign_part_is_detected() {
     let bytes = 3 * BLOCK_PAYLOAD_BYTES;
-    let medium = SimMedium::new(PAGED);
+    let medium = Disk::new(PAGED);
     take(&mut open(&medium), 10, bytes).unwrap();
     take(&mut open(&medium), 20, bytes).unwrap();
     let part = |slot: u64| format!("checkpoint-{slot:016x}-00000001");
@@ -337,7 +337,7 @@ fn a_missing_or_foreign_part_is_detected() {
 
 #[test]
 fn a_failed_sync_discards_the_checkpoint_without_a_retry() {
-    let medium = SimMedium::new(PAGED);
+    let medium = Disk::new(PAGED);
     take(&mut open(&medium), 10, 10).unwrap();
     let mut store = open(&medium);
     let mut writer = store.create(id(20)).unwrap();
@@ -369,7 +369,7 @@ fn a_failed_sync_discards_the_checkpoint_without_a_retry() {
 
 #[test]
 fn a_full_disk_affects_only_the_new_checkpoint() {
-    let medium = SimMedium::new(PAGED);
+    let medium = Disk::new(PAGED);
     take(&mut open(&medium), 10, 10).unwrap();
     let mut store = open(&medium);
     let mut writer = store.create(id(20)).unwrap();
@@ -386,7 +386,7 @@ fn a_full_disk_affects_only_the_new_checkpoint() {
 
 #[test]
 fn a_pinned_checkpoint_is_not_pruned() {
-    let medium = SimMedium::new(PAGED);
+    let medium = Disk::new(PAGED);
     let mut store = open(&medium);
     for slot in [10, 20, 30] {
         let mut writer = store.create(id(slot)).unwrap();
@@ -433,7 +433,7 @@ fn a_checkpoint_of_format_1_opens() {
 #[test]
 #[ignore = "writes the fixture of a format version, once"]
 fn write_the_fixture() {
-    let medium = SimMedium::new(PAGED);
+    let medium = Disk::new(PAGED);
     take(&mut open(&medium), 99, FIXTURE_BYTES).unwrap();
     std::fs::create_dir_all(fixture()).unwrap();
     for name in medium.names().unwrap() {

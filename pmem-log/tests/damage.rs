@@ -18,7 +18,7 @@ fn offset_after(payloads: &[usize]) -> usize {
 #[test]
 fn records_after_a_truncated_tail_replace_it() {
     for (profile, first_offset) in [(DIRECT, 64), (PAGED, 4096)] {
-        let medium = SimMedium::new(profile);
+        let medium = Disk::new(profile);
         let (mut log, _) = open(&medium).unwrap();
         for slot in 1..=4 {
             append(&mut log, slot, 1, 100);
@@ -48,7 +48,7 @@ fn records_after_a_truncated_tail_replace_it() {
 fn records_behind_a_short_segment_without_a_header_survive_another_opening() {
     // In the first segment, and in a later one.
     for before in [0, 5] {
-        let medium = SimMedium::new(DIRECT);
+        let medium = Disk::new(DIRECT);
         let (mut log, _) = open(&medium).unwrap();
         for slot in 1..=before {
             append(&mut log, slot, 1, SEGMENT as usize / 5 - 100);
@@ -79,7 +79,7 @@ fn records_behind_a_short_segment_without_a_header_survive_another_opening() {
 
 #[test]
 fn an_empty_value_is_readable_at_the_end_of_its_segment() {
-    let medium = SimMedium::new(DIRECT);
+    let medium = Disk::new(DIRECT);
     let (mut log, _) = open(&medium).unwrap();
     let filler = SEGMENT as usize - 64 - 64 - 64;
     append(&mut log, 1, 1, filler);
@@ -92,7 +92,7 @@ fn an_empty_value_is_readable_at_the_end_of_its_segment() {
 
 #[test]
 fn a_damaged_promise_before_a_torn_record_is_kept() {
-    let medium = SimMedium::new(DIRECT);
+    let medium = Disk::new(DIRECT);
     let (mut log, _) = open(&medium).unwrap();
     append(&mut log, 1, 1, 100);
     log.append(&Record::Promise(ballot(5)), Slot::ZERO).unwrap();
@@ -113,7 +113,7 @@ fn a_damaged_promise_before_a_torn_record_is_kept() {
 
 #[test]
 fn a_record_without_its_trailing_zeros_in_a_short_file_is_readable() {
-    let medium = SimMedium::new(DIRECT);
+    let medium = Disk::new(DIRECT);
     let (mut log, _) = open(&medium).unwrap();
     append(&mut log, 1, 1, 40);
     append(&mut log, 2, 1, 0);
@@ -128,7 +128,7 @@ fn a_record_without_its_trailing_zeros_in_a_short_file_is_readable() {
 
 #[test]
 fn the_scrub_finds_a_damaged_entry() {
-    let medium = SimMedium::new(DIRECT);
+    let medium = Disk::new(DIRECT);
     let (mut log, _) = open(&medium).unwrap();
     (1..=3).for_each(|slot| append(&mut log, slot, 1, 100));
     log.flush().unwrap();
@@ -141,7 +141,7 @@ fn the_scrub_finds_a_damaged_entry() {
 
 #[test]
 fn a_short_superblock_leaves_the_end_unknown() {
-    let medium = SimMedium::new(DIRECT);
+    let medium = Disk::new(DIRECT);
     let (mut log, _) = open(&medium).unwrap();
     append(&mut log, 1, 1, 100);
     log.flush().unwrap();
@@ -154,7 +154,7 @@ fn a_short_superblock_leaves_the_end_unknown() {
 
 #[test]
 fn an_earlier_repair_does_not_excuse_a_lost_end() {
-    let medium = SimMedium::new(DIRECT);
+    let medium = Disk::new(DIRECT);
     let (mut log, _) = open(&medium).unwrap();
     (1..=2).for_each(|slot| append(&mut log, slot, 1, 100));
     log.flush().unwrap();

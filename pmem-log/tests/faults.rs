@@ -25,7 +25,7 @@ fn batch(log: &mut Log, slots: std::ops::RangeInclusive<u64>) {
 
 #[test]
 fn a_flush_needs_one_persist_and_few_extra_bytes() {
-    let medium = SimMedium::new(DIRECT);
+    let medium = Disk::new(DIRECT);
     let (mut log, _) = open(&medium).unwrap();
     batch(&mut log, 1..=1);
     let before = log.statistics();
@@ -50,7 +50,7 @@ fn a_flush_needs_one_persist_and_few_extra_bytes() {
 
 #[test]
 fn records_flushed_during_a_sync_share_the_next_one() {
-    let medium = SimMedium::new(GROUPED);
+    let medium = Disk::new(GROUPED);
     let wakes = Arc::new(AtomicU64::new(0));
     let counted = Arc::clone(&wakes);
     let wake = Arc::new(move || {
@@ -77,7 +77,7 @@ fn records_flushed_during_a_sync_share_the_next_one() {
 /// The number of device syncs for each of `groups` groups of `bytes`, submitted one after the
 /// other.
 fn syncs_a_group(groups: u64, bytes: usize) -> f64 {
-    let medium = SimMedium::new(GROUPED);
+    let medium = Disk::new(GROUPED);
     let steps = SyncSteps::default();
     let options = LogOptions { segment_bytes: 8 << 20, ..options() };
     let shared = Arc::clone(&medium) as Arc<dyn Medium>;
@@ -104,7 +104,7 @@ fn preparing_segments_adds_no_syncs_to_large_groups_and_few_to_small_ones() {
 
 #[test]
 fn pauses_between_large_groups_are_not_used_to_write_zeros() {
-    let medium = SimMedium::new(GROUPED);
+    let medium = Disk::new(GROUPED);
     let steps = SyncSteps::default();
     let options = LogOptions { segment_bytes: 1 << 20, ..options() };
     let (mut log, _) =
@@ -130,7 +130,7 @@ fn pauses_between_large_groups_are_not_used_to_write_zeros() {
 #[test]
 fn a_failed_sync_ends_all_acknowledgements() {
     for profile in PROFILES {
-        let medium = SimMedium::new(profile);
+        let medium = Disk::new(profile);
         let (mut log, _) = open(&medium).unwrap();
         batch(&mut log, 1..=3);
         medium.control.fail_persist.store(true, Ordering::SeqCst);
@@ -155,7 +155,7 @@ fn a_failed_sync_ends_all_acknowledgements() {
 #[test]
 fn a_full_disk_is_reported_and_the_log_recovers_by_itself() {
     for profile in PROFILES {
-        let medium = SimMedium::new(profile);
+        let medium = Disk::new(profile);
         let (mut log, _) = open(&medium).unwrap();
         batch(&mut log, 1..=3);
         medium.control.full.store(true, Ordering::SeqCst);
@@ -192,7 +192,7 @@ fn a_full_disk_is_reported_and_the_log_recovers_by_itself() {
 #[test]
 fn any_failure_to_create_a_segment_is_temporary() {
     for profile in PROFILES {
-        let medium = SimMedium::new(profile);
+        let medium = Disk::new(profile);
         let (mut log, _) = open(&medium).unwrap();
         medium.control.fail_create.store(true, Ordering::SeqCst);
         let mut slot = 1;
@@ -221,7 +221,7 @@ fn any_failure_to_create_a_segment_is_temporary() {
 
 #[test]
 fn the_size_of_staged_records_is_bounded() {
-    let medium = SimMedium::new(GROUPED);
+    let medium = Disk::new(GROUPED);
     let (mut log, _) = open(&medium).unwrap();
     medium.control.close_gate();
     append(&mut log, 1, 1, 100).unwrap();
@@ -237,7 +237,7 @@ fn the_size_of_staged_records_is_bounded() {
 #[test]
 fn a_tail_torn_at_any_byte_is_truncated_and_the_log_continues() {
     for profile in PROFILES {
-        let medium = SimMedium::new(profile);
+        let medium = Disk::new(profile);
         let (mut log, _) = open(&medium).unwrap();
         batch(&mut log, 1..=3);
         let before = medium.area(FIRST_SEGMENT).image();
@@ -296,7 +296,7 @@ fn check_prefix(log: &Log, recovered: &Recovered, acknowledged: u64, what: &str)
 #[test]
 fn a_flipped_bit_in_durable_data_is_reported_as_damage() {
     for profile in [DIRECT, PAGED] {
-        let medium = SimMedium::new(profile);
+        let medium = Disk::new(profile);
         let (mut log, _) = open(&medium).unwrap();
         batch(&mut log, 1..=2);
         batch(&mut log, 3..=4);
@@ -356,7 +356,7 @@ fn check_flipped(log: &Log, recovered: &Recovered, durable: u64, what: &str) {
 
 #[test]
 fn a_damaged_slot_is_repaired_by_appending_it_again() {
-    let medium = SimMedium::new(DIRECT);
+    let medium = Disk::new(DIRECT);
     let (mut log, _) = open(&medium).unwrap();
     batch(&mut log, 1..=4);
     batch(&mut log, 5..=8);
@@ -383,7 +383,7 @@ fn a_damaged_slot_is_repaired_by_appending_it_again() {
 #[test]
 fn a_gap_does_not_revive_older_entries_of_its_slots() {
     for profile in PROFILES {
-        let medium = SimMedium::new(profile);
+        let medium = Disk::new(profile);
         let (mut log, _) = open(&medium).unwrap();
         batch(&mut log, 1..=7);
         for slot in 8..=11 {
@@ -434,7 +434,7 @@ fn find(bytes: &[u8], text: &[u8]) -> usize {
 #[test]
 fn any_missing_segment_is_damage() {
     for profile in PROFILES {
-        let medium = SimMedium::new(profile);
+        let medium = Disk::new(profile);
         let (mut log, _) = open(&medium).unwrap();
         for slot in 1..=60 {
             append(&mut log, slot, 1, 3000).unwrap();
@@ -581,7 +581,7 @@ fn load(log: &mut Log, model: &mut Model, random: &mut Random, steps: u64) -> Re
 
 fn crash_and_recover(profile: Profile, seed: u64, crash_at: u64, again_at: u64) {
     let mut random = Random::new(seed);
-    let mut medium = SimMedium::new(profile);
+    let mut medium = Disk::new(profile);
     let mut model = Model::default();
     for (run, crash_at) in [crash_at, again_at, again_at, u64::MAX].into_iter().enumerate() {
         let what = format!("{profile:?} seed {seed} crash at {crash_at} run {run}");

@@ -18,7 +18,7 @@ use tempfile::TempDir;
 enum Place {
     Directory(TempDir, MediumKind),
     Memory(Arc<MappedMedium>),
-    Simulated(Arc<SimMedium>),
+    Simulated(Arc<Disk>),
 }
 
 impl Place {
@@ -26,7 +26,7 @@ impl Place {
         let directory = |kind| Self::Directory(directory_for(kind), kind);
         let mut places: Vec<_> = directory_kinds().into_iter().map(directory).collect();
         places.push(Self::Memory(Arc::new(MappedMedium::memory())));
-        places.extend(PROFILES.map(|profile| Self::Simulated(SimMedium::new(profile))));
+        places.extend(PROFILES.map(|profile| Self::Simulated(Disk::new(profile))));
         places
     }
 
@@ -259,7 +259,7 @@ fn maintenance_removes_trimmed_segments_one_by_one() {
 /// With maintenance, the next segment exists before it is needed, also without a sync thread.
 #[test]
 fn maintenance_prepares_the_next_segment() {
-    let medium = SimMedium::new(DIRECT);
+    let medium = Disk::new(DIRECT);
     let place = Place::Simulated(Arc::clone(&medium));
     let (mut log, _) = place.open();
     let maintenance = log.maintenance(Arc::new(|| {}));
@@ -323,7 +323,7 @@ fn a_prepared_segment_causes_no_page_faults() {
 #[test]
 fn a_full_medium_removes_trimmed_segments_at_once() {
     for profile in PROFILES {
-        let medium = SimMedium::new(profile);
+        let medium = Disk::new(profile);
         let place = Place::Simulated(Arc::clone(&medium));
         let (mut log, _) = place.open();
         let maintenance = log.maintenance(Arc::new(|| {}));

@@ -20,7 +20,7 @@ fn append(log: &mut Log, slot: u64) {
 }
 
 /// Writes three segments of entries, all acknowledged, in small batches.
-fn written(medium: &Arc<SimMedium>) -> Log {
+fn written(medium: &Arc<Disk>) -> Log {
     let (mut log, _) = open(medium).unwrap();
     log.append(&Record::Promise(ballot(1)), Slot::ZERO).unwrap();
     for slot in 1..=SLOTS {
@@ -57,7 +57,7 @@ fn check(log: &Log, recovered: &Recovered, what: &str) -> u64 {
 #[test]
 fn an_unreadable_range_is_damage_and_never_a_clean_end() {
     for profile in PROFILES {
-        let medium = SimMedium::new(profile);
+        let medium = Disk::new(profile);
         let log = written(&medium);
         let unsealed = medium.copy();
         let end = log.disk_bytes();
@@ -105,7 +105,7 @@ fn an_unreadable_range_is_damage_and_never_a_clean_end() {
 #[test]
 fn an_unreadable_tail_is_not_truncated_and_the_end_is_reported_lost() {
     for profile in PROFILES {
-        let medium = SimMedium::new(profile);
+        let medium = Disk::new(profile);
         let log = written(&medium);
         let device = medium.copy();
 
@@ -124,7 +124,7 @@ fn an_unreadable_tail_is_not_truncated_and_the_end_is_reported_lost() {
 
 #[test]
 fn one_unreadable_superblock_copy_is_tolerated_and_two_are_not() {
-    let medium = SimMedium::new(GROUPED);
+    let medium = Disk::new(GROUPED);
     drop(written(&medium));
     for copy in [0, 32 << 10] {
         let device = medium.copy();
@@ -141,7 +141,7 @@ fn one_unreadable_superblock_copy_is_tolerated_and_two_are_not() {
 #[test]
 fn a_failed_read_of_an_open_log_is_an_error() {
     for profile in PROFILES {
-        let medium = SimMedium::new(profile);
+        let medium = Disk::new(profile);
         let log = written(&medium);
         let name = medium.segment_names().remove(0);
         medium.area(&name).lose(0..SEGMENT);

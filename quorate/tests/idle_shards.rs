@@ -13,7 +13,7 @@ use quorate_consensus::NodeId;
 use quorate_replica::{Consistency, Handle};
 use quorate_rig::Start;
 use quorate_rig::machines::Counter;
-use quorate_transport::memory::MemoryNetwork;
+use quorate_support_network::MemoryNetwork;
 use std::time::{Duration, Instant};
 
 /// Shards on each of three hosts in this process.

@@ -3,96 +3,17 @@
 //! fails at one of them.
 
 use quorate_consensus::Nanos;
-use quorate_pmem_log::{Area, MappedMedium, Medium, Profile};
+use quorate_pmem_log::Medium;
 use quorate_replica::Node;
 use quorate_rig::machines::Nothing;
 use quorate_rig::{Driven, Start, Turns, members};
-use quorate_transport::memory::MemoryNetwork;
-use std::io;
-use std::path::PathBuf;
+use quorate_support_disk::{DIRECT, Disk};
+use quorate_support_network::MemoryNetwork;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 
 /// Far more than a bootstrap needs.
 const MANY_TURNS: usize = 20_000;
-
-/// A medium in memory. Fsync of its superblock fails on demand.
-#[derive(Debug)]
-struct Disk {
-    memory: MappedMedium,
-    fails: Arc<AtomicBool>,
-}
-
-#[derive(Debug)]
-struct Superblock {
-    area: Arc<dyn Area>,
-    fails: Arc<AtomicBool>,
-}
-
-impl Disk {
-    fn new() -> Arc<Self> {
-        Arc::new(Self { memory: MappedMedium::memory(), fails: Arc::default() })
-    }
-
-    fn with_fault(&self, name: &str, area: Arc<dyn Area>) -> Arc<dyn Area> {
-        if name.starts_with("superblock") {
-            Arc::new(Superblock { area, fails: Arc::clone(&self.fails) })
-        } else {
-            area
-        }
-    }
-}
-
-impl Medium for Disk {
-    fn profile(&self) -> Profile {
-        self.memory.profile()
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.memory.path(name)
-    }
-
-    fn names(&self) -> io::Result<Vec<String>> {
-        self.memory.names()
-    }
-
-    fn open(&self, name: &str) -> io::Result<Arc<dyn Area>> {
-        Ok(self.with_fault(name, self.memory.open(name)?))
-    }
-
-    fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn Area>> {
-        Ok(self.with_fault(name, self.memory.create(name, bytes)?))
-    }
-
-    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.memory.rename(from, to)
-    }
-
-    fn remove(&self, name: &str) -> io::Result<()> {
-        self.memory.remove(name)
-    }
-}
-
-impl Area for Superblock {
-    fn bytes(&self) -> u64 {
-        self.area.bytes()
-    }
-
-    fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        self.area.read(offset, into)
-    }
-
-    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        self.area.write(offset, bytes)
-    }
-
-    fn persist(&self, offset: u64, bytes: u64) -> io::Result<()> {
-        if self.fails.load(Ordering::Relaxed) {
-            return Err(io::Error::other("the superblock does not become durable"));
-        }
-        self.area.persist(offset, bytes)
-    }
-}
 
 struct Trio {
     network: MemoryNetwork,
@@ -107,13 +28,13 @@ impl Turns for Trio {
 }
 
 impl Trio {
-    /// Three new replicas. Fsync of the superblock fails at `broken` from now on.
+    /// Three new replicas. Each fsync fails at `broken` from now on.
     fn fresh(broken: usize) -> Self {
         let network = MemoryNetwork::new(7);
-        let disks = [Disk::new(), Disk::new(), Disk::new()];
+        let disks = [(); 3].map(|()| Disk::new(DIRECT));
         let mut trio = Self { network, disks, driven: Driven::new([], Nanos(100_000)) };
         trio.driven.nodes = (0..3).map(|index| Some(trio.start(index))).collect();
-        trio.disks[broken].fails.store(true, Ordering::Relaxed);
+        trio.disks[broken].control.fail_persist.store(true, Ordering::Relaxed);
         trio
     }
 
@@ -126,7 +47,7 @@ impl Trio {
     /// Restarts a replica with a working disk.
     fn restart(&mut self, index: usize) {
         self.driven.nodes[index] = None;
-        self.disks[index].fails.store(false, Ordering::Relaxed);
+        self.disks[index].control.fail_persist.store(false, Ordering::Relaxed);
         self.driven.nodes[index] = Some(self.start(index));
     }
 

@@ -5,7 +5,7 @@ use quorate_replica::{
     Consistency, Context, Failure, Handle, Reason, Runner, StateMachine, Status,
 };
 use quorate_rig::{Start, TIMEOUT, members};
-use quorate_transport::memory::MemoryNetwork;
+use quorate_support_network::MemoryNetwork;
 use std::sync::{Arc, Condvar, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 

@@ -9,7 +9,7 @@ use quorate_replica::{
     Runner, StateMachine,
 };
 use quorate_rig::{Start, until};
-use quorate_transport::memory::MemoryNetwork;
+use quorate_support_network::MemoryNetwork;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

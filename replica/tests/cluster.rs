@@ -8,7 +8,7 @@ use quorate_replica::{
     Runner, StateMachine, StateReader,
 };
 use quorate_rig::{Start, until};
-use quorate_transport::memory::MemoryNetwork;
+use quorate_support_network::MemoryNetwork;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, RwLock};

@@ -3,7 +3,7 @@
 use quorate_consensus::Nanos;
 use quorate_rig::machines::Nothing;
 use quorate_rig::{Driven, Start, Turns, members};
-use quorate_transport::memory::MemoryNetwork;
+use quorate_support_network::MemoryNetwork;
 
 /// Turns of 10 µs within the delay of a commit notice, 1 ms.
 const SOON: usize = 50;

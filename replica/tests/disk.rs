@@ -1,115 +1,30 @@
 //! Disks without space, and disks that hang.
 
 use quorate_consensus::{Nanos, NodeId, Slot};
-use quorate_pmem_log::{Area, MappedMedium, Medium, MediumKind, Profile};
+use quorate_pmem_log::Medium;
 use quorate_replica::{Consistency, LeaderEligibility, Node, NodeOptions, Runner};
 use quorate_rig::machines::Counter;
 use quorate_rig::{Driven, Start, Turns, members, until};
-use quorate_transport::memory::MemoryNetwork;
-use std::io;
-use std::path::PathBuf;
+use quorate_support_disk::{Disk, GROUPED};
+use quorate_support_network::MemoryNetwork;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
-
-/// Files on a disk with faults.
-#[derive(Clone, Debug)]
-struct Disk {
-    files: Arc<MappedMedium>,
-    faults: Arc<Faults>,
-}
-
-#[derive(Debug, Default)]
-struct Faults {
-    is_full: AtomicBool,
-    /// Syncs do not return.
-    hangs: AtomicBool,
-    has_hung: AtomicBool,
-}
-
-#[derive(Debug)]
-struct File {
-    area: Arc<dyn Area>,
-    faults: Arc<Faults>,
-}
-
-impl Disk {
-    fn new(faults: &Arc<Faults>) -> Arc<Self> {
-        Arc::new(Self { files: Arc::new(MappedMedium::memory()), faults: Arc::clone(faults) })
-    }
-
-    fn file(&self, area: Arc<dyn Area>) -> Arc<dyn Area> {
-        Arc::new(File { area, faults: Arc::clone(&self.faults) })
-    }
-}
-
-impl Medium for Disk {
-    fn profile(&self) -> Profile {
-        Profile { kind: MediumKind::File, sync_thread: true, ..self.files.profile() }
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.files.path(name)
-    }
-
-    fn names(&self) -> io::Result<Vec<String>> {
-        self.files.names()
-    }
-
-    fn open(&self, name: &str) -> io::Result<Arc<dyn Area>> {
-        Ok(self.file(self.files.open(name)?))
-    }
-
-    fn create(&self, name: &str, bytes: u64) -> io::Result<Arc<dyn Area>> {
-        Ok(self.file(self.files.create(name, bytes)?))
-    }
-
-    fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.files.rename(from, to)
-    }
-
-    fn remove(&self, name: &str) -> io::Result<()> {
-        self.files.remove(name)
-    }
-}
-
-impl Area for File {
-    fn bytes(&self) -> u64 {
-        self.area.bytes()
-    }
-
-    fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
-        self.area.read(offset, into)
-    }
-
-    fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        if self.faults.is_full.load(Ordering::Relaxed) {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
-        self.area.write(offset, bytes)
-    }
-
-    fn persist(&self, offset: u64, bytes: u64) -> io::Result<()> {
-        while self.faults.hangs.load(Ordering::Relaxed) {
-            self.faults.has_hung.store(true, Ordering::Relaxed);
-            std::thread::park_timeout(Duration::from_millis(1));
-        }
-        self.area.persist(offset, bytes)
-    }
-}
 
 #[test]
 fn replicas_report_full_disks_until_there_is_space() {
     let network = MemoryNetwork::new(1);
-    let faults = Arc::<Faults>::default();
-    let nodes = members().into_iter().map(|node: NodeId| {
-        let medium = Disk::new(&faults);
+    let disks = [(); 3].map(|()| Disk::new(GROUPED));
+    let set_full = |is_full| {
+        disks.iter().for_each(|disk| disk.control.full.store(is_full, Ordering::Relaxed));
+    };
+    let nodes = members().into_iter().zip(disks.clone()).map(|(node, medium)| {
         Start { medium, ..Start::of(node) }.node_in(&network, Counter::default())
     });
     let mut cluster = Driven::new(nodes.collect::<Vec<Node>>(), Nanos::from_millis(1));
     cluster.until("a leader", |cluster| cluster.leader().is_some());
 
-    faults.is_full.store(true, Ordering::Relaxed);
+    set_full(true);
     let leader = cluster.leader().unwrap();
     let write = cluster.node(leader).handle().propose(b"add");
     let reports = |cluster: &Driven| {
@@ -123,7 +38,7 @@ fn replicas_report_full_disks_until_there_is_space() {
         assert_eq!(reports(&cluster), 3);
     }
 
-    faults.is_full.store(false, Ordering::Relaxed);
+    set_full(false);
     cluster.until("healthy replicas", |cluster| reports(cluster) == 0);
     cluster.until("a leader", |cluster| cluster.leader().is_some());
     // Whether or not it was rejected, it has an outcome.
@@ -134,19 +49,20 @@ fn replicas_report_full_disks_until_there_is_space() {
 #[test]
 fn leader_serves_while_its_fsync_hangs() {
     /// Ends the hang before the replicas stop, also after a panic.
-    struct Repair(Arc<Faults>);
+    struct Repair(Arc<Disk>);
 
     impl Drop for Repair {
         fn drop(&mut self) {
-            self.0.hangs.store(false, Ordering::Relaxed);
+            self.0.control.open_gate();
         }
     }
 
-    let (network, faults) = (MemoryNetwork::new(1), Arc::<Faults>::default());
+    let network = MemoryNetwork::new(1);
+    let disk = Disk::new(GROUPED);
     let start = |node: NodeId| {
         let mut start = Start::at_random(node);
         if node == NodeId(1) {
-            start.medium = Disk::new(&faults);
+            start.medium = disk.clone();
         }
         start.options.leader_eligible = LeaderEligibility::new(move || node == NodeId(1));
         // A starved machine must not cause an election: the leader could not promise.
@@ -163,11 +79,11 @@ fn leader_serves_while_its_fsync_hangs() {
         assert_eq!(leader.propose(b"add").wait().unwrap(), count.to_string());
     };
 
-    let repair = Repair(Arc::clone(&faults));
-    faults.hangs.store(true, Ordering::Relaxed);
+    let repair = Repair(Arc::clone(&disk));
+    disk.control.close_gate();
     until("an fsync that hangs", || {
         write();
-        faults.has_hung.load(Ordering::Relaxed)
+        disk.control.blocked.load(Ordering::Relaxed) > 0
     });
     (0..100).for_each(|_| write());
     leader.query(b"", Consistency::Linearizable).wait().unwrap();
@@ -183,7 +99,7 @@ fn leader_serves_while_its_fsync_hangs() {
 #[test]
 fn the_scrub_reports_damage_while_the_replica_runs() {
     let network = MemoryNetwork::new(1);
-    let medium = Disk::new(&Arc::default());
+    let medium = Disk::new(GROUPED);
     let mut start = Start { medium: medium.clone(), ..Start::of(NodeId(1)) };
     start.options = NodeOptions::new(NodeId(1), vec![NodeId(1)], 1);
     start.options.scrub_interval = Duration::from_millis(10);

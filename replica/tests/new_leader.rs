@@ -3,7 +3,7 @@
 use quorate_consensus::Nanos;
 use quorate_rig::machines::Nothing;
 use quorate_rig::{Driven, Start, Turns, members};
-use quorate_transport::memory::MemoryNetwork;
+use quorate_support_network::MemoryNetwork;
 
 const VALUE_BYTES: usize = 400 << 10;
 const VALUES: usize = 60;

@@ -6,7 +6,7 @@ use quorate_pmem_log::{MediumKind, open_medium};
 use quorate_replica::NodeError;
 use quorate_rig::machines::CommandLog;
 use quorate_rig::{Driven, Start, Turns, peers_of};
-use quorate_transport::memory::{Landing, MemoryNetwork};
+use quorate_support_network::{Landing, MemoryNetwork};
 
 struct Three {
     network: MemoryNetwork,

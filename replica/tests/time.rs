@@ -6,7 +6,7 @@ use quorate_replica::{
     Clock, Context, Handle, LeaderEligibility, Node, Pending, Runner, StateMachine,
 };
 use quorate_rig::{Driven, Start, Turns, members};
-use quorate_transport::memory::MemoryNetwork;
+use quorate_support_network::MemoryNetwork;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -272,7 +272,9 @@ fn server_replies_with_ten_thousand_idle_connections() {
     let mut client = Client::new(&cluster.address(1));
     assert!(client.insist("SET key value").is_ok());
     for stream in idle.iter_mut().step_by(count / 10 + 1) {
-        stream.write_all(&encode(&[b"GET", b"key"])).expect("an idle connection still works");
+        stream
+            .write_all(&encode(&[b"GET".as_slice(), b"key"]))
+            .expect("an idle connection still works");
         stream.set_read_timeout(Some(PATIENCE)).expect("an option");
         let reply = read_reply(&mut BufReader::new(stream)).expect("an answer");
         assert_eq!(reply, Reply::text("value"));
@@ -295,7 +297,7 @@ fn client_that_never_reads_replies_uses_bounded_memory() {
     let mut greedy = TcpStream::connect(cluster.address(1)).expect("a connection");
     greedy.set_write_timeout(Some(Duration::from_secs(2))).expect("an option");
     // 10 GB of replies that the client does not read.
-    let question = encode(&[b"GET", b"large"]).repeat(100);
+    let question = encode(&[b"GET".as_slice(), b"large"]).repeat(100);
     let asked = (0..100).take_while(|_| greedy.write_all(&question).is_ok()).count();
     let mut most = 0;
     for number in 0..200 {

@@ -95,7 +95,9 @@ fn slow_reader_delays_no_other_client_and_receives_everything_after_it_closed_it
     let cluster = Cluster::start("event-loop-slow-reader", "memory");
     let address = cluster.address(cluster.leader());
     let mut slow = connect(&address);
-    slow.get_mut().write_all(&encode(&[b"SET", b"key", &vec![b'v'; VALUE_BYTES]])).unwrap();
+    slow.get_mut()
+        .write_all(&encode(&[b"SET".as_slice(), b"key", &vec![b'v'; VALUE_BYTES]]))
+        .unwrap();
     assert!(read_reply(&mut slow).unwrap().is_ok());
 
     // More replies than the buffers of a socket hold.

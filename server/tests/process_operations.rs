@@ -318,16 +318,13 @@ fn replica_handles_a_signal_while_its_log_is_being_opened() {
     let held = File::options().read(true).write(true).open(&lock).expect("the pipe opens");
     held.lock().expect("nothing else locks it");
 
-    let mut child = Command::new(QUORATE)
-        .args(["serve", "--config"])
-        .arg(&file)
-        .stdin(Stdio::null())
-        .spawn()
-        .expect("quorate runs");
+    let mut command = Command::new(QUORATE);
+    command.args(["serve", "--config"]).arg(&file);
+    let mut child = process::Process::start(command).expect("quorate runs");
     wait("an open port", process::PATIENCE, || TcpStream::connect(ports.client(1)).ok());
     let process = Pid::from_raw(child.id() as i32).expect("a process ID");
     kill_process(process, Signal::TERM).expect("the replica runs");
-    let status = wait("its end", process::PATIENCE, || child.try_wait().expect("a child"));
+    let status = wait("its end", process::PATIENCE, || child.exit_status());
     assert_eq!(status.code(), Some(0));
 }
 

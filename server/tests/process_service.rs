@@ -5,7 +5,7 @@ use crate::process::{self, Directory, Ports, QUORATE, config, quorate, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs;
 use std::os::unix::net::UnixDatagram;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 
 fn printed(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
@@ -31,22 +31,18 @@ fn systemd_is_notified_when_the_replica_serves_and_when_it_stops() {
         String::from_utf8_lossy(&bytes[..length]).into_owned()
     };
 
-    let mut child = Command::new(QUORATE)
-        .args(["serve", "--stop-with-stdin", "--config"])
-        .arg(&file)
-        .env("NOTIFY_SOCKET", &path)
-        .stdin(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .expect("quorate runs");
+    let mut command = Command::new(QUORATE);
+    command.env("NOTIFY_SOCKET", &path);
+    let log = file.with_extension("log");
+    let mut child = process::Process::serve(command, &file, &log).expect("quorate runs");
     assert_eq!(notification(), "READY=1\n");
     // It is ready without the other replicas, which may be started after this one.
     Client::new(&ports.client(1)).insist("PING");
 
-    let process = Pid::from_child(&child);
+    let process = Pid::from_raw(child.id() as i32).expect("a process ID");
     kill_process(process, Signal::TERM).expect("the replica runs");
     assert_eq!(notification(), "STOPPING=1\n");
-    let status = wait("its end", process::PATIENCE, || child.try_wait().expect("a child"));
+    let status = wait("its end", process::PATIENCE, || child.exit_status());
     assert_eq!(status.code(), Some(0), "systemd must not restart it");
 }
 

@@ -1,6 +1,6 @@
 //! Publish/subscribe between clients of different replicas.
 
-use crate::process::client::{Client, Outcome, Reply, TIMEOUT, encode, read_reply};
+use crate::process::client::{Client, Reply, TIMEOUT, encode, read_reply};
 use crate::process::{Cluster, PATIENCE};
 use crate::process_checkpoint::frequent_checkpoints;
 use std::io::{self, BufReader, Write};
@@ -49,13 +49,9 @@ impl Subscriber {
 fn publish(address: &str, name: &str, count: usize) -> Vec<String> {
     let mut client = Client::new(address);
     let messages = (0..count).map(|number| format!("{name}-{number}"));
-    messages.filter(|message| client.words(&format!("PUBLISH news {message}")).is_reply()).collect()
-}
-
-impl Outcome {
-    fn is_reply(&self) -> bool {
-        matches!(self, Self::Reply(Reply::Integer(_)))
-    }
+    messages
+        .filter(|message| client.words(&format!("PUBLISH news {message}")).is_integer())
+        .collect()
 }
 
 #[test]
@@ -129,7 +125,7 @@ fn slow_subscriber_is_disconnected_and_others_are_not_delayed() {
     let mut sent = 0;
     while client.reply("PUBSUB NUMSUB flood") == subscribers(2) {
         // Each reply arrives before the timeout of the client.
-        assert!(client.call(&[b"PUBLISH", b"flood", &message]).is_reply(), "within {TIMEOUT:?}");
+        assert!(client.call(&[b"PUBLISH", b"flood", &message]).is_integer(), "within {TIMEOUT:?}");
         sent += 1;
         assert!(sent * message.len() < 64 << 20, "the messages are not limited");
     }

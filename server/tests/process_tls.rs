@@ -133,7 +133,7 @@ fn one_port_serves_clients_with_and_without_tls() {
         assert!(read == Reply::Bulk(Some(value.clone())), "another value of 5 MiB");
 
         assert!(call(&mut client, &[b"SET", b"n", b"0"]).unwrap().is_ok());
-        client.get_mut().write_all(&encode(&[b"INCR", b"n"]).repeat(5000)).unwrap();
+        client.get_mut().write_all(&encode(&[b"INCR".as_slice(), b"n"]).repeat(5000)).unwrap();
         for number in 1..=5000 {
             assert_eq!(read_reply(&mut client).unwrap(), Reply::Integer(number));
         }

@@ -4,7 +4,8 @@
 //! on the implementation. Malformed frames, for example, are tested in the crates that use sockets.
 //!
 //! ```
-//! use quorate_transport::{Transport, conformance, memory::MemoryNetwork};
+//! use quorate_transport::{Transport, conformance};
+//! # use quorate_support_network::MemoryNetwork;
 //! use quorate_consensus::NodeId;
 //!
 //! let mut build = |count: u16| {

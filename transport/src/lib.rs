@@ -14,7 +14,6 @@ pub mod conformance;
 mod contract;
 pub mod integrity;
 pub mod measure;
-pub mod memory;
 pub mod region;
 pub mod ring;
 pub mod row;

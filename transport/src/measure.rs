@@ -312,26 +312,3 @@ fn write_until_fenced(end: &mut End<'_>) -> Result<(u32, u32, String), String> {
         _ => Err(format!("unexpected answer {text:?}")),
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::memory::MemoryNetwork;
-
-    #[test]
-    fn connection_in_memory_is_measured() {
-        let network = MemoryNetwork::new(1);
-        let mut answering = network.endpoint(ANSWERING, &[MEASURING]);
-        let mut measuring = network.endpoint(MEASURING, &[ANSWERING]);
-        let answers = std::thread::spawn(move || answer(&mut answering, STEP_TIMEOUT, "host A"));
-        let measured = measure(&mut measuring, "memory").unwrap();
-        drop(measuring);
-        assert_eq!(answers.join().unwrap(), Ok(()));
-        assert_eq!((measured.carrier, measured.fences, measured.late), ("memory", FENCE_ROUNDS, 0));
-        assert_eq!(measured.peer_report, "host A");
-        let [short, long] = measured.latencies;
-        assert_eq!((short.bytes, long.bytes), (8, 1024));
-        assert!(short.median > Duration::ZERO && short.median <= short.p99, "{short:?}");
-        assert!(measured.bytes_per_second > 0.0);
-    }
-}

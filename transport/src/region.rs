@@ -305,23 +305,9 @@ impl RegionTable {
             .ok_or(WriteRefused::OutOfRange { region, offset, length, size })
     }
 
-    /// Writes without a check, for simulated hardware.
-    pub(crate) fn scribble(&mut self, region: RegionId, offset: usize, bytes: &[u8]) {
-        let target =
-            self.own(region).and_then(|memory| memory.get_mut(offset..offset + bytes.len()));
-        if let Some(target) = target {
-            target.copy_from_slice(bytes);
-        }
-    }
-
-    /// Flips bits of one byte, for fault injection.
-    pub(crate) fn flip(&mut self, region: RegionId, offset: usize, flip: u8) {
-        if let Some(byte) = self.own(region).and_then(|bytes| bytes.get_mut(offset)) {
-            *byte ^= flip;
-        }
-    }
-
-    fn own(&mut self, region: RegionId) -> Option<&mut [u8]> {
+    /// The bytes of a region that is not lent, whatever its grants. For transports that check the
+    /// grant when a write begins, and move its bytes later.
+    pub fn bytes_mut(&mut self, region: RegionId) -> Option<&mut [u8]> {
         match &mut self.regions.get_mut(&region)?.memory {
             Memory::Own(bytes) => Some(bytes),
             Memory::Lent(_) => None,

@@ -173,7 +173,7 @@ impl Run {
         }
         self.gaps.saturating_record(gap.as_micros() as u64);
 
-        self.cluster.replica(leader).restart()
+        Ok(self.cluster.replica(leader).restart()?)
     }
 
     /// When `node` acknowledged a write that was sent after `start`.

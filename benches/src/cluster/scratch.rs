@@ -8,7 +8,7 @@ use quorate_consensus::{Incarnation, NodeId, Settings};
 use quorate_server::admin;
 use quorate_server::config::{Followers, TimerConfig, TransportKind};
 use quorate_server::local::manifest::Manifest;
-use std::fs::{self, File};
+use std::fs;
 use std::path::Path;
 use std::process::Command;
 use tempfile::TempDir;
@@ -57,7 +57,6 @@ impl Scratch {
         let directory = directory(args)?;
         let program = args.program.clone().map_or_else(std::env::current_exe, Ok)?;
         let log_path = directory.path().join("replicas.log");
-        let log = File::create(&log_path)?;
 
         let mut replicas = Vec::new();
         for node in 1..=manifest.replicas {
@@ -67,9 +66,8 @@ impl Scratch {
             fs::write(&path, config(args, &manifest, node, &data)?.to_string())?;
 
             let mut command = Command::new(&program);
-            command.args(["--log", "warn", "serve", "--stop-with-stdin", "--config"]).arg(path);
-            command.stdout(log.try_clone()?).stderr(log.try_clone()?);
-            replicas.push(Process::start(command)?);
+            command.args(["--log", "warn"]);
+            replicas.push(Process::serve(command, &path, &log_path)?);
         }
 
         let leader = wait_for("a leader", || match leader(&manifest) {

@@ -6,7 +6,7 @@ use quorate::shards::links::{Multiplexer, ShardId};
 use quorate_consensus::{Address, Change, NodeId, RoleName};
 use quorate_replica::{CheckpointView, Consistency, Context, Handle, StateMachine};
 use quorate_rig::{Start, random, until};
-use quorate_transport::memory::MemoryNetwork;
+use quorate_support_network::MemoryNetwork;
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};

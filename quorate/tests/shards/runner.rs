@@ -7,7 +7,7 @@ use quorate_consensus::{NodeId, RoleName};
 use quorate_replica::{Consistency, Failure, Handle, Reason};
 use quorate_rig::machines::Counter;
 use quorate_rig::{Start, until};
-use quorate_transport::memory::MemoryNetwork;
+use quorate_support_network::MemoryNetwork;
 
 fn run(host: &HostRunner, node: u16, shard: u16) -> Handle {
     let mut start = Start::at_random(NodeId(node));

@@ -1,13 +1,13 @@
 //! A cluster of processes for tests. Replicas can be killed, paused and restarted, and end with the
 //! test.
 
-#![allow(dead_code, unreachable_pub, reason = "the tests in virtual machines use a part of it")]
+#![allow(unreachable_pub, reason = "the interface of this module for the tests")]
 
-pub mod client;
-pub mod history;
 pub mod load;
 pub mod network;
 pub mod stream;
+
+pub use quorate_support_server::{PATIENCE, Process, client, history, wait};
 
 use network::Network;
 use quorate::{Configuration, NodeId, RoleName, Status};
@@ -17,17 +17,14 @@ use quorate_server::config::{
 };
 use rustix::process::{Pid, Signal, kill_process};
 use std::fmt::Write as _;
-use std::fs::{self, File};
+use std::fs;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::process::{Command, ExitStatus, Output, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::time::{Duration, Instant};
 
 /// The program under test.
 pub const QUORATE: &str = env!("CARGO_BIN_EXE_quorate");
-/// Timeout of every step, generous for a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
 /// Number of log lines per replica to print when a test fails.
 const LOG_LINES_SHOWN: usize = 60;
 
@@ -127,7 +124,7 @@ pub struct Replica {
     pub descriptors: Option<u32>,
     /// The network namespace, if it has one of its own.
     namespace: Option<String>,
-    child: Option<Child>,
+    child: Option<Process>,
 }
 
 impl Replica {
@@ -149,7 +146,6 @@ impl Replica {
         assert!(self.child.is_none(), "replica {} runs already", self.config.replica.node);
         let text = toml::to_string(&self.config).expect("a configuration");
         fs::write(&self.file, text).expect("the configuration is written");
-        let log = File::options().create(true).append(true).open(&self.log).expect("the log opens");
         let mut command = if let Some(namespace) = &self.namespace {
             let mut command = Command::new("ip");
             command.args(["netns", "exec", namespace, QUORATE]);
@@ -165,17 +161,8 @@ impl Replica {
             command.args(&self.strace).args(["--", QUORATE]);
             command
         };
-        let child = command
-            .args(["serve", "--stop-with-stdin", "--config"])
-            .arg(&self.file)
-            .envs(self.environment.iter().cloned())
-            // The replica stops when this pipe closes, also if the test is killed.
-            .stdin(Stdio::piped())
-            .stdout(log.try_clone().expect("a second handle"))
-            .stderr(log)
-            .spawn()
-            .expect("the replica's process starts");
-        self.child = Some(child);
+        command.envs(self.environment.iter().cloned());
+        self.child = Some(Process::serve(command, &self.file, &self.log).expect("it starts"));
     }
 
     /// The process of the replica, not that of `strace`.
@@ -200,11 +187,11 @@ impl Replica {
             // It may have ended already.
             let _ = kill_process(process, Signal::KILL);
         }
-        if let Some(mut child) = self.child.take() {
-            if self.strace.is_empty() {
-                let _ = child.kill();
-            }
-            let _ = child.wait();
+        if let Some(mut child) = self.child.take()
+            && !self.strace.is_empty()
+        {
+            // The files of the replica are free when `strace` has seen its end.
+            child.wait();
         }
     }
 
@@ -402,7 +389,7 @@ impl Cluster {
 
     /// Exit status of a replica that ended without a signal of the test.
     pub fn ended(&mut self, node: u16) -> Option<ExitStatus> {
-        self.replica(node).child.as_mut()?.try_wait().expect("the child can be asked")
+        self.replica(node).child.as_mut()?.exit_status()
     }
 
     pub fn address(&self, node: u16) -> String {
@@ -551,18 +538,6 @@ pub fn voters(configuration: &Configuration) -> Option<Vec<u16>> {
 /// Runs the program to its end.
 pub fn quorate(arguments: &[&str]) -> Output {
     Command::new(QUORATE).args(arguments).stdin(Stdio::null()).output().expect("quorate runs")
-}
-
-/// Polls `found` until it returns a value. Fails the test after `timeout`.
-pub fn wait<T>(what: &str, timeout: Duration, mut found: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + timeout;
-    loop {
-        if let Some(it) = found() {
-            return it;
-        }
-        assert!(Instant::now() < deadline, "no {what} within {timeout:?}");
-        std::thread::park_timeout(Duration::from_millis(10));
-    }
 }
 
 /// A number from the environment, to configure longer runs.

@@ -1,11 +1,11 @@
 //! A cluster of three replicas, on three hosts or on one.
 
-use crate::shared::client::Client;
 use crate::{REPLICAS, STEP_TIMEOUT, client_port};
 use anyhow::{Context, Result};
 use quorate::{RoleName, Status};
 use quorate_server::admin;
 use quorate_soft_roce::{Host, Lab, Program, Running};
+use quorate_support_server::client::Client;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicU32, Ordering};

@@ -3,11 +3,11 @@
 
 use crate::REPLICAS;
 use crate::cluster::Cluster;
-use crate::shared::client::{Client, Reply};
-use crate::shared::history::Clients;
 use anyhow::{Result, bail, ensure};
 use quorate_linearizability::{History, Kv, KvInput, KvOutput, Limits, check};
 use quorate_soft_roce::{Fault, Host, Lab, Traffic};
+use quorate_support_server::client::{Client, Reply};
+use quorate_support_server::history::Clients;
 use std::time::{Duration, Instant};
 
 const CLIENTS: usize = 10;

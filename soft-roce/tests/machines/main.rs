@@ -18,13 +18,13 @@ mod power;
 mod program;
 mod rdma;
 mod redis;
-mod shared;
 mod side_by_side;
 mod three_hosts;
 
 use anyhow::{Result, bail, ensure};
 use libtest_mimic::{Arguments, Failed, Trial};
 use quorate_soft_roce::{Builder, Lab, Pmem, requirements};
+use quorate_support_server::wait as wait_for;
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
@@ -239,18 +239,6 @@ fn built(name: &str) -> Result<PathBuf> {
         path.display()
     );
     Ok(path)
-}
-
-/// Waits until `poll` returns a value.
-pub(crate) fn wait_for<T>(what: &str, timeout: Duration, mut poll: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + timeout;
-    loop {
-        if let Some(value) = poll() {
-            return value;
-        }
-        assert!(Instant::now() < deadline, "timed out after {timeout:?} waiting for: {what}");
-        std::thread::park_timeout(Duration::from_millis(20));
-    }
 }
 
 fn main() -> ExitCode {

@@ -2,10 +2,10 @@
 
 use crate::cluster::Cluster;
 use crate::one_host::listening;
-use crate::shared::client::Client;
 use crate::{REPLICAS, STEP_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use quorate_soft_roce::{Lab, Program, agent};
+use quorate_support_server::client::Client;
 use std::time::{Duration, Instant};
 
 const PORT: u16 = 7_900;

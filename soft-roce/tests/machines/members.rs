@@ -3,9 +3,9 @@
 use crate::REPLICAS;
 use crate::cluster::Cluster;
 use crate::redis::under_one_leader;
-use crate::shared::client::{Client, Reply};
 use anyhow::{Context, Result, ensure};
 use quorate_soft_roce::{Count, Lab};
+use quorate_support_server::client::{Client, Reply};
 
 /// Node ID of the new member.
 const NEW: u16 = 4;

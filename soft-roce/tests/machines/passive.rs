@@ -3,12 +3,12 @@
 
 use crate::cluster::Cluster;
 use crate::linearizable::{check_history, operations};
-use crate::shared::client::{Client, Reply};
-use crate::shared::history::Clients;
 use crate::{REPLICAS, STEP_TIMEOUT};
 use anyhow::{Result, ensure};
 use quorate_linearizability::History;
 use quorate_soft_roce::{Lab, Program};
+use quorate_support_server::client::{Client, Reply};
+use quorate_support_server::history::Clients;
 use std::time::{Duration, Instant};
 
 const CLIENTS: usize = 6;

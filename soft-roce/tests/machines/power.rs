@@ -2,10 +2,10 @@
 
 use crate::STEP_TIMEOUT;
 use crate::cluster::Cluster;
-use crate::shared::client::{Client, Reply};
 use anyhow::{Result, ensure};
 use quorate::{Durability, MediumKind};
 use quorate_soft_roce::Lab;
+use quorate_support_server::client::{Client, Reply};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 

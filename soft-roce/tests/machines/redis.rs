@@ -1,10 +1,10 @@
 //! Redis' client programs against a cluster, and the network path of its records.
 
 use crate::cluster::Cluster;
-use crate::shared::client::{Client, Reply};
 use crate::{REPLICAS, STEP_TIMEOUT};
 use anyhow::{Context, Result, ensure};
 use quorate_soft_roce::{Count, Host, Lab, Traffic};
+use quorate_support_server::client::{Client, Reply};
 use std::process::Command;
 
 /// Attempts before elections during a load count as a failure. A busy machine causes some.

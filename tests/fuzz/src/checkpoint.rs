@@ -2,7 +2,7 @@
 
 use crate::Input;
 use crate::input::{overwrite, put_piece};
-use crate::medium::{FuzzMedium, Image, PROFILES};
+use crate::medium::{Disk, Image, PROFILES, disk};
 use quorate_consensus::Slot;
 use quorate_pmem_log::{
     BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, Checkpoint, CheckpointId, CheckpointStore, Medium,
@@ -29,7 +29,7 @@ pub fn checkpoint(data: &[u8]) {
         [0, 1, 100, BLOCK_PAYLOAD_BYTES, 2 * BLOCK_PAYLOAD_BYTES + 7][usize::from(input.u8()) % 5];
     let fill = input.u8();
     let image: Vec<u8> = (0..bytes).map(|at| fill ^ (at % 251) as u8).collect();
-    let medium = FuzzMedium::new(profile, &Default::default());
+    let medium = disk(profile, &Default::default());
     let Some(written) = write(&medium, &image) else { return };
 
     let mut areas = medium.image();
@@ -40,7 +40,7 @@ pub fn checkpoint(data: &[u8]) {
         }
     }
 
-    let medium = FuzzMedium::new(profile, &areas);
+    let medium = disk(profile, &areas);
     let Ok(mut store) = CheckpointStore::open(medium as Arc<dyn Medium>, 2) else { return };
     for found in store.installed().to_vec() {
         let mut read = Vec::new();
@@ -113,7 +113,7 @@ fn forge_field(area: &mut [u8], start: usize, is_certificate: bool, input: &mut 
     }
 }
 
-fn write(medium: &Arc<FuzzMedium>, image: &[u8]) -> Option<Checkpoint> {
+fn write(medium: &Arc<Disk>, image: &[u8]) -> Option<Checkpoint> {
     let mut store = CheckpointStore::open(Arc::clone(medium) as Arc<dyn Medium>, 2).ok()?;
     let id = CheckpointId { slot: Slot(7), digest: 5, cluster: 3 };
     let mut writer = store.create(id).ok()?;
@@ -124,7 +124,7 @@ fn write(medium: &Arc<FuzzMedium>, image: &[u8]) -> Option<Checkpoint> {
 
 /// Transfers a checkpoint to a second store, which must install `image` or fail.
 fn send(store: &CheckpointStore, checkpoint: &Checkpoint, image: Option<&Vec<u8>>) {
-    let medium = FuzzMedium::new(PROFILES[0], &Default::default());
+    let medium = disk(PROFILES[0], &Default::default());
     let Ok(mut peer) = CheckpointStore::open(medium as Arc<dyn Medium>, 2) else { return };
     let Ok(mut receiver) = peer.receive(checkpoint.id) else { return };
 

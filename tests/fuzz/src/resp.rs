@@ -237,9 +237,5 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
 
 fn array(line: &str) -> Vec<u8> {
     let words: Vec<&str> = line.split_whitespace().collect();
-    let mut out = format!("*{}\r\n", words.len());
-    for word in words {
-        out.push_str(&format!("${}\r\n{word}\r\n", word.len()));
-    }
-    out.into_bytes()
+    quorate_support_server::client::encode(&words)
 }

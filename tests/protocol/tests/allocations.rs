@@ -10,7 +10,7 @@ use quorate_pmem_log::{MediumKind, open_medium};
 use quorate_replica::Pending;
 use quorate_rig::machines::Counter;
 use quorate_rig::{Driven, Start, Turns, members};
-use quorate_transport::memory::MemoryNetwork;
+use quorate_support_network::MemoryNetwork;
 
 /// Commands per submission.
 const SMALL: usize = 64;

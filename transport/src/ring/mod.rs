@@ -56,7 +56,8 @@ const TABLE_ENTRY_BYTES: usize = 12;
 const TRAILER_BYTES: usize = 8;
 
 /// Offset of the trailer in a record.
-const fn trailer_at(count: usize, payload: usize) -> usize {
+#[must_use]
+pub const fn trailer_at(count: usize, payload: usize) -> usize {
     (HEADER_BYTES + count * TABLE_ENTRY_BYTES + payload).next_multiple_of(8)
 }
 
@@ -74,6 +75,3 @@ fn check_ring_length(ring_length: usize) {
         "a ring has 1 KiB to 4 GiB, a multiple of {ALIGNMENT} bytes; got {ring_length}"
     );
 }
-
-#[cfg(test)]
-mod tests;

@@ -23,7 +23,7 @@ impl Helper {
     pub(super) fn start(arguments: &[&str]) -> Result<Process> {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["--log", "error", "helper"]).args(arguments).stdout(Stdio::piped());
-        Process::start(command)
+        Ok(Process::start(command)?)
     }
 
     pub(crate) fn run(&self) -> Result<()> {

@@ -6,7 +6,7 @@ use super::multiplexer::Multiplexer;
 use super::*;
 use bytes::Bytes;
 use quorate_consensus::NodeId;
-use quorate_transport::memory::MemoryNetwork;
+use quorate_support_network::MemoryNetwork;
 use quorate_transport::{Channel, Event, OpNumber, PostError, RegionError, Transport, Wake};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -5,7 +5,7 @@
 use super::*;
 use bytes::Bytes;
 use quorate_consensus::NodeId;
-use quorate_transport::memory::MemoryNetwork;
+use quorate_support_network::MemoryNetwork;
 use quorate_transport::{Channel, Event, RegionId, Transport, Wake, conformance};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -10,6 +10,7 @@
 use super::*;
 use crate::commands::lookup;
 use quorate_consensus::prng::Prng;
+use quorate_support_server::client::encode;
 use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -319,14 +320,6 @@ impl Generator {
             .map(|word| if word == "@" { key.clone() } else { word.to_owned() })
             .collect()
     }
-}
-
-pub(super) fn encode(command: &[String]) -> Vec<u8> {
-    let mut out = format!("*{}\r\n", command.len()).into_bytes();
-    for word in command {
-        out.extend_from_slice(format!("${}\r\n{word}\r\n", word.len()).as_bytes());
-    }
-    out
 }
 
 /// Sends the requests and reads up to a mark. `DISCARD` ends an open transaction, which would queue

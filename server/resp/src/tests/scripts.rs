@@ -2,12 +2,11 @@
 
 use super::*;
 use crate::users::Users;
+use quorate_support_server::client::encode;
 
 /// Sends a request of several words. Unlike [`Client::check`], words can contain spaces.
 async fn call(client: &mut Client, words: &[&str], expected: &str) {
-    let mut request = format!("*{}\r\n", words.len());
-    words.iter().for_each(|word| request += &format!("${}\r\n{word}\r\n", word.len()));
-    client.send(request.as_bytes()).await;
+    client.send(&encode(words)).await;
     client.expect(expected).await;
 }
 
@@ -161,9 +160,7 @@ async fn scripts_do_not_affect_each_other() {
         "setmetatable(redis, {})",
     ] {
         let words = ["EVAL", script, "0"];
-        let mut request = format!("*{}\r\n", words.len());
-        words.iter().for_each(|word| request += &format!("${}\r\n{word}\r\n", word.len()));
-        c.send(request.as_bytes()).await;
+        c.send(&encode(&words)).await;
         c.send(b"PING\r\n").await;
         let mut rest = Vec::new();
         while !rest.ends_with(b"+PONG\r\n") {

@@ -1,8 +1,9 @@
 //! Publish/subscribe, compared with Redis where it is installed.
 
-use super::differential::{Generator, Random, Redis, encode};
+use super::differential::{Generator, Random, Redis};
 use super::*;
 use quorate_consensus::prng::Prng;
+use quorate_support_server::client::encode;
 use std::net::SocketAddr;
 use tokio::net::{TcpListener, TcpStream};
 

@@ -5,7 +5,7 @@ use super::format::{
 };
 use super::{BOOTSTRAP_RECORD, INCARNATION, NODE, WrittenLog, open, read};
 use crate::Input;
-use crate::medium::{FuzzMedium, Image};
+use crate::medium::{Disk, Image, disk};
 use quorate_consensus::{Ballot, Entry, Slot, Value};
 use quorate_pmem_log::{Damage, Log, LogError, Record, Recovered, verify};
 use std::sync::Arc;
@@ -33,7 +33,7 @@ pub fn log_recovery(data: &[u8]) {
         inspect(&image);
     }
 
-    let medium = FuzzMedium::new(written.profile, &image);
+    let medium = disk(written.profile, &image);
     let (log, recovered) = match open(&medium) {
         Ok(opened) => opened,
         Err(error) => {
@@ -59,7 +59,7 @@ struct Undamaged {
 impl Undamaged {
     fn of(written: &WrittenLog) -> Self {
         let headers = headers(&written.image);
-        let medium = FuzzMedium::new(written.profile, &written.image);
+        let medium = disk(written.profile, &written.image);
         let (log, recovered) = open(&medium).expect("an undamaged log opens");
         assert!(recovered.damaged.is_empty(), "unexpected damage: {:?}", recovered.damaged);
         assert_eq!((recovered.promised, recovered.end_lost), (written.promised, false));
@@ -217,7 +217,7 @@ fn check_durable(
 fn check_reuse(
     written: &WrittenLog,
     slots: &Slots,
-    medium: &Arc<FuzzMedium>,
+    medium: &Arc<Disk>,
     mut log: Log,
     found: &Recovered,
 ) {
@@ -231,7 +231,7 @@ fn check_reuse(
     );
     log.flush().expect("the medium does not fail");
 
-    let again = FuzzMedium::new(written.profile, &medium.image());
+    let again = disk(written.profile, &medium.image());
     let (log, recovered) = open(&again).expect("it opened before");
     assert_eq!(recovered.promised, ballot, "{found:?}, {recovered:?}");
     assert_eq!(read(&log, entry.slot).ok().flatten().as_ref(), Some(&entry));

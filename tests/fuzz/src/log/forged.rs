@@ -5,7 +5,7 @@ use super::format::{COPY_BYTES, HEADER_BYTES, RecordHeader, checksum, headers, n
 use super::{SEGMENT_BYTES, WrittenLog, open, read};
 use crate::Input;
 use crate::input::overwrite;
-use crate::medium::{FuzzMedium, Image};
+use crate::medium::{Image, disk};
 use quorate_consensus::{Entry, Slot, Value};
 use quorate_pmem_log::{Record, Recovered, inspect};
 
@@ -66,7 +66,7 @@ pub fn log_forged(data: &[u8]) {
         }
     }
 
-    let medium = FuzzMedium::new(written.profile, &image);
+    let medium = disk(written.profile, &image);
     let Ok((mut log, recovered)) = open(&medium) else { return };
     for slot in slots(&recovered, &image) {
         // Any result is valid, including an error.
@@ -83,7 +83,7 @@ pub fn log_forged(data: &[u8]) {
     }
     let _ = log.trim(recovered.commit_slot);
     drop(log);
-    let _ = open(&FuzzMedium::new(written.profile, &medium.image()));
+    let _ = open(&disk(written.profile, &medium.image()));
 }
 
 /// Slots to read: the first and last ones, and those in the headers.

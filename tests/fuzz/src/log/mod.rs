@@ -10,7 +10,7 @@ pub use forged::log_forged;
 pub(crate) use forged::seeds as forged_seeds;
 
 use crate::Input;
-use crate::medium::{FuzzMedium, Image, PROFILES};
+use crate::medium::{Disk, Image, PROFILES, disk};
 use bytes::Bytes;
 use quorate_consensus::{Ballot, Entry, Incarnation, NodeId, Slot, Value, ValueKind};
 use quorate_pmem_log::{
@@ -27,14 +27,14 @@ const RECORDS_MAX: usize = 96;
 const BOOTSTRAP_RECORD: &[u8] = b"the bootstrap record of a cluster of three";
 
 /// Opens the log on a medium.
-fn open(medium: &Arc<FuzzMedium>) -> Result<(Log, Recovered), OpenError> {
+fn open(medium: &Arc<Disk>) -> Result<(Log, Recovered), OpenError> {
     let options = LogOptions {
         directory: PathBuf::new(),
         medium: MediumKind::Memory,
         node: NODE,
         segment_bytes: SEGMENT_BYTES,
     };
-    let medium: Arc<dyn Medium> = Arc::<FuzzMedium>::clone(medium);
+    let medium: Arc<dyn Medium> = Arc::<Disk>::clone(medium);
     Log::open_on(medium, &options, INCARNATION, Arc::new(|| {}))
 }
 
@@ -57,7 +57,7 @@ struct WrittenLog {
 }
 
 struct Writer {
-    medium: Arc<FuzzMedium>,
+    medium: Arc<Disk>,
     log: Log,
     written: WrittenLog,
     last: Slot,
@@ -71,7 +71,7 @@ impl WrittenLog {
         let mode = input.u8();
         let profile = PROFILES[usize::from(mode & 1)];
 
-        let medium = FuzzMedium::new(profile, &Image::new());
+        let medium = disk(profile, &Image::new());
         let (log, _) = open(&medium).expect("an empty medium is formatted");
         let written = Self {
             profile,
@@ -155,7 +155,7 @@ impl Writer {
     fn crash(&mut self) {
         // Flush first: an unflushed entry may or may not survive, which the oracle does not model.
         self.log.flush().expect("the medium does not fail");
-        self.medium = FuzzMedium::new(self.written.profile, &self.medium.image());
+        self.medium = disk(self.written.profile, &self.medium.image());
         let (log, _) = open(&self.medium).expect("an undamaged log opens");
         self.log = log;
     }

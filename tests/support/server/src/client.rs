@@ -19,10 +19,15 @@ const REJECTIONS: [&str; 6] = [
 /// A reply in RESP2.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reply {
+    /// `+`
     Simple(String),
+    /// `-`
     Error(String),
+    /// `:`
     Integer(i64),
+    /// `$`; `None` is nil.
     Bulk(Option<Vec<u8>>),
+    /// `*`; `None` is nil.
     Array(Option<Vec<Reply>>),
 }
 
@@ -32,6 +37,7 @@ impl Reply {
         Self::Bulk(Some(text.into()))
     }
 
+    /// Whether the reply is `+OK`.
     pub fn is_ok(&self) -> bool {
         *self == Self::Simple("OK".into())
     }
@@ -49,6 +55,12 @@ pub enum Outcome {
 }
 
 impl Outcome {
+    /// Whether the reply is a number.
+    pub fn is_integer(&self) -> bool {
+        matches!(self, Self::Reply(Reply::Integer(_)))
+    }
+
+    /// Whether the reply is `+OK`.
     pub fn is_ok(&self) -> bool {
         matches!(self, Self::Reply(reply) if reply.is_ok())
     }
@@ -63,6 +75,7 @@ pub struct Client {
 }
 
 impl Client {
+    /// A client of `HOST:PORT`. It connects with its first command.
     pub fn new(address: &str) -> Self {
         let address = address.parse().expect("an address");
         Self { address, timeout: TIMEOUT, stream: None }
@@ -115,7 +128,7 @@ impl Client {
 
     /// Retries a command until there is a reply. For idempotent commands.
     pub fn insist(&mut self, command: &str) -> Reply {
-        super::wait(&format!("answer to {command}"), super::PATIENCE, || {
+        crate::wait(&format!("answer to {command}"), crate::PATIENCE, || {
             match self.words(command) {
                 Outcome::Reply(reply) => Some(reply),
                 _ => None,
@@ -133,9 +146,9 @@ impl Client {
 }
 
 /// Encodes a command.
-pub fn encode(arguments: &[&[u8]]) -> Vec<u8> {
+pub fn encode(arguments: &[impl AsRef<[u8]>]) -> Vec<u8> {
     let mut bytes = format!("*{}\r\n", arguments.len()).into_bytes();
-    for argument in arguments {
+    for argument in arguments.iter().map(AsRef::as_ref) {
         bytes.extend_from_slice(format!("${}\r\n", argument.len()).as_bytes());
         bytes.extend_from_slice(argument);
         bytes.extend_from_slice(b"\r\n");

@@ -2,14 +2,14 @@
 
 use super::network::{Completed, MemoryNetwork, Operation, Parker, Write};
 use super::{Landing, QUEUE_BYTES_MAX};
-use crate::integrity::Randomness;
-use crate::region::RegionTable;
-use crate::{
+use bytes::Bytes;
+use quorate_consensus::NodeId;
+use quorate_transport::integrity::Randomness;
+use quorate_transport::region::RegionTable;
+use quorate_transport::{
     Channel, Event, Level, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId,
     Transport, Wake,
 };
-use bytes::Bytes;
-use quorate_consensus::NodeId;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,7 +97,7 @@ struct Land {
 }
 
 impl MemoryTransport {
-    pub(super) fn new(
+    pub(crate) fn new(
         network: MemoryNetwork,
         local: NodeId,
         peers: Vec<NodeId>,
@@ -118,7 +118,9 @@ impl MemoryTransport {
 
     /// Flips bits of one byte of a region, like failing memory. Ignores offsets out of range.
     pub fn damage(&mut self, region: RegionId, offset: usize, flip: u8) {
-        self.regions.flip(region, offset, flip);
+        if let Some(byte) = self.regions.bytes_mut(region).and_then(|bytes| bytes.get_mut(offset)) {
+            *byte ^= flip;
+        }
     }
 
     fn peer(&mut self, id: NodeId) -> Result<&mut Peer, PostError> {
@@ -290,7 +292,7 @@ impl MemoryTransport {
         if !self.ghosts.is_empty() && self.random.below(3) == 0 {
             let chosen = self.random.below(self.ghosts.len() as u64) as usize;
             let write = self.ghosts.swap_remove(chosen);
-            self.regions.scribble(write.region, write.offset, &write.pieces.concat());
+            scribble(&mut self.regions, write.region, write.offset, &write.pieces.concat());
         }
     }
 }
@@ -397,7 +399,8 @@ impl Transport for MemoryTransport {
     }
 
     fn send(&mut self, peer: NodeId, message: Bytes) -> Result<(), PostError> {
-        let (length, limit) = (message.len(), crate::codec::MESSAGE_BYTES_MAX.min(QUEUE_BYTES_MAX));
+        let (length, limit) =
+            (message.len(), quorate_transport::codec::MESSAGE_BYTES_MAX.min(QUEUE_BYTES_MAX));
         if length > limit {
             return Err(PostError::TooLarge { length, limit });
         }
@@ -470,7 +473,7 @@ fn land_some(
     let bytes = land.write.pieces.concat();
     let (region, offset) = (land.write.region, land.write.offset);
     let Some(grain) = landing.tear_bytes.map(|grain| grain.max(1)) else {
-        regions.scribble(region, offset, &bytes);
+        scribble(regions, region, offset, &bytes);
         return true;
     };
 
@@ -486,7 +489,7 @@ fn land_some(
     for _ in 0..pieces {
         let chosen = random.below(rest.len() as u64) as usize;
         let (start, end) = rest.swap_remove(chosen);
-        regions.scribble(region, offset + start, &bytes[start..end]);
+        scribble(regions, region, offset + start, &bytes[start..end]);
     }
 
     rest.is_empty()
@@ -497,5 +500,13 @@ struct MemoryWake(Arc<Parker>);
 impl Wake for MemoryWake {
     fn wake(&self) {
         self.0.wake();
+    }
+}
+
+/// Writes without a check, as hardware can.
+fn scribble(regions: &mut RegionTable, region: RegionId, offset: usize, bytes: &[u8]) {
+    let memory = regions.bytes_mut(region);
+    if let Some(target) = memory.and_then(|memory| memory.get_mut(offset..offset + bytes.len())) {
+        target.copy_from_slice(bytes);
     }
 }

@@ -1,6 +1,6 @@
 //! Clients that record their operations for the linearizability checker.
 
-use super::client::{Client, Outcome, Reply};
+use crate::client::{Client, Outcome, Reply};
 use quorate_linearizability::generate::Random;
 use quorate_linearizability::{Blob, ClientLog, Clock, KvInput, KvOutput};
 use std::collections::BTreeMap;
@@ -21,6 +21,7 @@ const UNKNOWN_OF_A_GENERATION: u64 = 40;
 /// A client switches to another replica once per this many operations.
 const MOVE_ONE_IN: u64 = 40;
 
+/// The operations of one client.
 pub type Log = ClientLog<KvInput, KvOutput>;
 
 /// State of all clients.
@@ -43,6 +44,7 @@ pub struct Shared {
 /// Running clients.
 #[derive(Debug)]
 pub struct Clients {
+    /// Their progress, and the replicas that they use.
     pub shared: Arc<Shared>,
     threads: Vec<JoinHandle<Vec<Log>>>,
 }
@@ -69,7 +71,7 @@ impl Clients {
     /// Waits for `count` more operations.
     pub fn advance(&self, operations: u64) {
         let target = self.answered() + operations;
-        super::wait("progress of the clients", super::PATIENCE, || {
+        crate::wait("progress of the clients", crate::PATIENCE, || {
             (self.answered() >= target).then_some(())
         });
     }

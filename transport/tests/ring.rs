@@ -1,8 +1,10 @@
-use super::*;
-use crate::memory::{Landing, MemoryNetwork, MemoryTransport};
-use crate::{Channel, Event, Level, RegionId, Transport};
+//! Rings over a network that tears and delays writes.
+
 use bytes::Bytes;
 use quorate_consensus::{Accept, Ballot, Incarnation, Nanos, NodeId, Slot, Value, ValueKind};
+use quorate_support_network::{Landing, MemoryNetwork, MemoryTransport};
+use quorate_transport::ring::*;
+use quorate_transport::{Channel, Event, Level, RegionId, Transport};
 
 const LEADER: NodeId = NodeId(1);
 const FOLLOWER: NodeId = NodeId(2);
@@ -346,7 +348,7 @@ fn a_record_without_a_trailer_is_not_a_mismatch() {
 
 /// The trailer of the first record in this epoch, if it has 4000 bytes.
 fn mix_of(rig: &Rig) -> u64 {
-    crate::integrity::mix(rig.epoch.0, 1, 4000)
+    quorate_transport::integrity::mix(rig.epoch.0, 1, 4000)
 }
 
 proptest::proptest! {

@@ -3,8 +3,8 @@
 use quorate_consensus::{Incarnation, NodeId};
 use quorate_pmem_log::{Log, LogOptions, MappedMedium, Medium};
 use quorate_replica::{Node, NodeError, NodeOptions, StateMachine};
+use quorate_support_network::MemoryNetwork;
 use quorate_transport::Transport;
-use quorate_transport::memory::MemoryNetwork;
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,11 +1,11 @@
 //! The links between endpoints, and the faults that are set on them.
 
 use super::{BACK_OFF_POLLS, Landing, Pair, QUEUE_BYTES_MAX, QUEUE_OPERATIONS_MAX};
-use crate::integrity::Randomness;
-use crate::memory::MemoryTransport;
-use crate::{Channel, OpNumber, PostError, RegionId};
+use crate::MemoryTransport;
 use bytes::Bytes;
 use quorate_consensus::{Incarnation, NodeId};
+use quorate_transport::integrity::Randomness;
+use quorate_transport::{Channel, OpNumber, PostError, RegionId};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -17,8 +17,8 @@ pub struct MemoryNetwork {
 }
 
 #[derive(Debug)]
-pub(super) struct State {
-    pub(super) random: Randomness,
+pub(crate) struct State {
+    pub(crate) random: Randomness,
     endpoints: BTreeMap<NodeId, Endpoint>,
     links: BTreeMap<Pair, Link>,
     landing: BTreeMap<NodeId, Landing>,
@@ -77,9 +77,9 @@ struct Direction {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Completed {
-    pub(super) accepted: u64,
-    pub(super) visible: u64,
+pub(crate) struct Completed {
+    pub(crate) accepted: u64,
+    pub(crate) visible: u64,
 }
 
 #[derive(Debug)]
@@ -90,17 +90,17 @@ struct Posted {
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Operation {
+pub(crate) enum Operation {
     Message(Bytes),
     Write(Write),
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Write {
-    pub(super) number: u64,
-    pub(super) region: RegionId,
-    pub(super) offset: usize,
-    pub(super) pieces: Vec<Bytes>,
+pub(crate) struct Write {
+    pub(crate) number: u64,
+    pub(crate) region: RegionId,
+    pub(crate) offset: usize,
+    pub(crate) pieces: Vec<Bytes>,
 }
 
 impl Operation {
@@ -114,27 +114,27 @@ impl Operation {
 
 /// The result of polling a channel, in the order of the resulting events.
 #[derive(Debug, Default)]
-pub(super) struct Inbound {
-    pub(super) operations: Vec<Operation>,
-    pub(super) completed: Option<Completed>,
-    pub(super) down: Option<String>,
-    pub(super) up: Option<Incarnation>,
+pub(crate) struct Inbound {
+    pub(crate) operations: Vec<Operation>,
+    pub(crate) completed: Option<Completed>,
+    pub(crate) down: Option<String>,
+    pub(crate) up: Option<Incarnation>,
 }
 
 /// Blocks the thread of an endpoint in `park`.
 #[derive(Debug, Default)]
-pub(super) struct Parker {
+pub(crate) struct Parker {
     woken: Mutex<bool>,
     condition: Condvar,
 }
 
 impl Parker {
-    pub(super) fn wake(&self) {
+    pub(crate) fn wake(&self) {
         *lock(&self.woken) = true;
         self.condition.notify_all();
     }
 
-    pub(super) fn park(&self, timeout: Duration) {
+    pub(crate) fn park(&self, timeout: Duration) {
         let woken = lock(&self.woken);
         let (mut woken, _) = self
             .condition
@@ -254,7 +254,7 @@ impl MemoryNetwork {
         self.lock().landing.insert(at, landing);
     }
 
-    pub(super) fn lock(&self) -> MutexGuard<'_, State> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, State> {
         lock(&self.shared)
     }
 }
@@ -264,7 +264,7 @@ impl State {
         self.links.entry(Pair::of(a, b)).or_default()
     }
 
-    pub(super) fn landing(&self, at: NodeId) -> Landing {
+    pub(crate) fn landing(&self, at: NodeId) -> Landing {
         self.landing.get(&at).copied().unwrap_or_default()
     }
 
@@ -281,7 +281,7 @@ impl State {
     }
 
     /// Removes an endpoint.
-    pub(super) fn remove(&mut self, node: NodeId) {
+    pub(crate) fn remove(&mut self, node: NodeId) {
         let Some(endpoint) = self.endpoints.remove(&node) else { return };
         for peer in endpoint.peers {
             self.disconnect(node, peer, "the peer was stopped");
@@ -289,7 +289,7 @@ impl State {
     }
 
     /// Adds `peer` to the peers of `local`.
-    pub(super) fn add_peer(&mut self, local: NodeId, peer: NodeId) {
+    pub(crate) fn add_peer(&mut self, local: NodeId, peer: NodeId) {
         if let Some(endpoint) = self.endpoints.get_mut(&local)
             && !endpoint.peers.contains(&peer)
         {
@@ -300,7 +300,7 @@ impl State {
     }
 
     /// Removes `peer` from the peers of `local`.
-    pub(super) fn remove_peer(&mut self, local: NodeId, peer: NodeId) {
+    pub(crate) fn remove_peer(&mut self, local: NodeId, peer: NodeId) {
         if let Some(endpoint) = self.endpoints.get_mut(&local) {
             endpoint.peers.retain(|other| *other != peer);
         }
@@ -319,7 +319,7 @@ impl State {
         self.wake(peer);
     }
 
-    pub(super) fn fail(&mut self, a: NodeId, b: NodeId, channel: Channel, reason: &str) {
+    pub(crate) fn fail(&mut self, a: NodeId, b: NodeId, channel: Channel, reason: &str) {
         // A random number of the operations in flight takes effect.
         let luck = [self.random.word(), self.random.word()];
         let link = self.link(a, b);
@@ -342,7 +342,7 @@ impl State {
     }
 
     /// Counts a poll of `node`.
-    pub(super) fn tick(&mut self, node: NodeId) {
+    pub(crate) fn tick(&mut self, node: NodeId) {
         if let Some(endpoint) = self.endpoints.get_mut(&node) {
             endpoint.polls += 1;
         }
@@ -350,7 +350,7 @@ impl State {
 
     /// Everything that arrives at `node` from `peer` with this poll. Operations wait from the first
     /// one for which `waits` returns true.
-    pub(super) fn receive(
+    pub(crate) fn receive(
         &mut self,
         node: NodeId,
         peer: NodeId,
@@ -405,7 +405,7 @@ impl State {
     }
 
     /// Queues an operation.
-    pub(super) fn post(
+    pub(crate) fn post(
         &mut self,
         from: NodeId,
         to: NodeId,
@@ -446,7 +446,7 @@ impl State {
     }
 
     /// Makes the operations from `from` available to `to`.
-    pub(super) fn flush(&mut self, from: NodeId, to: NodeId) {
+    pub(crate) fn flush(&mut self, from: NodeId, to: NodeId) {
         let side = Pair::of(from, to).side(from);
         let mut has_new = false;
         for channel in &mut self.link(from, to).channels {
@@ -460,7 +460,7 @@ impl State {
     }
 
     /// Reports the progress of `node` with the writes of `peer`.
-    pub(super) fn complete(&mut self, node: NodeId, peer: NodeId, through: Completed) {
+    pub(crate) fn complete(&mut self, node: NodeId, peer: NodeId, through: Completed) {
         let side = Pair::of(node, peer).side(peer);
         let state = &mut self.link(node, peer).channels[index(Channel::Data)];
         if matches!(state.phase, Phase::Up(_)) && state.directions[side].completed != through {
@@ -469,13 +469,15 @@ impl State {
         }
     }
 
-    pub(super) fn status(&self, node: NodeId, peer: NodeId) -> crate::LinkStatus {
+    pub(crate) fn status(&self, node: NodeId, peer: NodeId) -> quorate_transport::LinkStatus {
         let pair = Pair::of(node, peer);
-        let Some(link) = self.links.get(&pair) else { return crate::LinkStatus::default() };
+        let Some(link) = self.links.get(&pair) else {
+            return quorate_transport::LinkStatus::default();
+        };
         let side = pair.side(node);
         let up = |channel| link.channels[index(channel)].believed[side].is_some();
 
-        crate::LinkStatus {
+        quorate_transport::LinkStatus {
             control_up: up(Channel::Control),
             data_up: up(Channel::Data),
             carrier: "memory",
@@ -490,7 +492,7 @@ impl State {
     }
 
     /// Whether `node` must poll without being woken, for a delay or a pending rebuild.
-    pub(super) fn needs_polls(&self, node: NodeId) -> bool {
+    pub(crate) fn needs_polls(&self, node: NodeId) -> bool {
         self.links.iter().any(|(pair, link)| {
             let side = pair.side(node);
             (pair.0 == node || pair.1 == node)

@@ -8,6 +8,7 @@
 //! [`MemoryNetwork::delay`]), a channel ([`MemoryNetwork::fail`]), a link ([`MemoryNetwork::cut`]),
 //! or the writes that arrive at a replica ([`Landing`]). Some of them violate the contract on
 //! purpose.
+#![forbid(unsafe_code)]
 
 mod endpoint;
 mod network;
@@ -17,10 +18,10 @@ pub use network::MemoryNetwork;
 
 use quorate_consensus::NodeId;
 
-/// The largest number of queued bytes per direction of a channel. Then [`crate::PostError::Full`].
+/// The largest number of queued bytes per direction of a channel. Then [`quorate_transport::PostError::Full`].
 pub const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The largest number of queued operations per direction of a channel. Then
-/// [`crate::PostError::Full`].
+/// [`quorate_transport::PostError::Full`].
 pub const QUEUE_OPERATIONS_MAX: usize = 1 << 16;
 /// The number of polls, of either end, after which a failed channel is rebuilt, unless it is cut.
 pub const BACK_OFF_POLLS: u32 = 4;
@@ -33,7 +34,7 @@ pub struct Landing {
     pub tear_bytes: Option<usize>,
     /// The number of polls before a received write becomes visible.
     pub late_polls: u32,
-    /// Whether completions with [`crate::Level::Accepted`] precede visibility, as for a verbs
+    /// Whether completions with [`quorate_transport::Level::Accepted`] precede visibility, as for a verbs
     /// WRITE. Completions with `Visible` never do.
     pub complete_early: bool,
     /// Whether writes in flight at a failed channel can still arrive, and overwrite bytes of the

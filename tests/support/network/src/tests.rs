@@ -1,8 +1,8 @@
 use super::*;
-use crate::row::{ROW_BYTES, RowReader, RowWriter};
-use crate::{Channel, Event, RegionId, Transport};
 use bytes::Bytes;
 use quorate_consensus::{Ballot, Row, Slot};
+use quorate_transport::row::{ROW_BYTES, RowReader, RowWriter};
+use quorate_transport::{Channel, Event, RegionId, Transport};
 use std::time::{Duration, Instant};
 
 const A: NodeId = NodeId(1);
@@ -234,7 +234,7 @@ fn memory_build(landing: Landing) -> impl FnMut(u16) -> Vec<Box<dyn Transport>> 
 
 #[test]
 fn the_memory_transport_conforms() {
-    crate::conformance::run(&mut memory_build(Landing::default())).assert_passed();
+    quorate_transport::conformance::run(&mut memory_build(Landing::default())).assert_passed();
 }
 
 #[test]
@@ -246,7 +246,7 @@ fn the_memory_transport_conforms_when_writes_land_late_and_torn() {
         ..Landing::default()
     };
     // The words of a torn write are not ordered, so this scenario does not apply.
-    let report = crate::conformance::run(&mut memory_build(landing));
+    let report = quorate_transport::conformance::run(&mut memory_build(landing));
     report.assert_passed();
 }
 
@@ -259,7 +259,8 @@ fn grants_for_an_epoch_reject_ghost_writes_of_other_epochs() {
         ghosts: true,
         ..Landing::default()
     };
-    let report = crate::conformance::run_matching(&mut memory_build(landing), "for epoch");
+    let report =
+        quorate_transport::conformance::run_matching(&mut memory_build(landing), "for epoch");
     report.assert_passed();
     assert!(report.cases.len() > 5 && report.cases.iter().all(|case| case.skipped.is_none()));
 }
@@ -267,7 +268,8 @@ fn grants_for_an_epoch_reject_ghost_writes_of_other_epochs() {
 #[test]
 fn the_suite_detects_a_grant_that_outlasts_its_epoch() {
     let landing = Landing { broken_fence: true, ..Landing::default() };
-    let report = crate::conformance::run_matching(&mut memory_build(landing), "for epoch");
+    let report =
+        quorate_transport::conformance::run_matching(&mut memory_build(landing), "for epoch");
     let failed: Vec<&str> = report.failures().map(|case| case.name).collect();
     let told = |part: &str| failed.iter().any(|name| name.contains(part));
     assert!(told("after its end") && told("ends with its epoch"), "{failed:?}");
@@ -277,7 +279,8 @@ fn the_suite_detects_a_grant_that_outlasts_its_epoch() {
 #[test]
 fn the_suite_detects_a_broken_fence() {
     let landing = Landing { broken_fence: true, ..Landing::default() };
-    let report = crate::conformance::run_matching(&mut memory_build(landing), "fence: no byte");
+    let report =
+        quorate_transport::conformance::run_matching(&mut memory_build(landing), "fence: no byte");
     let why: Vec<_> = report.failures().filter_map(|case| case.failure.clone()).collect();
     assert_eq!(why, ["bytes changed after the fence"]);
 }

@@ -1,0 +1,6 @@
+//! Tests that need a network.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod measure;
+mod ring;

@@ -1,0 +1,24 @@
+//! The measurement of a connection, as `quorate doctor` makes it.
+
+use quorate_support_network::MemoryNetwork;
+use quorate_transport::measure::*;
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+#[test]
+fn connection_in_memory_is_measured() {
+    let network = MemoryNetwork::new(1);
+    let mut answering = network.endpoint(ANSWERING, &[MEASURING]);
+    let mut measuring = network.endpoint(MEASURING, &[ANSWERING]);
+    let answers = std::thread::spawn(move || answer(&mut answering, TIMEOUT, "host A"));
+    let measured = measure(&mut measuring, "memory").unwrap();
+    drop(measuring);
+    assert_eq!(answers.join().unwrap(), Ok(()));
+    assert_eq!((measured.carrier, measured.fences, measured.late), ("memory", 5, 0));
+    assert_eq!(measured.peer_report, "host A");
+    let [short, long] = measured.latencies;
+    assert_eq!((short.bytes, long.bytes), (8, 1024));
+    assert!(short.median > Duration::ZERO && short.median <= short.p99, "{short:?}");
+    assert!(measured.bytes_per_second > 0.0);
+}
