@@ -4,21 +4,16 @@
 //!   no intrinsic for them.
 //! * `verbs` (feature `rdma`): safe objects over libibverbs, which is loaded at run time; and
 //!   `memory`, which peers may write while this process reads it.
-//! * `shm` (feature `shm`): a device between processes of one machine, behind the same functions.
-//! * `fake` (feature `fake-verbs`): an in-process device behind the same functions, for tests on
-//!   machines without RDMA hardware; and `profiles`, the cards that it can simulate.
+//! * `provider` (feature `provider`): the same functions in front of a device written in Rust.
+//! * `shm` (feature `shm`): such a device, between processes of one machine.
 //!
 //! This crate holds no policy. Each `unsafe` block states its obligation and why it holds.
 
 pub mod cache;
-#[cfg(any(feature = "fake-verbs", feature = "shm"))]
-mod entry;
-#[cfg(feature = "fake-verbs")]
-pub mod fake;
 #[cfg(feature = "rdma")]
 pub mod memory;
-#[cfg(feature = "fake-verbs")]
-pub mod profiles;
+#[cfg(feature = "provider")]
+pub mod provider;
 #[cfg(feature = "shm")]
 pub mod shm;
 #[cfg(feature = "rdma")]
@@ -26,6 +21,6 @@ mod sys;
 #[cfg(feature = "rdma")]
 pub mod verbs;
 
-/// The C declarations of libibverbs, for simulated cards.
-#[cfg(feature = "fake-verbs")]
+/// The C declarations of libibverbs, for providers.
+#[cfg(feature = "provider")]
 pub use sys::verbs as declarations;

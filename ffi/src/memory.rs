@@ -118,7 +118,7 @@ impl SharedMemory {
 /// # Safety
 /// `from` is valid for reads and `to` for writes of `length` bytes, and they do not overlap. A side
 /// that is not shared memory is not accessed concurrently.
-pub(crate) unsafe fn copy_racing(from: *const u8, to: *mut u8, length: usize) {
+pub unsafe fn copy_racing(from: *const u8, to: *mut u8, length: usize) {
     #[cfg(all(target_arch = "x86_64", not(miri)))]
     // SAFETY: `rep movsb` reads `length` bytes from rsi and writes them to rdi, both valid by the
     // caller's promise. The calling convention keeps the direction flag clear. Only these three

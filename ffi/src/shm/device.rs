@@ -1,368 +1,201 @@
-//! The objects of an open device: regions, completion queues and queue pairs.
+//! [`SharedMemoryDevice`]: the limits of the device, and the lock around its objects.
 
-use super::pages;
-use super::peer::{Peer, Request, holds, notify};
-use super::table::{RECEIVES_MAX, Table, Writer};
-use crate::entry::Entry;
+use super::objects::{Objects, PIECES_MAX};
+use super::table::{RECEIVES_MAX, Table};
+use crate::provider::{Entry, Keys, Listed, Overrun, Provider, Requests, Signal};
 use crate::sys::verbs as sys;
-use std::collections::{BTreeMap, VecDeque};
-use std::io;
-use std::os::fd::{BorrowedFd, RawFd};
-use std::sync::atomic::Ordering::SeqCst;
-use sys::ibv_access_flags as a;
-use sys::ibv_qp_state as q;
-use sys::ibv_wc_status as s;
+use rustix::io::Errno;
+use std::ffi::c_void;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::{fmt, io};
 
-/// Maximum number of pieces of a request.
-pub(super) const PIECES_MAX: usize = 32;
+/// A completion queue holds at most this many completions.
+const COMPLETIONS_MAX: usize = 1 << 16;
+const REQUESTS_MAX: u32 = 1 << 12;
+const INLINE_BYTES_MAX: u32 = 1 << 10;
 
-/// The objects of an open device.
-pub(super) struct Objects {
+/// An open device of [`super::library`].
+pub struct SharedMemoryDevice {
     table: &'static Table,
-    writer: &'static Writer,
-    next: u32,
-    regions: BTreeMap<u32, Region>,
-    queues: BTreeMap<u32, Queue>,
-    pairs: BTreeMap<u32, Pair>,
+    objects: Mutex<Objects>,
 }
 
-#[derive(Debug)]
-struct Region {
-    domain: u32,
-    access: u32,
-    address: u64,
-    length: u64,
-    /// The key for peers, if they may access the region.
-    key: Option<u32>,
+impl fmt::Debug for SharedMemoryDevice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SharedMemoryDevice").finish_non_exhaustive()
+    }
 }
 
-#[derive(Debug)]
-struct Queue {
-    depth: usize,
-    entries: VecDeque<Entry>,
-    overrun: bool,
-    armed: bool,
-    channel: Option<RawFd>,
-}
-
-#[derive(Debug)]
-struct Pair {
-    state: sys::ibv_qp_state,
-    domain: u32,
-    queue: u32,
-    peer: Option<Peer>,
-    receives: VecDeque<u64>,
-    /// Receives that were consumed and have a completion.
-    received: u32,
-}
-
-/// A completion queue had no room for a completion, or does not exist.
-#[derive(Debug)]
-pub(super) struct Overrun;
-
-fn error(code: i32) -> io::Error {
-    io::Error::from_raw_os_error(code)
-}
-
-impl Objects {
-    pub(super) fn new(table: &'static Table) -> io::Result<Self> {
-        let writer = table.add_writer()?;
-        let (regions, queues, pairs) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        Ok(Self { table, writer, next: 0, regions, queues, pairs })
+impl SharedMemoryDevice {
+    /// Ends the rights of all peers, as the kernel does for a device that was removed.
+    pub fn disassociate(&self) {
+        self.objects().disassociate();
     }
 
-    /// Releases the device's place in the table.
-    pub(super) fn close(&self) {
-        self.writer.claim.release();
+    fn objects(&self) -> MutexGuard<'_, Objects> {
+        self.objects.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for SharedMemoryDevice {
+    fn drop(&mut self) {
+        self.objects().close();
+    }
+}
+
+impl Provider for SharedMemoryDevice {
+    const MEDIUM: &'static str = "shm";
+
+    fn devices() -> Vec<Listed> {
+        vec![Listed { name: "shm0".into(), transport: sys::ibv_transport_type::IBV_TRANSPORT_IB }]
     }
 
-    /// Destroys all queue pairs and regions.
-    #[cfg(feature = "fake-verbs")]
-    pub(super) fn disassociate(&mut self) {
-        // The removal of a device reports no errors.
-        for pair in self.pairs.keys().copied().collect::<Vec<_>>() {
-            let _ = self.remove_pair(pair);
-        }
-        for region in self.regions.keys().copied().collect::<Vec<_>>() {
-            let _ = self.deregister(region);
+    /// There are no events: the device cannot fail.
+    fn open(_name: &str, _events: Signal) -> io::Result<Self> {
+        let table = super::opened_table()?;
+        Ok(Self { table, objects: Mutex::new(Objects::new(table)?) })
+    }
+
+    fn attributes(&self) -> io::Result<sys::ibv_device_attr> {
+        Ok(sys::ibv_device_attr {
+            max_mr_size: u64::MAX,
+            max_qp_wr: REQUESTS_MAX as i32,
+            max_sge: PIECES_MAX as i32,
+            max_cqe: COMPLETIONS_MAX as i32,
+            max_qp_rd_atom: 16,
+            phys_port_cnt: 1,
+            ..sys::ibv_device_attr::default()
+        })
+    }
+
+    fn port(&self) -> sys::ibv_port_attr {
+        sys::ibv_port_attr {
+            state: sys::ibv_port_state::IBV_PORT_ACTIVE,
+            max_mtu: sys::ibv_mtu::IBV_MTU_4096,
+            active_mtu: sys::ibv_mtu::IBV_MTU_4096,
+            gid_tbl_len: 1,
+            max_msg_sz: 1 << 30,
+            // Ethernet.
+            link_layer: 2,
+            ..sys::ibv_port_attr::default()
         }
     }
 
-    /// A number that no other object of this device has.
-    pub(super) fn number(&mut self) -> u32 {
-        self.next += 1;
-        self.next
+    fn gid(&self) -> sys::ibv_gid_entry {
+        sys::ibv_gid_entry {
+            gid: sys::ibv_gid { raw: super::gid(self.table) },
+            gid_index: 0,
+            port_num: 1,
+            gid_type: sys::ibv_gid_type::IBV_GID_TYPE_ROCE_V2.0,
+            ndev_ifindex: 0,
+        }
     }
 
-    /// Returns the local key and the key for peers.
-    ///
-    /// # Safety
-    /// The pages are mapped and belong to the caller as a whole, until the deregistration.
-    pub(super) unsafe fn register(
-        &mut self,
+    fn add_domain(&self) -> u32 {
+        self.objects().number()
+    }
+
+    unsafe fn register(
+        &self,
         domain: u32,
-        address: *mut core::ffi::c_void,
+        address: *mut c_void,
         length: usize,
         access: u32,
-    ) -> io::Result<(u32, u32)> {
-        let remote = a::IBV_ACCESS_REMOTE_WRITE.0 | a::IBV_ACCESS_REMOTE_READ.0;
-        let (start, bytes) = (address.expose_provenance() as u64, length as u64);
-        let mut key = None;
-        if access & remote != 0 {
-            let new = *key.insert(self.table.add_region((domain, access), (start, bytes))?);
-            // SAFETY: the caller passes on its promise.
-            let shared = unsafe { pages::share(self.table, new, address, length) };
-            shared.inspect_err(|_| self.table.region_claim(new).release())?;
+    ) -> io::Result<Keys> {
+        // SAFETY: it requires whole pages that stay mapped, which the caller promises.
+        unsafe { self.objects().register(domain, address, length, access) }
+    }
+
+    fn deregister(&self, local_key: u32) -> io::Result<()> {
+        self.objects().deregister(local_key)
+    }
+
+    fn add_queue(&self, depth: usize, channel: Option<Signal>) -> io::Result<u32> {
+        if !(1..=COMPLETIONS_MAX).contains(&depth) {
+            return Err(Errno::INVAL.into());
         }
-
-        let local = self.number();
-        self.regions.insert(local, Region { domain, access, address: start, length: bytes, key });
-        Ok((local, key.unwrap_or(0)))
+        Ok(self.objects().add_queue(depth, channel))
     }
 
-    /// Ends all access to a region. After a success, no more bytes of peers arrive in it.
-    pub(super) fn deregister(&mut self, local: u32) -> io::Result<()> {
-        if let Some(key) = self.regions.get(&local).and_then(|region| region.key) {
-            let claim = self.table.region_claim(key);
-            claim.withdraw();
-            self.fence(|_, region| region == key)?;
-            pages::release(key);
-            claim.release();
-        }
-        self.regions.remove(&local);
-        Ok(())
+    fn remove_queue(&self, queue: u32) {
+        self.objects().remove_queue(queue);
     }
 
-    /// Ends the requests in progress that `concerns` selects by their queue pair and region key.
-    /// The rights for them must have been withdrawn.
-    fn fence(&self, concerns: impl Fn(u32, u32) -> bool) -> io::Result<()> {
-        let mut stalled = self.table.writers.iter().filter_map(|writer| writer.wait(&concerns));
-        stalled.try_for_each(|key| pages::abandon(self.table, key))
+    fn arm(&self, queue: u32) {
+        self.objects().arm(queue);
     }
 
-    pub(super) fn add_queue(&mut self, depth: usize, channel: Option<RawFd>) -> u32 {
-        let number = self.number();
-        let entries = VecDeque::new();
-        let queue = Queue { depth, entries, overrun: false, armed: false, channel };
-        self.queues.insert(number, queue);
-        number
-    }
-
-    pub(super) fn remove_queue(&mut self, queue: u32) {
-        self.queues.remove(&queue);
-    }
-
-    pub(super) fn add_pair(&mut self, domain: u32, queue: u32) -> io::Result<u32> {
-        let channel = self.queues.get(&queue).and_then(|queue| queue.channel);
-        let number = self.table.add_pair(domain, channel.unwrap_or(-1))?;
-        let pair = Pair {
-            state: q::IBV_QPS_RESET,
-            domain,
-            queue,
-            peer: None,
-            receives: VecDeque::new(),
-            received: 0,
-        };
-        self.pairs.insert(number, pair);
-        Ok(number)
-    }
-
-    /// Destroys a queue pair. After a success, no more bytes arrive through it.
-    pub(super) fn remove_pair(&mut self, number: u32) -> io::Result<()> {
-        if self.pairs.contains_key(&number) {
-            let claim = self.table.pair_claim(number);
-            claim.withdraw();
-            self.fence(|pair, _| pair == number)?;
-            claim.release();
-        }
-        self.pairs.remove(&number);
-        Ok(())
-    }
-
-    pub(super) fn state(&self, pair: u32) -> Option<sys::ibv_qp_state> {
-        self.pairs.get(&pair).map(|pair| pair.state)
-    }
-
-    pub(super) fn set_state(&mut self, number: u32, next: sys::ibv_qp_state) {
-        if next == q::IBV_QPS_ERR {
-            self.fail(number);
-        } else if let Some(pair) = self.pairs.get_mut(&number) {
-            pair.state = next;
-        }
-    }
-
-    pub(super) fn set_access(&self, number: u32, flags: u32) {
-        if let Some(entry) = self.table.pair(number) {
-            entry.access.store(flags, SeqCst);
-        }
-    }
-
-    /// Connects a queue pair to the peer's.
-    pub(super) fn connect(&mut self, number: u32, peer: u32, gid: [u8; 16]) -> io::Result<()> {
-        if gid != super::gid(self.table) {
-            return Err(error(libc::EHOSTUNREACH));
-        }
-        let found = Peer::find(self.table, peer)?;
-        if let Some(entry) = self.table.pair(number) {
-            entry.peer.store(peer, SeqCst);
-        }
-        if let Some(pair) = self.pairs.get_mut(&number) {
-            pair.peer = Some(found);
+    fn poll(
+        &self,
+        queue: u32,
+        count_max: usize,
+        mut each: impl FnMut(Entry),
+    ) -> Result<(), Overrun> {
+        let mut objects = self.objects();
+        for _ in 0..count_max {
+            let Some(entry) = objects.take(queue)? else { break };
+            each(entry);
         }
         Ok(())
     }
 
-    pub(super) fn post_receive(&mut self, number: u32, id: u64) -> io::Result<()> {
-        let pair = self.pairs.get_mut(&number).ok_or_else(|| error(libc::EINVAL))?;
-        if pair.receives.len() == RECEIVES_MAX {
-            return Err(error(libc::ENOMEM));
+    fn add_pair(&self, domain: u32, queue: u32, sizes: &mut sys::ibv_qp_cap) -> io::Result<u32> {
+        if sizes.max_inline_data > INLINE_BYTES_MAX
+            || sizes.max_send_sge > PIECES_MAX as u32
+            || sizes.max_send_wr > REQUESTS_MAX
+            || sizes.max_recv_wr > RECEIVES_MAX as u32
+        {
+            return Err(Errno::INVAL.into());
         }
-        pair.receives.push_back(id);
-        if pair.state == q::IBV_QPS_ERR {
-            self.fail(number);
-        } else if let Some(entry) = self.table.pair(number) {
-            entry.posted.fetch_add(1, SeqCst);
-        }
-        Ok(())
+        sizes.max_inline_data = INLINE_BYTES_MAX;
+        self.objects().add_pair(domain, queue)
     }
 
-    /// Processes a send request at once.
-    ///
-    /// # Safety
-    /// The pieces of an inline request are readable.
-    pub(super) unsafe fn post_send(
-        &mut self,
-        number: u32,
-        request: &Request<'_>,
+    fn modify_pair(
+        &self,
+        pair: u32,
+        new: &sys::ibv_qp_attr,
+        has: impl Fn(sys::ibv_qp_attr_mask) -> bool,
     ) -> io::Result<()> {
-        let invalid = || error(libc::EINVAL);
-        let pair = self.pairs.get_mut(&number).ok_or_else(invalid)?;
-        let full = self.queues.get(&pair.queue).map(|queue| queue.entries.len() == queue.depth);
-        if full.ok_or_else(invalid)? {
-            return Err(error(libc::ENOMEM));
-        }
-        if request.pieces.len() > PIECES_MAX {
-            return Err(invalid());
+        use sys::ibv_qp_attr_mask as m;
+        use sys::ibv_qp_state as s;
+        let mut objects = self.objects();
+        let state = objects.state(pair).ok_or(Errno::INVAL)?;
+        let next = if has(m::IBV_QP_STATE) { new.qp_state } else { state };
+        let is_allowed = matches!(
+            (state, next),
+            (s::IBV_QPS_RESET, s::IBV_QPS_INIT)
+                | (s::IBV_QPS_INIT, s::IBV_QPS_RTR)
+                | (s::IBV_QPS_RTR, s::IBV_QPS_RTS)
+                | (_, s::IBV_QPS_ERR)
+        );
+        if !is_allowed && next != state {
+            return Err(Errno::INVAL.into());
         }
 
-        let queue = pair.queue;
-        let is_allowed = may_access_pieces(&self.regions, pair.domain, request);
-        let result = match (pair.state, &mut pair.peer) {
-            (q::IBV_QPS_RTS, None) => s::IBV_WC_RETRY_EXC_ERR,
-            (q::IBV_QPS_RTS, _) if !is_allowed => s::IBV_WC_LOC_PROT_ERR,
-            // SAFETY: the pieces are inline data of a write, which the caller promises, or inside
-            // registered regions, which stay mapped and are shared memory.
-            (q::IBV_QPS_RTS, Some(peer)) => unsafe {
-                peer.execute((self.table, self.writer), number, request)
-            },
-            (q::IBV_QPS_ERR, _) => s::IBV_WC_WR_FLUSH_ERR,
-            _ => return Err(invalid()),
-        };
-
-        let success = result == s::IBV_WC_SUCCESS;
-        if (request.signaled || !success)
-            && let Some(queue) = self.queues.get_mut(&queue)
-        {
-            let (id, opcode) = (request.id, sys::ibv_wc_opcode::IBV_WC_RDMA_WRITE);
-            queue.push(Entry { id, status: result, opcode, pair: number, immediate: None });
+        if has(m::IBV_QP_ACCESS_FLAGS) {
+            objects.set_access(pair, new.qp_access_flags);
         }
-        if !success {
-            self.fail(number);
+        if has(m::IBV_QP_DEST_QPN) {
+            // SAFETY: both views of the union are the same sixteen bytes.
+            let gid = unsafe { new.ah_attr.grh.dgid.raw };
+            objects.connect(pair, new.dest_qp_num, gid)?;
         }
+        objects.set_state(pair, next);
         Ok(())
     }
 
-    /// Moves a queue pair to the error state, which flushes its receives.
-    fn fail(&mut self, number: u32) {
-        if let Some(pair) = self.pairs.get_mut(&number)
-            && let Some(queue) = self.queues.get_mut(&pair.queue)
-        {
-            pair.fail(number, self.table, queue);
-        }
+    fn remove_pair(&self, pair: u32) -> io::Result<()> {
+        self.objects().remove_pair(pair)
     }
 
-    /// Takes the next completion of a queue. Fails after an overrun.
-    pub(super) fn take(&mut self, number: u32) -> Result<Option<Entry>, Overrun> {
-        let queue = self.queues.get_mut(&number).ok_or(Overrun)?;
-        if queue.entries.is_empty() {
-            for (number, pair) in self.pairs.iter_mut().filter(|(_, pair)| pair.queue == number) {
-                pair.collect_receives(*number, self.table, queue);
-            }
-        }
-        if queue.overrun { Err(Overrun) } else { Ok(queue.entries.pop_front()) }
+    fn post_receive(&self, pair: u32, id: u64) -> io::Result<()> {
+        self.objects().post_receive(pair, id)
     }
 
-    /// Makes the next completion signal the queue's channel.
-    pub(super) fn arm(&mut self, number: u32) {
-        if let Some(queue) = self.queues.get_mut(&number) {
-            queue.armed = true;
-        }
-        for (pair, _) in self.pairs.iter().filter(|(_, pair)| pair.queue == number) {
-            if let Some(entry) = self.table.pair(*pair) {
-                entry.armed.store(1, SeqCst);
-            }
-        }
+    unsafe fn post_send(&self, pair: u32, requests: &mut Requests<'_>) -> io::Result<()> {
+        let mut objects = self.objects();
+        // SAFETY: it requires readable inline data, which the caller promises.
+        requests.try_for_each(|request| unsafe { objects.post_send(pair, &request) })
     }
-}
-
-impl Queue {
-    fn push(&mut self, entry: Entry) {
-        if self.entries.len() == self.depth {
-            self.overrun = true;
-            return;
-        }
-        self.entries.push_back(entry);
-        if std::mem::take(&mut self.armed)
-            && let Some(channel) = self.channel
-        {
-            // SAFETY: `borrow_raw` requires an open descriptor: a channel outlives its queues.
-            notify(unsafe { BorrowedFd::borrow_raw(channel) });
-        }
-    }
-}
-
-impl Pair {
-    /// Makes completions of the receives that the peer has consumed.
-    fn collect_receives(&mut self, number: u32, table: &Table, queue: &mut Queue) {
-        let Some(entry) = table.pair(number) else { return };
-        while self.received != entry.consumed.load(SeqCst)
-            && let Some(id) = self.receives.pop_front()
-        {
-            let immediate = &entry.immediates[self.received as usize % RECEIVES_MAX];
-            let immediate = Some(immediate.load(SeqCst));
-            self.received = self.received.wrapping_add(1);
-            let opcode = sys::ibv_wc_opcode::IBV_WC_RECV_RDMA_WITH_IMM;
-            let status = s::IBV_WC_SUCCESS;
-            queue.push(Entry { id, status, opcode, pair: number, immediate });
-        }
-        if entry.violated.load(SeqCst) != 0 && self.state != q::IBV_QPS_ERR {
-            self.fail(number, table, queue);
-        }
-    }
-
-    fn fail(&mut self, number: u32, table: &Table, queue: &mut Queue) {
-        self.state = q::IBV_QPS_ERR;
-        if let Some(entry) = table.pair(number) {
-            entry.peer.store(0, SeqCst);
-        }
-        for id in self.receives.drain(..) {
-            let (status, opcode) = (s::IBV_WC_WR_FLUSH_ERR, sys::ibv_wc_opcode::IBV_WC_RECV);
-            queue.push(Entry { id, status, opcode, pair: number, immediate: None });
-        }
-    }
-}
-
-/// Whether the device may read the pieces of a write, or write those of a read.
-fn may_access_pieces(regions: &BTreeMap<u32, Region>, domain: u32, request: &Request<'_>) -> bool {
-    if request.inline {
-        return request.is_write();
-    }
-
-    request.pieces.iter().filter(|piece| piece.length > 0).all(|piece| {
-        regions.get(&piece.lkey).is_some_and(|region| {
-            region.domain == domain
-                && holds((region.address, region.length), piece.addr, piece.length.into())
-                && (request.is_write() || region.access & a::IBV_ACCESS_LOCAL_WRITE.0 != 0)
-        })
-    })
 }

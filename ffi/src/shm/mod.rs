@@ -8,10 +8,12 @@
 //! events do not exist: Quorate does not need them.
 
 mod device;
-mod functions;
+mod objects;
 mod pages;
 mod peer;
 mod table;
+
+pub use device::SharedMemoryDevice;
 
 use crate::verbs::Library;
 use rustix::process::{PTracer, set_ptracer};
@@ -48,24 +50,7 @@ pub fn library(path: &Path) -> io::Result<Library> {
         let why = format!("this process already uses {}", opened.display());
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
     }
-    Ok(Library::from_table(functions::table(), "shm"))
-}
-
-/// The functions behind [`library`], for a simulated card that changes some of them.
-#[cfg(feature = "fake-verbs")]
-#[must_use]
-pub fn functions() -> crate::declarations::Verbs {
-    functions::table()
-}
-
-/// Ends the rights of all peers, as the kernel does for a device that was removed. The objects of
-/// the context stay allocated.
-///
-/// # Safety
-/// The context came from `ibv_open_device` of [`functions`] and is not closed yet.
-#[cfg(feature = "fake-verbs")]
-pub unsafe fn disassociate(context: *mut crate::declarations::ibv_context) {
-    functions::disassociate(context);
+    Ok(crate::provider::library::<SharedMemoryDevice>())
 }
 
 fn opened_table() -> io::Result<&'static Table> {

@@ -3,6 +3,7 @@
 
 use super::table::{self, RECEIVES_MAX, Table, Writer};
 use crate::memory::copy_racing;
+use crate::provider::Request;
 use crate::sys::verbs as sys;
 use memmap2::{MmapOptions, MmapRaw};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
@@ -14,24 +15,6 @@ use sys::ibv_access_flags as a;
 use sys::ibv_wc_status as s;
 
 pub(super) type Status = sys::ibv_wc_status;
-
-/// A send request.
-pub(super) struct Request<'r> {
-    pub(super) id: u64,
-    pub(super) opcode: sys::ibv_wr_opcode,
-    pub(super) signaled: bool,
-    pub(super) inline: bool,
-    pub(super) remote: u64,
-    pub(super) key: u32,
-    pub(super) immediate: u32,
-    pub(super) pieces: &'r [sys::ibv_sge],
-}
-
-impl Request<'_> {
-    pub(super) fn is_write(&self) -> bool {
-        self.opcode != sys::ibv_wr_opcode::IBV_WR_RDMA_READ
-    }
-}
 
 /// A queue pair of another process, or of this one.
 #[derive(Debug)]
@@ -223,7 +206,7 @@ pub(super) fn holds((start, bytes): (u64, u64), address: u64, length: u64) -> bo
 }
 
 /// Makes a completion channel readable.
-pub(super) fn notify(channel: BorrowedFd<'_>) {
+fn notify(channel: BorrowedFd<'_>) {
     // It can only fail when the counter is at its maximum, and then the channel is readable.
     let _ = rustix::io::write(channel, &1u64.to_ne_bytes());
 }

@@ -1,7 +1,7 @@
 //! Completion queues, and the channels that signal them.
 
 use super::VerbsError;
-use super::device::{Device, DeviceInner};
+use super::device::{Device, DeviceInner, set_nonblocking};
 use crate::sys::verbs as sys;
 use core::fmt;
 use std::io;
@@ -296,9 +296,4 @@ impl AsRawFd for CompletionChannel {
     fn as_raw_fd(&self) -> RawFd {
         self.fd().as_raw_fd()
     }
-}
-
-pub(super) fn set_nonblocking(fd: BorrowedFd<'_>) -> io::Result<()> {
-    let flags = rustix::fs::fcntl_getfl(fd)?;
-    Ok(rustix::fs::fcntl_setfl(fd, flags | rustix::fs::OFlags::NONBLOCK)?)
 }

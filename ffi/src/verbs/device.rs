@@ -213,7 +213,7 @@ impl Device {
         let inner = DeviceInner { library, context, name, is_iwarp, inode, removal_timed_out };
         let device = Self { inner: Arc::new(inner) };
         // `next_event` polls this descriptor and must not block.
-        super::completion::set_nonblocking(device.async_fd())
+        set_nonblocking(device.async_fd())
             .map_err(|source| VerbsError::Open { device: device.name().to_owned(), source })?;
         Ok(device)
     }
@@ -406,4 +406,9 @@ pub(super) fn check(code: i32) -> io::Result<()> {
         -1 => Err(io::Error::last_os_error()),
         other => Err(io::Error::from_raw_os_error(other.abs())),
     }
+}
+
+pub(super) fn set_nonblocking(fd: BorrowedFd<'_>) -> io::Result<()> {
+    let flags = rustix::fs::fcntl_getfl(fd)?;
+    Ok(rustix::fs::fcntl_setfl(fd, flags | rustix::fs::OFlags::NONBLOCK)?)
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 const LIBIBVERBS: &str = "libibverbs.so.1";
 
-/// The function table of libibverbs, or of the fake.
+/// The function table of libibverbs, or of a device written in Rust.
 #[derive(Clone)]
 pub struct Library {
     pub(super) verbs: Arc<Verbs>,

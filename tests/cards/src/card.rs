@@ -2,8 +2,10 @@
 
 use crate::control::{self, Card, Controls};
 use crate::order::{self, LateHalves};
+use crate::profiles::{LinkLayer, PROFILES, Profile};
 use quorate_ffi::declarations as sys;
-use quorate_ffi::profiles::{LinkLayer, PROFILES, Profile};
+use quorate_ffi::provider;
+use quorate_ffi::shm::SharedMemoryDevice;
 use quorate_ffi::verbs::GidKind;
 use std::collections::BTreeMap;
 use std::ffi::{CString, c_int, c_void};
@@ -56,7 +58,7 @@ pub(crate) static PROCESS: LazyLock<Process> = LazyLock::new(|| {
 
     quorate_ffi::shm::library(&directory.join("shm")).expect("shared memory");
     Process {
-        verbs: quorate_ffi::shm::functions(),
+        verbs: provider::functions::<SharedMemoryDevice>(),
         profile,
         name: CString::new(profile.device).expect("no zero byte"),
         card: Controls::open(&directory).expect("the controls of the test").card(host),
@@ -139,7 +141,7 @@ impl Process {
         if gone {
             let context = core::ptr::with_exposed_provenance_mut(context);
             // SAFETY: the device is open as long as it is among `contexts`, which are locked.
-            unsafe { quorate_ffi::shm::disassociate(context) };
+            unsafe { provider::opened::<SharedMemoryDevice>(context) }.disassociate();
         }
         gone
     }

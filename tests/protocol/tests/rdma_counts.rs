@@ -5,9 +5,9 @@
 
 use crate::fake_device;
 use bytes::{Bytes, BytesMut};
+use quorate_cards::fake::Fabric;
 use quorate_consensus::batch::put_item;
 use quorate_consensus::{Nanos, NodeId};
-use quorate_ffi::fake::Fabric;
 use quorate_replica::NodeOptions;
 use quorate_rig::machines::Counter;
 use quorate_rig::{Driven, Turns};

@@ -2,8 +2,8 @@
 //! and survives the election of another leader.
 
 use crate::fake_device;
+use quorate_cards::fake::Fabric;
 use quorate_consensus::Nanos;
-use quorate_ffi::fake::Fabric;
 use quorate_replica::NodeOptions;
 use quorate_rig::machines::CommandLog;
 use quorate_rig::{Driven, Turns};

@@ -99,7 +99,7 @@ fn devices_of(interfaces: &Path, interface: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_ffi::fake::Fabric;
+    use quorate_cards::fake::Fabric;
     use std::net::Ipv4Addr;
 
     #[test]

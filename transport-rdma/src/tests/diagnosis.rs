@@ -3,7 +3,7 @@
 use crate::AdapterOptions;
 use crate::diagnosis::diagnose_with;
 use crate::fence_test::{Fence, run};
-use quorate_ffi::fake::Fabric;
+use quorate_cards::fake::Fabric;
 
 fn options(fabric: &Fabric) -> AdapterOptions {
     AdapterOptions { device: Some(fabric.name().to_owned()), ..AdapterOptions::default() }

@@ -3,7 +3,7 @@
 use super::{A, B, DEADLINE, Pair, REGION, Running};
 use crate::regions::{Grant, GrantState};
 use bytes::Bytes;
-use quorate_ffi::fake::{Fabric, Partition};
+use quorate_cards::fake::{Fabric, Partition};
 use quorate_transport::{Channel, Event, RegionError, RegionId, Transport};
 use std::time::{Duration, Instant};
 

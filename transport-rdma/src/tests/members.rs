@@ -3,8 +3,8 @@
 use super::{A, B, DEADLINE, Pair, REGION, Running, options};
 use crate::RdmaTransport;
 use bytes::Bytes;
+use quorate_cards::fake::{Fabric, Partition};
 use quorate_consensus::{Incarnation, NodeId};
-use quorate_ffi::fake::{Fabric, Partition};
 use quorate_transport::{Channel, Event, PostError, Transport};
 use std::time::Instant;
 

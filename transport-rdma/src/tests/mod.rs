@@ -1,7 +1,7 @@
 use crate::{AdapterOptions, RdmaOptions, RdmaTransport, connected};
 use bytes::Bytes;
+use quorate_cards::fake::Fabric;
 use quorate_consensus::NodeId;
-use quorate_ffi::fake::Fabric;
 use quorate_transport::{Channel, Event, RegionId, Transport, conformance};
 use quorate_transport_tcp::TcpOptions;
 use std::time::{Duration, Instant};

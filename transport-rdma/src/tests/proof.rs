@@ -6,7 +6,7 @@ use crate::proof::{
     FenceProof, PROOF_BYTES, PROOF_FILE, PROOF_ROUNDS, ProofError, judge, prove_in,
 };
 use crate::{Adapter, AdapterOptions, connected};
-use quorate_ffi::fake::Fabric;
+use quorate_cards::fake::Fabric;
 use quorate_transport::{RegionError, Transport};
 use std::path::Path;
 

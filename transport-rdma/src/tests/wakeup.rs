@@ -3,8 +3,8 @@
 use super::{A, B, Pair, REGION, Running};
 use crate::Statistics;
 use bytes::Bytes;
+use quorate_cards::fake::Fabric;
 use quorate_consensus::NodeId;
-use quorate_ffi::fake::Fabric;
 use quorate_transport::Transport;
 use std::time::{Duration, Instant};
 

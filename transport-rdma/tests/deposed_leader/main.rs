@@ -5,7 +5,7 @@
 mod harness;
 
 use harness::{Finding, Promise, run};
-use quorate_ffi::fake::Fabric;
+use quorate_cards::fake::Fabric;
 use quorate_transport_rdma::AdapterOptions;
 
 const ROUNDS: u32 = 40;

@@ -1,7 +1,7 @@
 //! Three replicas connected by RDMA on the fake verbs device.
 
+use quorate_cards::fake::Fabric;
 use quorate_consensus::Nanos;
-use quorate_ffi::fake::Fabric;
 use quorate_replica::{Node, NodeOptions, StateMachine};
 use quorate_rig::{Driven, Start, Turns, loopback_addresses, members};
 use quorate_transport::Transport;

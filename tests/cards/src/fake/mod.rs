@@ -1,6 +1,6 @@
-//! An in-process RDMA device: the functions of libibverbs in Rust, over a simulated fabric.
+//! An in-process RDMA device: a provider over a simulated fabric.
 //!
-//! Code on top of [`crate::verbs`] runs on it unchanged, so that it can be tested without hardware.
+//! Code on top of [`quorate_ffi::verbs`] runs on it unchanged, so that it can be tested without hardware.
 //! The fake follows the rules of reliable connections:
 //!
 //! * Queue pairs have states, and process requests in order.
@@ -16,13 +16,14 @@
 //!
 //! SEND, atomics and memory windows are rejected: Quorate does not use them.
 
-mod functions;
+mod device;
 mod requests;
 mod state;
 
 use crate::profiles::{Profile, RXE};
-use crate::sys::verbs as sys;
-use crate::verbs::Library;
+use device::FakeDevice;
+use quorate_ffi::provider::{self, Event};
+use quorate_ffi::verbs::Library;
 use state::State;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -33,7 +34,6 @@ pub use state::{Counts, Live, Partition, Service};
 #[derive(Debug)]
 pub struct Fabric {
     name: String,
-    device: state::Shared<sys::ibv_device>,
     state: Mutex<State>,
 }
 
@@ -57,11 +57,8 @@ impl Fabric {
     pub fn with_profile(seed: u64, profile: Profile) -> &'static Self {
         let mut fabrics = lock(&FABRICS);
         let name = format!("fake{}", fabrics.len());
-        let fabric: &'static Self = Box::leak(Box::new(Self {
-            device: state::Shared::new(functions::device(&profile)),
-            state: Mutex::new(State::new(seed, profile)),
-            name,
-        }));
+        let fabric: &'static Self =
+            Box::leak(Box::new(Self { state: Mutex::new(State::new(seed, profile)), name }));
         fabrics.push(fabric);
         fabric
     }
@@ -75,7 +72,7 @@ impl Fabric {
     /// A library that lists the devices of all fabrics.
     #[must_use]
     pub fn library() -> Library {
-        Library::from_table(functions::table(), "rdma")
+        provider::library::<FakeDevice>()
     }
 
     /// Counters since the fabric was created.
@@ -139,7 +136,7 @@ impl Fabric {
 
     /// Raises the event of a second port that went down.
     pub fn fail_second_port(&self) {
-        lock(&self.state).notify_port(2, sys::ibv_event_type::IBV_EVENT_PORT_ERR);
+        lock(&self.state).notify_all(Event::PortDown(2));
     }
 
     /// Moves every queue pair to the error state, like a device reset.

@@ -1,47 +1,17 @@
 //! State of the simulated fabric, and how its packets move.
 
-use crate::entry::Entry;
-use crate::memory::copy_racing;
 use crate::profiles::Profile;
-use crate::sys::verbs as sys;
-use core::fmt;
+use quorate_ffi::declarations as sys;
+use quorate_ffi::memory::copy_racing;
+use quorate_ffi::provider::{Entry, Event, Signal};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io::{PipeWriter, Write};
+use std::os::fd::RawFd;
 use std::time::Duration;
 
 /// Retries before a request fails.
 const ATTEMPTS: u32 = 7;
 /// Default number of packets that move on each post and poll.
 const PACE: usize = 256;
-
-/// A pointer to an object that C code shares with this module, which only passes it around.
-pub(super) struct Shared<T>(pub(super) *mut T);
-
-// SAFETY: the object changes only under the fabric's lock, or in calls that libibverbs forbids to
-// run concurrently on the same object.
-unsafe impl<T> Send for Shared<T> {}
-// SAFETY: as above.
-unsafe impl<T> Sync for Shared<T> {}
-
-impl<T> Clone for Shared<T> {
-    fn clone(&self) -> Self {
-        *self
-    }
-}
-
-impl<T> Copy for Shared<T> {}
-
-impl<T> Shared<T> {
-    pub(super) fn new(value: T) -> Self {
-        Self(Box::into_raw(Box::new(value)))
-    }
-}
-
-impl<T> fmt::Debug for Shared<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:p}", self.0)
-    }
-}
 
 /// State of the network.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -128,7 +98,7 @@ pub(super) struct Region {
 }
 
 #[derive(Debug)]
-pub(super) struct Request {
+pub(super) struct Queued {
     pub(super) id: u64,
     pub(super) opcode: sys::ibv_wr_opcode,
     pub(super) signaled: bool,
@@ -146,8 +116,7 @@ pub(super) struct Request {
 
 #[derive(Debug)]
 pub(super) struct Pair {
-    pub(super) pointer: Shared<sys::ibv_qp>,
-    pub(super) context: usize,
+    pub(super) context: u32,
     pub(super) state: sys::ibv_qp_state,
     pub(super) domain: u32,
     pub(super) queue: u32,
@@ -155,7 +124,7 @@ pub(super) struct Pair {
     pub(super) peer: u32,
     pub(super) send_psn: u32,
     pub(super) receive_psn: u32,
-    pub(super) sends: VecDeque<Request>,
+    pub(super) sends: VecDeque<Queued>,
     pub(super) receives: VecDeque<u64>,
     pub(super) sends_max: usize,
     pub(super) receives_max: usize,
@@ -170,37 +139,27 @@ pub(super) struct Pair {
 
 #[derive(Debug)]
 pub(super) struct Queue {
-    pub(super) pointer: Shared<sys::ibv_cq>,
-    pub(super) context: usize,
+    pub(super) context: u32,
     pub(super) depth: usize,
     /// Each with the number of send queue entries that it frees.
     pub(super) entries: VecDeque<(Entry, usize)>,
     pub(super) armed: bool,
     pub(super) overrun: bool,
-    pub(super) channel: Option<usize>,
+    pub(super) channel: Option<Signal>,
 }
 
-/// A queue of events with a pipe that is readable while events are pending.
+/// The asynchronous events of an open device.
 #[derive(Debug)]
-pub(super) struct EventPipe<T> {
-    pub(super) events: VecDeque<T>,
-    pub(super) writer: PipeWriter,
+pub(super) struct Events {
+    pub(super) pending: VecDeque<Event>,
+    pub(super) signal: Signal,
 }
 
-impl<T> EventPipe<T> {
-    fn push(&mut self, event: T) {
-        self.events.push_back(event);
-        // The write can only fail when the pipe is full, and then it is readable already.
-        let _ = self.writer.write(&[1]);
+impl Events {
+    fn push(&mut self, event: Event) {
+        self.pending.push_back(event);
+        self.signal.raise();
     }
-}
-
-#[derive(Clone, Copy, Debug)]
-pub(super) enum DeviceEvent {
-    Pair(Shared<sys::ibv_qp>, sys::ibv_event_type),
-    Queue(Shared<sys::ibv_cq>),
-    Port(u8, sys::ibv_event_type),
-    Fatal,
 }
 
 #[derive(Debug)]
@@ -212,17 +171,17 @@ pub(super) struct State {
     pub(super) port_up: bool,
     pub(super) removed: bool,
     /// Open contexts of removed devices.
-    pub(super) cut_off: BTreeSet<usize>,
+    pub(super) cut_off: BTreeSet<u32>,
     pub(super) faults: Faults,
     pub(super) counts: Counts,
-    pub(super) contexts: BTreeMap<usize, EventPipe<DeviceEvent>>,
-    pub(super) domains: BTreeMap<u32, usize>,
+    pub(super) contexts: BTreeMap<u32, Events>,
+    pub(super) domains: BTreeSet<u32>,
     pub(super) regions: BTreeMap<u32, Region>,
-    pub(super) channels: BTreeMap<usize, EventPipe<Shared<sys::ibv_cq>>>,
+    pub(super) channels: BTreeSet<RawFd>,
     pub(super) queues: BTreeMap<u32, Queue>,
     pub(super) pairs: BTreeMap<u32, Pair>,
     /// Finished requests, whose buffers are reused: the steady state does not allocate.
-    pub(super) spare: Vec<Request>,
+    pub(super) spare: Vec<Queued>,
 }
 
 /// Fate of a packet.
@@ -248,9 +207,9 @@ impl State {
             faults: Faults::default(),
             counts: Counts::default(),
             contexts: BTreeMap::new(),
-            domains: BTreeMap::new(),
+            domains: BTreeSet::new(),
             regions: BTreeMap::new(),
-            channels: BTreeMap::new(),
+            channels: BTreeSet::new(),
             queues: BTreeMap::new(),
             pairs: BTreeMap::new(),
             spare: Vec::new(),
@@ -289,14 +248,12 @@ impl State {
 
     pub(super) fn set_port(&mut self, up: bool) {
         self.port_up = up;
-        let kind = sys::ibv_event_type::IBV_EVENT_PORT_ACTIVE;
-        let kind = if up { kind } else { sys::ibv_event_type::IBV_EVENT_PORT_ERR };
-        self.notify_port(1, kind);
+        self.notify_all(if up { Event::PortUp(1) } else { Event::PortDown(1) });
     }
 
-    pub(super) fn notify_port(&mut self, port: u8, kind: sys::ibv_event_type) {
+    pub(super) fn notify_all(&mut self, event: Event) {
         for context in self.contexts.values_mut() {
-            context.push(DeviceEvent::Port(port, kind));
+            context.push(event);
         }
     }
 
@@ -308,24 +265,21 @@ impl State {
         self.channels.clear();
         self.queues.clear();
         self.pairs.clear();
-        for context in self.contexts.values_mut() {
-            context.push(DeviceEvent::Fatal);
-        }
+        self.notify_all(Event::Fatal);
     }
 
     pub(super) fn fail_pairs(&mut self) {
         let pairs: Vec<u32> = self.pairs.keys().copied().collect();
         for pair in pairs {
             self.fail(pair);
-            self.notify(pair, sys::ibv_event_type::IBV_EVENT_QP_FATAL);
+            self.notify(pair, Event::PairFailed(pair));
         }
     }
 
-    fn notify(&mut self, pair: u32, kind: sys::ibv_event_type) {
+    fn notify(&mut self, pair: u32, event: Event) {
         let Some(entry) = self.pairs.get(&pair) else { return };
-        let pointer = entry.pointer;
         if let Some(context) = self.contexts.get_mut(&entry.context) {
-            context.push(DeviceEvent::Pair(pointer, kind));
+            context.push(event);
         }
     }
 
@@ -385,13 +339,13 @@ impl State {
         }
     }
 
-    fn put_back(&mut self, number: u32, request: Request) {
+    fn put_back(&mut self, number: u32, request: Queued) {
         if let Some(pair) = self.pairs.get_mut(&number) {
             pair.sends.push_front(request);
         }
     }
 
-    fn deliver(&mut self, number: u32, request: &mut Request) -> Outcome {
+    fn deliver(&mut self, number: u32, request: &mut Queued) -> Outcome {
         let Some(sender) = self.pairs.get(&number) else { return Outcome::Silence };
         let (peer, psn) = (sender.peer, sender.send_psn);
 
@@ -440,7 +394,7 @@ impl State {
     }
 
     /// Whether the region's rights and bounds allow the request, checked for its full length.
-    fn pass_region(&mut self, request: &Request, domain: u32, write: bool) -> bool {
+    fn pass_region(&mut self, request: &Queued, domain: u32, write: bool) -> bool {
         use sys::ibv_access_flags as a;
         let wanted = if write { a::IBV_ACCESS_REMOTE_WRITE } else { a::IBV_ACCESS_REMOTE_READ };
 
@@ -463,12 +417,12 @@ impl State {
     fn refuse(&mut self, peer: u32) {
         self.counts.refused += 1;
         self.fail(peer);
-        self.notify(peer, sys::ibv_event_type::IBV_EVENT_QP_ACCESS_ERR);
+        self.notify(peer, Event::AccessDenied(peer));
     }
 
     /// Moves the next `length` bytes of a request. Returns `false` if a local piece is not
     /// accessible.
-    fn move_bytes(&mut self, number: u32, request: &Request, length: usize, write: bool) -> bool {
+    fn move_bytes(&mut self, number: u32, request: &Queued, length: usize, write: bool) -> bool {
         let domain = self.pairs.get(&number).map(|pair| pair.domain);
         let remote = request.remote + request.done as u64;
         if request.inline {
@@ -521,7 +475,7 @@ impl State {
         self.push(queue, entry, 0);
     }
 
-    fn complete(&mut self, number: u32, request: &Request, status: sys::ibv_wc_status) {
+    fn complete(&mut self, number: u32, request: &Queued, status: sys::ibv_wc_status) {
         let Some(pair) = self.pairs.get_mut(&number) else { return };
         let success = status == sys::ibv_wc_status::IBV_WC_SUCCESS;
         pair.successes += u32::from(success);
@@ -540,7 +494,7 @@ impl State {
         self.push(queue, entry, freed);
     }
 
-    fn give_up(&mut self, number: u32, request: &Request, status: sys::ibv_wc_status) {
+    fn give_up(&mut self, number: u32, request: &Queued, status: sys::ibv_wc_status) {
         self.complete(number, request, status);
         self.fail(number);
     }
@@ -574,19 +528,17 @@ impl State {
         let Some(into) = self.queues.get_mut(&queue) else { return };
         if into.entries.len() == into.depth {
             into.overrun = true;
-            let (pointer, context) = (into.pointer, into.context);
-            if let Some(context) = self.contexts.get_mut(&context) {
-                context.push(DeviceEvent::Queue(pointer));
+            if let Some(context) = self.contexts.get_mut(&into.context) {
+                context.push(Event::Overrun);
             }
             return;
         }
 
         into.entries.push_back((entry, frees));
-        if std::mem::take(&mut into.armed) {
-            let pointer = into.pointer;
-            if let Some(channel) = into.channel.and_then(|at| self.channels.get_mut(&at)) {
-                channel.push(pointer);
-            }
+        if std::mem::take(&mut into.armed)
+            && let Some(channel) = &into.channel
+        {
+            channel.raise();
         }
     }
 

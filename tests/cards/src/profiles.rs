@@ -3,7 +3,7 @@
 //! Each figure comes from the source that its profile cites. Where the firmware reports a limit, or
 //! no source was at hand, the comment states it: such a figure is plausible, not exact.
 
-use crate::verbs::GidKind;
+use quorate_ffi::verbs::GidKind;
 
 /// A card with its driver, as libibverbs presents it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

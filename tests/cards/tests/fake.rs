@@ -2,9 +2,9 @@
 
 #![allow(clippy::unwrap_used)]
 
-use quorate_ffi::fake::{Fabric, Live, Partition};
+use quorate_cards::fake::{Fabric, Live, Partition};
+use quorate_cards::profiles::{MANA, PROFILES};
 use quorate_ffi::memory::SharedMemory;
-use quorate_ffi::profiles::{MANA, PROFILES};
 use quorate_ffi::verbs::{
     Access, AsyncEvent, Completion, CompletionChannel, CompletionQueue, Device, InitQueuePair,
     MemoryRegion, Path, PortState, Poster, ProtectionDomain, QueueDepths, QueuePair, Remote,

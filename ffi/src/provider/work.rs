@@ -1,0 +1,114 @@
+//! Work requests and completions, without pointers.
+
+use crate::sys::verbs as sys;
+use std::marker::PhantomData;
+
+/// A send request: a write, a write with immediate, or a read.
+#[derive(Clone, Copy, Debug)]
+pub struct Request<'r> {
+    /// Returns in its completion.
+    pub id: u64,
+    /// The kind of the request.
+    pub opcode: sys::ibv_wr_opcode,
+    /// Whether a success has a completion. A failure always has one.
+    pub signaled: bool,
+    /// Whether the pieces are read during the call, and need no region.
+    pub inline: bool,
+    /// Address in the memory of the peer.
+    pub remote: u64,
+    /// The peer's key for that address.
+    pub key: u32,
+    /// Meaningful for a write with immediate only.
+    pub immediate: u32,
+    /// The local memory.
+    pub pieces: &'r [sys::ibv_sge],
+}
+
+impl Request<'_> {
+    /// Whether the bytes travel to the peer.
+    #[must_use]
+    pub fn is_write(&self) -> bool {
+        self.opcode != sys::ibv_wr_opcode::IBV_WR_RDMA_READ
+    }
+}
+
+/// The requests of one call of `ibv_post_send`.
+#[derive(Debug)]
+pub struct Requests<'r> {
+    next: *mut sys::ibv_send_wr,
+    /// The one that was returned last.
+    pub(super) current: *mut sys::ibv_send_wr,
+    list: PhantomData<&'r sys::ibv_send_wr>,
+}
+
+impl Requests<'_> {
+    /// # Safety
+    /// `first` begins a list that ends with a null pointer. Its requests and their arrays of pieces
+    /// stay valid and unchanged for the lifetime of the result.
+    pub(super) unsafe fn new(first: *mut sys::ibv_send_wr) -> Self {
+        Self { next: first, current: first, list: PhantomData }
+    }
+}
+
+impl<'r> Iterator for Requests<'r> {
+    type Item = Request<'r>;
+
+    fn next(&mut self) -> Option<Request<'r>> {
+        // SAFETY: by the contract of `new`, it is null or a valid request.
+        let send = unsafe { self.next.as_ref() }?;
+        self.current = std::mem::replace(&mut self.next, send.next);
+
+        // SAFETY: every view of the union consists of numbers and pointers, and is initialized.
+        let target = unsafe { send.wr.rdma };
+        // SAFETY: both views of the union are four initialized bytes.
+        let immediate = u32::from_be(unsafe { send.__bindgen_anon_1.imm_data });
+        let pieces = match usize::try_from(send.num_sge) {
+            Ok(0) | Err(_) => &[],
+            // SAFETY: by the contract of `new`, the request points to this number of pieces.
+            Ok(count) => unsafe { std::slice::from_raw_parts(send.sg_list, count) },
+        };
+        Some(Request {
+            id: send.wr_id,
+            opcode: send.opcode,
+            signaled: send.send_flags & sys::ibv_send_flags::IBV_SEND_SIGNALED.0 != 0,
+            inline: send.send_flags & sys::ibv_send_flags::IBV_SEND_INLINE.0 != 0,
+            remote: target.remote_addr,
+            key: target.rkey,
+            immediate,
+            pieces,
+        })
+    }
+}
+
+/// A completion.
+#[derive(Clone, Copy, Debug)]
+pub struct Entry {
+    /// That of its request.
+    pub id: u64,
+    /// Success, or the error.
+    pub status: sys::ibv_wc_status,
+    /// The kind of its request.
+    pub opcode: sys::ibv_wc_opcode,
+    /// Number of the queue pair.
+    pub pair: u32,
+    /// Set for a receive that a write with immediate has consumed.
+    pub immediate: Option<u32>,
+}
+
+impl Entry {
+    /// The form in which `ibv_poll_cq` returns it.
+    pub(super) fn completion(&self) -> sys::ibv_wc {
+        let zeroed = core::mem::MaybeUninit::<sys::ibv_wc>::zeroed();
+        // SAFETY: every field is a number, for which zeros are valid.
+        let mut completion = unsafe { zeroed.assume_init() };
+        completion.wr_id = self.id;
+        completion.status = self.status;
+        completion.opcode = self.opcode;
+        completion.qp_num = self.pair;
+        if let Some(immediate) = self.immediate {
+            completion.wc_flags = sys::ibv_wc_flags::IBV_WC_WITH_IMM.0;
+            completion.__bindgen_anon_1.imm_data = immediate.to_be();
+        }
+        completion
+    }
+}

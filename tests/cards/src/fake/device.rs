@@ -1,0 +1,368 @@
+//! An open device of a fabric: its limits, and the checks of its control path.
+
+use super::state::{Events, Pair, Queue, Region, Service, State};
+use super::{FABRICS, Fabric, lock, requests};
+use crate::profiles::{LinkLayer, Profile};
+use quorate_ffi::declarations as sys;
+use quorate_ffi::provider::{Entry, Event, Keys, Listed, Overrun, Provider, Requests, Signal};
+use quorate_ffi::verbs::GidKind;
+use rustix::io::Errno;
+use std::collections::VecDeque;
+use std::ffi::c_void;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::sync::MutexGuard;
+
+pub(super) struct FakeDevice {
+    fabric: &'static Fabric,
+    /// Number of this context in the fabric.
+    context: u32,
+}
+
+impl FakeDevice {
+    fn state(&self) -> MutexGuard<'static, State> {
+        lock(&self.fabric.state)
+    }
+
+    /// The state, for a call that goes through the kernel. That fails once the device was removed.
+    fn kernel(&self) -> Result<MutexGuard<'static, State>, Errno> {
+        let state = self.state();
+        if state.cut_off.contains(&self.context) { Err(Errno::IO) } else { Ok(state) }
+    }
+}
+
+impl Drop for FakeDevice {
+    fn drop(&mut self) {
+        let mut state = self.state();
+        state.contexts.remove(&self.context);
+        state.cut_off.remove(&self.context);
+    }
+}
+
+fn transport(profile: &Profile) -> sys::ibv_transport_type {
+    match profile {
+        Profile { reliable_connections: false, .. } => {
+            sys::ibv_transport_type::IBV_TRANSPORT_UNSPECIFIED
+        }
+        Profile { connects_without_manager: false, .. } => {
+            sys::ibv_transport_type::IBV_TRANSPORT_IWARP
+        }
+        _ => sys::ibv_transport_type::IBV_TRANSPORT_IB,
+    }
+}
+
+impl Provider for FakeDevice {
+    const MEDIUM: &'static str = "rdma";
+
+    fn devices() -> Vec<Listed> {
+        let listed = |fabric: &&Fabric| {
+            let state = lock(&fabric.state);
+            let listed = Listed { name: fabric.name.clone(), transport: transport(&state.profile) };
+            (!state.removed).then_some(listed)
+        };
+        lock(&FABRICS).iter().filter_map(listed).collect()
+    }
+
+    fn open(name: &str, signal: Signal) -> io::Result<Self> {
+        let found = lock(&FABRICS).iter().copied().find(|fabric| fabric.name == name);
+        let fabric = found.ok_or(Errno::NODEV)?;
+        let mut state = lock(&fabric.state);
+        let context = state.number();
+        state.contexts.insert(context, Events { pending: VecDeque::new(), signal });
+        Ok(Self { fabric, context })
+    }
+
+    fn attributes(&self) -> io::Result<sys::ibv_device_attr> {
+        let profile = self.kernel()?.profile;
+        Ok(sys::ibv_device_attr {
+            max_mr_size: u64::MAX,
+            max_qp: 1024,
+            max_qp_wr: profile.requests_max as i32,
+            max_sge: profile.pieces_max as i32,
+            max_cq: 1024,
+            max_cqe: profile.completions_max as i32,
+            max_qp_rd_atom: i32::from(profile.reads_max),
+            phys_port_cnt: 1,
+            ..sys::ibv_device_attr::default()
+        })
+    }
+
+    fn port(&self) -> sys::ibv_port_attr {
+        use sys::ibv_port_state as s;
+        let State { port_up: up, profile, .. } = *self.state();
+        sys::ibv_port_attr {
+            state: if up { s::IBV_PORT_ACTIVE } else { s::IBV_PORT_DOWN },
+            max_mtu: sys::ibv_mtu::IBV_MTU_4096,
+            // The enumeration counts doublings from 256 bytes, which is 1.
+            active_mtu: sys::ibv_mtu(profile.mtu.ilog2() - 7),
+            gid_tbl_len: 1,
+            max_msg_sz: 1 << 23,
+            link_layer: match profile.link {
+                LinkLayer::InfiniBand => 1,
+                LinkLayer::Ethernet => 2,
+            },
+            ..sys::ibv_port_attr::default()
+        }
+    }
+
+    fn gid(&self) -> sys::ibv_gid_entry {
+        let raw = std::net::Ipv4Addr::LOCALHOST.to_ipv6_mapped().octets();
+        sys::ibv_gid_entry {
+            gid: sys::ibv_gid { raw },
+            gid_index: 1,
+            port_num: 1,
+            gid_type: match self.state().profile.gid {
+                GidKind::InfiniBand => sys::ibv_gid_type::IBV_GID_TYPE_IB.0,
+                GidKind::RoceV1 => sys::ibv_gid_type::IBV_GID_TYPE_ROCE_V1.0,
+                GidKind::RoceV2 => sys::ibv_gid_type::IBV_GID_TYPE_ROCE_V2.0,
+                GidKind::Other(code) => code,
+            },
+            ndev_ifindex: 1,
+        }
+    }
+
+    fn next_event(&self) -> Option<Event> {
+        self.state().contexts.get_mut(&self.context)?.pending.pop_front()
+    }
+
+    fn add_domain(&self) -> u32 {
+        let mut state = self.state();
+        let domain = state.number();
+        state.domains.insert(domain);
+        domain
+    }
+
+    fn remove_domain(&self, domain: u32) {
+        self.state().domains.remove(&domain);
+    }
+
+    unsafe fn register(
+        &self,
+        domain: u32,
+        address: *mut c_void,
+        length: usize,
+        access: u32,
+    ) -> io::Result<Keys> {
+        let mut state = self.kernel()?;
+        if state.faults.refuse_memory {
+            return Err(Errno::NOMEM.into());
+        }
+        let key = state.key();
+        let address = address.expose_provenance() as u64;
+        let region = Region { address, length: length as u64, access, domain, late: None };
+        state.regions.insert(key, region);
+        Ok(Keys { local: key, remote: key })
+    }
+
+    fn deregister(&self, key: u32) -> io::Result<()> {
+        let mut state = self.kernel()?;
+        if state.faults.fail_deregistration {
+            return Err(Errno::BUSY.into());
+        }
+        let late = state.faults.late_packets;
+        match state.regions.get_mut(&key) {
+            Some(region) if late > 0 => region.late = Some(late),
+            _ => drop(state.regions.remove(&key)),
+        }
+        Ok(())
+    }
+
+    fn add_channel(&self, channel: &Signal) {
+        self.state().channels.insert(channel.as_raw_fd());
+    }
+
+    fn remove_channel(&self, channel: &Signal) {
+        self.state().channels.remove(&channel.as_raw_fd());
+    }
+
+    fn add_queue(&self, depth: usize, channel: Option<Signal>) -> io::Result<u32> {
+        let mut state = self.kernel()?;
+        if depth > state.profile.completions_max as usize {
+            return Err(Errno::INVAL.into());
+        }
+        let number = state.number();
+        let queue = Queue {
+            context: self.context,
+            depth,
+            entries: VecDeque::new(),
+            armed: false,
+            overrun: false,
+            channel,
+        };
+        state.queues.insert(number, queue);
+        Ok(number)
+    }
+
+    fn remove_queue(&self, queue: u32) {
+        self.state().queues.remove(&queue);
+    }
+
+    fn arm(&self, queue: u32) {
+        let mut state = self.state();
+        if let Some(queue) = state.queues.get_mut(&queue) {
+            queue.armed = true;
+        }
+        // The caller is about to block, so that no later call may move packets: move all now.
+        if state.pace > 0 {
+            while state.step(usize::MAX) > 0 {}
+        }
+    }
+
+    fn poll(&self, queue: u32, count_max: usize, each: impl FnMut(Entry)) -> Result<(), Overrun> {
+        let mut state = self.state();
+        let pace = state.pace;
+        state.step(pace);
+
+        // The memory of a queue stays mapped after its device was removed, and does not change.
+        if state.cut_off.contains(&self.context) {
+            return Ok(());
+        }
+        if state.queues.get(&queue).is_none_or(|queue| queue.overrun) {
+            return Err(Overrun);
+        }
+        std::iter::from_fn(|| state.take(queue)).take(count_max).for_each(each);
+        Ok(())
+    }
+
+    fn add_pair(&self, domain: u32, queue: u32, sizes: &mut sys::ibv_qp_cap) -> io::Result<u32> {
+        let mut state = self.kernel()?;
+        let profile = state.profile;
+        if !profile.reliable_connections {
+            return Err(Errno::OPNOTSUPP.into());
+        }
+        if sizes.max_inline_data > profile.inline_bytes_max
+            || sizes.max_send_sge > profile.pieces_max
+            || sizes.max_send_wr.max(sizes.max_recv_wr) > profile.requests_max
+        {
+            return Err(Errno::INVAL.into());
+        }
+        if state.faults.refuse_pairs {
+            return Err(Errno::NOMEM.into());
+        }
+        sizes.max_inline_data = profile.inline_bytes_max;
+
+        let number = state.number();
+        let pair = Pair {
+            context: self.context,
+            state: sys::ibv_qp_state::IBV_QPS_RESET,
+            domain,
+            queue,
+            access: 0,
+            peer: 0,
+            send_psn: 0,
+            receive_psn: 0,
+            sends: VecDeque::new(),
+            receives: VecDeque::new(),
+            sends_max: sizes.max_send_wr as usize,
+            receives_max: sizes.max_recv_wr as usize,
+            pieces_max: sizes.max_send_sge as usize,
+            occupied: 0,
+            unsignaled: 0,
+            successes: 0,
+            service: Service::default(),
+        };
+        state.pairs.insert(number, pair);
+        Ok(number)
+    }
+
+    fn modify_pair(
+        &self,
+        number: u32,
+        new: &sys::ibv_qp_attr,
+        has: impl Fn(sys::ibv_qp_attr_mask) -> bool,
+    ) -> io::Result<()> {
+        use sys::ibv_qp_attr_mask as m;
+        use sys::ibv_qp_state as s;
+        if has(m::IBV_QP_DEST_QPN) {
+            let delay = self.state().faults.connection_delay;
+            std::thread::sleep(delay);
+        }
+
+        let mut state = self.kernel()?;
+        let connects = state.profile.connects_without_manager;
+        let entry = state.pairs.get_mut(&number).ok_or(Errno::INVAL)?;
+        let next = if has(m::IBV_QP_STATE) { new.qp_state } else { entry.state };
+        let same_state = next == entry.state;
+        let allowed = match (entry.state, next) {
+            (s::IBV_QPS_RESET, s::IBV_QPS_INIT) => {
+                has(m::IBV_QP_PKEY_INDEX) && has(m::IBV_QP_PORT) && new.port_num == 1
+            }
+            (s::IBV_QPS_INIT, s::IBV_QPS_RTR) => {
+                connects
+                    && has(m::IBV_QP_AV)
+                    && has(m::IBV_QP_PATH_MTU)
+                    && has(m::IBV_QP_DEST_QPN)
+                    && has(m::IBV_QP_RQ_PSN)
+                    && has(m::IBV_QP_MAX_DEST_RD_ATOMIC)
+                    && has(m::IBV_QP_MIN_RNR_TIMER)
+            }
+            (s::IBV_QPS_RTR, s::IBV_QPS_RTS) => {
+                has(m::IBV_QP_SQ_PSN)
+                    && has(m::IBV_QP_TIMEOUT)
+                    && has(m::IBV_QP_RETRY_CNT)
+                    && has(m::IBV_QP_RNR_RETRY)
+                    && has(m::IBV_QP_MAX_QP_RD_ATOMIC)
+            }
+            (_, s::IBV_QPS_ERR) => true,
+            _ => same_state,
+        };
+
+        if !allowed {
+            return Err(Errno::INVAL.into());
+        }
+
+        if has(m::IBV_QP_ACCESS_FLAGS) {
+            entry.access = new.qp_access_flags;
+        }
+
+        if has(m::IBV_QP_PKEY_INDEX) {
+            entry.service.partition_index = new.pkey_index;
+        }
+        if has(m::IBV_QP_AV) {
+            entry.service.traffic_class = new.ah_attr.grh.traffic_class;
+            entry.service.service_level = new.ah_attr.sl;
+        }
+
+        if has(m::IBV_QP_DEST_QPN) {
+            entry.peer = new.dest_qp_num;
+            entry.receive_psn = new.rq_psn;
+        }
+
+        if has(m::IBV_QP_SQ_PSN) {
+            entry.send_psn = new.sq_psn;
+        }
+
+        entry.state = next;
+        if next == s::IBV_QPS_ERR {
+            state.fail(number);
+        }
+        Ok(())
+    }
+
+    fn remove_pair(&self, pair: u32) -> io::Result<()> {
+        let mut state = self.kernel()?;
+        if state.faults.fail_destruction {
+            return Err(Errno::BUSY.into());
+        }
+        state.pairs.remove(&pair);
+        if let Some(events) = state.contexts.get_mut(&self.context) {
+            let obsolete = [Event::PairFailed(pair), Event::AccessDenied(pair)];
+            events.pending.retain(|event| !obsolete.contains(event));
+        }
+        Ok(())
+    }
+
+    fn post_receive(&self, pair: u32, id: u64) -> io::Result<()> {
+        Ok(requests::post_receive(&mut self.state(), pair, id)?)
+    }
+
+    unsafe fn post_send(&self, pair: u32, requests: &mut Requests<'_>) -> io::Result<()> {
+        let mut state = self.state();
+        state.counts.doorbells += 1;
+        // SAFETY: it requires readable inline data, which the caller promises.
+        requests.try_for_each(|send| unsafe { requests::post_send(&mut state, pair, &send) })?;
+        let pace = state.pace;
+        state.step(pace);
+        Ok(())
+    }
+}
