@@ -80,7 +80,7 @@ pub use configuration::{
 pub use message::{Accept, Message, Row, RowFlags, Run};
 pub use paxos::{
     Change, Gap, LATE_SLOTS, Lag, LogRead, Notice, Paxos, ReadReady, ReconfigurationError, Repair,
-    Restored, Shipment, TransferError,
+    Restored, Shipment, State, TransferError,
 };
 pub use protocol_version::{
     PROTOCOL_FIRST, PROTOCOL_NEWEST, PROTOCOL_RISES_TO, PROTOCOL_WITNESSES,

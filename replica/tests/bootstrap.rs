@@ -72,7 +72,7 @@ fn no_bootstrap_without_a_durable_record_at_its_writer() {
         }
     }
     let reason = trio.node(0).status().unhealthy_reason;
-    assert!(reason.contains("does not become durable"), "{reason}");
+    assert!(reason.contains("failed to sync"), "{reason}");
 
     // With a working disk the bootstrap succeeds.
     trio.restart(0);
@@ -93,7 +93,7 @@ fn a_member_without_a_durable_record_does_not_participate() {
         assert!(!trio.participates(2), "it participates");
     }
     let reason = trio.node(2).status().unhealthy_reason;
-    assert!(reason.contains("does not become durable"), "{reason}");
+    assert!(reason.contains("failed to sync"), "{reason}");
 
     trio.restart(2);
     trio.within(MANY_TURNS, "it participates", |trio| trio.participates(2));

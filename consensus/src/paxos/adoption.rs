@@ -1,7 +1,8 @@
 //! Adoption: a candidate with a quorum of promises fetches every value that may have been chosen.
 
+use super::Notice;
+use super::parts::Adopter;
 use super::witness::Reports;
-use super::{Notice, Paxos};
 use crate::buggify::Point;
 use crate::role::{Adopting, Adoption, Candidate, ReceivedPromise, Role};
 use crate::trace::{Word, trace};
@@ -83,7 +84,7 @@ fn newest_reports<'a>(
     best
 }
 
-impl Paxos {
+impl Adopter<'_> {
     /// A quorum promised: determines the value to propose for each open slot, the one accepted
     /// under the highest ballot (rule P3).
     ///
@@ -93,7 +94,7 @@ impl Paxos {
     /// value, so the highest reported ballot carries it.
     pub(super) fn begin_adoption(&mut self) {
         let (ballot, from, promises, found, previous) =
-            match core::mem::replace(&mut self.role, Role::Follower) {
+            match core::mem::replace(&mut self.state.role, Role::Follower) {
                 Role::Candidate(Candidate { ballot, from, promises }) => {
                     (ballot, from, promises, Vec::new(), None)
                 }
@@ -103,11 +104,11 @@ impl Paxos {
                     (adopting.ballot, adopting.from, promises, found, Some(adopting))
                 }
                 role => {
-                    self.role = role;
+                    self.state.role = role;
                     return;
                 }
             };
-        let own = self.settings.node;
+        let own = self.state.settings.node;
         requires!(
             checked,
             P2,
@@ -115,14 +116,14 @@ impl Paxos {
             "a candidate adopts after its own promise"
         );
 
-        let reports = self.reports(&promises, &found);
+        let reports = self.state.reports(&promises, &found);
         let (chosen_through, chosen_source) = reports
             .of_voters()
             .map(|promise| (promise.commit_slot, promise.member.node))
             // The commit slot may have moved since the own promise.
-            .chain([(self.commit_slot, own)])
+            .chain([(self.state.commit_slot, own)])
             .max_by_key(|&(slot, node)| (slot, node == own))
-            .unwrap_or((self.commit_slot, own));
+            .unwrap_or((self.state.commit_slot, own));
         let best = newest_reports(reports.of_voters(), chosen_through, own);
         let heeds_witnesses = reports.must_heed_witnesses();
         let awaits_data_copy =
@@ -130,7 +131,7 @@ impl Paxos {
 
         let plan = best.into_iter().enumerate().map(|(index, (accepted, holder))| {
             let slot = Slot(chosen_through.0 + 1 + index as u64);
-            match self.acceptor.window.get(slot) {
+            match self.state.acceptor.window.get(slot) {
                 _ if accepted == Ballot::ZERO => Adoption::Hole,
                 Some((held, value)) if *held == accepted => {
                     Adoption::Held { ballot: accepted, value: value.clone() }
@@ -143,9 +144,9 @@ impl Paxos {
         });
         let plan = plan.collect();
         if awaits_data_copy {
-            self.outbox.notify(Notice::AwaitsDataCopy(ballot));
+            self.state.outbox.notify(Notice::AwaitsDataCopy(ballot));
         }
-        self.role = Role::Adopting(Adopting {
+        self.state.role = Role::Adopting(Adopting {
             ballot,
             from,
             promises,
@@ -161,16 +162,16 @@ impl Paxos {
 
     /// Catches up, or requests the next missing values, or leads if none is missing.
     pub(super) fn continue_adoption(&mut self) {
-        let Role::Adopting(adopting) = &self.role else { return };
-        if self.commit_slot < adopting.chosen_through {
+        let Role::Adopting(adopting) = &self.state.role else { return };
+        if self.state.commit_slot < adopting.chosen_through {
             let (source, through) = (adopting.chosen_source, adopting.chosen_through);
-            self.catch_up_from(source, through);
+            self.catch_up.catch_up_from(self.state, source, through);
             return;
         }
-        match adopting.next_fetch(self.commit_slot) {
+        match adopting.next_fetch(self.state.commit_slot) {
             Some(Fetch { holder, first, last }) => {
                 let ballot = adopting.ballot;
-                self.outbox.send(holder, Message::Fetch { ballot, first, last });
+                self.state.outbox.send(holder, Message::Fetch { ballot, first, last });
             }
             None => self.finish_adoption(),
         }
@@ -178,11 +179,11 @@ impl Paxos {
 
     /// All values are held: leads, unless more promises are needed.
     fn finish_adoption(&mut self) {
-        let Role::Adopting(adopting) = &self.role else { return };
+        let Role::Adopting(adopting) = &self.state.role else { return };
         if adopting.awaits_data_copy {
             // Rule W4 (b): either another voter promises, or newly chosen slots settle the
             // question.
-            if self.commit_slot > adopting.chosen_through {
+            if self.state.commit_slot > adopting.chosen_through {
                 self.begin_adoption();
             }
             return;
@@ -191,11 +192,12 @@ impl Paxos {
             return;
         }
         if !self.would_lead_as_voter() {
-            self.step_down("it is no longer a voter");
+            self.transitions().step_down("it is no longer a voter");
             return;
         }
 
-        let Role::Adopting(adopting) = core::mem::replace(&mut self.role, Role::Follower) else {
+        let Role::Adopting(adopting) = core::mem::replace(&mut self.state.role, Role::Follower)
+        else {
             return;
         };
         requires!(
@@ -203,7 +205,10 @@ impl Paxos {
             W4,
             !adopting.awaits_data_copy
                 && (adopting.heeds_witnesses
-                    || !self.reports(&adopting.promises, &adopting.found).must_heed_witnesses()),
+                    || !self
+                        .state
+                        .reports(&adopting.promises, &adopting.found)
+                        .must_heed_witnesses()),
             "a value that only a witness reports is overruled only if it cannot be chosen"
         );
         requires!(
@@ -212,7 +217,7 @@ impl Paxos {
             adopting
                 .plan
                 .iter()
-                .skip(adopting.known_slots(self.commit_slot))
+                .skip(adopting.known_slots(self.state.commit_slot))
                 .all(|adoption| !matches!(adoption, Adoption::Missing { .. })),
             "a leader holds every value that may have been chosen"
         );
@@ -222,15 +227,15 @@ impl Paxos {
             self.has_newest_values(&adopting),
             "a leader adopts the value with the highest reported ballot"
         );
-        if self.settings.trace.is_on() {
+        if self.state.settings.trace.is_on() {
             self.trace_adoption(&adopting);
         }
-        self.begin_leading(adopting);
+        self.replication().begin_leading(adopting);
     }
 
     fn trace_adoption(&self, adopting: &Adopting) {
-        let trace = &self.settings.trace;
-        let reports = self.reports(&adopting.promises, &adopting.found);
+        let trace = &self.state.settings.trace;
+        let reports = self.state.reports(&adopting.promises, &adopting.found);
         for ReceivedPromise { member, commit_slot, runs } in &adopting.promises {
             let counts =
                 adopting.heeds_witnesses || reports.of_voters().any(|of| of.member == *member);
@@ -248,12 +253,12 @@ impl Paxos {
 
     /// Whether no promise that counts reports a higher ballot than that of the adopted value.
     fn has_newest_values(&self, adopting: &Adopting) -> bool {
-        let reports = self.reports(&adopting.promises, &adopting.found);
+        let reports = self.state.reports(&adopting.promises, &adopting.found);
         let counts = |promise: &&ReceivedPromise| {
             adopting.heeds_witnesses
                 || reports.of_voters().any(|voter| voter.member == promise.member)
         };
-        let known = adopting.known_slots(self.commit_slot);
+        let known = adopting.known_slots(self.state.commit_slot);
         adopting.plan.iter().enumerate().skip(known).all(|(index, adoption)| {
             let slot = Slot(adopting.chosen_through.0 + 1 + index as u64);
             let runs = adopting.promises.iter().filter(counts).flat_map(|promise| &promise.runs);
@@ -269,15 +274,15 @@ impl Paxos {
     /// The configurations that decide open slots if the plan of `adopting` is proposed. None if one
     /// of them cannot be decoded, or needs a newer protocol version.
     fn configurations_after(&self, adopting: &Adopting) -> Option<Configurations> {
-        let mut known = self.configurations.as_of(self.commit_slot);
+        let mut known = self.state.configurations.as_of(self.state.commit_slot);
         let slots = (adopting.chosen_through.next().0..).map(Slot);
         for (slot, adoption) in slots.zip(&adopting.plan) {
             if let Adoption::Held { value, .. } = adoption
                 && value.kind == ValueKind::Configuration
-                && slot > self.commit_slot
+                && slot > self.state.commit_slot
             {
                 let configuration = Configuration::decode(&value.bytes)
-                    .filter(|found| found.protocol <= self.settings.protocol)?;
+                    .filter(|found| found.protocol <= self.state.settings.protocol)?;
                 known.note(slot, Some(configuration));
             }
         }
@@ -287,15 +292,15 @@ impl Paxos {
     /// Requests promises from the members of configurations among the adopted values (rule C3).
     /// Returns whether the adoption has to wait for them.
     fn ask_found_members(&mut self) -> bool {
-        let Role::Adopting(adopting) = &self.role else { return false };
+        let Role::Adopting(adopting) = &self.state.role else { return false };
         let Some(known) = self.configurations_after(adopting) else {
-            self.step_down("it cannot decode a configuration");
+            self.transitions().step_down("it cannot decode a configuration");
             return true;
         };
 
-        let open = self.commit_slot.next();
+        let open = self.state.commit_slot.next();
         let found: Vec<Configuration> = known.deciding(open).cloned().collect();
-        let promised = |member| self.has_promised(member);
+        let promised = |member| self.state.has_promised(member);
         if known.is_quorum_from(open, promised) {
             // The found configurations may require more data copies than the known ones.
             let must_compare = !adopting.heeds_witnesses
@@ -310,38 +315,38 @@ impl Paxos {
         if found != adopting.found {
             let (ballot, from) = (adopting.ballot, adopting.from);
             let is_absent =
-                |member: &Member| member.node != self.settings.node && !promised(*member);
+                |member: &Member| member.node != self.state.settings.node && !promised(*member);
             let absent = found.iter().flat_map(Configuration::electors).filter(is_absent);
             let mut nodes: Vec<NodeId> = absent.map(|member| member.node).collect();
             nodes.sort_unstable();
             nodes.dedup();
 
             self.set_found(found);
-            self.refresh_peers();
-            let released = self.lease.released_for(ballot);
+            self.state.refresh_peers();
+            let released = self.reads.lease.released_for(ballot);
             for node in nodes {
-                self.outbox.send(node, Message::Prepare { ballot, from, released });
+                self.state.outbox.send(node, Message::Prepare { ballot, from, released });
             }
         }
         true
     }
 
     fn set_found(&mut self, found: Vec<Configuration>) {
-        if let Role::Adopting(adopting) = &mut self.role {
+        if let Role::Adopting(adopting) = &mut self.state.role {
             adopting.found = found;
         }
     }
 
     /// The link to `peer` came up. Requests its promise if a found configuration lists it.
     pub(super) fn ask_found_member(&mut self, peer: NodeId) {
-        let Role::Adopting(adopting) = &self.role else { return };
+        let Role::Adopting(adopting) = &self.state.role else { return };
         let has_promised = adopting.promises.iter().any(|promise| promise.member.node == peer);
         let is_peer = |member: Member| member.node == peer;
         let is_elector = |configuration: &Configuration| configuration.electors().any(is_peer);
         if !has_promised && adopting.found.iter().any(is_elector) {
             let (ballot, from) = (adopting.ballot, adopting.from);
-            let released = self.lease.released_for(ballot);
-            self.outbox.send(peer, Message::Prepare { ballot, from, released });
+            let released = self.reads.lease.released_for(ballot);
+            self.state.outbox.send(peer, Message::Prepare { ballot, from, released });
         }
     }
 
@@ -349,35 +354,35 @@ impl Paxos {
     /// while it was offline learns of its removal here, and leaves the election to the members
     /// (rule C8).
     fn would_lead_as_voter(&self) -> bool {
-        let Role::Adopting(adopting) = &self.role else { return false };
-        let Member { node, incarnation } = self.me();
+        let Role::Adopting(adopting) = &self.state.role else { return false };
+        let Member { node, incarnation } = self.state.me();
         self.configurations_after(adopting).is_some_and(|known| {
-            let mut open = known.deciding(self.commit_slot.next());
+            let mut open = known.deciding(self.state.commit_slot.next());
             open.any(|configuration| configuration.votes(node, incarnation))
         })
     }
 
     /// A candidate requests values that it must adopt.
     pub(super) fn on_fetch(&mut self, from: NodeId, ballot: Ballot, first: Slot, last: Slot) {
-        if ballot != self.acceptor.promised() || first < self.acceptor.window.first() {
+        if ballot != self.state.acceptor.promised() || first < self.state.acceptor.window.first() {
             return;
         }
         // Rule W2: a witness has no payloads.
-        if self.settings.witness {
+        if self.state.settings.witness {
             return;
         }
-        let is_short = self.settings.buggify.has(Point::ShortValues);
-        let bytes_max = if is_short { 1 } else { self.settings.catch_up_bytes as usize };
-        let entries = self.acceptor.window.entries(first, last, bytes_max);
-        trace!(self.settings.trace, "offer {}", Word(&entries[..]));
-        self.outbox.send(from, Message::Values { ballot, entries });
+        let is_short = self.state.settings.buggify.has(Point::ShortValues);
+        let bytes_max = if is_short { 1 } else { self.state.settings.catch_up_bytes as usize };
+        let entries = self.state.acceptor.window.entries(first, last, bytes_max);
+        trace!(self.state.settings.trace, "offer {}", Word(&entries[..]));
+        self.state.outbox.send(from, Message::Values { ballot, entries });
     }
 
     pub(super) fn on_values(&mut self, ballot: Ballot, entries: Vec<Entry>) {
-        if self.lacks_payloads(entries.iter().map(|entry| &entry.value)) {
+        if self.state.lacks_payloads(entries.iter().map(|entry| &entry.value)) {
             return;
         }
-        let Role::Adopting(adopting) = &mut self.role else { return };
+        let Role::Adopting(adopting) = &mut self.state.role else { return };
         if adopting.ballot != ballot {
             return;
         }
@@ -396,7 +401,7 @@ impl Paxos {
         // Without progress the next request waits for the timer, since it would get the same
         // answer.
         if adopted {
-            self.restart_election_timer();
+            self.timers.restart_election_timer(self.state);
             self.continue_adoption();
         }
     }

@@ -2,11 +2,10 @@
 //!
 //! A replica lags after an outage, after a restart, or while it has no link to the leader.
 
+use super::LogRead;
 use super::peers::Peer;
-use super::{LogRead, Paxos};
+use super::state::State;
 use crate::buggify::Point;
-use crate::fence::HeldEvent;
-use crate::role::Role;
 use crate::trace::{Word, trace};
 use crate::{Ballot, Entry, Message, Nanos, NodeId, Slot, requires};
 use alloc::vec::Vec;
@@ -50,6 +49,11 @@ impl CatchUp {
         commit_slot < self.target
     }
 
+    /// Whether the outstanding request went to `peer`.
+    pub(super) fn awaits(&self, peer: NodeId) -> bool {
+        self.requested.is_some_and(|(source, _)| source == peer)
+    }
+
     /// `peer` is unreachable: requests the next values from another source at once.
     pub(super) fn give_up(&mut self, peer: NodeId, now: Nanos) {
         if let Some((source, deadline)) = &mut self.requested
@@ -73,68 +77,69 @@ impl CatchUp {
     }
 }
 
-impl Paxos {
+impl CatchUp {
     /// The leader's memory no longer holds the slots that this replica lacks: starts at once.
     pub(super) fn on_behind(
         &mut self,
+        state: &mut State,
         from: NodeId,
         ballot: Ballot,
         first_available: Slot,
         commit_slot: Slot,
     ) {
-        if ballot < self.acceptor.promised() || self.commit_slot.next() >= first_available {
+        if ballot < state.acceptor.promised() || state.commit_slot.next() >= first_available {
             return;
         }
-        self.catch_up.raise_target(self.now, self.commit_slot, commit_slot);
-        if self.settings.witness {
-            self.catch_up.progressed_at = Nanos(0);
+        self.raise_target(state.now, state.commit_slot, commit_slot);
+        if state.settings.witness {
+            self.progressed_at = Nanos(0);
         }
-        if self.catch_up.requested.is_none()
-            && let Some(source) = self.catch_up_source(None).or_else(|| self.source_if_able(from))
+        if self.requested.is_none()
+            && let Some(source) =
+                self.catch_up_source(state, None).or_else(|| self.source_if_able(state, from))
         {
-            self.request_values(source);
+            self.request_values(state, source);
         }
     }
 
     /// A candidate fetches the slots that `source` reported as chosen.
-    pub(super) fn catch_up_from(&mut self, source: NodeId, through: Slot) {
-        self.catch_up.raise_target(self.now, self.commit_slot, through);
-        if self.catch_up.requested.is_none()
-            && let Some(source) = self.source_if_able(source)
+    pub(super) fn catch_up_from(&mut self, state: &mut State, source: NodeId, through: Slot) {
+        self.raise_target(state.now, state.commit_slot, through);
+        if self.requested.is_none()
+            && let Some(source) = self.source_if_able(state, source)
         {
-            self.request_values(source);
+            self.request_values(state, source);
         }
     }
 
     /// Whether the commit slot is behind and did not advance for half an election timeout. Until
     /// then the leader's records are expected to help.
-    pub(super) fn is_catch_up_stalled(&self) -> bool {
-        let patience = Nanos(self.settings.election_timeout_min.0 / 2);
-        self.catch_up.is_behind(self.commit_slot)
-            && self.now.since(self.catch_up.progressed_at) >= patience
+    pub(super) fn is_catch_up_stalled(&self, state: &State) -> bool {
+        let patience = Nanos(state.settings.election_timeout_min.0 / 2);
+        self.is_behind(state.commit_slot) && state.now.since(self.progressed_at) >= patience
     }
 
-    pub(super) fn on_catch_up_timer(&mut self) {
-        if self.eligibility.log_failed || !self.catch_up.is_behind(self.commit_slot) {
-            self.catch_up.requested = None;
+    pub(super) fn on_catch_up_timer(&mut self, state: &mut State) {
+        if state.eligibility.log_failed || !self.is_behind(state.commit_slot) {
+            self.requested = None;
             return;
         }
 
-        match self.catch_up.requested {
-            Some((_, deadline)) if self.now < deadline => {}
+        match self.requested {
+            Some((_, deadline)) if state.now < deadline => {}
             Some((failed, _)) => {
-                self.catch_up.requested = None;
-                self.note_lacking(failed, self.commit_slot.next());
-                let source = self.catch_up_source(Some(failed));
-                if let Some(source) = source.or_else(|| self.source_if_able(failed)) {
-                    self.request_values(source);
+                self.requested = None;
+                state.note_lacking(failed, state.commit_slot.next());
+                let source = self.catch_up_source(state, Some(failed));
+                if let Some(source) = source.or_else(|| self.source_if_able(state, failed)) {
+                    self.request_values(state, source);
                 }
             }
             None => {
-                if self.is_catch_up_stalled()
-                    && let Some(source) = self.catch_up_source(None)
+                if self.is_catch_up_stalled(state)
+                    && let Some(source) = self.catch_up_source(state, None)
                 {
-                    self.request_values(source);
+                    self.request_values(state, source);
                 }
             }
         }
@@ -142,11 +147,131 @@ impl Paxos {
 
     /// A peer in contact whose log has the next slot. Prefers followers to the leader, which has
     /// other work, and any peer to `failed`, which did not answer.
-    fn catch_up_source(&self, failed: Option<NodeId>) -> Option<NodeId> {
-        let first = self.commit_slot.next();
-        self.preferred_source(self.peers_ahead().filter(|peer| peer.log_first <= first), failed)
+    fn catch_up_source(&self, state: &State, failed: Option<NodeId>) -> Option<NodeId> {
+        let first = state.commit_slot.next();
+        state.preferred_source(state.peers_ahead().filter(|peer| peer.log_first <= first), failed)
     }
 
+    /// `source`, unless its log is known to start above the slots that this replica lacks.
+    fn source_if_able(&self, state: &State, source: NodeId) -> Option<NodeId> {
+        let first = state.commit_slot.next();
+        state.peers.get(source).filter(|peer| peer.log_first <= first).map(|peer| peer.node)
+    }
+
+    fn request_values(&mut self, state: &mut State, source: NodeId) {
+        // A witness stores no payloads. It follows a snapshot instead, see
+        // `Paxos::snapshot_needed`.
+        if state.settings.witness {
+            return;
+        }
+        // The state machine lags and memory is limited: `resume_catch_up` continues.
+        let is_full = state.acceptor.window.bytes() > state.settings.cache_bytes_max;
+        if is_full && state.applied_slot < state.commit_slot {
+            self.requested = None;
+            self.paused = Some(source);
+            return;
+        }
+        self.paused = None;
+        self.requested = Some((source, state.now + state.settings.election_timeout_min));
+        let (first, bytes_max) = (state.commit_slot.next(), state.settings.catch_up_bytes);
+        state.outbox.send(source, Message::CatchUpRequest { first, bytes_max });
+    }
+
+    /// The state machine advanced: continues a paused catch-up.
+    pub(super) fn resume_catch_up(&mut self, state: &mut State) {
+        let Some(source) = self.paused.take() else { return };
+        if self.is_behind(state.commit_slot) && self.requested.is_none() {
+            self.request_values(state, source);
+        }
+    }
+
+    pub(super) fn on_catch_up_request(
+        &mut self,
+        state: &mut State,
+        from: NodeId,
+        first: Slot,
+        bytes_max: u32,
+    ) {
+        if state.settings.witness {
+            return;
+        }
+        let last = state.commit_slot;
+        let bytes_max = if state.settings.buggify.has(Point::ShortCatchUp) { 1 } else { bytes_max };
+        if first > last || first >= state.acceptor.window.first() {
+            let entries = state.acceptor.window.entries(first, last, bytes_max as usize);
+            self.reply_to_catch_up(state, from, first, entries);
+            return;
+        }
+
+        let log_first = self.log_first;
+        let is_all_durable = state.acceptor.durable_through() >= state.acceptor.emitted();
+        if first < log_first || state.eligibility.log_failed && !is_all_durable {
+            // The log was trimmed, or a checkpoint superseded these slots, which then need not
+            // contain the chosen values. Or the log failed, and the read would wait forever.
+            self.reply_to_catch_up(state, from, first, Vec::new());
+            return;
+        }
+        requires!(checked, K4, first >= log_first, "no superseded slot is read for a peer");
+        let read = LogRead { to: from, first, last, bytes_max };
+        state.outbox.read_log(state.acceptor.emitted(), read);
+    }
+
+    /// See [`Paxos::on_log_read`](super::Paxos::on_log_read).
+    pub(super) fn on_log_read(
+        &mut self,
+        state: &mut State,
+        read: LogRead,
+        mut entries: Vec<Entry>,
+    ) {
+        entries.retain(|entry| read.covers(entry));
+        self.reply_to_catch_up(state, read.to, read.first, entries);
+    }
+
+    fn reply_to_catch_up(
+        &mut self,
+        state: &mut State,
+        to: NodeId,
+        first: Slot,
+        entries: Vec<Entry>,
+    ) {
+        requires!(
+            checked,
+            L3,
+            entries.iter().all(|entry| entry.slot <= state.commit_slot)
+                && entries.is_sorted_by(|one, other| one.slot.next() == other.slot),
+            "a catch-up reply contains consecutive chosen values"
+        );
+        trace!(state.settings.trace, "serve {}", Word(&entries[..]));
+        let (commit_slot, log_first) = (state.commit_slot, self.log_first);
+        state.outbox.send(to, Message::CatchUpReply { first, commit_slot, log_first, entries });
+    }
+
+    /// The outstanding request was answered by `from`.
+    pub(super) fn continue_catch_up(
+        &mut self,
+        state: &mut State,
+        from: NodeId,
+        advanced: bool,
+        is_useful: bool,
+    ) {
+        self.requested = None;
+        if !self.is_behind(state.commit_slot) {
+            return;
+        }
+        let next = if is_useful { Some(from) } else { self.catch_up_source(state, Some(from)) };
+        match next {
+            Some(source) if advanced => self.request_values(state, source),
+            // Without progress the timer repeats the request, to avoid a busy loop.
+            source => {
+                let source = source.or_else(|| self.source_if_able(state, from));
+                let retry_at = state.now + state.settings.heartbeat_interval;
+                self.requested = source.map(|source| (source, retry_at));
+            }
+        }
+    }
+}
+
+impl State {
     /// The best of `candidates`. After a failure all others are tried in turn, the leader included,
     /// so that two followers with failed disks do not alternate forever.
     pub(super) fn preferred_source<'a>(
@@ -178,199 +303,33 @@ impl Paxos {
 
     /// `peer` did not deliver `slot`. It remains a source, but no longer a reason to avoid a
     /// snapshot (rule K6).
-    fn note_lacking(&mut self, peer: NodeId, slot: Slot) {
+    pub(super) fn note_lacking(&mut self, peer: NodeId, slot: Slot) {
         if let Some(peer) = self.peers.get_mut(peer) {
             peer.lacks = slot;
         }
     }
+}
 
-    /// `source`, unless its log is known to start above the slots that this replica lacks.
-    fn source_if_able(&self, source: NodeId) -> Option<NodeId> {
-        let first = self.commit_slot.next();
-        self.peers.get(source).filter(|peer| peer.log_first <= first).map(|peer| peer.node)
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-    fn request_values(&mut self, source: NodeId) {
-        // A witness stores no payloads. It follows a snapshot instead, see
-        // `Paxos::snapshot_needed`.
-        if self.settings.witness {
-            return;
-        }
-        // The state machine lags and memory is limited: `resume_catch_up` continues.
-        let is_full = self.acceptor.window.bytes() > self.settings.cache_bytes_max;
-        if is_full && self.applied_slot < self.commit_slot {
-            self.catch_up.requested = None;
-            self.catch_up.paused = Some(source);
-            return;
-        }
-        self.catch_up.paused = None;
-        self.catch_up.requested = Some((source, self.now + self.settings.election_timeout_min));
-        let (first, bytes_max) = (self.commit_slot.next(), self.settings.catch_up_bytes);
-        self.outbox.send(source, Message::CatchUpRequest { first, bytes_max });
-    }
+    #[test]
+    fn a_source_that_does_not_answer_is_followed_by_the_other_one() {
+        let mut state = State::of_three();
+        let mut catch_up = CatchUp::new(Slot(1));
+        catch_up.raise_target(state.now, state.commit_slot, Slot(9));
 
-    /// The state machine advanced: continues a paused catch-up.
-    pub(super) fn resume_catch_up(&mut self) {
-        let Some(source) = self.catch_up.paused.take() else { return };
-        if self.catch_up.is_behind(self.commit_slot) && self.catch_up.requested.is_none() {
-            self.request_values(source);
-        }
-    }
-
-    pub(super) fn on_catch_up_request(&mut self, from: NodeId, first: Slot, bytes_max: u32) {
-        if self.settings.witness {
-            return;
-        }
-        let last = self.commit_slot;
-        let bytes_max = if self.settings.buggify.has(Point::ShortCatchUp) { 1 } else { bytes_max };
-        if first > last || first >= self.acceptor.window.first() {
-            let entries = self.acceptor.window.entries(first, last, bytes_max as usize);
-            self.reply_to_catch_up(from, first, entries);
-            return;
-        }
-
-        let log_first = self.catch_up.log_first;
-        let is_all_durable = self.acceptor.durable_through() >= self.acceptor.emitted();
-        if first < log_first || self.eligibility.log_failed && !is_all_durable {
-            // The log was trimmed, or a checkpoint superseded these slots, which then need not
-            // contain the chosen values. Or the log failed, and the read would wait forever.
-            self.reply_to_catch_up(from, first, Vec::new());
-            return;
-        }
-        requires!(checked, K4, first >= log_first, "no superseded slot is read for a peer");
-        let read = LogRead { to: from, first, last, bytes_max };
-        self.outbox.read_log(self.acceptor.emitted(), read);
-    }
-
-    /// The log was read for a peer. `entries` are consecutive from `read.first`, and may be empty.
-    pub fn on_log_read(&mut self, read: LogRead, mut entries: Vec<Entry>) {
-        entries.retain(|entry| read.covers(entry));
-        self.reply_to_catch_up(read.to, read.first, entries);
-    }
-
-    fn reply_to_catch_up(&mut self, to: NodeId, first: Slot, entries: Vec<Entry>) {
-        requires!(
-            checked,
-            L3,
-            entries.iter().all(|entry| entry.slot <= self.commit_slot)
-                && entries.is_sorted_by(|one, other| one.slot.next() == other.slot),
-            "a catch-up reply contains consecutive chosen values"
-        );
-        trace!(self.settings.trace, "serve {}", Word(&entries[..]));
-        let (commit_slot, log_first) = (self.commit_slot, self.catch_up.log_first);
-        self.outbox.send(to, Message::CatchUpReply { first, commit_slot, log_first, entries });
-    }
-
-    pub(super) fn on_catch_up_reply(
-        &mut self,
-        from: NodeId,
-        first: Slot,
-        commit_slot: Slot,
-        log_first: Slot,
-        entries: Vec<Entry>,
-    ) {
-        if self.eligibility.log_failed || matches!(self.role, Role::Leader(_)) {
-            return;
-        }
-        let newest = entries.iter().map(|entry| entry.ballot).max().unwrap_or_default();
-        if !self.promise_learned_ballot(newest) {
-            return;
-        }
-
-        let before = self.commit_slot;
-        self.learn_entries(entries);
-        let advanced = self.commit_slot > before;
-
-        self.catch_up.raise_target(self.now, self.commit_slot, commit_slot);
-        if let Some(peer) = self.peers.get_mut(from) {
-            peer.log_first = log_first;
-        }
-        let answers_next = first == before.next();
-        if !advanced && answers_next {
-            self.note_lacking(from, first);
-        }
-        if self.catch_up.requested.is_some_and(|(source, _)| source == from) {
-            let is_useful = advanced || answers_next && log_first <= first;
-            self.continue_catch_up(from, advanced, is_useful);
-        }
-
-        if let Role::Adopting(_) = self.role {
-            if advanced {
-                self.restart_election_timer();
+        for source in [2, 3, 2] {
+            state.now = state.now + state.settings.election_timeout_min;
+            for peer in state.peers.iter_mut() {
+                peer.row.commit_slot = Slot(9);
+                peer.last_contact = Some(state.now);
             }
-            self.continue_adoption();
-        }
-    }
-
-    /// Promises the ballot of values that this replica is about to learn (rule L7). Returns false
-    /// if the promise waits for the fence; the request for the values is then repeated.
-    ///
-    /// Otherwise a replica could know of a membership change and campaign below the ballot that
-    /// chose it. The new members need not have promised that ballot, so it could win, and the
-    /// entries that the higher ballot left open would later replace what it commits.
-    pub(super) fn promise_learned_ballot(&mut self, ballot: Ballot) -> bool {
-        if ballot <= self.acceptor.promised() {
-            return true;
-        }
-        let Some(cleared) = self.fence.clear(|| HeldEvent::Learned { ballot }) else {
-            return false;
-        };
-        self.acceptor.promise(ballot, cleared);
-        self.election.observe_round(ballot.round);
-        if self.leader.ballot.is_none_or(|followed| followed < ballot) {
-            self.step_down("a value was chosen under a higher ballot");
-        }
-        true
-    }
-
-    /// Stores chosen values that continue the committed slots.
-    fn learn_entries(&mut self, entries: Vec<Entry>) {
-        let before = self.commit_slot;
-        for mut entry in entries {
-            if entry.slot != self.commit_slot.next() || entry.value.is_digest_only() {
-                continue;
-            }
-            let told = entry.ballot;
-            // The chosen value may already be stored under a higher ballot, which must not
-            // decrease.
-            if let Some((held, _)) = self.acceptor.window.get(entry.slot) {
-                entry.ballot = entry.ballot.max(*held);
-            }
-            self.commit_slot = entry.slot;
-            self.note_value(entry.slot, &entry.value);
-            trace!(self.settings.trace, "learn {} {told}", Word(&entry));
-            self.acceptor.learn(entry);
-        }
-
-        if self.commit_slot > before {
-            self.on_values_learned();
-        }
-    }
-
-    /// The commit slot has advanced over values that no leader sent in its records.
-    pub(super) fn on_values_learned(&mut self) {
-        self.acceptor.chosen_through(self.commit_slot);
-        self.acceptor.mark();
-        self.on_commit_moved();
-        self.catch_up.note_progress(self.now);
-        self.peers.mark_rows_due();
-    }
-
-    /// The outstanding request was answered by `from`.
-    fn continue_catch_up(&mut self, from: NodeId, advanced: bool, is_useful: bool) {
-        self.catch_up.requested = None;
-        if !self.catch_up.is_behind(self.commit_slot) {
-            return;
-        }
-        let next = if is_useful { Some(from) } else { self.catch_up_source(Some(from)) };
-        match next {
-            Some(source) if advanced => self.request_values(source),
-            // Without progress the timer repeats the request, to avoid a busy loop.
-            source => {
-                let source = source.or_else(|| self.source_if_able(from));
-                let retry_at = self.now + self.settings.heartbeat_interval;
-                self.catch_up.requested = source.map(|source| (source, retry_at));
-            }
+            catch_up.on_catch_up_timer(&mut state);
+            assert_eq!(state.outbox.poll_message().map(|(to, _)| to), Some(NodeId(source)));
+            catch_up.on_catch_up_timer(&mut state);
+            assert_eq!(state.outbox.poll_message(), None, "one request at a time");
         }
     }
 }

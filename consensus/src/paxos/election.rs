@@ -8,7 +8,9 @@
 //! * *adoption*: a candidate needs no complete log, since it fetches missing values
 //!   (`adoption.rs`).
 
-use super::{Notice, Paxos};
+use super::Notice;
+use super::parts::Election;
+use super::state::State;
 use crate::buggify::Point;
 use crate::fence::HeldEvent;
 use crate::prng::Prng;
@@ -41,7 +43,7 @@ impl KnownLeader {
         self.ballot.map(|ballot| ballot.node)
     }
 
-    fn is_silent_for(&self, now: Nanos, timeout: Nanos) -> bool {
+    pub(super) fn is_silent_for(&self, now: Nanos, timeout: Nanos) -> bool {
         now.since(self.last_contact.unwrap_or(self.started_at)) >= timeout
     }
 }
@@ -82,7 +84,7 @@ impl ElectionTimer {
 
     /// `timeout`, doubled for each failed election since the last chosen slot: replicas that are
     /// too slow for the configured timeouts must not replace each other forever.
-    fn extended(&self, timeout: Nanos, commit_slot: Slot) -> Nanos {
+    pub(super) fn extended(&self, timeout: Nanos, commit_slot: Slot) -> Nanos {
         let is_settled = self.committed_before != Some(commit_slot);
         let doublings = if is_settled { 0 } else { self.failed_ballots.min(DOUBLINGS_MAX) };
         Nanos(timeout.0 << doublings)
@@ -114,31 +116,30 @@ impl ElectionTimer {
     }
 }
 
-impl Paxos {
-    pub(super) fn restart_election_timer(&mut self) {
-        self.election.restart(self.now, self.commit_slot, &self.settings);
-    }
-
+impl Election<'_> {
     pub(super) fn on_election_timer(&mut self) {
-        self.restart_election_timer();
-        if matches!(self.role, Role::Leader(_)) || self.is_own_promise_pending() {
+        self.timers.restart_election_timer(self.state);
+        if matches!(self.state.role, Role::Leader(_)) || self.is_own_promise_pending() {
             return;
         }
 
-        if self.leader.ballot.take().is_some() {
-            self.outbox.notify(Notice::Leaderless);
+        if self.state.leader.ballot.take().is_some() {
+            self.state.outbox.notify(Notice::Leaderless);
         }
-        self.role = Role::Follower;
-        if !self.may_campaign() {
+        self.state.role = Role::Follower;
+        if !self.state.may_campaign() {
             return;
         }
 
-        if self.lease.binds(self.now, self.next_ballot(), Ballot::ZERO) {
+        if self.reads.lease.binds(self.state.now, self.next_ballot(), Ballot::ZERO) {
             // This replica's own promise has to wait, too.
-            let delay = self.election.random_between(Nanos(0), self.settings.heartbeat_interval);
-            let end = self.lease.binds_until() + delay;
-            if end > self.now {
-                self.election.deadline = self.election.deadline.min(end);
+            let delay = self
+                .timers
+                .election
+                .random_between(Nanos(0), self.state.settings.heartbeat_interval);
+            let end = self.reads.lease.binds_until() + delay;
+            if end > self.state.now {
+                self.timers.election.deadline = self.timers.election.deadline.min(end);
             }
             return;
         }
@@ -147,15 +148,15 @@ impl Paxos {
 
     /// A ballot above all that this replica has seen.
     pub(super) fn next_ballot(&self) -> Ballot {
-        let round = self.election.round_seen.max(self.acceptor.promised().round) + 1;
-        Ballot { round, node: self.settings.node }
+        let round = self.timers.election.round_seen.max(self.state.acceptor.promised().round) + 1;
+        Ballot { round, node: self.state.settings.node }
     }
 
     /// Whether this candidate's own promise is not durable yet. A new ballot would have to wait for
     /// the same disk.
     fn is_own_promise_pending(&self) -> bool {
-        let own = self.settings.node;
-        matches!(&self.role, Role::Candidate(candidate)
+        let own = self.state.settings.node;
+        matches!(&self.state.role, Role::Candidate(candidate)
             if candidate.promises.iter().all(|promise| promise.member.node != own))
     }
 
@@ -163,48 +164,42 @@ impl Paxos {
         let ballot = self.next_ballot();
         // Each attempt uses another ballot: a delayed answer to an earlier attempt may predate a
         // leader that works now.
-        self.election.round_seen = ballot.round;
-        let granted = alloc::vec![(self.me(), self.acceptor.promised())];
-        self.role = Role::PreCandidate(PreCandidate { ballot, granted });
+        self.timers.election.round_seen = ballot.round;
+        let granted = alloc::vec![(self.state.me(), self.state.acceptor.promised())];
+        self.state.role = Role::PreCandidate(PreCandidate { ballot, granted });
 
-        let commit_slot = self.commit_slot;
+        let commit_slot = self.state.commit_slot;
         for node in self.other_electors() {
-            self.outbox.send(node, Message::PreVote { ballot, commit_slot });
+            self.state.outbox.send(node, Message::PreVote { ballot, commit_slot });
         }
         self.count_pre_votes();
     }
 
     pub(super) fn on_pre_vote(&mut self, from: NodeId, ballot: Ballot, commit_slot: Slot) {
-        let promised = self.acceptor.promised();
+        let promised = self.state.acceptor.promised();
         // If this replica could lead itself, its own election follows soon.
-        let is_late = self.is_late(from, commit_slot)
-            && self.is_leader_eligible()
-            && self.is_quorum_connected()
-            && !matches!(self.role, Role::Leader(_));
-        let counts = self.has_valid_votes() && !self.is_obsolete_for(commit_slot);
-        let is_bound = self.lease.binds(self.now, ballot, Ballot::ZERO);
+        let is_late = self.state.is_late(from, commit_slot)
+            && self.state.is_leader_eligible()
+            && self.state.is_quorum_connected()
+            && !matches!(self.state.role, Role::Leader(_));
+        let counts = self.state.has_valid_votes() && !self.state.is_obsolete_for(commit_slot);
+        let is_bound = self.reads.lease.binds(self.state.now, ballot, Ballot::ZERO);
 
         let granted =
             counts && ballot > promised && !self.is_leader_alive() && !is_late && !is_bound;
-        let incarnation = self.me().incarnation;
-        self.outbox.send(from, Message::PreVoteReply { ballot, granted, promised, incarnation });
-    }
-
-    /// Whether the state machine of a peer with this commit slot is late compared to this one's.
-    pub(super) fn is_late(&self, node: NodeId, commit_slot: Slot) -> bool {
-        let peer = self.peers.get(node);
-        let peer = peer.filter(|peer| peer.is_alive(self.now, self.settings.election_timeout_min));
-        let applied_slot = peer.map_or(commit_slot, |peer| peer.row.applied_slot.min(commit_slot));
-        applied_slot.0 + LATE_SLOTS < self.applied_slot.0
+        let incarnation = self.state.me().incarnation;
+        self.state
+            .outbox
+            .send(from, Message::PreVoteReply { ballot, granted, promised, incarnation });
     }
 
     /// Whether the cluster has a working leader, as far as this replica can see.
     fn is_leader_alive(&self) -> bool {
-        if let Role::Leader(_) = self.role {
-            return self.is_quorum_connected();
+        if let Role::Leader(_) = self.state.role {
+            return self.state.is_quorum_connected();
         }
-        let timeout = self.settings.election_timeout_min;
-        self.leader.last_contact.is_some_and(|at| self.now.since(at) < timeout)
+        let timeout = self.state.settings.election_timeout_min;
+        self.state.leader.last_contact.is_some_and(|at| self.state.now.since(at) < timeout)
     }
 
     pub(super) fn on_pre_vote_reply(
@@ -214,11 +209,11 @@ impl Paxos {
         granted: bool,
         promised: Ballot,
     ) {
-        self.election.observe_round(promised.round);
+        self.timers.election.observe_round(promised.round);
         // A row on the other channel may already have shown a later promise.
         let is_outdated =
-            self.peers.get(from.node).is_some_and(|peer| peer.row.promised > promised);
-        let Role::PreCandidate(candidate) = &mut self.role else { return };
+            self.state.peers.get(from.node).is_some_and(|peer| peer.row.promised > promised);
+        let Role::PreCandidate(candidate) = &mut self.state.role else { return };
         let is_repeated = candidate.granted.iter().any(|(member, _)| *member == from);
         if candidate.ballot != ballot || !granted || is_repeated || is_outdated {
             return;
@@ -230,16 +225,16 @@ impl Paxos {
     /// `from` has made a new promise. Drops the pre-vote that it granted before: a leader may have
     /// been elected since, and old pre-votes must not depose it.
     pub(super) fn revoke_pre_vote(&mut self, from: NodeId, promised: Ballot) {
-        if let Role::PreCandidate(candidate) = &mut self.role {
+        if let Role::PreCandidate(candidate) = &mut self.state.role {
             candidate.granted.retain(|(member, then)| member.node != from || promised <= *then);
         }
     }
 
     fn count_pre_votes(&mut self) {
-        let Role::PreCandidate(candidate) = &self.role else { return };
+        let Role::PreCandidate(candidate) = &self.state.role else { return };
         let has_granted =
             |member: Member| candidate.granted.iter().any(|(granter, _)| *granter == member);
-        if self.configurations.is_quorum_from(self.commit_slot.next(), has_granted) {
+        if self.state.configurations.is_quorum_from(self.state.commit_slot.next(), has_granted) {
             self.begin_phase_one(candidate.ballot, Ballot::ZERO);
         }
     }
@@ -250,45 +245,49 @@ impl Paxos {
         requires!(
             always,
             P1,
-            ballot.node == self.settings.node && ballot > self.acceptor.promised(),
+            ballot.node == self.state.settings.node && ballot > self.state.acceptor.promised(),
             "a candidate campaigns under its own ballot, above its promise"
         );
-        self.election.observe_round(ballot.round);
+        self.timers.election.observe_round(ballot.round);
         let held = || HeldEvent::Campaign { ballot, released };
         let Some(cleared) = self.fence.clear(held) else { return };
 
-        self.election.on_new_ballot(self.commit_slot);
-        self.lease.set_released(ballot, released);
-        let from = self.commit_slot.next();
-        trace!(self.settings.trace, "campaign {ballot}");
-        let durable = self.acceptor.promise(ballot, cleared);
-        self.role = Role::Candidate(Candidate { ballot, from, promises: Vec::new() });
-        self.outbox.notify(Notice::Campaigning(ballot));
-        self.peers.mark_rows_due();
+        self.timers.election.on_new_ballot(self.state.commit_slot);
+        self.reads.lease.set_released(ballot, released);
+        let from = self.state.commit_slot.next();
+        trace!(self.state.settings.trace, "campaign {ballot}");
+        let durable = self.state.acceptor.promise(ballot, cleared);
+        self.state.role = Role::Candidate(Candidate { ballot, from, promises: Vec::new() });
+        self.state.outbox.notify(Notice::Campaigning(ballot));
+        self.state.peers.mark_rows_due();
         for node in self.other_electors() {
-            self.outbox.send_after(durable, node, Message::Prepare { ballot, from, released });
+            self.state.outbox.send_after(
+                durable,
+                node,
+                Message::Prepare { ballot, from, released },
+            );
         }
         self.on_own_promise_durable();
     }
 
     /// Counts a candidate's own promise, once it is durable.
     pub(super) fn on_own_promise_durable(&mut self) {
-        let Role::Candidate(candidate) = &self.role else { return };
+        let Role::Candidate(candidate) = &self.state.role else { return };
         if !self.is_own_promise_pending()
-            || self.acceptor.durable_through() < self.acceptor.emitted()
+            || self.state.acceptor.durable_through() < self.state.acceptor.emitted()
         {
             return;
         }
         requires!(
             checked,
             P1,
-            candidate.ballot == self.acceptor.promised(),
+            candidate.ballot == self.state.acceptor.promised(),
             "a candidate's own promise is of its ballot"
         );
         let (ballot, from) = (candidate.ballot, candidate.from);
-        let runs = self.acceptor.window.runs(self.commit_slot.next());
-        let (member, commit_slot) = (self.me(), self.commit_slot);
-        self.trace_promise(ballot, from, self.lease.released_for(ballot), &runs);
+        let runs = self.state.acceptor.window.runs(self.state.commit_slot.next());
+        let (member, commit_slot) = (self.state.me(), self.state.commit_slot);
+        self.trace_promise(ballot, from, self.reads.lease.released_for(ballot), &runs);
         self.on_promise(ReceivedPromise { member, commit_slot, runs }, ballot, from);
     }
 
@@ -301,58 +300,62 @@ impl Paxos {
         first: Slot,
         released: Ballot,
     ) {
-        self.election.observe_round(ballot.round);
-        if ballot.node != from || !self.has_valid_votes() {
+        self.timers.election.observe_round(ballot.round);
+        if ballot.node != from || !self.state.has_valid_votes() {
             return;
         }
-        let promised = self.acceptor.promised();
+        let promised = self.state.acceptor.promised();
         if ballot < promised {
-            self.outbox.send(from, Message::Nack { ballot, promised });
+            self.state.outbox.send(from, Message::Nack { ballot, promised });
             return;
         }
 
         // Also if the ballot is promised already: a snapshot may have implied that promise (rule
         // L7), and only the reply helps a candidate.
-        if self.lease.binds(self.now, ballot, released) {
+        if self.reads.lease.binds(self.state.now, ballot, released) {
             return;
         }
         if ballot > promised {
             let held = || HeldEvent::Prepare { from, ballot, first, released };
             let Some(cleared) = self.fence.clear(held) else { return };
-            self.acceptor.promise(ballot, cleared);
-            self.election.on_new_ballot(self.commit_slot);
-            self.abandon_role("a higher ballot was promised");
-            self.on_leader_lost();
-            self.peers.mark_rows_due();
-            self.restart_election_timer();
+            self.state.acceptor.promise(ballot, cleared);
+            self.timers.election.on_new_ballot(self.state.commit_slot);
+            self.transitions().abandon_role("a higher ballot was promised");
+            self.transitions().on_leader_lost();
+            self.state.peers.mark_rows_due();
+            self.timers.restart_election_timer(self.state);
         }
         requires!(
             checked,
             A7,
-            self.acceptor.promised() == ballot,
+            self.state.acceptor.promised() == ballot,
             "a Prepare is answered with a promise of its ballot"
         );
 
         // A witness also reports the ballots of chosen slots, since the candidate may hold their
         // values without knowing that they are chosen (rule W3).
-        let open = if self.settings.witness { first } else { first.max(self.commit_slot.next()) };
-        let runs = self.acceptor.window.runs(open);
+        let open = if self.state.settings.witness {
+            first
+        } else {
+            first.max(self.state.commit_slot.next())
+        };
+        let runs = self.state.acceptor.window.runs(open);
         self.trace_promise(ballot, first, released, &runs);
-        let (commit_slot, incarnation) = (self.commit_slot, self.me().incarnation);
+        let (commit_slot, incarnation) = (self.state.commit_slot, self.state.me().incarnation);
         let promise = Message::Promise { ballot, from: first, commit_slot, runs, incarnation };
-        self.outbox.drop_held_promises(from);
-        self.outbox.send_after(self.acceptor.emitted(), from, promise);
+        self.state.outbox.drop_held_promises(from);
+        self.state.outbox.send_after(self.state.acceptor.emitted(), from, promise);
     }
 
     fn trace_promise(&self, ballot: Ballot, first: Slot, released: Ballot, runs: &[Run]) {
         trace!(
-            self.settings.trace,
+            self.state.settings.trace,
             "reply {ballot} {} {} {first} {} {} {released} {}",
-            self.commit_slot,
+            self.state.commit_slot,
             Word(runs),
-            self.acceptor.window.first(),
-            self.acceptor.window.last(),
-            self.now.0
+            self.state.acceptor.window.first(),
+            self.state.acceptor.window.last(),
+            self.state.now.0
         );
     }
 
@@ -360,7 +363,7 @@ impl Paxos {
     /// arrive during the adoption (rule C3).
     pub(super) fn on_promise(&mut self, promise: ReceivedPromise, ballot: Ballot, from: Slot) {
         let node = promise.member.node;
-        let (own_ballot, own_from, promises) = match &mut self.role {
+        let (own_ballot, own_from, promises) = match &mut self.state.role {
             Role::Candidate(candidate) => {
                 (candidate.ballot, candidate.from, &mut candidate.promises)
             }
@@ -374,12 +377,47 @@ impl Paxos {
         promises.push(promise);
 
         // The configuration of the first open slot is certain. Later ones are among the values.
-        let own = self.settings.node;
+        let own = self.state.settings.node;
         let has_own = promises.iter().any(|promise| promise.member.node == own);
-        let has_promised = |member| self.has_promised(member);
-        if has_own && self.configurations.at(from).is_election_quorum(has_promised) {
-            self.begin_adoption();
+        let has_promised = |member| self.state.has_promised(member);
+        if has_own && self.state.configurations.at(from).is_election_quorum(has_promised) {
+            self.adopter().begin_adoption();
         }
+    }
+
+    /// The other members that vote on open slots, in order of their IDs.
+    fn other_electors(&self) -> Vec<NodeId> {
+        let mut nodes = self.state.configurations.electors_from(self.state.commit_slot.next());
+        nodes.retain(|node| *node != self.state.settings.node);
+        nodes
+    }
+
+    /// The leader of `ballot` asks this replica to take over.
+    pub(super) fn on_lead(&mut self, from: NodeId, ballot: Ballot, newest: Slot) {
+        let is_follower = self.state.leader.ballot == Some(ballot)
+            && ballot.node == from
+            && ballot == self.state.acceptor.promised()
+            && self.state.acceptor.accepted_slot() <= newest
+            && matches!(self.state.role, Role::Follower);
+        let next = self.next_ballot();
+        if is_follower
+            && self.state.may_campaign()
+            && self.state.is_quorum_connected()
+            && !self.reads.lease.binds(self.state.now, next, ballot)
+        {
+            self.timers.restart_election_timer(self.state);
+            self.begin_phase_one(next, ballot);
+        }
+    }
+}
+
+impl State {
+    /// Whether the state machine of a peer with this commit slot is late compared to this one's.
+    pub(super) fn is_late(&self, node: NodeId, commit_slot: Slot) -> bool {
+        let peer = self.peers.get(node);
+        let peer = peer.filter(|peer| peer.is_alive(self.now, self.settings.election_timeout_min));
+        let applied_slot = peer.map_or(commit_slot, |peer| peer.row.applied_slot.min(commit_slot));
+        applied_slot.0 + LATE_SLOTS < self.applied_slot.0
     }
 
     /// Whether `member` promised the ballot of this candidate.
@@ -390,64 +428,6 @@ impl Paxos {
             _ => return false,
         };
         promises.iter().any(|promise| promise.member == member)
-    }
-
-    pub(super) fn on_nack(&mut self, ballot: Ballot, promised: Ballot) {
-        self.election.observe_round(promised.round);
-        let own_ballot = match &self.role {
-            Role::Candidate(candidate) => candidate.ballot,
-            Role::Adopting(adopting) => adopting.ballot,
-            Role::Leader(leader) => leader.ballot,
-            _ => return,
-        };
-        if own_ballot == ballot && promised > ballot {
-            self.step_down("a voter promised a higher ballot");
-        }
-    }
-
-    /// Becomes a follower without a leader.
-    pub(super) fn step_down(&mut self, reason: &'static str) {
-        self.abandon_role(reason);
-        self.on_leader_lost();
-        self.peers.mark_rows_due();
-        self.restart_election_timer();
-    }
-
-    fn abandon_role(&mut self, reason: &'static str) {
-        if let Role::Leader(leader) = &self.role {
-            trace!(self.settings.trace, "step_down");
-            self.outbox.notify(Notice::SteppedDown(leader.ballot, reason));
-        }
-        if matches!(self.role, Role::Candidate(_)) {
-            self.outbox.drop_held_prepares();
-        }
-        self.role = Role::Follower;
-        self.drop_leader_reads();
-    }
-
-    pub(super) fn on_leader_lost(&mut self) {
-        // A quiescent replica has no election timer.
-        self.leave_quiescence();
-        if self.leader.ballot.take().is_some() {
-            self.outbox.notify(Notice::Leaderless);
-        }
-        self.leader.last_contact = None;
-    }
-
-    /// The owner of `ballot` leads, and has just sent something.
-    pub(super) fn follow(&mut self, ballot: Ballot) {
-        self.election.observe_round(ballot.round);
-        if !matches!(self.role, Role::Follower) {
-            self.abandon_role("another replica leads");
-        }
-        if self.leader.ballot != Some(ballot) {
-            self.leader.ballot = Some(ballot);
-            self.outbox.notify(Notice::Following(ballot));
-            self.retry_forwarded_reads();
-        }
-        self.leader.last_contact = Some(self.now);
-        self.restart_election_timer();
-        self.on_leader_known(ballot.node);
     }
 
     /// Whether this replica is in contact with a quorum, itself included: for a leader one that
@@ -470,25 +450,6 @@ impl Paxos {
     pub(super) fn is_voter_alive(&self, member: Member, within: Nanos) -> bool {
         self.is_me(member)
             || self.peers.voter(member).is_some_and(|peer| peer.is_alive(self.now, within))
-    }
-
-    /// A leader without contact to a quorum for an election timeout steps down.
-    pub(super) fn check_quorum(&mut self) {
-        let timeout = self.settings.election_timeout_min;
-        let timeout = self.election.extended(timeout, self.commit_slot);
-        if matches!(self.role, Role::Leader(_))
-            && self.leader.is_silent_for(self.now, timeout)
-            && !self.is_quorum_alive(timeout)
-        {
-            self.step_down("no contact to a quorum for an election timeout");
-        }
-    }
-
-    /// The other members that vote on open slots, in order of their IDs.
-    fn other_electors(&self) -> Vec<NodeId> {
-        let mut nodes = self.configurations.electors_from(self.commit_slot.next());
-        nodes.retain(|node| *node != self.settings.node);
-        nodes
     }
 
     /// The longest election timeout.

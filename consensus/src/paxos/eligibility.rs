@@ -1,10 +1,10 @@
 //! Which part this replica takes in the protocol: voter, witness, passive follower or learner.
 
-use super::Paxos;
 use super::repair::RepairState;
+use super::state::State;
 use crate::role::{Role, RoleName};
 use crate::types::PayloadForm;
-use crate::{Configuration, Incarnation, Member, NodeId, Value, ValueKind, ensures};
+use crate::{Configuration, Member, NodeId, Value, ValueKind, ensures};
 
 /// Whether this replica may vote and lead, apart from what the configurations determine.
 #[derive(Clone, Debug)]
@@ -19,7 +19,7 @@ pub(super) struct Eligibility {
     pub(super) may_lead: bool,
 }
 
-impl Paxos {
+impl State {
     /// This replica as a member: its node ID and its storage incarnation (rule C6).
     pub(super) fn me(&self) -> Member {
         let node = self.settings.node;
@@ -86,27 +86,6 @@ impl Paxos {
             && self.has_valid_votes()
             && self.is_leader_eligible()
             && self.membership.is_history_complete()
-    }
-
-    /// This replica continues as another member, whose disk no configuration names yet: its log has
-    /// lost promises or votes that peers have counted (rule A11). `incarnation` must be durable.
-    pub fn on_incarnation_renewed(&mut self, incarnation: Incarnation) {
-        self.settings.incarnation = incarnation;
-        self.outbox.drop_held();
-        if !matches!(self.role, Role::Follower) {
-            self.step_down("its data directory was rolled back");
-        }
-        self.leave_quiescence();
-        self.peers.mark_rows_due();
-    }
-
-    /// Whether completed writes of `peer` count as votes of this replica: `peer` owns the current
-    /// promise, and can write until its channel closes (rule B1).
-    pub(super) fn is_passive_for(&self, peer: NodeId) -> bool {
-        self.acceptor.promised().node == peer
-            && self.fence.allows_counting(peer)
-            && !self.settings.witness
-            && self.has_valid_votes()
     }
 
     /// Whether this replica stores no payloads.

@@ -5,9 +5,11 @@
 //! slots, gives up its lease, and asks the successor to campaign at once (rule E9). Every leader
 //! monitors its own progress, and transfers leadership when it stalls (rule E8).
 
-use super::{Notice, Paxos};
+use super::Notice;
+use super::parts::LeadershipTransfer;
+use super::state::State;
 use crate::role::{Role, Transfer};
-use crate::{Ballot, Message, Nanos, NodeId, PersistNumber, RowFlags, Slot};
+use crate::{Member, Message, Nanos, NodeId, PersistNumber, RowFlags, Slot};
 
 /// Proposals pause when the successor lacks at most this many slots.
 const CLOSE_SLOTS: u64 = 64;
@@ -47,16 +49,16 @@ impl core::fmt::Display for TransferError {
 /// How long a leader may execute a value that another replica has executed.
 const EXECUTION_MAX: Nanos = Nanos::from_millis(5_000);
 
-/// A leader's record of its own progress. Each value comes with the time of its last change.
+/// A leader's record of its own progress.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct StallMonitor {
-    commit: (Slot, Nanos),
-    applied: (Slot, Nanos),
-    durable: (PersistNumber, Nanos),
+    commit: Watermark<Slot>,
+    applied: Watermark<Slot>,
+    durable: Watermark<PersistNumber>,
     /// After a failed transfer: no further attempt before this time.
     retry_at: Nanos,
     /// The state machine is executing a value.
-    executing: bool,
+    pub(super) executing: bool,
 }
 
 impl StallMonitor {
@@ -67,61 +69,179 @@ impl StallMonitor {
     }
 }
 
-/// Records `value`. Returns for how long it has not changed although it should have.
-fn stalled_for<T: Copy + PartialEq>(
-    last: &mut (T, Nanos),
-    value: T,
-    should_change: bool,
-    now: Nanos,
-) -> Nanos {
-    if last.0 != value || !should_change {
-        *last = (value, now);
-    }
-    now.since(last.1)
+/// A position that should keep up with a target.
+#[derive(Clone, Copy, Debug, Default)]
+struct Watermark<T> {
+    position: T,
+    moved_at: Nanos,
 }
 
-impl Paxos {
-    /// Transfers leadership to `to`, or to the best successor: the one with the highest priority,
-    /// then with the most complete log. Returns the successor. The outcome follows as
-    /// [`Notice::SteppedDown`] or [`Notice::TransferFailed`].
-    ///
-    /// # Errors
-    /// [`TransferError`]. This replica then remains what it was.
-    pub fn transfer(&mut self, now: Nanos, to: Option<NodeId>) -> Result<NodeId, TransferError> {
-        self.wake_up(now);
-        self.begin_transfer(to, false)
+impl<T: Copy + PartialOrd> Watermark<T> {
+    /// Records `position`. Returns how long it has been behind `target` without moving.
+    fn stalled_for(&mut self, position: T, target: T, now: Nanos) -> Nanos {
+        if position != self.position || position >= target {
+            *self = Self { position, moved_at: now };
+        }
+        now.since(self.moved_at)
     }
+}
 
+impl LeadershipTransfer<'_> {
     /// Starts a transfer. With `resigns` the leader steps down even if no successor takes over.
     pub(super) fn begin_transfer(
         &mut self,
         to: Option<NodeId>,
         resigns: bool,
     ) -> Result<NodeId, TransferError> {
-        let leader = self.role.leader().ok_or(TransferError::NotLeader)?;
-        if self.commit_slot < leader.barrier {
+        let leader = self.state.role.leader().ok_or(TransferError::NotLeader)?;
+        if self.state.commit_slot < leader.barrier {
             return Err(TransferError::NotLeader);
         }
         if let Some(transfer) = &leader.transfer {
             return Err(TransferError::InProgress(transfer.to));
         }
         let to = match to {
-            Some(to) if to == self.settings.node => return Err(TransferError::AlreadyLeader),
-            Some(to) if self.could_lead(to) => to,
+            Some(to) if to == self.state.settings.node => return Err(TransferError::AlreadyLeader),
+            Some(to) if self.state.could_lead(to) => to,
             Some(to) => return Err(TransferError::NotEligible(to)),
-            None => self.best_successor().ok_or(TransferError::NoCandidate)?.1,
+            None => self.state.best_successor().ok_or(TransferError::NoCandidate)?.1,
         };
 
-        let deadline = self.now + self.settings.election_timeout_min;
-        if let Some(leader) = self.role.leader_mut() {
+        let deadline = self.state.now + self.state.settings.election_timeout_min;
+        if let Some(leader) = self.state.role.leader_mut() {
             leader.transfer =
                 Some(Transfer { to, deadline, closing: false, requested: false, resigns });
         }
-        self.outbox.notify(Notice::Transferring(to));
+        self.state.outbox.notify(Notice::Transferring(to));
         self.continue_transfer();
         Ok(to)
     }
 
+    /// Performs the next step of a transfer, if it is due.
+    pub(super) fn continue_transfer(&mut self) {
+        let Role::Leader(leader) = &mut self.state.role else { return };
+        let (ballot, newest) = (leader.ballot, leader.newest_slot());
+        let Some(to) = leader.transfer.map(|transfer| transfer.to) else { return };
+        let matched = leader.matched(to);
+        let Some(transfer) = &mut leader.transfer else { return };
+        if self.state.now >= transfer.deadline {
+            self.abort_transfer();
+            return;
+        }
+        if transfer.requested {
+            return;
+        }
+
+        transfer.closing |= newest.0 <= matched.0 + CLOSE_SLOTS;
+        if !transfer.closing || matched < newest {
+            return;
+        }
+        transfer.requested = true;
+        // This ballot has no lease from now on, even if the transfer fails: the successor announces
+        // to all acceptors that it was given up.
+        self.reads.lease.release_lease(self.state);
+        self.state.peers.mark_rows_due();
+        self.state.outbox.send(to, Message::Lead { ballot, newest });
+    }
+
+    /// The successor did not take over in time.
+    fn abort_transfer(&mut self) {
+        let Some(transfer) = self.state.role.leader_mut().and_then(|leader| leader.transfer.take())
+        else {
+            return;
+        };
+        let pause = Nanos(10 * self.state.settings.election_timeout_max.0);
+        self.timers.stall_monitor.retry_at = self.state.now + pause;
+        self.state.outbox.notify(Notice::TransferFailed(transfer.to));
+        if transfer.resigns {
+            self.transitions().step_down("leadership transfer timed out, and it may not lead");
+        }
+    }
+
+    /// See [`Paxos::set_leader_eligible`](super::Paxos::set_leader_eligible).
+    pub(super) fn set_leader_eligible(&mut self, may_lead: bool) {
+        if self.state.eligibility.may_lead != may_lead {
+            self.timers.leave_quiescence(self.state);
+            self.state.eligibility.may_lead = may_lead;
+            self.state.peers.mark_rows_due();
+        }
+        if may_lead {
+            return;
+        }
+
+        match self.begin_transfer(None, true) {
+            Ok(_) => {}
+            Err(TransferError::InProgress(_)) => {
+                if let Some(transfer) =
+                    self.state.role.leader_mut().and_then(|leader| leader.transfer.as_mut())
+                {
+                    transfer.resigns = true;
+                }
+            }
+            Err(_) if self.state.is_leader() => self.transitions().step_down("it may not lead"),
+            Err(_) => {}
+        }
+    }
+
+    /// With each heartbeat: a leader that makes no progress, or is not the preferred one, transfers
+    /// leadership.
+    pub(super) fn check_progress(&mut self) {
+        let Some(leader) = self.state.role.leader() else { return };
+        let now = self.state.now;
+        let leads_for = now.since(leader.since);
+
+        // A leader can stall at its disk, at its quorum, or in its state machine.
+        let monitor = &mut self.timers.stall_monitor;
+        let durable = self.state.acceptor.durable_through();
+        let disk = monitor.durable.stalled_for(durable, self.state.acceptor.emitted(), now);
+        let commit = monitor.commit.stalled_for(self.state.commit_slot, leader.newest_slot(), now);
+        let execution =
+            monitor.applied.stalled_for(self.state.applied_slot, self.state.commit_slot, now);
+        let mut stalled = disk.max(commit);
+
+        // After a restart all replicas restore their states, and another leader would be no better.
+        let ahead = self.state.successor_ahead();
+        let execution_max =
+            if self.timers.stall_monitor.executing { EXECUTION_MAX } else { Nanos(0) };
+        if ahead.is_some() && execution >= execution_max {
+            stalled = stalled.max(execution);
+        }
+
+        // An isolated leader has no successor to choose.
+        let recent = Nanos(4 * self.state.settings.heartbeat_interval.0);
+        if now < self.timers.stall_monitor.retry_at || !self.state.is_quorum_alive(recent) {
+            return;
+        }
+        let timeout = self.state.settings.election_timeout_max;
+        if stalled >= timeout && leads_for >= timeout {
+            // Without a successor a slow leader is better than none.
+            let _ = self.begin_transfer(ahead, false);
+            return;
+        }
+        if leads_for >= Nanos(10 * timeout.0)
+            && let Some((priority, node)) = self.state.best_successor()
+            && priority > self.state.settings.priority
+            && self.state.is_close(node)
+        {
+            let _ = self.begin_transfer(Some(node), false);
+        }
+    }
+
+    /// A leader that removed itself leads until the change is finalized, and then transfers
+    /// leadership (rule C8).
+    pub(super) fn step_down_if_removed(&mut self) {
+        let Member { node, incarnation } = self.state.me();
+        if self.state.configurations.is_final(self.state.commit_slot)
+            && !self.state.configurations.latest().votes(node, incarnation)
+            && self.state.role.leader().is_some_and(|leader| leader.transfer.is_none())
+            && self.begin_transfer(None, true).is_err()
+        {
+            self.transitions().step_down("it is no longer a voter");
+        }
+    }
+}
+
+impl State {
     /// Whether `node` votes, is in contact, may lead, and could serve soon.
     fn could_lead(&self, node: NodeId) -> bool {
         let elector = self.configurations.latest().electors().find(|member| member.node == node);
@@ -150,143 +270,11 @@ impl Paxos {
             || self.best_successor().is_some_and(|(priority, _)| priority > self.settings.priority)
     }
 
-    /// Performs the next step of a transfer, if it is due.
-    pub(super) fn continue_transfer(&mut self) {
-        let Role::Leader(leader) = &mut self.role else { return };
-        let (ballot, newest) = (leader.ballot, leader.newest_slot());
-        let Some(to) = leader.transfer.map(|transfer| transfer.to) else { return };
-        let matched = leader.matched(to);
-        let Some(transfer) = &mut leader.transfer else { return };
-        if self.now >= transfer.deadline {
-            self.abort_transfer();
-            return;
-        }
-        if transfer.requested {
-            return;
-        }
-
-        transfer.closing |= newest.0 <= matched.0 + CLOSE_SLOTS;
-        if !transfer.closing || matched < newest {
-            return;
-        }
-        transfer.requested = true;
-        // This ballot has no lease from now on, even if the transfer fails: the successor announces
-        // to all acceptors that it was given up.
-        self.release_lease();
-        self.peers.mark_rows_due();
-        self.outbox.send(to, Message::Lead { ballot, newest });
-    }
-
-    /// The successor did not take over in time.
-    fn abort_transfer(&mut self) {
-        let Some(transfer) = self.role.leader_mut().and_then(|leader| leader.transfer.take())
-        else {
-            return;
-        };
-        let pause = Nanos(10 * self.settings.election_timeout_max.0);
-        self.stall_monitor.retry_at = self.now + pause;
-        self.outbox.notify(Notice::TransferFailed(transfer.to));
-        if transfer.resigns {
-            self.step_down("leadership transfer timed out, and it may not lead");
-        }
-    }
-
-    /// The leader of `ballot` asks this replica to take over.
-    pub(super) fn on_lead(&mut self, from: NodeId, ballot: Ballot, newest: Slot) {
-        let is_follower = self.leader.ballot == Some(ballot)
-            && ballot.node == from
-            && ballot == self.acceptor.promised()
-            && self.acceptor.accepted_slot() <= newest
-            && matches!(self.role, Role::Follower);
-        let next = self.next_ballot();
-        if is_follower
-            && self.may_campaign()
-            && self.is_quorum_connected()
-            && !self.lease.binds(self.now, next, ballot)
-        {
-            self.restart_election_timer();
-            self.begin_phase_one(next, ballot);
-        }
-    }
-
-    /// Sets whether this replica may lead. If not, it transfers leadership and does not campaign.
-    /// It votes as before.
-    pub fn set_leader_eligible(&mut self, may_lead: bool) {
-        if self.eligibility.may_lead != may_lead {
-            self.leave_quiescence();
-            self.eligibility.may_lead = may_lead;
-            self.peers.mark_rows_due();
-        }
-        if may_lead {
-            return;
-        }
-
-        match self.begin_transfer(None, true) {
-            Ok(_) => {}
-            Err(TransferError::InProgress(_)) => {
-                if let Some(transfer) =
-                    self.role.leader_mut().and_then(|leader| leader.transfer.as_mut())
-                {
-                    transfer.resigns = true;
-                }
-            }
-            Err(_) if self.is_leader() => self.step_down("it may not lead"),
-            Err(_) => {}
-        }
-    }
-
-    /// Sets whether the state machine is executing a value. It may take long on all replicas alike,
-    /// so that another leader would be no better.
-    pub fn set_executing(&mut self, executing: bool) {
-        self.stall_monitor.executing = executing;
-    }
-
     /// The possible successor that has applied most, if that is more than this replica has.
     fn successor_ahead(&self) -> Option<NodeId> {
         let ahead = self.peers.iter().filter(|peer| peer.row.applied_slot > self.applied_slot);
         let ahead = ahead.filter(|peer| self.could_lead(peer.node));
         ahead.max_by_key(|peer| peer.row.applied_slot).map(|peer| peer.node)
-    }
-
-    /// With each heartbeat: a leader that makes no progress, or is not the preferred one, transfers
-    /// leadership.
-    pub(super) fn check_progress(&mut self) {
-        let Some(leader) = self.role.leader() else { return };
-        let (newest, leads_for) = (leader.newest_slot(), self.now.since(leader.since));
-        let durable = self.acceptor.durable_through();
-        let (commit_slot, applied_slot, now) = (self.commit_slot, self.applied_slot, self.now);
-        let monitor = &mut self.stall_monitor;
-        let mut stalled =
-            stalled_for(&mut monitor.commit, commit_slot, commit_slot < newest, now).max(
-                stalled_for(&mut monitor.durable, durable, durable < self.acceptor.emitted(), now),
-            );
-        let execution =
-            stalled_for(&mut monitor.applied, applied_slot, applied_slot < commit_slot, now);
-        // After a restart all replicas restore their states, and another leader would be no better.
-        let ahead = self.successor_ahead();
-        let execution_max = if self.stall_monitor.executing { EXECUTION_MAX } else { Nanos(0) };
-        if ahead.is_some() && execution >= execution_max {
-            stalled = stalled.max(execution);
-        }
-
-        // An isolated leader has no successor to choose.
-        let recent = Nanos(4 * self.settings.heartbeat_interval.0);
-        if now < self.stall_monitor.retry_at || !self.is_quorum_alive(recent) {
-            return;
-        }
-        let timeout = self.settings.election_timeout_max;
-        if stalled >= timeout && leads_for >= timeout {
-            // Without a successor a slow leader is better than none.
-            let _ = self.begin_transfer(ahead, false);
-            return;
-        }
-        if leads_for >= Nanos(10 * timeout.0)
-            && let Some((priority, node)) = self.best_successor()
-            && priority > self.settings.priority
-            && self.is_close(node)
-        {
-            let _ = self.begin_transfer(Some(node), false);
-        }
     }
 
     /// Whether `node` has almost caught up with this leader.

@@ -3,7 +3,7 @@
 //! Only the rules in this file (R7 to R12) depend on clocks. They assume that the *rate* of a clock
 //! is accurate within [`Settings::clock_drift_ppm`]. Times of different clocks are never compared.
 
-use super::Paxos;
+use super::state::State;
 use crate::role::Role;
 use crate::trace::trace;
 use crate::{Ballot, Nanos, NodeId, Row, Settings, ensures};
@@ -23,6 +23,8 @@ pub(super) struct Lease {
     grant: Option<Grant>,
     /// Acceptor: end of the leases that it may have granted before a restart.
     restart_until: Nanos,
+    /// Leader: the newest ping, of this or an earlier leadership.
+    pub(super) newest_ping: u64,
     /// Leader: the newest pings, each with the time at which it was sent.
     sent: VecDeque<(u64, Nanos)>,
     /// Leader: end of the lease that it holds.
@@ -190,54 +192,60 @@ impl HeartbeatRate {
     }
 }
 
-impl Paxos {
+impl Lease {
     /// Answers a ping of the followed leader that requests a lease. Returns the granted length in
     /// microseconds: the requested one, or 0 if it exceeds the wait of this replica after a
     /// restart.
-    pub(super) fn grant_lease(&mut self, ballot: Ballot, requested_micros: u32) -> u32 {
+    pub(super) fn grant_lease(
+        &mut self,
+        state: &State,
+        ballot: Ballot,
+        requested_micros: u32,
+    ) -> u32 {
         let length = Nanos(u64::from(requested_micros) * 1_000);
         // Only a promise on the disk makes a restarted replica wait (rule R10).
-        let is_remembered = self.is_promise_durable();
-        if requested_micros == 0 || length > self.settings.lease || !self.votes() || !is_remembered
+        let is_remembered = state.is_promise_durable();
+        if requested_micros == 0
+            || length > state.settings.lease
+            || !state.votes()
+            || !is_remembered
         {
             return 0;
         }
-        self.lease.grant(self.now, ballot, length);
+        self.grant(state.now, ballot, length);
         requested_micros
     }
 
     /// The lease that this replica, as leader, requests with its pings, in microseconds.
-    pub(super) fn requested_lease(&self) -> u32 {
-        let is_available = self
-            .role
-            .leader()
-            .is_some_and(|leader| self.lease.is_available(self.now, leader.ballot));
+    pub(super) fn requested_lease(&self, state: &State) -> u32 {
+        let is_available =
+            state.role.leader().is_some_and(|leader| self.is_available(state.now, leader.ballot));
         if is_available {
-            u32::try_from(self.settings.lease.0 / 1_000).unwrap_or(u32::MAX)
+            u32::try_from(state.settings.lease.0 / 1_000).unwrap_or(u32::MAX)
         } else {
             0
         }
     }
 
     /// Creates the ping of the next rows.
-    pub(super) fn next_ping(&mut self) -> u64 {
-        let Role::Leader(leader) = &mut self.role else { return 0 };
+    pub(super) fn next_ping(&mut self, state: &mut State) -> u64 {
+        let Role::Leader(leader) = &mut state.role else { return 0 };
         leader.ping += 1;
-        self.reads.newest_ping = leader.ping;
-        self.lease.record_ping(leader.ping, self.now);
+        self.newest_ping = leader.ping;
+        self.record_ping(leader.ping, state.now);
         leader.ping
     }
 
     /// A row of `from` answers a ping. The lease starts when the ping was sent, which is before the
     /// follower received it.
-    pub(super) fn on_lease_granted(&mut self, from: NodeId, row: &Row) {
-        let requested = self.requested_lease();
+    pub(super) fn on_lease_granted(&mut self, state: &mut State, from: NodeId, row: &Row) {
+        let requested = self.requested_lease(state);
         if requested == 0 || row.lease_granted < requested {
             return;
         }
-        let sent = self.lease.sent.iter().rev().find(|(ping, _)| *ping == row.pong);
+        let sent = self.sent.iter().rev().find(|(ping, _)| *ping == row.pong);
         let Some(&(_, sent_at)) = sent else { return };
-        let Some(progress) = self.role.leader_mut().and_then(|leader| leader.progress_mut(from))
+        let Some(progress) = state.role.leader_mut().and_then(|leader| leader.progress_mut(from))
         else {
             return;
         };
@@ -245,36 +253,36 @@ impl Paxos {
             return;
         }
         progress.leased_at = Some(sent_at);
-        self.renew_lease();
+        self.renew_lease(state);
     }
 
     /// Extends the lease from the latest time since which a quorum has granted it.
-    fn renew_lease(&mut self) {
-        let Role::Leader(leader) = &self.role else { return };
-        let open = self.commit_slot.next();
+    fn renew_lease(&mut self, state: &State) {
+        let Role::Leader(leader) = &state.role else { return };
+        let open = state.commit_slot.next();
         let is_granted_since = |since: Nanos| {
-            self.configurations.is_commit_quorum_from(open, |member| {
+            state.configurations.is_commit_quorum_from(open, |member| {
                 let granted = leader.progress_of(member).and_then(|progress| progress.leased_at);
-                self.is_me(member) || granted >= Some(since)
+                state.is_me(member) || granted >= Some(since)
             })
         };
 
         let times = leader.progress.iter().filter_map(|progress| progress.leased_at);
         let newest = times.filter(|since| is_granted_since(*since)).max();
         if let Some(since) = newest {
-            self.lease.extend(since + self.lease_length());
+            self.extend(since + self.lease_length(state));
         }
     }
 
     /// Another configuration decides from now on. Grants of the previous members do not bind its
     /// members (rule C10).
-    pub(super) fn restart_lease(&mut self) {
-        self.lease.until = Nanos(0);
-        self.renew_lease();
+    pub(super) fn restart_lease(&mut self, state: &State) {
+        self.until = Nanos(0);
+        self.renew_lease(state);
         ensures!(
             checked,
             C10,
-            self.lease.until <= self.now + self.settings.lease,
+            self.until <= state.now + state.settings.lease,
             "a lease is counted from the grants of the current members"
         );
     }
@@ -282,67 +290,67 @@ impl Paxos {
     /// The length of a lease by the leader's clock. It ends before the grants of the followers,
     /// even if their clocks are as fast and the leader's clock is as slow as the assumed drift
     /// allows.
-    fn lease_length(&self) -> Nanos {
-        let lease = self.settings.lease.0;
-        let drift = u64::from(self.settings.clock_drift_ppm.min(999_999));
+    fn lease_length(&self, state: &State) -> Nanos {
+        let lease = state.settings.lease.0;
+        let drift = u64::from(state.settings.clock_drift_ppm.min(999_999));
         let micros = (lease / 1_000).min(u64::from(u32::MAX));
         let slowest = micros * (1_000_000 - drift) / (1_000_000 + drift) * 1_000;
         Nanos(slowest - slowest / 100)
     }
 
-    /// Whether this replica leads and holds a lease as of the last clock reading. No other replica
-    /// has then proposed a chosen value, and reads that arrived before that reading may be answered
-    /// (rule R9).
-    #[must_use]
-    pub fn holds_lease(&self) -> bool {
-        self.lease_until().is_some_and(|until| self.now < until)
+    /// See [`Paxos::holds_lease`](super::Paxos::holds_lease).
+    pub(super) fn holds_lease(&self, state: &State) -> bool {
+        self.lease_until(state).is_some_and(|until| state.now < until)
     }
 
-    /// The end of the lease that this replica holds. No other replica proposes a value that is
-    /// chosen before it, unless a later effect of this core shortens the lease (rule R14). None if
-    /// this replica does not lead, or has not yet committed everything that was chosen before.
-    #[must_use]
-    pub fn lease_until(&self) -> Option<Nanos> {
-        let leader = self.role.leader().filter(|_| self.requested_lease() > 0)?;
+    /// See [`Paxos::lease_until`](super::Paxos::lease_until).
+    pub(super) fn lease_until(&self, state: &State) -> Option<Nanos> {
+        if self.requested_lease(state) == 0 {
+            return None;
+        }
+        let leader = state.role.leader()?;
         let in_force =
-            leader.ballot == self.acceptor.promised() && self.commit_slot >= leader.barrier;
+            leader.ballot == state.acceptor.promised() && state.commit_slot >= leader.barrier;
         let alone = leader.progress.is_empty();
-        in_force.then_some(if alone { Nanos::MAX } else { self.lease.until })
+        in_force.then_some(if alone { Nanos::MAX } else { self.until })
     }
 
     /// A leader requests its lease again with each heartbeat.
-    pub(super) fn request_lease(&mut self) {
-        if self.requested_lease() > 0 {
-            self.next_ping();
+    pub(super) fn request_lease(&mut self, state: &mut State) {
+        if self.requested_lease(state) > 0 {
+            self.next_ping(state);
         }
     }
 
     /// The leader gives up its lease, and requests none under this ballot.
-    pub(super) fn release_lease(&mut self) {
-        if let Some(leader) = self.role.leader() {
-            trace!(self.settings.trace, "give_up_lease {}", leader.ballot);
-            self.lease.released = leader.ballot;
+    pub(super) fn release_lease(&mut self, state: &State) {
+        if let Some(leader) = state.role.leader() {
+            trace!(state.settings.trace, "give_up_lease {}", leader.ballot);
+            self.released = leader.ballot;
         }
-        self.lease.reset();
+        self.reset();
     }
 
-    /// A clock is unreliable: suspends leases for a while. The caller reports it when the monotonic
-    /// clock and another clock disagree.
-    pub fn on_clock_anomaly(&mut self) {
-        self.lease.suspend(self.now);
+    /// See [`Paxos::on_clock_anomaly`](super::Paxos::on_clock_anomaly).
+    pub(super) fn on_clock_anomaly(&mut self, state: &State) {
+        self.suspend(state.now);
     }
 
-    /// Whether leases are enabled, but suspended after a clock anomaly.
-    #[must_use]
-    pub fn is_lease_suspended(&self) -> bool {
-        self.settings.lease > Nanos(0) && self.now < self.lease.suspended_until
+    /// See [`Paxos::is_lease_suspended`](super::Paxos::is_lease_suspended).
+    pub(super) fn is_lease_suspended(&self, state: &State) -> bool {
+        state.settings.lease > Nanos(0) && state.now < self.suspended_until
     }
 
     /// Compares the heartbeats of `from` with the local clock.
-    pub(super) fn check_heartbeat_rate(&mut self, from: NodeId, heartbeats: u64) {
-        let Some(peer) = self.peers.get_mut(from) else { return };
-        if peer.heartbeat_rate.is_too_high(self.now, heartbeats, &self.settings) {
-            self.on_clock_anomaly();
+    pub(super) fn check_heartbeat_rate(
+        &mut self,
+        state: &mut State,
+        from: NodeId,
+        heartbeats: u64,
+    ) {
+        let Some(peer) = state.peers.get_mut(from) else { return };
+        if peer.heartbeat_rate.is_too_high(state.now, heartbeats, &state.settings) {
+            self.on_clock_anomaly(state);
         }
     }
 }

@@ -2,10 +2,12 @@
 //!
 //! Rules C1 to C11. `reconfiguration.rs` proposes changes.
 
-use super::{Notice, Paxos};
+use super::Notice;
+use super::parts::Members;
+use super::state::State;
 use crate::role::{Adopting, Progress, Role};
 use crate::{
-    Address, Configuration, Configurations, Member, Nanos, NodeId, Slot, Value, ValueKind, ensures,
+    Address, Configuration, Configurations, Nanos, NodeId, Slot, Value, ValueKind, ensures,
 };
 use alloc::vec::Vec;
 
@@ -23,7 +25,7 @@ pub(super) struct Membership {
     pub(super) met_leader: bool,
     /// Configurations below this slot may be missing: neither a readable checkpoint nor the log
     /// covers them.
-    history_lost_below: Option<Slot>,
+    pub(super) history_lost_below: Option<Slot>,
 }
 
 impl Membership {
@@ -44,48 +46,55 @@ impl Membership {
     }
 }
 
-impl Paxos {
-    /// The configurations between the newest readable checkpoint and slot `first` may be lost. This
-    /// replica does not campaign until a snapshot of a peer restores them (rule C11), since it
-    /// would count the promises of former members. It promises and votes as before: the candidate
-    /// counts.
-    pub fn on_membership_history_lost(&mut self, first: Slot) {
-        self.membership.history_lost_below = Some(first);
-    }
-
+impl Members<'_> {
     /// A checkpoint of `slot`, which is known chosen, contains the configurations in force there.
     /// They restore the history unless configurations above `slot` may be missing, too.
     pub(super) fn restore_history(&mut self, slot: Slot, configurations: &Configurations) {
-        if self.membership.history_lost_below.is_none_or(|first| slot.next() < first) {
+        if self.state.membership.history_lost_below.is_none_or(|first| slot.next() < first) {
             return;
         }
-        self.membership.history_lost_below = None;
-        let known = core::mem::replace(&mut self.configurations, configurations.clone());
+        self.state.membership.history_lost_below = None;
+        let known = core::mem::replace(&mut self.state.configurations, configurations.clone());
         for (at, configuration) in known.iter().filter(|(at, _)| *at > slot) {
-            self.configurations.note(at, Some(configuration.clone()));
+            self.state.configurations.note(at, Some(configuration.clone()));
         }
-        self.peers.version += 1;
-        self.refresh_peers();
+        self.state.peers.version += 1;
+        self.state.refresh_peers();
         self.on_commit_moved();
     }
 
     /// A checkpoint above the commit slot replaces all configurations up to `slot`. Accepted slots
     /// above it may contain more (rule C1).
     pub(super) fn adopt_configurations(&mut self, slot: Slot, configurations: Configurations) {
-        self.membership.history_lost_below = None;
-        self.configurations = configurations;
-        self.peers.version += 1;
-        if self.configurations.latest().protocol > self.settings.protocol {
-            self.on_unsupported_configuration(slot);
+        self.state.membership.history_lost_below = None;
+        self.state.configurations = configurations;
+        self.state.peers.version += 1;
+        if self.state.configurations.latest().protocol > self.state.settings.protocol {
+            self.state.on_unsupported_configuration(slot);
         }
-        let accepted = self.acceptor.window.entries(slot.next(), Slot(u64::MAX), usize::MAX);
+        let accepted = self.state.acceptor.window.entries(slot.next(), Slot(u64::MAX), usize::MAX);
         for entry in accepted.iter().filter(|entry| entry.value.kind == ValueKind::Configuration) {
-            self.note_value(entry.slot, &entry.value);
+            self.state.note_value(entry.slot, &entry.value);
         }
-        self.refresh_peers();
+        self.state.refresh_peers();
         self.on_commit_moved();
     }
 
+    /// The commit slot moved: the configurations up to it are certain.
+    pub(super) fn on_commit_moved(&mut self) {
+        let current = self.state.configurations.at(self.state.commit_slot.next());
+        let (id, finalized) = (current.id, current.finalized);
+        if self.state.membership.announced != (id, finalized) {
+            self.state.membership.announced = (id, finalized);
+            self.state.outbox.notify(Notice::Configured { id, finalized });
+            self.state.refresh_peers();
+            self.reads.lease.restart_lease(self.state);
+            self.state.peers.mark_rows_due();
+        }
+    }
+}
+
+impl State {
     /// `slot` now holds `value`. A configuration is in force from the next slot on (rule C1).
     pub(super) fn note_value(&mut self, slot: Slot, value: &Value) {
         let is_configuration = value.kind == ValueKind::Configuration;
@@ -120,19 +129,6 @@ impl Paxos {
         self.eligibility.repair = None;
         self.outbox.notify(Notice::UnsupportedConfiguration(slot));
         self.peers.mark_rows_due();
-    }
-
-    /// The commit slot moved: the configurations up to it are certain.
-    pub(super) fn on_commit_moved(&mut self) {
-        let current = self.configurations.at(self.commit_slot.next());
-        let (id, finalized) = (current.id, current.finalized);
-        if self.membership.announced != (id, finalized) {
-            self.membership.announced = (id, finalized);
-            self.outbox.notify(Notice::Configured { id, finalized });
-            self.refresh_peers();
-            self.restart_lease();
-            self.peers.mark_rows_due();
-        }
     }
 
     /// Makes every member of a relevant configuration a peer. Removed members remain peers until
@@ -186,14 +182,7 @@ impl Paxos {
         }
     }
 
-    /// Drops removed peers that know of their removal or whose grace period is over.
-    pub(super) fn drop_removed_peers(&mut self) {
-        while let Some(node) = self.removed_peer() {
-            self.drop_peer(node);
-        }
-    }
-
-    fn removed_peer(&self) -> Option<NodeId> {
+    pub(super) fn removed_peer(&self) -> Option<NodeId> {
         self.peers.iter().find(|peer| self.is_removal_complete(peer)).map(|peer| peer.node)
     }
 
@@ -207,18 +196,6 @@ impl Paxos {
         let knows_removal = self.configurations.is_final(self.commit_slot)
             && peer.row.commit_slot >= self.configurations.latest_slot();
         knows_removal || self.now >= deadline
-    }
-
-    fn drop_peer(&mut self, node: NodeId) {
-        self.peers.remove(node);
-        self.reads.forget_peer(node);
-        self.catch_up.give_up(node, self.now);
-        if let Role::Leader(leader) = &mut self.role {
-            leader.progress.retain(|progress| progress.node != node);
-        }
-        if self.leader.node() == Some(node) {
-            self.on_leader_lost();
-        }
     }
 
     /// The peers that this replica should connect to, in order of their IDs. They change with
@@ -256,18 +233,5 @@ impl Paxos {
     pub(super) fn is_obsolete_for(&self, commit_slot: Slot) -> bool {
         let known = self.configurations.as_of(self.commit_slot);
         self.is_removed() && commit_slot < known.latest_slot()
-    }
-
-    /// A leader that removed itself leads until the change is finalized, and then transfers
-    /// leadership (rule C8).
-    pub(super) fn step_down_if_removed(&mut self) {
-        let Member { node, incarnation } = self.me();
-        if self.configurations.is_final(self.commit_slot)
-            && !self.configurations.latest().votes(node, incarnation)
-            && self.role.leader().is_some_and(|leader| leader.transfer.is_none())
-            && self.begin_transfer(None, true).is_err()
-        {
-            self.step_down("it is no longer a voter");
-        }
     }
 }

@@ -1,7 +1,13 @@
 //! [`Paxos`]: the protocol state machine of one replica.
 //!
-//! This file contains the state, and the events that concern several parts. Each other file owns
-//! one part of the protocol.
+//! `Paxos` only coordinates. This file has the events that concern several parts, in the order in
+//! which the parts must see them; `interface.rs` passes on all others. Below it are three layers:
+//!
+//! 1. [`State`]: what every part reads, such as the role, the commit slot and the peers.
+//! 2. Parts with data of their own, which take the state as an argument: `Reads` with its `Lease`,
+//!    `CatchUp` and `Timers`.
+//! 3. Parts that borrow several of these for one event, such as `Election` and `Replication`:
+//!    see `parts.rs`.
 
 mod adoption;
 mod catch_up;
@@ -9,10 +15,13 @@ mod checkpoint;
 mod election;
 mod eligibility;
 mod follower;
+mod interface;
 mod leadership_transfer;
+mod learner;
 mod lease;
 mod membership;
 mod outbox;
+mod parts;
 mod passive_votes;
 mod peers;
 mod quiescence;
@@ -21,21 +30,20 @@ mod reconfiguration;
 mod repair;
 mod replication;
 mod row;
+mod state;
 mod state_digest;
 mod status;
+mod timers;
+mod transitions;
 mod witness;
 
-use crate::acceptor::{Acceptor, Persist, PersistNumber};
+use crate::acceptor::{Persist, PersistNumber};
 use crate::buggify::Point;
-use crate::fence::Fence;
+use crate::fence::{Fence, HeldEvent};
 use crate::role::{ReceivedPromise, Role};
-use crate::trace::{Word, trace};
-use crate::window::Window;
 use crate::{
-    Ballot, Configurations, Entry, Member, Message, Nanos, NodeId, Settings, Slot, Value,
-    ValueKind, invariant, requires,
+    Ballot, Member, Message, Nanos, NodeId, Row, RowFlags, Settings, Slot, invariant, requires,
 };
-use alloc::vec::Vec;
 
 pub use election::LATE_SLOTS;
 pub use follower::Gap;
@@ -46,40 +54,16 @@ pub use reconfiguration::{Change, ReconfigurationError};
 pub use repair::Repair;
 pub use replication::{Lag, Shipment};
 
+pub use state::{Restored, State};
+
 use catch_up::CatchUp;
-use election::{ElectionTimer, KnownLeader};
-use eligibility::Eligibility;
+use election::ElectionTimer;
 use leadership_transfer::StallMonitor;
-use lease::Lease;
-use membership::Membership;
-use outbox::Outbox;
-use peers::{Peer, Peers};
+use peers::Peer;
 use quiescence::Quiescence;
 use read_index::Reads;
 use row::OwnRow;
-
-/// Size of the window above which values that all peers have committed leave it. Their memory is
-/// then reused while it is still in the processor's cache.
-const SETTLED_BYTES_MAX: usize = 1 << 20;
-
-/// The state of a replica as its log restores it.
-#[derive(Clone, Debug)]
-pub struct Restored {
-    /// The highest promised ballot.
-    pub promised: Ballot,
-    /// The highest slot known to be chosen.
-    pub commit_slot: Slot,
-    /// The first slot that the log can deliver.
-    pub log_first: Slot,
-    /// Accepted entries in slot order, from `commit_slot + 1` up to the first gap. No vote ever
-    /// covered entries behind a gap.
-    pub accepted: Vec<Entry>,
-    /// The configurations in force at `commit_slot`. The core finds later ones among `accepted`.
-    pub configurations: Configurations,
-    /// Whether every promise and vote of this storage incarnation is known. If not, this replica
-    /// does not vote (rule A8). A new disk has another incarnation.
-    pub state_intact: bool,
-}
+use timers::Timers;
 
 /// An event for the operator or the application.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -126,113 +110,136 @@ pub enum Notice {
 ///   them with [`Paxos::on_persisted`] only then. Messages that depend on a persist are held back
 ///   until it is reported. All polled effects may be sent at once. A log record carries
 ///   [`Paxos::log_commit_slot`], and no higher commit slot.
+///
+/// Queries that change nothing, such as [`State::commit_slot`], are those of [`State`].
 #[derive(Clone, Debug)]
 pub struct Paxos {
-    settings: Settings,
-    configurations: Configurations,
-    membership: Membership,
-    eligibility: Eligibility,
-    acceptor: Acceptor,
-    /// The highest slot up to which every slot is known chosen.
-    commit_slot: Slot,
-    /// The last slot that the state machine has applied.
-    applied_slot: Slot,
-    role: Role,
-    leader: KnownLeader,
-    peers: Peers,
-    /// The last clock reading.
-    now: Nanos,
-    own_row: OwnRow,
-    election: ElectionTimer,
-    catch_up: CatchUp,
+    state: State,
+    timers: Timers,
     reads: Reads,
-    lease: Lease,
-    stall_monitor: StallMonitor,
-    quiescence: Quiescence,
+    catch_up: CatchUp,
     fence: Fence,
-    outbox: Outbox,
+}
+
+/// For reading only: every change is an event of [`Paxos`].
+impl core::ops::Deref for Paxos {
+    type Target = State;
+
+    fn deref(&self) -> &State {
+        &self.state
+    }
 }
 
 impl Paxos {
     /// A follower with the state that a log restored.
     #[must_use]
-    pub fn new(mut settings: Settings, restored: Restored, now: Nanos) -> Self {
-        let member = Member { node: settings.node, incarnation: settings.incarnation };
-        settings.trace = settings.trace.of(member);
-        trace!(
-            settings.trace,
-            "start {} {} {} {} {} {} {} {}",
-            restored.promised,
-            restored.commit_slot,
-            restored.log_first,
-            restored.state_intact,
-            settings.witness,
-            now.0,
-            settings.lease.0,
-            Word(restored.configurations.at(restored.commit_slot.next()))
-        );
-
-        let Restored { promised, log_first, accepted, configurations, state_intact, .. } = restored;
-        let entries = accepted.iter().map(|entry| (entry.slot, &entry.value));
-        let commit_slot =
-            restored.commit_slot.max(reconfiguration::chosen_by_finalization(entries.clone()));
-        if commit_slot > restored.commit_slot {
-            trace!(settings.trace, "finalized {commit_slot}");
-        }
-        let found: Vec<(Slot, Value)> = entries
-            .filter(|(_, value)| value.kind == ValueKind::Configuration)
-            .map(|(slot, value)| (slot, value.clone()))
-            .collect();
-        let membership = Membership::new(configurations.at(restored.commit_slot.next()));
-        let mut window = Window::starting_at(restored.commit_slot.next());
-        for entry in accepted {
-            window.put(entry.slot, entry.ballot, entry.value);
-        }
-
+    pub fn new(settings: Settings, restored: Restored, now: Nanos) -> Self {
+        let Restored { promised, log_first, .. } = restored;
         let mut paxos = Self {
-            configurations,
-            membership,
-            eligibility: Eligibility {
-                state_intact,
-                repair: None,
-                log_failed: false,
-                may_lead: true,
+            timers: Timers {
+                election: ElectionTimer::new(settings.seed, promised.round),
+                own_row: OwnRow {
+                    heartbeat: 0,
+                    next_heartbeat: now,
+                    commit_notice_at: now,
+                    app_tag: 0,
+                },
+                stall_monitor: StallMonitor::default(),
+                quiescence: Quiescence::default(),
             },
-            acceptor: Acceptor::restore(promised, commit_slot, window, settings.trace.clone()),
-            commit_slot,
-            applied_slot: Slot::ZERO,
-            role: Role::Follower,
-            leader: KnownLeader::none(now),
-            peers: Peers::default(),
-            now,
-            own_row: OwnRow {
-                heartbeat: 0,
-                next_heartbeat: now,
-                commit_notice_at: now,
-                app_tag: 0,
-            },
-            election: ElectionTimer::new(settings.seed, promised.round),
-            catch_up: CatchUp::new(log_first),
             reads: Reads::new(settings.seed),
-            lease: Lease::default(),
-            stall_monitor: StallMonitor::default(),
-            quiescence: Quiescence::default(),
+            catch_up: CatchUp::new(log_first),
             fence: Fence::default(),
-            outbox: Outbox::default(),
-            settings,
+            state: State::new(settings, restored, now),
         };
         // A replica that never promised anything has granted no lease either (rule R10).
-        let is_fresh = paxos.acceptor.promised() == Ballot::ZERO;
+        let is_fresh = promised == Ballot::ZERO;
         if !is_fresh {
-            paxos.lease.restore(now + paxos.settings.lease);
+            paxos.reads.lease.restore(now + paxos.state.settings.lease);
         }
-        for (slot, value) in found {
-            paxos.note_value(slot, &value);
-        }
-        paxos.refresh_peers();
-        paxos.on_commit_moved();
-        paxos.restart_election_timer();
+        paxos.members().on_commit_moved();
+        paxos.timers.restart_election_timer(&paxos.state);
         paxos
+    }
+
+    /// A peer's row arrived: its vote, heartbeat, commit slot and read-index ping.
+    pub fn on_row(&mut self, now: Nanos, from: NodeId, row: Row) {
+        self.advance_clock(now);
+        let Some(peer) = self.state.peers.get_mut(from) else { return };
+        let before = core::mem::replace(&mut peer.row, row);
+        peer.row_is_current = true;
+        peer.note_vote();
+        peer.last_contact = Some(self.state.now);
+
+        self.timers.election.observe_round(row.promised.round);
+        self.election().revoke_pre_vote(from, row.promised);
+        self.catch_up.raise_target(self.state.now, self.state.commit_slot, row.commit_slot);
+        self.reads.lease.check_heartbeat_rate(&mut self.state, from, row.heartbeat);
+
+        if row.flags.has(RowFlags::LEADING) {
+            self.follower().on_leader_row(from, row);
+        } else if before.flags.has(RowFlags::LEADING) && self.state.leader.node() == Some(from) {
+            // The leader stepped down: no need to wait for an election timeout.
+            self.transitions().on_leader_lost();
+            self.timers
+                .election
+                .expire_within(self.state.now, self.state.settings.election_timeout_min);
+        }
+        if let Role::Leader(_) = self.state.role {
+            self.replication().on_follower_row(from, row);
+        }
+        self.idleness().update_quiescence(from, before, row);
+    }
+
+    /// Drops removed peers that know of their removal or whose grace period is over.
+    pub(super) fn drop_removed_peers(&mut self) {
+        while let Some(node) = self.state.removed_peer() {
+            self.drop_peer(node);
+        }
+    }
+
+    fn drop_peer(&mut self, node: NodeId) {
+        self.state.peers.remove(node);
+        self.reads.forget_peer(node);
+        self.catch_up.give_up(node, self.state.now);
+        if let Role::Leader(leader) = &mut self.state.role {
+            leader.progress.retain(|progress| progress.node != node);
+        }
+        if self.state.leader.node() == Some(node) {
+            self.transitions().on_leader_lost();
+        }
+    }
+
+    /// The ring of `peer` is fenced and was read to the end. Continues the event that waited.
+    ///
+    /// # Errors
+    /// As [`Paxos::on_accept`], with the peer whose channel must be reset.
+    pub fn on_fenced(&mut self, now: Nanos, peer: NodeId) -> Result<(), (NodeId, Gap)> {
+        self.advance_clock(now);
+        self.on_ring_closed(peer);
+
+        match self.fence.take_held() {
+            Some(HeldEvent::Accept { from, mut accept }) => {
+                self.follower().on_accept(from, &mut accept).map_err(|gap| (from, gap))?;
+            }
+            Some(HeldEvent::LeaderRow { from, row }) if self.state.peers.get(from).is_some() => {
+                self.follower().on_leader_row(from, row);
+            }
+            Some(HeldEvent::Prepare { from, ballot, first, released }) => {
+                self.election().on_prepare(from, ballot, first, released);
+            }
+            Some(HeldEvent::Learned { ballot }) => {
+                self.learner().promise_learned_ballot(ballot);
+            }
+            // The ring may have contained a record of a higher ballot.
+            Some(HeldEvent::Campaign { ballot, released })
+                if ballot > self.state.acceptor.promised() =>
+            {
+                self.election().begin_phase_one(ballot, released);
+            }
+            _ => {}
+        }
+        Ok(())
     }
 
     /// Handles everything that is due at `now`. Call it at the time of [`Paxos::poll_timeout`] or
@@ -242,37 +249,38 @@ impl Paxos {
         if self.is_quiescent() {
             return;
         }
-        if self.now >= self.own_row.next_heartbeat {
+        if self.state.now >= self.timers.own_row.next_heartbeat {
             self.on_heartbeat();
         }
-        self.send_commit_notices();
-        if self.settings.buggify.has(Point::ExtraRows) {
-            self.peers.mark_rows_due();
+        self.timers.send_commit_notices(&mut self.state);
+        if self.state.settings.buggify.has(Point::ExtraRows) {
+            self.state.peers.mark_rows_due();
         }
 
-        self.check_quorum();
+        self.transitions().check_quorum();
         self.drop_removed_peers();
-        self.continue_transfer();
-        if self.now >= self.election.deadline {
-            self.on_election_timer();
+        self.leadership_transfer().continue_transfer();
+        if self.state.now >= self.timers.election.deadline {
+            self.election().on_election_timer();
         }
-        self.on_catch_up_timer();
-        self.on_read_timer();
-        self.continue_repair();
-        if self.is_leader() {
-            self.start_reads();
+        self.catch_up.on_catch_up_timer(&mut self.state);
+        self.reads.on_read_timer(&mut self.state);
+        self.repairer().continue_repair();
+        if self.state.is_leader() {
+            self.reads.start_reads(&mut self.state);
         }
     }
 
     fn on_heartbeat(&mut self) {
-        self.own_row.heartbeat += 1;
-        self.own_row.next_heartbeat = self.now + self.settings.heartbeat_interval;
-        self.peers.mark_heartbeats_due();
-        self.request_lease();
-        self.check_progress();
-        self.watch_voters();
-        self.raise_protocol();
-        self.count_idle_heartbeat();
+        self.timers.own_row.heartbeat += 1;
+        self.timers.own_row.next_heartbeat =
+            self.state.now + self.state.settings.heartbeat_interval;
+        self.state.peers.mark_heartbeats_due();
+        self.reads.lease.request_lease(&mut self.state);
+        self.leadership_transfer().check_progress();
+        self.replication().watch_voters();
+        self.replication().raise_protocol();
+        self.idleness().count_idle_heartbeat();
     }
 
     /// Records the current time without handling timers. Call it before methods that take no time,
@@ -282,12 +290,12 @@ impl Paxos {
     }
 
     fn advance_clock(&mut self, now: Nanos) {
-        if now <= self.now {
+        if now <= self.state.now {
             return;
         }
-        self.now = now;
-        self.lease.on_time(now);
-        if self.is_leader() {
+        self.state.now = now;
+        self.reads.lease.on_time(now);
+        if self.state.is_leader() {
             self.reads.age();
         }
     }
@@ -295,92 +303,106 @@ impl Paxos {
     /// The latest time for the next call of [`Paxos::on_time`].
     #[must_use]
     pub fn poll_timeout(&self) -> Nanos {
-        if self.do_reads_need_clock() {
-            return self.now + Nanos(1);
+        if self.reads.do_reads_need_clock(&self.state) {
+            return self.state.now + Nanos(1);
         }
-        let timeout = self.own_row.next_heartbeat.min(self.election.deadline);
-        if self.peers.iter().any(Peer::awaits_commit_notice) {
-            return timeout.min(self.own_row.commit_notice_at);
+        let timeout = self.timers.own_row.next_heartbeat.min(self.timers.election.deadline);
+        if self.state.peers.iter().any(Peer::awaits_commit_notice) {
+            return timeout.min(self.timers.own_row.commit_notice_at);
         }
         timeout
     }
 
     /// The persists up to `number` are durable.
     pub fn on_persisted(&mut self, number: PersistNumber) {
-        if number <= self.acceptor.durable_through() {
+        if number <= self.state.acceptor.durable_through() {
             return;
         }
-        if self.acceptor.persisted(number) {
-            match &self.role {
-                Role::Leader(_) => self.advance_commit(),
-                _ => self.mark_row_due_to_leader(),
+        if self.state.acceptor.persisted(number) {
+            match &self.state.role {
+                Role::Leader(_) => self.replication().advance_commit(),
+                _ => self.state.mark_row_due_to_leader(),
             }
         }
         invariant!(
             checked,
             A5,
-            self.outbox.is_ordered(),
+            self.state.outbox.is_ordered(),
             "held messages are in the order of their persists"
         );
-        self.outbox.release(number);
-        self.on_own_promise_durable();
+        self.state.outbox.release(number);
+        self.election().on_own_promise_durable();
     }
 
     /// The log failed permanently. This replica stops voting and leading.
     pub fn on_log_failure(&mut self) {
-        if self.eligibility.log_failed {
+        if self.state.eligibility.log_failed {
             return;
         }
-        self.leave_quiescence();
-        self.eligibility.log_failed = true;
-        self.eligibility.state_intact = false;
-        self.outbox.on_log_failure();
-        if !matches!(self.role, Role::Follower) {
-            self.step_down("its log failed");
+        self.timers.leave_quiescence(&mut self.state);
+        self.state.eligibility.log_failed = true;
+        self.state.eligibility.state_intact = false;
+        self.state.outbox.on_log_failure();
+        if !matches!(self.state.role, Role::Follower) {
+            self.transitions().step_down("its log failed");
         }
-        self.peers.mark_rows_due();
+        self.state.peers.mark_rows_due();
     }
 
     /// A message arrived on the control channel.
     pub fn on_message(&mut self, now: Nanos, from: NodeId, message: Message) {
         self.advance_clock(now);
-        if self.peers.get(from).is_none() {
+        if self.state.peers.get(from).is_none() {
             return;
         }
-        self.leave_quiescence();
+        self.timers.leave_quiescence(&mut self.state);
 
         match message {
-            Message::PreVote { ballot, commit_slot } => self.on_pre_vote(from, ballot, commit_slot),
+            Message::PreVote { ballot, commit_slot } => {
+                self.election().on_pre_vote(from, ballot, commit_slot)
+            }
             Message::PreVoteReply { ballot, granted, promised, incarnation } => {
                 let member = Member { node: from, incarnation };
-                self.on_pre_vote_reply(member, ballot, granted, promised);
+                self.election().on_pre_vote_reply(member, ballot, granted, promised);
             }
             Message::Prepare { ballot, from: first, released } => {
-                self.on_prepare(from, ballot, first, released);
+                self.election().on_prepare(from, ballot, first, released);
             }
-            Message::Lead { ballot, newest } => self.on_lead(from, ballot, newest),
+            Message::Lead { ballot, newest } => self.election().on_lead(from, ballot, newest),
             Message::Promise { ballot, from: first, commit_slot, runs, incarnation } => {
                 let member = Member { node: from, incarnation };
-                self.on_promise(ReceivedPromise { member, commit_slot, runs }, ballot, first);
+                self.election().on_promise(
+                    ReceivedPromise { member, commit_slot, runs },
+                    ballot,
+                    first,
+                );
             }
-            Message::Nack { ballot, promised } => self.on_nack(ballot, promised),
-            Message::Fetch { ballot, first, last } => self.on_fetch(from, ballot, first, last),
-            Message::Values { ballot, entries } => self.on_values(ballot, entries),
+            Message::Nack { ballot, promised } => self.transitions().on_nack(ballot, promised),
+            Message::Fetch { ballot, first, last } => {
+                self.adopter().on_fetch(from, ballot, first, last)
+            }
+            Message::Values { ballot, entries } => self.adopter().on_values(ballot, entries),
             Message::Behind { ballot, first_available, commit_slot } => {
-                self.on_behind(from, ballot, first_available, commit_slot);
+                self.catch_up.on_behind(
+                    &mut self.state,
+                    from,
+                    ballot,
+                    first_available,
+                    commit_slot,
+                );
             }
             Message::CatchUpRequest { first, bytes_max } => {
-                self.on_catch_up_request(from, first, bytes_max);
+                self.catch_up.on_catch_up_request(&mut self.state, from, first, bytes_max);
             }
             Message::CatchUpReply { first, commit_slot, log_first, entries } => {
-                self.on_catch_up_reply(from, first, commit_slot, log_first, entries);
+                self.learner().on_catch_up_reply(from, first, commit_slot, log_first, entries);
             }
-            Message::ReadIndex { id } => self.on_read_index(from, id),
+            Message::ReadIndex { id } => self.reads.on_read_index(&mut self.state, from, id),
             Message::ReadIndexReply { id, slot, newest } => {
-                self.on_read_index_reply(id, slot, newest);
+                self.reads.on_read_index_reply(&mut self.state, id, slot, newest);
             }
-            Message::CopyRequest { slot } => self.on_copy_request(from, slot),
-            Message::Copies { entries } => self.on_copies(entries),
+            Message::CopyRequest { slot } => self.repairer().on_copy_request(from, slot),
+            Message::Copies { entries } => self.repairer().on_copies(entries),
             // The replica around the core handles these.
             Message::Forward { .. }
             | Message::Fresh { .. }
@@ -396,84 +418,66 @@ impl Paxos {
     /// The data channel to `peer` came up in a new epoch.
     pub fn on_link_up(&mut self, now: Nanos, peer: NodeId) {
         self.advance_clock(now);
-        if self.peers.get(peer).is_none() {
+        if self.state.peers.get(peer).is_none() {
             return;
         }
-        self.leave_quiescence();
-        if let Some(peer) = self.peers.get_mut(peer) {
+        self.timers.leave_quiescence(&mut self.state);
+        if let Some(peer) = self.state.peers.get_mut(peer) {
             peer.on_link_up();
         }
         self.reads.forget_peer(peer);
-        if let Some(progress) = self.role.leader_mut().and_then(|leader| leader.progress_mut(peer))
+        if let Some(progress) =
+            self.state.role.leader_mut().and_then(|leader| leader.progress_mut(peer))
         {
             progress.next = None;
             progress.passive = false;
             progress.behind_reported = false;
         }
-        self.ask_found_member(peer);
+        self.adopter().ask_found_member(peer);
     }
 
     /// The data channel to `peer` failed. Data in flight may be lost.
     pub fn on_link_down(&mut self, now: Nanos, peer: NodeId) {
         self.advance_clock(now);
-        self.leave_quiescence();
-        if let Some(peer) = self.peers.get_mut(peer) {
+        self.timers.leave_quiescence(&mut self.state);
+        if let Some(peer) = self.state.peers.get_mut(peer) {
             peer.on_link_down();
         }
         self.reads.forget_peer(peer);
-        self.catch_up.give_up(peer, self.now);
-        if let Some(leader) = self.role.leader_mut() {
+        self.catch_up.give_up(peer, self.state.now);
+        if let Some(leader) = self.state.role.leader_mut() {
             if let Some(progress) = leader.progress_mut(peer) {
                 progress.next = None;
                 progress.passive = false;
             }
-        } else if self.leader.node() == Some(peer) {
+        } else if self.state.leader.node() == Some(peer) {
             // The leader may have failed: asks the others soon. Their pre-votes protect a leader
             // that they are still in contact with.
-            self.leader.last_contact = None;
-            self.election.expire_within(self.now, self.settings.heartbeat_interval);
+            self.state.leader.last_contact = None;
+            self.timers
+                .election
+                .expire_within(self.state.now, self.state.settings.heartbeat_interval);
         }
     }
 
     /// The next message for the control channel.
     pub fn poll_message(&mut self) -> Option<(NodeId, Message)> {
-        self.outbox.poll_message()
+        self.state.outbox.poll_message()
     }
 
     /// The next record for the log. Append it together with [`Paxos::log_commit_slot`].
     pub fn poll_persist(&mut self) -> Option<Persist> {
-        self.acceptor.poll_persist(self.commit_slot)
-    }
-
-    /// The commit slot for the log record that is being appended: every slot up to it is in earlier
-    /// records.
-    ///
-    /// [`Paxos::commit_slot`] may cover records that are still queued. After a crash the log would
-    /// then report older values in their slots as chosen.
-    #[must_use]
-    pub fn log_commit_slot(&self) -> Slot {
-        self.acceptor.log_commit_slot()
+        self.state.acceptor.poll_persist(self.state.commit_slot)
     }
 
     /// The next read of the log for a peer. Answer it with [`Paxos::on_log_read`].
     pub fn poll_log_read(&mut self) -> Option<LogRead> {
-        self.outbox.poll_log_read()
+        self.state.outbox.poll_log_read()
     }
 
     /// The next notice.
     pub fn poll_notice(&mut self) -> Option<Notice> {
-        self.outbox.poll_notice()
-    }
-
-    /// The next chosen value to apply, if it is in memory. After a restart the first values are
-    /// not: the caller reads them from its log.
-    #[must_use]
-    pub fn next_to_apply(&self) -> Option<(Slot, &Value)> {
-        if self.applied_slot >= self.commit_slot {
-            return None;
-        }
-        let slot = self.applied_slot.next();
-        self.acceptor.window.get(slot).map(|(_, value)| (slot, value))
+        self.state.outbox.poll_notice()
     }
 
     /// The state machine has applied every slot up to `slot`.
@@ -484,26 +488,10 @@ impl Paxos {
         requires!(
             always,
             L5,
-            slot >= self.applied_slot && slot <= self.commit_slot,
+            slot >= self.state.applied_slot && slot <= self.state.commit_slot,
             "applied ⊆ chosen"
         );
-        self.applied_slot = slot;
-        self.after_apply();
-    }
-
-    /// The applied slot moved: frees memory, and continues what waited for it.
-    fn after_apply(&mut self) {
-        let evict_all = self.settings.buggify.has(Point::EagerEviction);
-        let bytes_max = if evict_all { 0 } else { self.settings.cache_bytes_max };
-        let slots_max = (self.settings.window_slots_max * 4) as usize;
-        self.acceptor.window.shrink(self.applied_slot, bytes_max, slots_max);
-        if self.acceptor.window.bytes() > SETTLED_BYTES_MAX {
-            let commits = self.peers.iter().map(|peer| peer.row.commit_slot);
-            let everywhere = commits.fold(self.applied_slot, Slot::min);
-            self.acceptor.window.shrink(everywhere, SETTLED_BYTES_MAX, slots_max);
-        }
-        self.configurations.forget_below(self.applied_slot);
-        self.resume_catch_up();
-        self.confirm_reads();
+        self.state.applied_slot = slot;
+        self.learner().after_apply();
     }
 }

@@ -13,15 +13,17 @@
 //!   otherwise keep each other awake.
 //! * All timers restart on wake-up.
 
-use super::Paxos;
 use super::lease::HeartbeatRate;
+use super::parts::Idleness;
+use super::state::State;
+use super::timers::Timers;
 use crate::role::Role;
 use crate::{Nanos, NodeId, Row, RowFlags, Slot};
 
 /// Whether this replica is quiescent.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Quiescence {
-    active: bool,
+    pub(super) active: bool,
     /// Whether the next heartbeat is the one that follows a wake-up, which does not count.
     skip_heartbeat: bool,
     /// Consecutive heartbeats without any change.
@@ -30,107 +32,94 @@ pub(super) struct Quiescence {
     last_slot: Slot,
 }
 
-impl Paxos {
-    /// Whether this replica is quiescent: [`Paxos::on_time`] need not be called before the next
-    /// event.
-    #[must_use]
-    pub fn is_quiescent(&self) -> bool {
-        self.quiescence.active
-    }
-
-    /// Leaves the quiescent state. Called when a command is on its way to the leader. All other
-    /// requests wake the core themselves.
-    pub fn wake_up(&mut self, now: Nanos) {
-        self.advance_clock(now);
-        self.leave_quiescence();
-    }
-
+impl Timers {
     /// Whether the rows of this follower request a probe from its quiescent leader. Without one the
     /// leader would seem to have failed.
-    pub(super) fn needs_probe(&self) -> bool {
-        !self.quiescence.active && !self.is_leader() && self.is_leader_quiescent()
+    pub(super) fn needs_probe(&self, state: &State) -> bool {
+        !self.quiescence.active && !state.is_leader() && state.is_leader_quiescent()
     }
 
-    /// Whether the last row of the followed leader announces that it is quiescent.
-    fn is_leader_quiescent(&self) -> bool {
-        let Some(ballot) = self.leader.ballot else { return false };
-        self.peers.get(ballot.node).is_some_and(|peer| {
-            let flags = RowFlags::LEADING | RowFlags::QUIESCENT;
-            peer.row.promised == ballot && peer.row.flags.has(flags)
-        })
-    }
-
-    pub(super) fn leave_quiescence(&mut self) {
+    pub(super) fn leave_quiescence(&mut self, state: &mut State) {
         self.quiescence.idle_heartbeats = 0;
         if !self.quiescence.active {
             return;
         }
         self.quiescence.active = false;
         self.quiescence.skip_heartbeat = true;
-        self.own_row.next_heartbeat = self.now;
-        for peer in self.peers.iter_mut() {
-            peer.last_contact = peer.last_contact.map(|_| self.now);
+        self.own_row.next_heartbeat = state.now;
+        for peer in state.peers.iter_mut() {
+            peer.last_contact = peer.last_contact.map(|_| state.now);
             peer.heartbeat_rate = HeartbeatRate::default();
         }
-        if self.leader.ballot.is_some() {
-            self.leader.last_contact = Some(self.now);
+        if state.leader.ballot.is_some() {
+            state.leader.last_contact = Some(state.now);
         }
         self.stall_monitor.restart();
-        self.restart_election_timer();
-        self.peers.mark_rows_due();
+        self.restart_election_timer(state);
+        state.peers.mark_rows_due();
     }
+}
 
+impl Idleness<'_> {
     /// With each heartbeat: a leader that has been idle for long enough becomes quiescent.
     pub(super) fn count_idle_heartbeat(&mut self) {
-        let skipped = core::mem::take(&mut self.quiescence.skip_heartbeat);
-        if skipped || self.settings.quiesce_after_heartbeats == 0 || !self.is_leader() {
+        let skipped = core::mem::take(&mut self.timers.quiescence.skip_heartbeat);
+        if skipped || self.state.settings.quiesce_after_heartbeats == 0 || !self.state.is_leader() {
             return;
         }
-        let last = self.last_slot();
-        if last != self.quiescence.last_slot || !self.is_idle() || !self.are_peers_up_to_date() {
-            self.quiescence.last_slot = last;
-            self.quiescence.idle_heartbeats = 0;
+        let last = self.state.last_slot();
+        if last != self.timers.quiescence.last_slot
+            || !self.is_idle()
+            || !self.are_peers_up_to_date()
+        {
+            self.timers.quiescence.last_slot = last;
+            self.timers.quiescence.idle_heartbeats = 0;
             return;
         }
-        self.quiescence.idle_heartbeats += 1;
-        if self.quiescence.idle_heartbeats >= self.settings.quiesce_after_heartbeats {
+        self.timers.quiescence.idle_heartbeats += 1;
+        if self.timers.quiescence.idle_heartbeats >= self.state.settings.quiesce_after_heartbeats {
             self.enter_quiescence();
         }
     }
 
     fn enter_quiescence(&mut self) {
-        let last_slot = self.quiescence.last_slot;
-        self.quiescence = Quiescence { active: true, last_slot, ..Quiescence::default() };
-        self.own_row.next_heartbeat = Nanos::MAX;
-        self.election.deadline = Nanos::MAX;
-        self.peers.mark_rows_due();
+        let last_slot = self.timers.quiescence.last_slot;
+        self.timers.quiescence = Quiescence { active: true, last_slot, ..Quiescence::default() };
+        self.timers.own_row.next_heartbeat = Nanos::MAX;
+        self.timers.election.deadline = Nanos::MAX;
+        self.state.peers.mark_rows_due();
     }
 
     /// Whether all known slots are chosen and applied, and no request is pending.
     fn is_idle(&self) -> bool {
-        self.last_slot() <= self.commit_slot
-            && self.applied_slot == self.commit_slot
-            && self.role.leader().is_none_or(|leader| leader.barrier <= self.commit_slot)
-            && self.configurations.latest().finalized
-            && self.acceptor.vote().1 >= self.commit_slot
-            && self.outbox.is_idle()
+        self.state.last_slot() <= self.state.commit_slot
+            && self.state.applied_slot == self.state.commit_slot
+            && self
+                .state
+                .role
+                .leader()
+                .is_none_or(|leader| leader.barrier <= self.state.commit_slot)
+            && self.state.configurations.latest().finalized
+            && self.state.acceptor.vote().1 >= self.state.commit_slot
+            && self.state.outbox.is_idle()
             && !self.reads.is_pending()
-            && !self.catch_up.is_behind(self.commit_slot)
-            && !self.eligibility.log_failed
-            && (self.eligibility.may_lead || !self.is_leader())
-            && !self.is_transfer_likely()
+            && !self.catch_up.is_behind(self.state.commit_slot)
+            && !self.state.eligibility.log_failed
+            && (self.state.eligibility.may_lead || !self.state.is_leader())
+            && !self.state.is_transfer_likely()
     }
 
     fn are_peers_up_to_date(&self) -> bool {
         let is_up_to_date = |row: &Row| {
-            row.accepted_ballot == self.acceptor.accepted_ballot()
-                && row.accepted_slot >= self.commit_slot
-                && row.commit_slot >= self.commit_slot
-                && row.applied_slot >= self.commit_slot
+            row.accepted_ballot == self.state.acceptor.accepted_ballot()
+                && row.accepted_slot >= self.state.commit_slot
+                && row.commit_slot >= self.state.commit_slot
+                && row.applied_slot >= self.state.commit_slot
         };
         // A disconnected peer is ignored: its link wakes this replica when it returns.
-        self.is_quorum_connected()
+        self.state.is_quorum_connected()
             && self
+                .state
                 .peers
                 .iter()
                 .all(|peer| !peer.linked || peer.row_is_current && is_up_to_date(&peer.row))
@@ -140,38 +129,49 @@ impl Paxos {
     /// Enters it if the leader is quiescent and this replica is idle.
     pub(super) fn update_quiescence(&mut self, from: NodeId, before: Row, row: Row) {
         let is_leading = row.flags.has(RowFlags::LEADING);
-        if self.is_leader() {
+        if self.state.is_leader() {
             let needs_probe = row.flags.has(RowFlags::PROBE_REQUESTED);
             if news(&before) != news(&row) || needs_probe || is_leading {
-                self.leave_quiescence();
+                self.timers.leave_quiescence(self.state);
             }
             return;
         }
 
-        let is_from_leader = self.leader() == Some(from);
+        let is_from_leader = self.state.leader() == Some(from);
         let is_news = if is_from_leader {
             !row.flags.has(RowFlags::QUIESCENT) || !is_leading
         } else {
-            is_leading || row.promised > self.acceptor.promised()
+            is_leading || row.promised > self.state.acceptor.promised()
         };
         if is_news {
-            self.leave_quiescence();
+            self.timers.leave_quiescence(self.state);
         }
-        if !is_from_leader || !self.is_leader_quiescent() || self.quiescence.active {
+        if !is_from_leader || !self.state.is_leader_quiescent() || self.timers.quiescence.active {
             return;
         }
 
-        if self.settings.quiesce_after_heartbeats > 0
-            && matches!(self.role, Role::Follower)
-            && row.commit_slot == self.commit_slot
+        if self.state.settings.quiesce_after_heartbeats > 0
+            && matches!(self.state.role, Role::Follower)
+            && row.commit_slot == self.state.commit_slot
             && self.is_idle()
         {
             self.enter_quiescence();
         } else {
             // This follower is active. The leader has to learn it soon, and must remain active,
             // too.
-            self.peers.mark_row_due(from);
+            self.state.peers.mark_row_due(from);
         }
+    }
+}
+
+impl State {
+    /// Whether the last row of the followed leader announces that it is quiescent.
+    fn is_leader_quiescent(&self) -> bool {
+        let Some(ballot) = self.leader.ballot else { return false };
+        self.peers.get(ballot.node).is_some_and(|peer| {
+            let flags = RowFlags::LEADING | RowFlags::QUIESCENT;
+            peer.row.promised == ballot && peer.row.flags.has(flags)
+        })
     }
 }
 

@@ -4,7 +4,8 @@
 //! higher promise proves that no later leader had a value chosen before the read arrived. Reads
 //! that arrive during a ping share the next one.
 
-use super::Paxos;
+use super::lease::Lease;
+use super::state::State;
 use crate::role::{Leader, Role};
 use crate::trace::trace;
 use crate::{Message, Nanos, NodeId, Slot, requires};
@@ -53,9 +54,9 @@ pub(super) struct Reads {
     forwarded: Option<Forwarded>,
     /// The newest request ID.
     requests: u64,
-    /// The newest ping of this replica as a leader.
-    pub(super) newest_ping: u64,
-    ready: VecDeque<ReadReady>,
+    /// A valid lease replaces the ping.
+    pub(super) lease: Lease,
+    pub(super) ready: VecDeque<ReadReady>,
 }
 
 impl Reads {
@@ -126,203 +127,226 @@ impl Batch {
     }
 }
 
-impl Paxos {
-    /// Requests a linearizable read. [`Paxos::poll_read`] releases the returned ticket. While no
-    /// leader is known the read waits.
-    pub fn read_index(&mut self, now: Nanos) -> u64 {
-        self.wake_up(now);
-        self.reads.tickets += 1;
-        self.reads.waiting.local = Some(self.reads.tickets);
-        trace!(self.settings.trace, "read {}", self.reads.tickets);
-        self.reads.tickets
+impl Reads {
+    /// Adds a local read, and returns its ticket.
+    pub(super) fn add_read(&mut self, state: &State) -> u64 {
+        self.tickets += 1;
+        self.waiting.local = Some(self.tickets);
+        trace!(state.settings.trace, "read {}", self.tickets);
+        self.tickets
     }
 
     /// Whether the pending reads need only another clock reading.
-    pub(super) fn do_reads_need_clock(&self) -> bool {
-        self.reads.has_unconfirmed() && self.holds_lease()
+    pub(super) fn do_reads_need_clock(&self, state: &State) -> bool {
+        self.has_unconfirmed() && self.lease.holds_lease(state)
     }
 
-    /// Starts the reads requested by [`Paxos::read_index`]. Called once for all reads of a turn.
-    pub fn start_reads(&mut self) {
-        if !self.reads.has_unconfirmed() {
+    /// See [`Paxos::start_reads`](super::Paxos::start_reads).
+    pub(super) fn start_reads(&mut self, state: &mut State) {
+        if !self.has_unconfirmed() {
             return;
         }
-        if self.holds_lease() {
-            let batch = core::mem::take(&mut self.reads.aged);
-            return self.release_reads(batch, self.commit_slot);
+        if self.lease.holds_lease(state) {
+            let batch = core::mem::take(&mut self.aged);
+            return self.release_reads(state, batch, state.commit_slot);
         }
-        match self.role.leader().map(|leader| leader.barrier) {
-            Some(barrier) => self.start_ping(barrier),
-            None => self.forward_reads(),
+        match state.role.leader().map(|leader| leader.barrier) {
+            Some(barrier) => self.start_ping(state, barrier),
+            None => self.forward_reads(state),
         }
     }
 
     /// Sends a ping for all waiting reads, unless one is in progress.
-    fn start_ping(&mut self, barrier: Slot) {
+    fn start_ping(&mut self, state: &mut State, barrier: Slot) {
         // A new leader's commit slot may be behind what an earlier leader acknowledged.
-        let readable = self.commit_slot >= self.readable_from(barrier);
-        if self.reads.confirming.is_some() || !readable {
+        let readable = state.commit_slot >= state.readable_from(barrier);
+        if self.confirming.is_some() || !readable {
             return;
         }
         // Below the barrier only local reads are answered (rule W7). A peer may need the barrier
         // itself to repair its log (rule A8).
-        let all = self.commit_slot >= barrier;
-        let local = self.reads.aged.local.max(self.reads.waiting.local);
+        let all = state.commit_slot >= barrier;
+        let local = self.aged.local.max(self.waiting.local);
         if !all && local.is_none() {
             return;
         }
 
-        let ping = self.next_ping();
-        self.reads.age();
-        let mut batch = core::mem::take(&mut self.reads.aged);
+        let ping = self.lease.next_ping(state);
+        self.age();
+        let mut batch = core::mem::take(&mut self.aged);
         if !all {
-            self.reads.waiting.peers = core::mem::take(&mut batch.peers);
+            self.waiting.peers = core::mem::take(&mut batch.peers);
         }
-        self.reads.confirming = Some((ping, self.commit_slot, batch));
-        self.peers.mark_rows_due();
-        self.confirm_reads();
+        self.confirming = Some((ping, state.commit_slot, batch));
+        state.peers.mark_rows_due();
+        self.confirm_reads(state);
     }
 
-    fn release_reads(&mut self, batch: Batch, slot: Slot) {
+    fn release_reads(&mut self, state: &mut State, batch: Batch, slot: Slot) {
         requires!(
             checked,
             R1,
-            self.is_leader() && slot <= self.commit_slot,
+            state.is_leader() && slot <= state.commit_slot,
             "a leader releases reads at a committed slot"
         );
         if batch.is_empty() {
             return;
         }
         if let Some(through) = batch.local {
-            trace!(self.settings.trace, "ready {through} {slot}");
-            self.reads.ready.push_back(ReadReady { through, slot });
+            trace!(state.settings.trace, "ready {through} {slot}");
+            self.ready.push_back(ReadReady { through, slot });
         }
-        let newest = self.role.leader().map_or(slot, Leader::newest_slot);
+        let newest = state.role.leader().map_or(slot, Leader::newest_slot);
         for (node, id) in batch.peers {
             // It reads after it has applied `slot`.
-            if let Some(peer) = self.peers.get_mut(node) {
+            if let Some(peer) = state.peers.get_mut(node) {
                 peer.row_due |= peer.commit_due;
             }
-            self.outbox.send(node, Message::ReadIndexReply { id, slot: Some(slot), newest });
+            state.outbox.send(node, Message::ReadIndexReply { id, slot: Some(slot), newest });
         }
     }
 
     /// A follower requests the slot of its reads, and of those of peers without contact to the
     /// leader.
-    fn forward_reads(&mut self) {
-        if self.other_leader().is_none() {
+    fn forward_reads(&mut self, state: &mut State) {
+        if state.other_leader().is_none() {
             // Only to a leader, so that no request runs in a circle.
-            for (node, id) in core::mem::take(&mut self.reads.waiting.peers) {
-                self.reject_read(node, id);
+            for (node, id) in core::mem::take(&mut self.waiting.peers) {
+                self.reject_read(state, node, id);
             }
         }
-        let target = self.request_target().filter(|target| *target != self.settings.node);
+        let target = state.request_target().filter(|target| *target != state.settings.node);
         let Some(target) = target else { return };
-        if self.reads.forwarded.is_some() || self.reads.waiting.is_empty() {
+        if self.forwarded.is_some() || self.waiting.is_empty() {
             return;
         }
 
-        self.reads.requests += 1;
-        let id = self.reads.requests;
-        let batch = core::mem::take(&mut self.reads.waiting);
-        let deadline = self.now + self.settings.election_timeout_min;
-        self.reads.forwarded = Some(Forwarded { id, batch, deadline });
-        self.outbox.send(target, Message::ReadIndex { id });
-    }
-
-    /// The next release of local reads.
-    pub fn poll_read(&mut self) -> Option<ReadReady> {
-        self.reads.ready.pop_front()
+        self.requests += 1;
+        let id = self.requests;
+        let batch = core::mem::take(&mut self.waiting);
+        let deadline = state.now + state.settings.election_timeout_min;
+        self.forwarded = Some(Forwarded { id, batch, deadline });
+        state.outbox.send(target, Message::ReadIndex { id });
     }
 
     /// Releases the reads of the leader's ping if a quorum has answered it.
-    pub(super) fn confirm_reads(&mut self) {
-        let Role::Leader(leader) = &self.role else { return };
-        let Some((ping, slot, _)) = &self.reads.confirming else {
-            if self.commit_slot >= self.readable_from(leader.barrier) {
-                self.start_reads();
+    pub(super) fn confirm_reads(&mut self, state: &mut State) {
+        let Role::Leader(leader) = &state.role else { return };
+        let Some((ping, slot, _)) = &self.confirming else {
+            if state.commit_slot >= state.readable_from(leader.barrier) {
+                self.start_reads(state);
             }
             return;
         };
         let (ping, slot) = (*ping, *slot);
 
         // Every quorum that elects a later leader intersects one that commits.
-        let confirmed = self.configurations.is_commit_quorum_from(slot.next(), |member| {
+        let confirmed = state.configurations.is_commit_quorum_from(slot.next(), |member| {
             let has_answered =
                 |member| leader.progress_of(member).is_some_and(|progress| progress.pong >= ping);
-            self.is_me(member) || has_answered(member)
+            state.is_me(member) || has_answered(member)
         });
-        if !confirmed || self.acceptor.promised() != leader.ballot {
+        if !confirmed || state.acceptor.promised() != leader.ballot {
             return;
         }
-        let Some((_, _, batch)) = self.reads.confirming.take() else { return };
-        self.release_reads(batch, slot);
-        self.start_reads();
+        let Some((_, _, batch)) = self.confirming.take() else { return };
+        self.release_reads(state, batch, slot);
+        self.start_reads(state);
     }
 
-    pub(super) fn on_read_index(&mut self, from: NodeId, id: u64) {
-        let can_forward = self.other_leader().is_some_and(|leader| leader != from);
-        if self.is_leader() || can_forward {
-            self.reads.waiting.add_peer(from, id);
-            self.start_reads();
+    pub(super) fn on_read_index(&mut self, state: &mut State, from: NodeId, id: u64) {
+        let can_forward = state.other_leader().is_some_and(|leader| leader != from);
+        if state.is_leader() || can_forward {
+            self.waiting.add_peer(from, id);
+            self.start_reads(state);
         } else {
-            self.reject_read(from, id);
+            self.reject_read(state, from, id);
         }
     }
 
     /// Replies that this replica neither leads nor has contact to a leader.
-    fn reject_read(&mut self, from: NodeId, id: u64) {
-        self.outbox.send(from, Message::ReadIndexReply { id, slot: None, newest: Slot::ZERO });
+    fn reject_read(&mut self, state: &mut State, from: NodeId, id: u64) {
+        state.outbox.send(from, Message::ReadIndexReply { id, slot: None, newest: Slot::ZERO });
     }
 
-    pub(super) fn on_read_index_reply(&mut self, id: u64, slot: Option<Slot>, newest: Slot) {
-        let Some(forwarded) = self.reads.forwarded.as_mut().filter(|request| request.id == id)
-        else {
+    pub(super) fn on_read_index_reply(
+        &mut self,
+        state: &mut State,
+        id: u64,
+        slot: Option<Slot>,
+        newest: Slot,
+    ) {
+        let Some(forwarded) = self.forwarded.as_mut().filter(|request| request.id == id) else {
             return;
         };
         let Some(slot) = slot else {
             // The sender has no contact to a leader. The timer repeats the request.
             forwarded.id = 0;
-            forwarded.deadline = self.now + Nanos::MILLISECOND;
+            forwarded.deadline = state.now + Nanos::MILLISECOND;
             return;
         };
 
         let batch = core::mem::take(&mut forwarded.batch);
-        self.reads.forwarded = None;
+        self.forwarded = None;
         for (node, id) in batch.peers {
-            self.outbox.send(node, Message::ReadIndexReply { id, slot: Some(slot), newest });
+            state.outbox.send(node, Message::ReadIndexReply { id, slot: Some(slot), newest });
         }
         if let Some(through) = batch.local {
-            trace!(self.settings.trace, "ready {through} {slot}");
-            self.reads.ready.push_back(ReadReady { through, slot });
-            self.on_newest_slot_known(through, newest);
+            trace!(state.settings.trace, "ready {through} {slot}");
+            self.ready.push_back(ReadReady { through, slot });
+            state.on_newest_slot_known(through, newest);
         }
-        self.start_reads();
+        self.start_reads(state);
     }
 
-    pub(super) fn on_read_timer(&mut self) {
-        if self.reads.forwarded.as_ref().is_some_and(|request| self.now >= request.deadline) {
-            self.retry_forwarded_reads();
+    pub(super) fn on_read_timer(&mut self, state: &mut State) {
+        if self.forwarded.as_ref().is_some_and(|request| state.now >= request.deadline) {
+            self.retry_forwarded_reads(state);
         }
     }
 
     /// Forwards the reads again, to the current leader.
-    pub(super) fn retry_forwarded_reads(&mut self) {
-        self.reads.take_back_forwarded();
-        self.start_reads();
+    pub(super) fn retry_forwarded_reads(&mut self, state: &mut State) {
+        self.take_back_forwarded();
+        self.start_reads(state);
     }
 
     /// This replica no longer leads: its local reads wait for the next leader, and peers are
     /// notified.
-    pub(super) fn drop_leader_reads(&mut self) {
-        let confirming = self.reads.confirming.take().map(|(_, _, batch)| batch);
-        let aged = core::mem::take(&mut self.reads.aged);
-        let waiting = core::mem::take(&mut self.reads.waiting);
+    pub(super) fn drop_leader_reads(&mut self, state: &mut State) {
+        let confirming = self.confirming.take().map(|(_, _, batch)| batch);
+        let aged = core::mem::take(&mut self.aged);
+        let waiting = core::mem::take(&mut self.waiting);
         for batch in confirming.into_iter().chain([aged, waiting]) {
-            self.reads.waiting.local = self.reads.waiting.local.max(batch.local);
+            self.waiting.local = self.waiting.local.max(batch.local);
             for (node, id) in batch.peers {
-                self.reject_read(node, id);
+                self.reject_read(state, node, id);
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Ballot;
+
+    #[test]
+    fn reads_of_a_follower_share_a_request_and_ignore_the_answer_to_an_earlier_one() {
+        let mut state = State::of_three();
+        state.leader.ballot = Some(Ballot { round: 1, node: NodeId(2) });
+        let mut reads = Reads::new(0);
+        reads.add_read(&state);
+        let through = reads.add_read(&state);
+        reads.start_reads(&mut state);
+        assert_eq!(state.outbox.poll_message(), Some((NodeId(2), Message::ReadIndex { id: 1 })));
+
+        state.now = state.settings.election_timeout_min;
+        reads.on_read_timer(&mut state);
+        assert_eq!(state.outbox.poll_message(), Some((NodeId(2), Message::ReadIndex { id: 2 })));
+        reads.on_read_index_reply(&mut state, 1, Some(Slot(4)), Slot(4));
+        assert!(reads.ready.is_empty());
+        reads.on_read_index_reply(&mut state, 2, Some(Slot(5)), Slot(5));
+        assert_eq!(reads.ready, [ReadReady { through, slot: Slot(5) }]);
     }
 }

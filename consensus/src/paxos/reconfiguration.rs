@@ -1,6 +1,8 @@
 //! Membership changes: checks, proposal and finalization. Rules C4 to C9 and V1 to V3.
 
-use super::Paxos;
+use super::parts::Readiness;
+use super::parts::Replication;
+use super::state::State;
 use crate::configuration::ConfigurationError;
 use crate::role::{Leader, Role};
 use crate::{
@@ -143,46 +145,101 @@ impl fmt::Display for ReconfigurationError {
     }
 }
 
-impl Paxos {
-    /// Proposes another membership (rules C4, C5). Commits continue meanwhile. The change is
-    /// complete when [`Notice::Configured`](super::Notice::Configured) reports its configuration as
-    /// finalized. From then on removed members can be shut down.
-    ///
-    /// # Errors
-    /// [`ReconfigurationError`]. The membership is then unchanged.
-    pub fn propose_configuration(&mut self, change: &Change) -> Result<Slot, ReconfigurationError> {
-        let Role::Leader(leader) = &self.role else { return Err(ReconfigurationError::NotLeader) };
-        let latest = self.configurations.latest();
-        if self.commit_slot < leader.barrier {
+impl Replication<'_> {
+    /// See [`Paxos::propose_configuration`](super::Paxos::propose_configuration).
+    pub(super) fn propose_configuration(
+        &mut self,
+        change: &Change,
+    ) -> Result<Slot, ReconfigurationError> {
+        let Role::Leader(leader) = &self.state.role else {
+            return Err(ReconfigurationError::NotLeader);
+        };
+        let latest = self.state.configurations.latest();
+        if self.state.commit_slot < leader.barrier {
             return Err(ReconfigurationError::LeaderNotReady);
         }
-        if !self.configurations.is_final(self.commit_slot) {
+        if !self.state.configurations.is_final(self.state.commit_slot) {
             return Err(ReconfigurationError::InProgress { id: latest.id });
         }
 
-        let next = self.configuration_after(latest, change);
+        let next = self.readiness().configuration_after(latest, change);
         next.check().map_err(ReconfigurationError::Invalid)?;
         let keeps_quorums = next.has_same_quorums(latest);
         if keeps_quorums && next.learners == latest.learners && next.addresses == latest.addresses {
             return Err(ReconfigurationError::Unchanged);
         }
         if !keeps_quorums {
-            self.check_ready(leader, latest, &next)?;
+            self.readiness().check_ready(leader, latest, &next)?;
         }
 
         requires!(
             checked,
             C4,
-            latest.finalized && self.configurations.latest_slot() <= self.commit_slot,
+            latest.finalized && self.state.configurations.latest_slot() <= self.state.commit_slot,
             "a change begins after the previous one is finalized and chosen"
         );
         requires!(checked, C9, next.check().is_ok(), "the quorums of a configuration intersect");
         let slot = self.append(next.to_value());
-        self.acceptor.mark();
+        self.state.acceptor.mark();
         self.advance_commit();
         Ok(slot)
     }
 
+    /// The newest configuration is chosen: records in the log that the change is final (rule C7).
+    pub(super) fn finalize_change(&mut self) {
+        let latest = self.state.configurations.latest();
+        let chosen = self.state.configurations.latest_slot() <= self.state.commit_slot;
+        if latest.finalized || !chosen {
+            return;
+        }
+        requires!(
+            checked,
+            C7,
+            self.state.configurations.latest_slot() <= self.state.commit_slot,
+            "a change is finalized after its configuration is chosen"
+        );
+        let change_slot = self.state.configurations.latest_slot();
+        let finalized = Configuration { finalized: true, change_slot, ..latest.clone() };
+        self.append(finalized.to_value());
+        self.state.acceptor.mark();
+    }
+
+    /// A leader in contact with all members activates the newest protocol version that all of them
+    /// support (rule V2).
+    pub(super) fn raise_protocol(&mut self) {
+        let Role::Leader(leader) = &self.state.role else { return };
+        if !self.state.configurations.is_final(self.state.commit_slot)
+            || self.state.commit_slot < leader.barrier
+            || leader.transfer.is_some()
+        {
+            return;
+        }
+
+        let latest = self.state.configurations.latest();
+        let within = Nanos(4 * self.state.settings.heartbeat_interval.0);
+        let supported = |node: NodeId| {
+            let is_current =
+                self.state.peers.get(node).is_some_and(|peer| {
+                    peer.row_is_current && peer.is_alive(self.state.now, within)
+                });
+            (is_current || node == self.state.settings.node)
+                .then(|| self.readiness().protocol_supported_by(node))
+        };
+        // None is the minimum: one member without contact prevents the upgrade.
+        let all = latest.members().map(|member| supported(member.node));
+        let Some(Some(newest)) = all.min() else { return };
+        let newest = newest.min(crate::PROTOCOL_RISES_TO);
+        if newest <= latest.protocol {
+            return;
+        }
+        let next = Configuration { id: latest.id + 1, protocol: newest, ..latest.clone() };
+        self.append(next.to_value());
+        self.state.acceptor.mark();
+        self.advance_commit();
+    }
+}
+
+impl Readiness<'_> {
     /// The configuration that `change` makes of `latest`.
     fn configuration_after(&self, latest: &Configuration, change: &Change) -> Configuration {
         let members = |nodes: &[NodeId]| {
@@ -237,14 +294,15 @@ impl Paxos {
         change: &Change,
         node: NodeId,
     ) -> Incarnation {
-        let mut electors = latest.electors().filter(|_| !change.readmit.contains(&node));
-        if let Some(member) = electors.find(|member| member.node == node) {
+        if !change.readmit.contains(&node)
+            && let Some(member) = latest.electors().find(|member| member.node == node)
+        {
             return member.incarnation;
         }
-        if node == self.settings.node {
-            return self.settings.incarnation;
+        if node == self.state.settings.node {
+            return self.state.settings.incarnation;
         }
-        self.peers.get(node).map_or(Incarnation(0), |peer| peer.row.incarnation)
+        self.state.peers.get(node).map_or(Incarnation(0), |peer| peer.row.incarnation)
     }
 
     /// Checks that the new voters can take over (rule C5).
@@ -285,12 +343,13 @@ impl Paxos {
     ) -> Result<(), ReconfigurationError> {
         let node = member.node;
         let (supported, active) = (self.protocol_supported_by(node), next.protocol);
-        let had_contact = self.peers.get(node).is_some_and(|peer| peer.last_contact.is_some());
+        let had_contact =
+            self.state.peers.get(node).is_some_and(|peer| peer.last_contact.is_some());
         if had_contact && supported < active {
             return Err(ReconfigurationError::ProtocolTooOld { node, supported, active });
         }
-        let within = self.settings.election_timeout_min;
-        if member.incarnation == Incarnation(0) || !self.is_voter_alive(member, within) {
+        let within = self.state.settings.election_timeout_min;
+        if member.incarnation == Incarnation(0) || !self.state.is_voter_alive(member, within) {
             return Err(ReconfigurationError::NotReady { node });
         }
         if !self.is_ready(leader, member) {
@@ -302,14 +361,14 @@ impl Paxos {
 
     /// Whether `member` is in contact and has caught up.
     fn is_ready(&self, leader: &Leader, member: Member) -> bool {
-        let within = self.settings.election_timeout_min;
-        self.is_me(member)
-            || self.is_voter_alive(member, within)
+        let within = self.state.settings.election_timeout_min;
+        self.state.is_me(member)
+            || self.state.is_voter_alive(member, within)
                 && self.slots_behind(leader, member.node) <= CAUGHT_UP_SLOTS
     }
 
     fn slots_behind(&self, leader: &Leader, node: NodeId) -> u64 {
-        self.commit_slot.0.saturating_sub(leader.matched(node).0)
+        self.state.commit_slot.0.saturating_sub(leader.matched(node).0)
     }
 
     /// Checks that exactly the new witnesses were started as witnesses (rules W2 and W5).
@@ -319,15 +378,16 @@ impl Paxos {
         next: &Configuration,
     ) -> Result<(), ReconfigurationError> {
         for member in next.voters.iter().filter(|member| !latest.voters.contains(member)) {
-            if self.is_witness_peer(member.node) {
+            if self.state.is_witness_peer(member.node) {
                 let node = member.node;
                 return Err(ReconfigurationError::RoleMismatch { node, witness: true });
             }
         }
         for member in next.witnesses.iter().filter(|member| !latest.witnesses.contains(member)) {
             let node = member.node;
-            let had_contact = self.peer_row(node).is_some();
-            if node == self.settings.node || had_contact && !self.is_witness_peer(node) {
+            let had_contact = self.state.peer_row(node).is_some();
+            if node == self.state.settings.node || had_contact && !self.state.is_witness_peer(node)
+            {
                 return Err(ReconfigurationError::RoleMismatch { node, witness: false });
             }
         }
@@ -347,7 +407,8 @@ impl Paxos {
         for Member { node, .. } in next.members() {
             let supported = self.protocol_supported_by(node);
             if supported < active {
-                let had_contact = node == self.settings.node || self.peer_row(node).is_some();
+                let had_contact =
+                    node == self.state.settings.node || self.state.peer_row(node).is_some();
                 return Err(if had_contact {
                     ReconfigurationError::ProtocolTooOld { node, supported, active }
                 } else {
@@ -358,66 +419,16 @@ impl Paxos {
         Ok(())
     }
 
-    /// The newest configuration is chosen: records in the log that the change is final (rule C7).
-    pub(super) fn finalize_change(&mut self) {
-        let latest = self.configurations.latest();
-        let chosen = self.configurations.latest_slot() <= self.commit_slot;
-        if latest.finalized || !chosen {
-            return;
-        }
-        requires!(
-            checked,
-            C7,
-            self.configurations.latest_slot() <= self.commit_slot,
-            "a change is finalized after its configuration is chosen"
-        );
-        let change_slot = self.configurations.latest_slot();
-        let finalized = Configuration { finalized: true, change_slot, ..latest.clone() };
-        self.append(finalized.to_value());
-        self.acceptor.mark();
-    }
-
     /// The newest protocol version that `node` supports, as of its last row (rule V1).
     fn protocol_supported_by(&self, node: NodeId) -> u16 {
-        if node == self.settings.node {
-            return self.settings.protocol;
+        if node == self.state.settings.node {
+            return self.state.settings.protocol;
         }
-        self.peers.get(node).map_or(crate::PROTOCOL_FIRST, |peer| peer.row.flags.protocol())
+        self.state.peers.get(node).map_or(crate::PROTOCOL_FIRST, |peer| peer.row.flags.protocol())
     }
+}
 
-    /// A leader in contact with all members activates the newest protocol version that all of them
-    /// support (rule V2).
-    pub(super) fn raise_protocol(&mut self) {
-        let Role::Leader(leader) = &self.role else { return };
-        if !self.configurations.is_final(self.commit_slot)
-            || self.commit_slot < leader.barrier
-            || leader.transfer.is_some()
-        {
-            return;
-        }
-
-        let latest = self.configurations.latest();
-        let within = Nanos(4 * self.settings.heartbeat_interval.0);
-        let supported = |node: NodeId| {
-            let is_current = self
-                .peers
-                .get(node)
-                .is_some_and(|peer| peer.row_is_current && peer.is_alive(self.now, within));
-            (is_current || node == self.settings.node).then(|| self.protocol_supported_by(node))
-        };
-        // None is the minimum: one member without contact prevents the upgrade.
-        let all = latest.members().map(|member| supported(member.node));
-        let Some(Some(newest)) = all.min() else { return };
-        let newest = newest.min(crate::PROTOCOL_RISES_TO);
-        if newest <= latest.protocol {
-            return;
-        }
-        let next = Configuration { id: latest.id + 1, protocol: newest, ..latest.clone() };
-        self.append(next.to_value());
-        self.acceptor.mark();
-        self.advance_commit();
-    }
-
+impl State {
     /// The active protocol version at the commit slot of this replica.
     #[must_use]
     pub fn protocol(&self) -> u16 {

@@ -10,7 +10,9 @@
 //!
 //! The argument is in `docs/decisions/0019-a-repaired-log-votes-again.md`.
 
-use super::{Notice, Paxos};
+use super::Notice;
+use super::parts::Repairer;
+use super::state::State;
 use crate::trace::{Word, trace};
 use crate::{Ballot, Entry, Message, NodeId, PersistNumber, Run, Slot, ValueKind};
 use alloc::vec::Vec;
@@ -53,19 +55,22 @@ impl RepairState {
     }
 }
 
-impl Paxos {
-    /// Reports, right after [`Paxos::new`], that the state of this replica was lost by damage of
-    /// its log, and not with its disk. The vote returns after the repair, for which the caller
-    /// serves [`Paxos::next_to_salvage`].
-    pub fn repair(&mut self, log: Repair) {
-        if self.eligibility.state_intact {
+impl Repairer<'_> {
+    /// See [`Paxos::repair`](super::Paxos::repair).
+    pub(super) fn repair(&mut self, log: Repair) {
+        if self.state.eligibility.state_intact {
             return;
         }
         let last = log.last.map_or(-1, |last| last.0 as i64);
-        trace!(self.settings.trace, "damage {last} {} {}", log.commit_slot, Word(&log.lost[..]));
-        self.eligibility.repair = Some(RepairState {
+        trace!(
+            self.state.settings.trace,
+            "damage {last} {} {}",
+            log.commit_slot,
+            Word(&log.lost[..])
+        );
+        self.state.eligibility.repair = Some(RepairState {
             log,
-            promised: self.acceptor.promised(),
+            promised: self.state.acceptor.promised(),
             hole: Slot::ZERO,
             proposed: None,
             asked: None,
@@ -74,6 +79,122 @@ impl Paxos {
         });
     }
 
+    /// See [`Paxos::on_salvaged`](super::Paxos::on_salvaged).
+    pub(super) fn on_salvaged(&mut self, entries: Vec<Entry>) {
+        let Some(repair) = &mut self.state.eligibility.repair else { return };
+        if entries.is_empty() {
+            repair.hole = self.state.acceptor.window.last().next();
+        }
+        for Entry { slot, ballot, value } in entries {
+            self.state.note_value(slot, &value);
+            self.state.acceptor.window.put(slot, ballot, value);
+        }
+        self.continue_repair();
+    }
+
+    pub(super) fn continue_repair(&mut self) {
+        if !self.state.is_repairing() || self.state.eligibility.log_failed {
+            return;
+        }
+        self.recall_commit_slot();
+
+        let last = self.state.acceptor.window.last();
+        let Some(repair) = &mut self.state.eligibility.repair else { return };
+        let has_all_entries = repair.log.last.is_some_and(|highest| highest <= last);
+        let has_all_proposals =
+            repair.proposed.is_some_and(|newest| newest <= self.state.commit_slot);
+        if has_all_entries || has_all_proposals {
+            let number = *repair.complete_with.get_or_insert(self.state.acceptor.emitted());
+            if number <= self.state.acceptor.durable_through() {
+                self.finish_repair();
+            }
+            return;
+        }
+
+        if repair.hole == last.next() && repair.log.last.is_some() {
+            for peer in self.state.peers.iter().filter(|peer| peer.linked && !peer.is_witness()) {
+                self.state.outbox.send(peer.node, Message::CopyRequest { slot: repair.hole });
+            }
+        }
+        self.ask_leader_for_newest_slot();
+    }
+
+    /// The window has reached slots that the log had marked as chosen.
+    fn recall_commit_slot(&mut self) {
+        let Some(repair) = &self.state.eligibility.repair else { return };
+        let known = repair.log.commit_slot.min(self.state.acceptor.window.last());
+        if known > self.state.commit_slot {
+            trace!(self.state.settings.trace, "recall {known}");
+            self.state.commit_slot = known;
+            self.learner().on_values_learned();
+        }
+    }
+
+    fn finish_repair(&mut self) {
+        trace!(self.state.settings.trace, "repaired");
+        self.state.eligibility.repair = None;
+        self.state.eligibility.state_intact = true;
+        self.state.outbox.notify(Notice::LogRepaired);
+        self.timers.restart_election_timer(self.state);
+        self.state.peers.mark_rows_due();
+    }
+
+    /// Each leader is asked: the slots that an earlier one proposed may never be chosen.
+    fn ask_leader_for_newest_slot(&mut self) {
+        let leader = self.state.leader.ballot;
+        let Some(repair) = &self.state.eligibility.repair else { return };
+        let mut ticket = repair.ticket;
+        if leader.is_some() && leader != repair.asked {
+            self.timers.leave_quiescence(self.state);
+            ticket = Some(self.reads.add_read(self.state));
+        }
+        if let Some(repair) = &mut self.state.eligibility.repair {
+            repair.asked = leader.or(repair.asked);
+            repair.ticket = ticket;
+        }
+        if ticket.is_some() {
+            self.reads.start_reads(self.state);
+        }
+    }
+
+    /// A peer has lost the entry of `slot`. If that is known chosen here, the peer catches up.
+    pub(super) fn on_copy_request(&mut self, from: NodeId, slot: Slot) {
+        if self.state.settings.witness || slot <= self.state.commit_slot {
+            return;
+        }
+        let entries = self.state.acceptor.window.entries(slot, slot, 0);
+        if !entries.is_empty() {
+            trace!(self.state.settings.trace, "offer {}", Word(&entries[..]));
+            self.state.outbox.send(from, Message::Copies { entries });
+        }
+    }
+
+    pub(super) fn on_copies(&mut self, entries: Vec<Entry>) {
+        for mut entry in entries {
+            if self.replaces_lost_entry(&entry) {
+                self.state.note_value(entry.slot, &entry.value);
+                entry.value = self.state.stored_form(entry.value);
+                trace!(self.state.settings.trace, "copy {}", Word(&entry));
+                self.state.acceptor.learn(entry);
+            }
+        }
+    }
+
+    /// Whether a peer's `entry` may stand for the next one that the log has lost.
+    fn replaces_lost_entry(&self, entry: &Entry) -> bool {
+        let Some(repair) = &self.state.eligibility.repair else { return false };
+        // A finalizing entry is evidence about the entries below it (rule C7) only in a log that
+        // accepted it in order.
+        entry.slot == repair.hole
+            && entry.slot == self.state.acceptor.window.last().next()
+            && (repair.lost_ballot(entry.slot)..=self.state.acceptor.promised())
+                .contains(&entry.ballot)
+            && matches!(entry.value.kind, ValueKind::Noop | ValueKind::Commands)
+            && !self.state.eligibility.log_failed
+    }
+}
+
+impl State {
     /// Whether this replica will vote again when its log is repaired.
     #[must_use]
     pub fn is_repairing(&self) -> bool {
@@ -92,83 +213,6 @@ impl Paxos {
         (next != repair.hole && !is_full && !self.eligibility.log_failed).then_some(next)
     }
 
-    /// The log contains these consecutive entries from [`Paxos::next_to_salvage`] on; none if that
-    /// slot is lost or behind the end.
-    pub fn on_salvaged(&mut self, entries: Vec<Entry>) {
-        let Some(repair) = &mut self.eligibility.repair else { return };
-        if entries.is_empty() {
-            repair.hole = self.acceptor.window.last().next();
-        }
-        for Entry { slot, ballot, value } in entries {
-            self.note_value(slot, &value);
-            self.acceptor.window.put(slot, ballot, value);
-        }
-        self.continue_repair();
-    }
-
-    pub(super) fn continue_repair(&mut self) {
-        if !self.is_repairing() || self.eligibility.log_failed {
-            return;
-        }
-        self.recall_commit_slot();
-
-        let last = self.acceptor.window.last();
-        let Some(repair) = &mut self.eligibility.repair else { return };
-        let has_all_entries = repair.log.last.is_some_and(|highest| highest <= last);
-        let has_all_proposals = repair.proposed.is_some_and(|newest| newest <= self.commit_slot);
-        if has_all_entries || has_all_proposals {
-            let number = *repair.complete_with.get_or_insert(self.acceptor.emitted());
-            if number <= self.acceptor.durable_through() {
-                self.finish_repair();
-            }
-            return;
-        }
-
-        if repair.hole == last.next() && repair.log.last.is_some() {
-            for peer in self.peers.iter().filter(|peer| peer.linked && !peer.is_witness()) {
-                self.outbox.send(peer.node, Message::CopyRequest { slot: repair.hole });
-            }
-        }
-        self.ask_leader_for_newest_slot();
-    }
-
-    /// The window has reached slots that the log had marked as chosen.
-    fn recall_commit_slot(&mut self) {
-        let Some(repair) = &self.eligibility.repair else { return };
-        let known = repair.log.commit_slot.min(self.acceptor.window.last());
-        if known > self.commit_slot {
-            trace!(self.settings.trace, "recall {known}");
-            self.commit_slot = known;
-            self.on_values_learned();
-        }
-    }
-
-    fn finish_repair(&mut self) {
-        trace!(self.settings.trace, "repaired");
-        self.eligibility.repair = None;
-        self.eligibility.state_intact = true;
-        self.outbox.notify(Notice::LogRepaired);
-        self.restart_election_timer();
-        self.peers.mark_rows_due();
-    }
-
-    /// Each leader is asked: the slots that an earlier one proposed may never be chosen.
-    fn ask_leader_for_newest_slot(&mut self) {
-        let leader = self.leader.ballot;
-        let Some(repair) = &self.eligibility.repair else { return };
-        let mut ticket = repair.ticket;
-        if leader.is_some() && leader != repair.asked {
-            ticket = Some(self.read_index(self.now));
-        }
-        if let Some(repair) = &mut self.eligibility.repair {
-            repair.asked = leader.or(repair.asked);
-            repair.ticket = ticket;
-        }
-        if ticket.is_some() {
-            self.start_reads();
-        }
-    }
-
     /// The leader released the reads up to the ticket `through`, and has proposed the slots up to
     /// `newest`.
     pub(super) fn on_newest_slot_known(&mut self, through: u64, newest: Slot) {
@@ -178,40 +222,5 @@ impl Paxos {
             repair.ticket = None;
             repair.proposed = Some(repair.proposed.map_or(newest, |slot| slot.min(newest)));
         }
-    }
-
-    /// A peer has lost the entry of `slot`. If that is known chosen here, the peer catches up.
-    pub(super) fn on_copy_request(&mut self, from: NodeId, slot: Slot) {
-        if self.settings.witness || slot <= self.commit_slot {
-            return;
-        }
-        let entries = self.acceptor.window.entries(slot, slot, 0);
-        if !entries.is_empty() {
-            trace!(self.settings.trace, "offer {}", Word(&entries[..]));
-            self.outbox.send(from, Message::Copies { entries });
-        }
-    }
-
-    pub(super) fn on_copies(&mut self, entries: Vec<Entry>) {
-        for mut entry in entries {
-            if self.replaces_lost_entry(&entry) {
-                self.note_value(entry.slot, &entry.value);
-                entry.value = self.stored_form(entry.value);
-                trace!(self.settings.trace, "copy {}", Word(&entry));
-                self.acceptor.learn(entry);
-            }
-        }
-    }
-
-    /// Whether a peer's `entry` may stand for the next one that the log has lost.
-    fn replaces_lost_entry(&self, entry: &Entry) -> bool {
-        let Some(repair) = &self.eligibility.repair else { return false };
-        // A finalizing entry is evidence about the entries below it (rule C7) only in a log that
-        // accepted it in order.
-        entry.slot == repair.hole
-            && entry.slot == self.acceptor.window.last().next()
-            && (repair.lost_ballot(entry.slot)..=self.acceptor.promised()).contains(&entry.ballot)
-            && matches!(entry.value.kind, ValueKind::Noop | ValueKind::Commands)
-            && !self.eligibility.log_failed
     }
 }

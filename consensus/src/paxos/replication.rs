@@ -1,6 +1,8 @@
 //! The leader's side of phase 2: proposes values, sends them to the followers and counts votes.
 
-use super::{Notice, Paxos};
+use super::Notice;
+use super::parts::Replication;
+use super::state::State;
 use crate::buggify::Point;
 use crate::role::{Adopting, Adoption, Leader, Progress, Role};
 use crate::trace::trace;
@@ -82,7 +84,7 @@ impl Progress {
     }
 }
 
-impl Paxos {
+impl Replication<'_> {
     /// Ends phase 1 and takes over as leader (rule P6).
     ///
     /// The caller has fetched every value that an earlier ballot may have chosen. They are proposed
@@ -93,49 +95,49 @@ impl Paxos {
         requires!(
             always,
             P6,
-            ballot == self.acceptor.promised(),
+            ballot == self.state.acceptor.promised(),
             "a leader leads under its promise"
         );
         requires!(
             always,
             P4,
-            chosen_through <= self.commit_slot,
+            chosen_through <= self.state.commit_slot,
             "a leader has all chosen values that were reported"
         );
 
         // Slots of the plan that became known chosen need no proposal.
-        let known = (self.commit_slot.0 - chosen_through.0) as usize;
+        let known = (self.state.commit_slot.0 - chosen_through.0) as usize;
         plan.drain(..known.min(plan.len()));
-        let chosen_through = self.commit_slot;
+        let chosen_through = self.state.commit_slot;
         let barrier = Slot(chosen_through.0 + plan.len() as u64 + 1);
 
-        trace!(self.settings.trace, "lead {ballot} {chosen_through} {barrier}");
+        trace!(self.state.settings.trace, "lead {ballot} {chosen_through} {barrier}");
 
-        let progress = self.peers.iter().map(|peer| Progress {
+        let progress = self.state.peers.iter().map(|peer| Progress {
             // Values that the follower accepted above its commit slot are sent again under our
             // ballot.
             next: peer.row_is_current.then(|| peer.row.commit_slot.next()),
-            last_advance: (Slot::ZERO, self.now),
+            last_advance: (Slot::ZERO, self.state.now),
             ..Progress::unknown(peer.node)
         });
-        self.role = Role::Leader(Leader {
+        self.state.role = Role::Leader(Leader {
             ballot,
             barrier,
             next_slot: chosen_through.next(),
             bytes_in_flight: 0,
             progress: progress.collect(),
             // The pings of a leadership are above those of all earlier ones since the start.
-            ping: self.reads.newest_ping,
-            since: self.now,
+            ping: self.reads.lease.newest_ping,
+            since: self.state.now,
             transfer: None,
         });
-        self.lease.reset();
-        self.leader.ballot = Some(ballot);
-        self.leader.last_contact = Some(self.now);
+        self.reads.lease.reset();
+        self.state.leader.ballot = Some(ballot);
+        self.state.leader.last_contact = Some(self.state.now);
 
-        self.acceptor.begin(ballot, chosen_through);
-        self.acceptor.window.truncate(barrier);
-        self.configurations.truncate(barrier);
+        self.state.acceptor.begin(ballot, chosen_through);
+        self.state.acceptor.window.truncate(barrier);
+        self.state.configurations.truncate(barrier);
         for adoption in plan {
             let value = match adoption {
                 Adoption::Held { value, .. } => value,
@@ -151,14 +153,157 @@ impl Paxos {
             "a new leader proposes a no-op behind the adopted values"
         );
 
-        self.membership.met_leader = true;
-        self.refresh_peers();
-        self.acceptor.mark();
-        self.outbox.notify(Notice::Leading(ballot));
-        self.peers.mark_rows_due();
+        self.state.membership.met_leader = true;
+        self.state.refresh_peers();
+        self.state.acceptor.mark();
+        self.state.outbox.notify(Notice::Leading(ballot));
+        self.state.peers.mark_rows_due();
         self.advance_commit();
     }
 
+    /// See [`Paxos::propose`](super::Paxos::propose).
+    pub(super) fn propose(&mut self, value: Value) -> Option<Slot> {
+        if !self.state.can_propose() {
+            return None;
+        }
+        let slot = self.append(value);
+        self.state.acceptor.mark();
+        Some(slot)
+    }
+
+    /// Proposes a value for the next slot. Only for a leader.
+    pub(super) fn append(&mut self, value: Value) -> Slot {
+        self.timers.leave_quiescence(self.state);
+        let Role::Leader(leader) = &mut self.state.role else {
+            unreachable!("only a leader appends: the callers checked it")
+        };
+        let slot = leader.next_slot;
+        leader.next_slot = slot.next();
+        leader.bytes_in_flight += value.bytes.len();
+        let ballot = leader.ballot;
+
+        self.state.note_value(slot, &value);
+        self.state.acceptor.accept(slot, value);
+        ensures!(
+            checked,
+            P7,
+            self.state.acceptor.accepted_slot() == slot
+                && self.state.acceptor.accepted_ballot() == ballot,
+            "a leader proposes one value per slot, in order, under its ballot"
+        );
+        slot
+    }
+
+    /// See [`Paxos::shipped`](super::Paxos::shipped).
+    pub(super) fn shipped(&mut self, peer: NodeId, last: Slot) {
+        let Role::Leader(leader) = &mut self.state.role else { return };
+        let ping = leader.ping;
+        let Some(progress) = leader.progress_mut(peer) else { return };
+        progress.next = Some(last.next());
+        let Some(peer) = self.state.peers.get_mut(peer) else { return };
+        peer.commit_due = false;
+        // The record replaces a row, unless the row has to carry a ping. Heartbeats remain due.
+        if progress.pong >= ping {
+            peer.row_due = false;
+        }
+    }
+
+    /// A row of a follower arrived at the leader.
+    pub(super) fn on_follower_row(&mut self, from: NodeId, row: Row) {
+        let Some(peer) = self.state.peers.get(from) else { return };
+        let counts = peer.has_valid_votes();
+        let Role::Leader(leader) = &mut self.state.role else { return };
+        let (ballot, ping) = (leader.ballot, leader.ping);
+        if counts && row.promised > ballot {
+            self.transitions().step_down("a voter promised a higher ballot");
+            return;
+        }
+
+        let first_available = self.state.acceptor.window.first();
+        let Some(progress) = leader.progress_mut(from) else { return };
+        let answers_ping = progress.update(&row, counts, ballot, ping);
+        let is_behind = progress.advance_next(&row, ballot, first_available);
+        let report = is_behind && !progress.behind_reported;
+        progress.behind_reported = is_behind;
+        if report {
+            let commit_slot = self.state.commit_slot;
+            self.state.outbox.send(from, Message::Behind { ballot, first_available, commit_slot });
+        }
+
+        self.update_passive(from, &row, counts);
+        if answers_ping {
+            self.reads.lease.on_lease_granted(self.state, from, &row);
+        }
+        self.leadership_transfer().continue_transfer();
+        self.advance_commit();
+    }
+
+    /// Commits every slot that a quorum of its configuration has durably accepted under the
+    /// leader's ballot (rule C2).
+    pub(super) fn advance_commit(&mut self) {
+        let Role::Leader(leader) = &self.state.role else { return };
+        if leader.newest_slot() == self.state.commit_slot {
+            return self.reads.confirm_reads(self.state);
+        }
+
+        let (own_ballot, own_slot) = self.state.acceptor.vote();
+        let own = if own_ballot == leader.ballot { own_slot } else { Slot::ZERO };
+        let chosen = self.state.configurations.chosen_through(self.state.commit_slot, |member| {
+            if member.node == self.state.settings.node {
+                return if self.state.is_me(member) { own } else { Slot::ZERO };
+            }
+            let Some(progress) = leader.progress(member.node) else { return Slot::ZERO };
+            let same_disk = progress.incarnation == member.incarnation;
+            if same_disk { progress.matched } else { Slot::ZERO }
+        });
+
+        if chosen > self.state.commit_slot {
+            requires!(always, P8, chosen < leader.next_slot, "only proposed slots are chosen");
+            requires!(
+                checked,
+                C2,
+                self.state.configurations.at(chosen).is_quorum(|member| {
+                    let matched =
+                        leader.progress_of(member).map_or(Slot::ZERO, |peer| peer.matched);
+                    let reached = if self.state.is_me(member) { own } else { matched };
+                    reached >= chosen
+                }),
+                "a quorum of the configuration of the newest chosen slot voted for it"
+            );
+            self.commit_through(chosen);
+        }
+        self.reads.confirm_reads(self.state);
+    }
+
+    /// The leader learned that the slots up to `chosen` are chosen.
+    fn commit_through(&mut self, chosen: Slot) {
+        trace!(self.state.settings.trace, "count {chosen}");
+        let committed = self.state.acceptor.window.values(self.state.commit_slot.next(), chosen);
+        let bytes: usize = committed.map(|value| value.bytes.len()).sum();
+        let before = core::mem::replace(&mut self.state.commit_slot, chosen);
+        if let Role::Leader(leader) = &mut self.state.role {
+            leader.bytes_in_flight -= bytes;
+            for progress in &mut leader.progress {
+                progress.is_spare = progress.matched < chosen;
+            }
+        }
+        self.timers.announce_commit(self.state, before);
+        self.members().on_commit_moved();
+        self.finalize_change();
+        self.leadership_transfer().step_down_if_removed();
+    }
+
+    /// See [`Paxos::on_forwarded`](super::Paxos::on_forwarded).
+    pub(super) fn on_forwarded(&mut self, peer: NodeId) {
+        let Some(leader) = self.state.role.leader() else { return };
+        let next_slot = leader.next_slot;
+        if let Some(peer) = self.state.peers.get_mut(peer) {
+            peer.awaited_slot = next_slot;
+        }
+    }
+}
+
+impl State {
     /// Whether [`Paxos::propose`] accepts a value now. If this replica leads and does not, its
     /// window is full or it transfers leadership: try again after the next commit.
     #[must_use]
@@ -170,39 +315,6 @@ impl Paxos {
                 && in_flight < self.settings.window_slots_max
                 && leader.bytes_in_flight < self.settings.window_bytes_max
         })
-    }
-
-    /// Proposes a value for the next slot. It is persisted here and sent to the followers at the
-    /// same time. None if [`Paxos::can_propose`] is false; then nothing happened.
-    pub fn propose(&mut self, value: Value) -> Option<Slot> {
-        if !self.can_propose() {
-            return None;
-        }
-        let slot = self.append(value);
-        self.acceptor.mark();
-        Some(slot)
-    }
-
-    /// Proposes a value for the next slot. Only for a leader.
-    pub(super) fn append(&mut self, value: Value) -> Slot {
-        self.leave_quiescence();
-        let Role::Leader(leader) = &mut self.role else {
-            unreachable!("only a leader appends: the callers checked it")
-        };
-        let slot = leader.next_slot;
-        leader.next_slot = slot.next();
-        leader.bytes_in_flight += value.bytes.len();
-        let ballot = leader.ballot;
-
-        self.note_value(slot, &value);
-        self.acceptor.accept(slot, value);
-        ensures!(
-            checked,
-            P7,
-            self.acceptor.accepted_slot() == slot && self.acceptor.accepted_ballot() == ballot,
-            "a leader proposes one value per slot, in order, under its ballot"
-        );
-        slot
     }
 
     /// The next record for `peer`, with payloads of about `bytes_max` in total but at least one
@@ -265,105 +377,6 @@ impl Paxos {
             && leader.progress(peer).is_some_and(|progress| progress.is_spare)
             && state.awaits_commit_notice()
             && state.awaited_slot <= self.commit_slot
-    }
-
-    /// The record up to `last` was sent to `peer`, with our commit slot.
-    pub fn shipped(&mut self, peer: NodeId, last: Slot) {
-        let Role::Leader(leader) = &mut self.role else { return };
-        let ping = leader.ping;
-        let Some(progress) = leader.progress_mut(peer) else { return };
-        progress.next = Some(last.next());
-        let Some(peer) = self.peers.get_mut(peer) else { return };
-        peer.commit_due = false;
-        // The record replaces a row, unless the row has to carry a ping. Heartbeats remain due.
-        if progress.pong >= ping {
-            peer.row_due = false;
-        }
-    }
-
-    /// A row of a follower arrived at the leader.
-    pub(super) fn on_follower_row(&mut self, from: NodeId, row: Row) {
-        let Some(peer) = self.peers.get(from) else { return };
-        let counts = peer.has_valid_votes();
-        let Role::Leader(leader) = &mut self.role else { return };
-        let (ballot, ping) = (leader.ballot, leader.ping);
-        if counts && row.promised > ballot {
-            self.step_down("a voter promised a higher ballot");
-            return;
-        }
-
-        let first_available = self.acceptor.window.first();
-        let Some(progress) = leader.progress_mut(from) else { return };
-        let answers_ping = progress.update(&row, counts, ballot, ping);
-        let is_behind = progress.advance_next(&row, ballot, first_available);
-        let report = is_behind && !progress.behind_reported;
-        progress.behind_reported = is_behind;
-        if report {
-            let commit_slot = self.commit_slot;
-            self.outbox.send(from, Message::Behind { ballot, first_available, commit_slot });
-        }
-
-        self.update_passive(from, &row, counts);
-        if answers_ping {
-            self.on_lease_granted(from, &row);
-        }
-        self.continue_transfer();
-        self.advance_commit();
-    }
-
-    /// Commits every slot that a quorum of its configuration has durably accepted under the
-    /// leader's ballot (rule C2).
-    pub(super) fn advance_commit(&mut self) {
-        let Role::Leader(leader) = &self.role else { return };
-        if leader.newest_slot() == self.commit_slot {
-            return self.confirm_reads();
-        }
-
-        let (own_ballot, own_slot) = self.acceptor.vote();
-        let own = if own_ballot == leader.ballot { own_slot } else { Slot::ZERO };
-        let chosen = self.configurations.chosen_through(self.commit_slot, |member| {
-            if member.node == self.settings.node {
-                return if self.is_me(member) { own } else { Slot::ZERO };
-            }
-            let Some(progress) = leader.progress(member.node) else { return Slot::ZERO };
-            let same_disk = progress.incarnation == member.incarnation;
-            if same_disk { progress.matched } else { Slot::ZERO }
-        });
-
-        if chosen > self.commit_slot {
-            requires!(always, P8, chosen < leader.next_slot, "only proposed slots are chosen");
-            requires!(
-                checked,
-                C2,
-                self.configurations.at(chosen).is_quorum(|member| {
-                    let matched =
-                        leader.progress_of(member).map_or(Slot::ZERO, |peer| peer.matched);
-                    let reached = if self.is_me(member) { own } else { matched };
-                    reached >= chosen
-                }),
-                "a quorum of the configuration of the newest chosen slot voted for it"
-            );
-            self.commit_through(chosen);
-        }
-        self.confirm_reads();
-    }
-
-    /// The leader learned that the slots up to `chosen` are chosen.
-    fn commit_through(&mut self, chosen: Slot) {
-        trace!(self.settings.trace, "count {chosen}");
-        let committed = self.acceptor.window.values(self.commit_slot.next(), chosen);
-        let bytes: usize = committed.map(|value| value.bytes.len()).sum();
-        let before = core::mem::replace(&mut self.commit_slot, chosen);
-        if let Role::Leader(leader) = &mut self.role {
-            leader.bytes_in_flight -= bytes;
-            for progress in &mut leader.progress {
-                progress.is_spare = progress.matched < chosen;
-            }
-        }
-        self.announce_commit(before);
-        self.on_commit_moved();
-        self.finalize_change();
-        self.step_down_if_removed();
     }
 
     /// The last slot of this replica's durable vote.

@@ -2,6 +2,8 @@
 
 use super::Paxos;
 use super::peers::Peer;
+use super::state::State;
+use super::timers::Timers;
 use crate::trace::trace;
 use crate::{Nanos, NodeId, Row, RowFlags, Slot, ensures};
 
@@ -17,14 +19,120 @@ pub(super) struct OwnRow {
 }
 
 impl Paxos {
+    /// Whether completed writes of `peer` count as votes of this replica: `peer` owns the current
+    /// promise, and can write until its channel closes (rule B1).
+    pub(super) fn is_passive_for(&self, peer: NodeId) -> bool {
+        self.state.acceptor.promised().node == peer
+            && self.fence.allows_counting(peer)
+            && !self.state.settings.witness
+            && self.state.has_valid_votes()
+    }
+
     /// Sets the tag that the rows of this replica carry for the application.
     pub fn set_app_tag(&mut self, app_tag: u32) {
-        if self.own_row.app_tag != app_tag {
-            self.own_row.app_tag = app_tag;
-            self.peers.mark_rows_due();
+        if self.timers.own_row.app_tag != app_tag {
+            self.timers.own_row.app_tag = app_tag;
+            self.state.peers.mark_rows_due();
         }
     }
 
+    /// The current row for `peer`.
+    #[must_use]
+    pub fn row(&self, peer: NodeId) -> Row {
+        let (accepted_ballot, accepted_slot) = self.state.acceptor.vote();
+        ensures!(
+            checked,
+            A6,
+            self.state.acceptor.promised() >= self.state.acceptor.vote().0,
+            "a row contains no vote above its promise"
+        );
+
+        let receiver = self.state.peers.get(peer);
+        Row {
+            promised: self.state.acceptor.promised(),
+            accepted_ballot,
+            accepted_slot,
+            commit_slot: self.state.commit_slot,
+            applied_slot: self.state.applied_slot,
+            heartbeat: self.timers.own_row.heartbeat,
+            // Also after this replica stepped down: the fields of a row never decrease.
+            ping: self.reads.lease.newest_ping,
+            pong: receiver.map_or(0, |peer| peer.ping_seen),
+            lease_asked: self.reads.lease.requested_lease(&self.state),
+            lease_granted: receiver.map_or(0, |peer| peer.lease_granted),
+            clock_ms: 0,
+            flags: self.row_flags(peer),
+            incarnation: self.state.me().incarnation,
+        }
+    }
+
+    fn row_flags(&self, peer: NodeId) -> RowFlags {
+        let flag = |flag: u64, is_set: bool| if is_set { flag } else { 0 };
+        let log_failed = self.state.eligibility.log_failed;
+        let flags = flag(RowFlags::LEADING, self.state.is_leader())
+            | flag(RowFlags::QUORUM_CONNECTED, self.state.is_quorum_connected())
+            | flag(RowFlags::STATE_LOST, !log_failed && !self.state.has_valid_votes())
+            | flag(RowFlags::LOG_FAILED, log_failed)
+            | flag(RowFlags::NOT_ELIGIBLE, !self.state.is_leader_eligible())
+            | flag(RowFlags::WITNESS, self.state.settings.witness)
+            | flag(RowFlags::PASSIVE, self.is_passive_for(peer))
+            | flag(RowFlags::FOLLOWING, self.state.other_leader().is_some())
+            | flag(RowFlags::QUIESCENT, self.is_quiescent())
+            | flag(RowFlags::PROBE_REQUESTED, self.timers.needs_probe(&self.state));
+
+        // Version 1 is encoded as 0, as it was before there was another version.
+        let protocol = self.state.settings.protocol;
+        let protocol = if protocol > crate::PROTOCOL_FIRST { protocol as u8 } else { 0 };
+        RowFlags(
+            flags
+                | u64::from(self.state.settings.priority) << RowFlags::PRIORITY_SHIFT
+                | u64::from(protocol) << RowFlags::PROTOCOL_SHIFT
+                | u64::from(self.timers.own_row.app_tag) << RowFlags::APP_TAG_SHIFT,
+        )
+    }
+
+    /// The row was sent to `peer`.
+    pub fn row_published(&mut self, peer: NodeId) {
+        if self.state.settings.trace.is_on() && self.state.acceptor.vote().0.node == peer {
+            let row = self.row(peer);
+            let is_valid = row.flags.0 & (RowFlags::STATE_LOST | RowFlags::LOG_FAILED) == 0;
+            let Row { promised, accepted_ballot, accepted_slot, .. } = row;
+            trace!(
+                self.state.settings.trace,
+                "row {promised} {accepted_ballot} {accepted_slot} {is_valid}"
+            );
+        }
+        if self.is_passive_for(peer) {
+            trace!(self.state.settings.trace, "passive {}", self.state.acceptor.promised());
+            self.fence.start_counting(peer);
+        }
+        if let Some(peer) = self.state.peers.get_mut(peer) {
+            peer.row_due = false;
+            peer.commit_due = false;
+            peer.heartbeat_due = false;
+        }
+    }
+}
+
+impl Timers {
+    /// The leader's commit slot grew from `before` (rule L2).
+    pub(super) fn announce_commit(&mut self, state: &mut State, before: Slot) {
+        if !state.peers.iter().any(Peer::awaits_commit_notice) {
+            self.own_row.commit_notice_at = state.now + state.settings.commit_notice_delay;
+        }
+        state.peers.mark_commit_due(before, state.commit_slot);
+        self.send_commit_notices(state);
+    }
+
+    /// Makes rows due for the peers that no record has informed in time.
+    pub(super) fn send_commit_notices(&mut self, state: &mut State) {
+        if state.now >= self.own_row.commit_notice_at {
+            state.peers.mark_commit_notices_due();
+        }
+    }
+}
+
+impl State {
     /// Whether the row for `peer` should be published now. Report it with [`Paxos::row_published`].
     #[must_use]
     pub fn row_due(&self, peer: NodeId) -> bool {
@@ -37,108 +145,5 @@ impl Paxos {
     pub fn heartbeat_due(&self, peer: NodeId) -> bool {
         let is_new_leader = self.is_leader() && !self.has_committed_barrier();
         self.peers.get(peer).is_some_and(|peer| peer.heartbeat_due || peer.row_due && is_new_leader)
-    }
-
-    /// The current row for `peer`.
-    #[must_use]
-    pub fn row(&self, peer: NodeId) -> Row {
-        let (accepted_ballot, accepted_slot) = self.acceptor.vote();
-        ensures!(
-            checked,
-            A6,
-            self.acceptor.promised() >= self.acceptor.vote().0,
-            "a row contains no vote above its promise"
-        );
-
-        let receiver = self.peers.get(peer);
-        Row {
-            promised: self.acceptor.promised(),
-            accepted_ballot,
-            accepted_slot,
-            commit_slot: self.commit_slot,
-            applied_slot: self.applied_slot,
-            heartbeat: self.own_row.heartbeat,
-            // Also after this replica stepped down: the fields of a row never decrease.
-            ping: self.reads.newest_ping,
-            pong: receiver.map_or(0, |peer| peer.ping_seen),
-            lease_asked: self.requested_lease(),
-            lease_granted: receiver.map_or(0, |peer| peer.lease_granted),
-            clock_ms: 0,
-            flags: self.row_flags(peer),
-            incarnation: self.me().incarnation,
-        }
-    }
-
-    fn row_flags(&self, peer: NodeId) -> RowFlags {
-        let flag = |flag: u64, is_set: bool| if is_set { flag } else { 0 };
-        let log_failed = self.eligibility.log_failed;
-        let flags = flag(RowFlags::LEADING, self.is_leader())
-            | flag(RowFlags::QUORUM_CONNECTED, self.is_quorum_connected())
-            | flag(RowFlags::STATE_LOST, !log_failed && !self.has_valid_votes())
-            | flag(RowFlags::LOG_FAILED, log_failed)
-            | flag(RowFlags::NOT_ELIGIBLE, !self.is_leader_eligible())
-            | flag(RowFlags::WITNESS, self.settings.witness)
-            | flag(RowFlags::PASSIVE, self.is_passive_for(peer))
-            | flag(RowFlags::FOLLOWING, self.other_leader().is_some())
-            | flag(RowFlags::QUIESCENT, self.is_quiescent())
-            | flag(RowFlags::PROBE_REQUESTED, self.needs_probe());
-
-        // Version 1 is encoded as 0, as it was before there was another version.
-        let protocol = self.settings.protocol;
-        let protocol = if protocol > crate::PROTOCOL_FIRST { protocol as u8 } else { 0 };
-        RowFlags(
-            flags
-                | u64::from(self.settings.priority) << RowFlags::PRIORITY_SHIFT
-                | u64::from(protocol) << RowFlags::PROTOCOL_SHIFT
-                | u64::from(self.own_row.app_tag) << RowFlags::APP_TAG_SHIFT,
-        )
-    }
-
-    /// The leader's commit slot grew from `before` (rule L2).
-    pub(super) fn announce_commit(&mut self, before: Slot) {
-        if !self.peers.iter().any(Peer::awaits_commit_notice) {
-            self.own_row.commit_notice_at = self.now + self.settings.commit_notice_delay;
-        }
-        self.peers.mark_commit_due(before, self.commit_slot);
-        self.send_commit_notices();
-    }
-
-    /// Makes rows due for the peers that no record has informed in time.
-    pub(super) fn send_commit_notices(&mut self) {
-        if self.now >= self.own_row.commit_notice_at {
-            self.peers.mark_commit_notices_due();
-        }
-    }
-
-    /// `peer` forwarded commands, which the next proposal contains: it learns of their commit at
-    /// once.
-    pub fn on_forwarded(&mut self, peer: NodeId) {
-        let Some(leader) = self.role.leader() else { return };
-        let next_slot = leader.next_slot;
-        if let Some(peer) = self.peers.get_mut(peer) {
-            peer.awaited_slot = next_slot;
-        }
-    }
-
-    /// The row was sent to `peer`.
-    pub fn row_published(&mut self, peer: NodeId) {
-        if self.settings.trace.is_on() && self.acceptor.vote().0.node == peer {
-            let row = self.row(peer);
-            let is_valid = row.flags.0 & (RowFlags::STATE_LOST | RowFlags::LOG_FAILED) == 0;
-            let Row { promised, accepted_ballot, accepted_slot, .. } = row;
-            trace!(
-                self.settings.trace,
-                "row {promised} {accepted_ballot} {accepted_slot} {is_valid}"
-            );
-        }
-        if self.is_passive_for(peer) {
-            trace!(self.settings.trace, "passive {}", self.acceptor.promised());
-            self.fence.start_counting(peer);
-        }
-        if let Some(peer) = self.peers.get_mut(peer) {
-            peer.row_due = false;
-            peer.commit_due = false;
-            peer.heartbeat_due = false;
-        }
     }
 }

@@ -17,25 +17,27 @@ use core::hash::{Hash, Hasher};
 impl Paxos {
     /// Feeds everything that determines later effects to `hasher`.
     pub fn hash_canonical<H: Hasher>(&self, hasher: &mut H) {
-        let is_over = |deadline: Nanos| self.now >= deadline;
-        let is_recent = |at: Nanos| self.now.since(at) < self.settings.election_timeout_min;
-        (&self.configurations, self.commit_slot, self.applied_slot).hash(hasher);
-        (self.leader.ballot, self.leader.last_contact.is_some_and(is_recent)).hash(hasher);
-        let eligibility = &self.eligibility;
+        let is_over = |deadline: Nanos| self.state.now >= deadline;
+        let is_recent =
+            |at: Nanos| self.state.now.since(at) < self.state.settings.election_timeout_min;
+        (&self.state.configurations, self.state.commit_slot, self.state.applied_slot).hash(hasher);
+        (self.state.leader.ballot, self.state.leader.last_contact.is_some_and(is_recent))
+            .hash(hasher);
+        let eligibility = &self.state.eligibility;
         (eligibility.state_intact, eligibility.may_lead, eligibility.log_failed).hash(hasher);
-        self.membership.hash_canonical(hasher);
-        self.acceptor.hash_canonical(hasher);
+        self.state.membership.hash_canonical(hasher);
+        self.state.acceptor.hash_canonical(hasher);
 
-        for peer in self.peers.iter() {
+        for peer in self.state.peers.iter() {
             (peer.node, peer.row.canonical()).hash(hasher);
             (peer.last_contact.is_some_and(is_recent), peer.row_is_current).hash(hasher);
             (peer.linked, peer.removal_deadline.map(is_over), peer.lacks).hash(hasher);
             (peer.log_first, peer.written).hash(hasher);
         }
-        self.catch_up.hash_canonical(self.now, hasher);
-        self.outbox.hash_canonical(hasher);
+        self.catch_up.hash_canonical(self.state.now, hasher);
+        self.state.outbox.hash_canonical(hasher);
         self.fence.hash(hasher);
-        self.role.hash_canonical(self.now, hasher);
+        self.state.role.hash_canonical(self.state.now, hasher);
     }
 }
 

@@ -1,9 +1,11 @@
 //! Queries that change nothing.
 
-use super::Paxos;
-use crate::{Ballot, Configurations, Message, Nanos, NodeId, PersistNumber, Row, RowFlags, Slot};
+use super::state::State;
+use crate::{
+    Ballot, Configurations, Message, Nanos, NodeId, PersistNumber, Row, RowFlags, Slot, Value,
+};
 
-impl Paxos {
+impl State {
     /// The ID of this replica.
     #[must_use]
     pub fn node(&self) -> NodeId {
@@ -133,5 +135,26 @@ impl Paxos {
     #[must_use]
     pub fn window_bytes(&self) -> usize {
         self.acceptor.window.bytes()
+    }
+
+    /// The commit slot for the log record that is being appended: every slot up to it is in earlier
+    /// records.
+    ///
+    /// [`Paxos::commit_slot`] may cover records that are still queued. After a crash the log would
+    /// then report older values in their slots as chosen.
+    #[must_use]
+    pub fn log_commit_slot(&self) -> Slot {
+        self.acceptor.log_commit_slot()
+    }
+
+    /// The next chosen value to apply, if it is in memory. After a restart the first values are
+    /// not: the caller reads them from its log.
+    #[must_use]
+    pub fn next_to_apply(&self) -> Option<(Slot, &Value)> {
+        if self.applied_slot >= self.commit_slot {
+            return None;
+        }
+        let slot = self.applied_slot.next();
+        self.acceptor.window.get(slot).map(|(_, value)| (slot, value))
     }
 }

@@ -3,8 +3,9 @@
 //! The argument is in `docs/decisions/0022-what-a-witness-may-decide.md`. The settings of a replica
 //! make it a witness from its first start on, and configurations must list it as one.
 
-use super::Paxos;
+use super::parts::Replication;
 use super::peers::Peer;
+use super::state::State;
 use crate::role::{ReceivedPromise, Role};
 use crate::{Ballot, Configuration, Member, NodeId, Run, Slot, ValueKind};
 use alloc::vec::Vec;
@@ -72,7 +73,25 @@ impl<'a> Reports<'a> {
     }
 }
 
-impl Paxos {
+impl Replication<'_> {
+    /// With each heartbeat: records which voters advance. A voter whose disk hangs must not keep
+    /// witnesses from voting.
+    pub(super) fn watch_voters(&mut self) {
+        if self.state.configurations.latest().min_data_copies != 1 {
+            return;
+        }
+        let now = self.state.now;
+        let Role::Leader(leader) = &mut self.state.role else { return };
+        let newest = leader.newest_slot();
+        for progress in &mut leader.progress {
+            if progress.matched != progress.last_advance.0 || progress.matched >= newest {
+                progress.last_advance = (progress.matched, now);
+            }
+        }
+    }
+}
+
+impl State {
     /// The last slot that a leader may send to witnesses (rule W6).
     ///
     /// Where one data copy commits, a witness receives a slot only after a second voter has it, as
@@ -80,9 +99,10 @@ impl Paxos {
     /// slot, a successor would have to wait for this leader.
     pub(super) fn last_slot_for_witnesses(&self) -> Slot {
         let latest = self.configurations.latest();
-        let Some(leader) = self.role.leader().filter(|_| latest.min_data_copies == 1) else {
+        if latest.min_data_copies != 1 {
             return Slot(u64::MAX);
-        };
+        }
+        let Some(leader) = self.role.leader() else { return Slot(u64::MAX) };
 
         let timeout = self.settings.election_timeout_min;
         let keeps_up = |member: &Member| {
@@ -97,22 +117,6 @@ impl Paxos {
         let matched =
             others.filter(|member| keeps_up(member)).map(|member| leader.matched(member.node));
         matched.max().unwrap_or(Slot(u64::MAX))
-    }
-
-    /// With each heartbeat: records which voters advance. A voter whose disk hangs must not keep
-    /// witnesses from voting.
-    pub(super) fn watch_voters(&mut self) {
-        if self.configurations.latest().min_data_copies != 1 {
-            return;
-        }
-        let now = self.now;
-        let Role::Leader(leader) = &mut self.role else { return };
-        let newest = leader.newest_slot();
-        for progress in &mut leader.progress {
-            if progress.matched != progress.last_advance.0 || progress.matched >= newest {
-                progress.last_advance = (progress.matched, now);
-            }
-        }
     }
 
     /// The slot that must be committed before this leader answers reads (rule W7).

@@ -153,6 +153,6 @@ impl Node {
     }
 
     pub(super) fn applied_slot(&self) -> Slot {
-        self.core.as_ref().map_or(Slot::ZERO, Paxos::applied_slot)
+        self.core.as_ref().map_or(Slot::ZERO, |core| core.applied_slot())
     }
 }

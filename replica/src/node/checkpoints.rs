@@ -441,7 +441,8 @@ impl Node {
                         }
                         Message::SnapshotReply { slot, ballot, .. } => {
                             self.checkpoints.note_reader(to, *slot);
-                            *ballot = self.core.as_ref().map_or(*ballot, Paxos::snapshot_ballot);
+                            *ballot =
+                                self.core.as_ref().map_or(*ballot, |core| core.snapshot_ballot());
                         }
                         _ => {}
                     }

@@ -15,7 +15,9 @@ pub struct Parking {
 impl Parking {
     /// The thread is about to block. It must look for work after this call.
     pub fn announce(&self) {
-        self.is_parked.store(true, Ordering::Relaxed);
+        // A store would do, but loom does not order it behind the swap of an earlier waker. The
+        // thread is about to make a system call, so the exchange costs nothing.
+        self.is_parked.swap(true, Ordering::AcqRel);
         fence(Ordering::SeqCst);
     }
 

@@ -324,7 +324,7 @@ pub(crate) fn note_checkpoints(coverage: &mut Coverage, node: &quorate_replica::
     }
     if checkpoints.received > 0 {
         coverage.meet(Row::F70);
-        let applied = node.core().map(quorate_consensus::Paxos::applied_slot);
+        let applied = node.core().map(|core| core.applied_slot());
         if applied > Some(checkpoints.newest_slot) {
             coverage.meet(Row::F71);
         }

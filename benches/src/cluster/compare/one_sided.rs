@@ -149,7 +149,7 @@ impl SpinningReplica {
     }
 
     fn leads_over_shared_memory(&mut self) -> bool {
-        self.node.core().is_some_and(Paxos::is_leader)
+        self.node.core().is_some_and(|core| core.is_leader())
             && self.node.transport().status(FOLLOWER).carrier == "shm"
     }
 

@@ -106,7 +106,7 @@ impl Driven {
 
     fn leads(&self, at: usize) -> bool {
         let core = self.nodes[at].as_ref().and_then(Node::core);
-        core.is_some_and(Paxos::is_leader)
+        core.is_some_and(|core| core.is_leader())
     }
 
     /// What a wall clock without a lead shows.
