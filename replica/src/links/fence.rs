@@ -132,14 +132,12 @@ impl Links {
     }
 
     /// Writes to `peer` completed. If it is a passive follower, they are its votes.
-    pub(crate) fn on_completed(&mut self, core: Option<&mut Paxos>, peer: NodeId, last: OpNumber) {
+    pub(crate) fn on_completed(&mut self, core: &mut Paxos, peer: NodeId, last: OpNumber) {
         if !self.options.passive {
             return;
         }
         let Some(channels) = self.channels_of(peer) else { return };
-        if let Some((ballot, slot)) = channels.on_completed(last)
-            && let Some(core) = core
-        {
+        if let Some((ballot, slot)) = channels.on_completed(last) {
             core.on_write_completed(peer, ballot, slot);
         }
     }

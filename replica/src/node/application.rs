@@ -4,7 +4,7 @@
 //! replica has no state machine, but it can run further turns: on another thread it continues to
 //! vote and to send heartbeats, however long a command takes.
 
-use super::Node;
+use super::parts::Executor;
 use super::reads::Read;
 use crate::client::outcome::{Failure, Reason};
 use crate::state::digests::Sample;
@@ -45,6 +45,8 @@ pub(crate) struct Application {
     /// The next slot activates a protocol version that this replica does not support. It applies
     /// nothing more.
     pub(super) outdated: bool,
+    /// The last answer of [`crate::NodeOptions::leader_eligible`], unless the state is unusable.
+    pub(super) leader_eligible: bool,
 }
 
 /// The replicated state with the buffers of its tasks.
@@ -82,7 +84,7 @@ struct Running {
 }
 
 /// Work for the state machine: a committed value, or reads. It may run on any thread; then
-/// [`Node::complete`] takes it back.
+/// [`crate::Node::complete`] takes it back.
 pub struct Task {
     machine: Box<Machine>,
     value: Option<(Slot, Value)>,
@@ -191,6 +193,7 @@ impl Application {
             commands_end: 0,
             failure: None,
             outdated: false,
+            leader_eligible: true,
         }
     }
 
@@ -243,10 +246,10 @@ impl Application {
     }
 }
 
-impl Node {
+impl Executor<'_> {
     /// The next work for the state machine. `None` while another task runs, or if there is none.
-    pub fn next_task(&mut self) -> Option<Task> {
-        if self.checkpoints.is_restoring() || self.role.is_witness() {
+    pub(super) fn next_task(&mut self) -> Option<Task> {
+        if self.checkpoints.is_restoring() || self.env.role.is_witness() {
             return None;
         }
         let mut machine = self.application.machine.take()?;
@@ -257,13 +260,13 @@ impl Node {
             return None;
         }
 
-        self.application.task = Some(Running { value: value.clone(), since: self.clock.now });
-        let read_at = (self.applied_slot(), self.time.at(self.clock.now));
+        self.application.task = Some(Running { value: value.clone(), since: self.env.now() });
+        let read_at = (self.core.applied_slot(), self.time.at(self.env.now()));
         Some(Task { machine, value, read_at, panic: None })
     }
 
     /// Takes the state machine back after [`Task::run`], and replies to clients.
-    pub fn complete(&mut self, task: Task) {
+    pub(super) fn complete(&mut self, task: Task) {
         let Task { mut machine, value, panic, .. } = task;
         let running = self.application.task.take();
         if let Some(panic) = panic {
@@ -277,15 +280,17 @@ impl Node {
         if let Some((slot, _)) = value {
             // Must precede the replies, see `Handle::applied_slot`.
             self.note_applied(slot);
-            self.digests.push(Sample { slot, digest: machine.state.digest }, self.clock.now);
-            self.sample(&[Stage::Applied]);
+            self.divergence
+                .digests
+                .push(Sample { slot, digest: machine.state.digest }, self.env.now());
+            self.metrics.sample(&[Stage::Applied], self.core, self.env);
             for outcome in machine.outcomes.drain(..) {
                 self.deliver(outcome, &machine.state.sessions);
             }
         }
         self.application.machine = Some(machine);
         if let Some(at_least) = self.checkpoints.take_due_restore() {
-            self.restore(at_least);
+            self.checkpoints.restore(self.application, at_least);
         }
     }
 
@@ -296,14 +301,14 @@ impl Node {
         self.application.failure = Some(failure);
 
         self.clients.fail_all(&Reason::StateMachineFailed);
-        self.reads.fail_all(&Reason::StateMachineFailed);
         self.checkpoints.fail_requests(&Failure::Rejected(Reason::StateMachineFailed));
-        self.query_application();
+        self.application.report_to(self.core, self.env, self.divergence, self.log);
     }
 
     /// Replies to the clients of this replica.
     fn deliver(&mut self, outcome: Outcome, sessions: &SessionTable) {
-        let (clients, now) = (&mut self.clients, self.clock.now);
+        let clients = &mut self.clients;
+        let now = self.env.now();
         let counters = &mut self.metrics.counters;
         let is_local = |session| session == clients.local.id();
 

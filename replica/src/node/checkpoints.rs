@@ -1,7 +1,8 @@
-//! When to take a checkpoint, how far the log is trimmed, and how the state is restored.
+//! When to take a checkpoint, and how the state is restored.
 
-use super::Node;
+use super::application::Application;
 use super::divergence::Agreement;
+use super::parts::Checkpointer;
 use super::transfer::{RETRY_DELAY, Transfer};
 use super::witness::MembershipSnapshot;
 use crate::checkpoint::{CheckpointSteps, Done, Head, Job, READER_TIMEOUT, Restored, Source};
@@ -14,13 +15,13 @@ use crate::state::replicated_state::ReplicatedState;
 use crate::state::state_machine::{Absent, StateMachine};
 use crate::status::{CheckpointStatus, CheckpointTaken, Receiving};
 use quorate_consensus::{Message, Nanos, NodeId, Paxos, PersistNumber, Slot};
-use quorate_pmem_log::{Checkpoint, CheckpointError, CheckpointId, LogError};
+use quorate_pmem_log::{Checkpoint, CheckpointError, CheckpointId, Log};
 use std::sync::Arc;
 
 /// The checkpoints of a replica, and the work in progress on them.
 pub(crate) struct Checkpoints {
     pub(super) steps: CheckpointSteps,
-    policy: CheckpointPolicy,
+    pub(super) policy: CheckpointPolicy,
     /// Whether the state machine supports checkpoints.
     pub(super) supported: bool,
     /// May overlap with `restoring`.
@@ -30,7 +31,7 @@ pub(crate) struct Checkpoints {
     /// A checkpoint to restore at or above this slot, once the state machine has completed its
     /// task.
     due_restore: Option<Slot>,
-    newest: Option<Checkpoint>,
+    pub(super) newest: Option<Checkpoint>,
     /// First usable slot of the log.
     pub(super) log_from: Slot,
     /// The head of the newest readable checkpoint at the start of the replica.
@@ -43,14 +44,14 @@ pub(crate) struct Checkpoints {
     /// When a peer last requested blocks.
     requested_at: Option<Nanos>,
     /// Peers that fetched a checkpoint from here, and its slot. They need the log after it.
-    readers: Vec<(NodeId, Slot)>,
+    pub(super) readers: Vec<(NodeId, Slot)>,
     /// When the last checkpoint was begun.
     started_at: Nanos,
     retry_at: Nanos,
     /// The checkpoint that is being fetched from a peer.
     pub(super) transfer: Option<Transfer>,
     pub(super) retry_transfer_at: Nanos,
-    totals: Totals,
+    pub(super) totals: Totals,
     /// Why the last checkpoint failed; empty if it succeeded.
     pub(super) error: String,
 }
@@ -82,10 +83,10 @@ const FULL_LOG_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 
 /// Checkpoints since the start of the replica.
 #[derive(Default)]
-struct Totals {
+pub(super) struct Totals {
     taken: u64,
     failed: u64,
-    received: u64,
+    pub(super) received: u64,
 }
 
 impl Checkpoints {
@@ -132,6 +133,37 @@ impl Checkpoints {
     /// Whether a checkpoint is being restored, or will be.
     pub(super) fn will_restore(&self) -> bool {
         self.restoring || self.due_restore.is_some()
+    }
+
+    /// Moves the state machine to the worker, which restores the newest valid checkpoint at or
+    /// above `at_least`. While a task runs, that waits for its end.
+    pub(super) fn restore(&mut self, application: &mut Application, at_least: Slot) {
+        let take = |state: &mut ReplicatedState<dyn StateMachine>| {
+            std::mem::replace(&mut state.machine, Box::new(Absent))
+        };
+        let Some(machine) = application.change(take) else {
+            self.due_restore = Some(at_least);
+            return;
+        };
+        self.restoring = true;
+        self.steps.submit(Job::Restore { machine, at_least });
+    }
+
+    /// Restores the newest valid checkpoint before anything is applied.
+    pub(super) fn restore_at_start(&mut self, application: &mut Application) {
+        if self.newest.is_some() {
+            self.restore(application, Slot::ZERO);
+        }
+    }
+
+    /// Gives the worker a thread while it has work.
+    pub(super) fn drive(&self, log: &Log, bytes_per_second: u64) {
+        // The limit protects a disk. In memory it would only keep a peer from catching up.
+        self.steps.drive(if self.policy.on_demand { 0 } else { bytes_per_second });
+        // The worker also maintains the log, and the log wakes the worker. Stopping the worker
+        // breaks this reference cycle.
+        let worker = self.steps.clone();
+        self.steps.set_maintenance(log.maintenance(Arc::new(move || worker.wake())));
     }
 
     pub(super) fn take_due_restore(&mut self) -> Option<Slot> {
@@ -182,7 +214,7 @@ impl Checkpoints {
 
     /// Whether a checkpoint at `slot` is due in cluster `cluster`. There are `bytes` of log between
     /// the newest checkpoint and the slot.
-    fn is_due(&self, now: Nanos, slot: Slot, cluster: Option<u64>, bytes: u64) -> bool {
+    fn is_due(&self, now: Nanos, slot: Slot, cluster: u64, bytes: u64) -> bool {
         if !self.requests.is_empty() {
             return true;
         }
@@ -192,11 +224,11 @@ impl Checkpoints {
 
     /// Whether peers cannot use the newest checkpoint: it precedes a recovery (rule N7), or it is
     /// damaged. The log may be trimmed up to it, so that lagging peers need another one.
-    fn newest_is_useless(&self, cluster: Option<u64>) -> bool {
+    fn newest_is_useless(&self, cluster: u64) -> bool {
         let Some(newest) = &self.newest else { return false };
         let is_installed =
             || self.steps.summary().installed.iter().any(|found| found.id == newest.id);
-        Some(newest.id.cluster) != cluster || (self.is_wanted && !is_installed())
+        newest.id.cluster != cluster || (self.is_wanted && !is_installed())
     }
 
     fn is_due_by_policy(&self, now: Nanos, slot: Slot, bytes: u64) -> bool {
@@ -217,7 +249,7 @@ impl Checkpoints {
     }
 
     /// Maximum size of a volatile log.
-    fn volatile_log_bytes_max(&self, now: Nanos) -> u64 {
+    pub(super) fn volatile_log_bytes_max(&self, now: Nanos) -> u64 {
         let usual = self.policy.usual_log_bytes();
         match self.requested_at {
             Some(at) if now.since(at) < READER_TIMEOUT => {
@@ -228,7 +260,7 @@ impl Checkpoints {
     }
 
     /// The slot below which no checkpoint of this replica needs the log.
-    fn trim_slot(&self) -> Option<Slot> {
+    pub(super) fn trim_slot(&self) -> Option<Slot> {
         let installed = self.steps.summary().installed;
         let oldest = installed.len().saturating_sub(self.policy.kept.max(1));
         installed.get(oldest).map(|oldest| oldest.id.slot.next())
@@ -243,7 +275,7 @@ impl Checkpoints {
     /// The first slot that a peer needs which is fetching a checkpoint, restoring it, or catching
     /// up from there. Otherwise the log would be trimmed meanwhile, and the peer would have to
     /// fetch the next checkpoint, again and again.
-    fn slot_needed_by_readers(&mut self, core: &Paxos) -> Option<Slot> {
+    pub(super) fn slot_needed_by_readers(&mut self, core: &Paxos) -> Option<Slot> {
         let newest = self.newest_slot();
         self.readers.retain(|(reader, _)| {
             core.peer_row(*reader)
@@ -257,7 +289,7 @@ impl Checkpoints {
     }
 
     /// Maximum size of a log that is kept for peers, if `free_bytes` are free on the disk.
-    fn log_bytes_max(&self, free_bytes: u64) -> u64 {
+    pub(super) fn log_bytes_max(&self, free_bytes: u64) -> u64 {
         self.policy.usual_log_bytes().saturating_mul(2).max(self.newest_bytes()).max(free_bytes)
     }
 
@@ -284,46 +316,7 @@ impl Checkpoints {
     }
 }
 
-impl Node {
-    /// Gives the checkpoint worker a thread while it has work.
-    pub(crate) fn drive_checkpoints(&self) {
-        let steps = &self.checkpoints.steps;
-        // The limit protects a disk. In memory it would only keep a peer from catching up.
-        let is_limited = !self.checkpoints.policy.on_demand;
-        steps.drive(if is_limited { self.options.checkpoint_bytes_per_second } else { 0 });
-        // The worker also maintains the log, and the log wakes the worker. Stopping the worker
-        // breaks this reference cycle.
-        let worker = steps.clone();
-        steps.set_maintenance(self.log.log.maintenance(Arc::new(move || worker.wake())));
-    }
-
-    /// The checkpoint worker. Without a [`crate::Runner`], the caller must step it.
-    #[must_use]
-    pub fn checkpoint_steps(&self) -> CheckpointSteps {
-        self.checkpoints.steps.clone()
-    }
-
-    /// Restores the newest valid checkpoint before anything is applied.
-    pub(super) fn restore_at_start(&mut self) {
-        if self.checkpoints.newest.is_some() {
-            self.restore(Slot::ZERO);
-        }
-    }
-
-    /// Moves the state machine to the worker, which restores the newest valid checkpoint at or
-    /// above `at_least`. While a task runs, that waits for its end.
-    pub(super) fn restore(&mut self, at_least: Slot) {
-        let take = |state: &mut ReplicatedState<dyn StateMachine>| {
-            std::mem::replace(&mut state.machine, Box::new(Absent))
-        };
-        let Some(machine) = self.application.change(take) else {
-            self.checkpoints.due_restore = Some(at_least);
-            return;
-        };
-        self.checkpoints.restoring = true;
-        self.checkpoints.steps.submit(Job::Restore { machine, at_least });
-    }
-
+impl Checkpointer<'_> {
     pub(super) fn request_checkpoint(&mut self, reply: CheckpointSender) {
         if self.checkpoints.supported {
             self.checkpoints.requests.push(reply);
@@ -335,19 +328,21 @@ impl Node {
 
     /// Takes a checkpoint if one is due.
     pub(super) fn consider_checkpoint(&mut self) {
-        let Some(core) = &self.core else { return };
         let is_busy = self.checkpoints.is_taking() || self.checkpoints.is_restoring();
-        if is_busy || !self.checkpoints.supported || self.agreement == Agreement::Rebuilding {
+        if is_busy
+            || !self.checkpoints.supported
+            || self.divergence.agreement == Agreement::Rebuilding
+        {
             return;
         }
 
-        let slot = core.applied_slot();
-        let cluster = self.record.as_ref().map(|record| record.cluster);
+        let slot = self.core.applied_slot();
+        let cluster = self.record.cluster;
         let newest = self.checkpoints.newest_slot();
         self.checkpoints.is_wanted |= (newest.next()..=slot).contains(&self.scrub.damaged_slot);
         // A damaged checkpoint is taken again at the same slot. A peer may need it before the
         // cluster can commit the next one.
-        let is_ours = self.checkpoints.newest.map(|newest| newest.id.cluster) == cluster;
+        let is_ours = self.checkpoints.newest.is_some_and(|newest| newest.id.cluster == cluster);
         let is_damaged = slot == newest && is_ours && self.checkpoints.newest_is_useless(cluster);
         if slot <= newest && !is_damaged {
             return self.checkpoints.answer_from_newest(slot);
@@ -355,47 +350,46 @@ impl Node {
         // Entries that are applied again after a restart count, too: otherwise a replica that
         // crashes often would never take a checkpoint, and apply more with each start.
         let bytes = self.log.log.bytes_between(self.checkpoints.newest_slot(), slot);
-        if self.checkpoints.is_due(self.clock.now, slot, cluster, bytes) {
+        if self.checkpoints.is_due(self.env.now(), slot, cluster, bytes) {
             self.take_checkpoint(slot);
         }
     }
 
     /// Hands a view of the state to the worker, which writes the checkpoint.
     fn take_checkpoint(&mut self, slot: Slot) {
-        let (Some(record), Some(core)) = (&self.record, &self.core) else { return };
         // While a task runs, the checkpoint remains due.
         let Some(state) = self.application.state() else { return };
         let Some(view) = state.machine.checkpoint() else { return };
-        let id = CheckpointId { slot, digest: state.digest, cluster: record.cluster };
+        let id = CheckpointId { slot, digest: state.digest, cluster: self.record.cluster };
         let head = Head {
             id,
             time_ms: state.time_ms,
             session_times: state.sessions.times(),
             entered: state.entered,
-            configurations: core.configurations().as_of(slot),
+            configurations: self.core.configurations().as_of(slot),
         };
         let source = Source::new(head, state.sessions.clone(), view);
 
-        let waiting = Some(Waiting { barrier: core.checkpoint_barrier(), id, source });
+        let waiting = Some(Waiting { barrier: self.core.checkpoint_barrier(), id, source });
         let checkpoints = &mut self.checkpoints;
         let requests = std::mem::take(&mut checkpoints.requests);
         checkpoints.taking = Some(Taking { requests, membership: None, waiting });
-        checkpoints.started_at = self.clock.now;
+        checkpoints.started_at = self.env.now();
         tracing::info!(%slot, "taking a checkpoint");
         self.submit_waiting_checkpoint();
     }
 
     /// Hands the checkpoint that waits for the log to the worker, if it may be written now.
     fn submit_waiting_checkpoint(&mut self) {
-        let (Some(core), Some(taking)) = (&self.core, &mut self.checkpoints.taking) else { return };
+        let Some(taking) = &mut self.checkpoints.taking else { return };
         let Some(Waiting { barrier, .. }) = taking.waiting else { return };
-        let now = self.clock.now;
-        let is_log_durable = barrier <= core.durable_through();
+        let now = self.env.now();
+        let is_log_durable = barrier <= self.core.durable_through();
         // The slots in a checkpoint imply a promise (rule L7), so that must be durable in any case.
         let replaces_log = !is_log_durable
             && self.log.is_full()
             && now.since(self.checkpoints.started_at) >= FULL_LOG_TIMEOUT
-            && core.is_promise_durable();
+            && self.core.is_promise_durable();
 
         if let Some(Waiting { id, source, .. }) =
             taking.waiting.take_if(|_| is_log_durable || replaces_log)
@@ -403,21 +397,6 @@ impl Node {
             self.checkpoints.steps.submit(Job::Take { id, source, replaces_log, now });
         } else if self.log.has_failed() {
             self.on_taken(Err(CheckpointError::Failed { what: "the log failed".into() }));
-        }
-    }
-
-    /// Records in the log below which slot checkpoints have replaced it (rule K4). The certificate
-    /// of the checkpoint states this too, but may be lost with it.
-    pub(super) fn record_log_start(&mut self) {
-        let first = self.checkpoints.log_from;
-        if first <= self.log.recovered.valid_from || self.log.has_failed() {
-            return;
-        }
-        match self.log.log.supersede_below(first) {
-            Ok(()) => self.log.recovered.valid_from = first,
-            // A later turn tries again.
-            Err(LogError::Full { .. }) => {}
-            Err(error) => self.fail_log(&error),
         }
     }
 
@@ -429,10 +408,10 @@ impl Node {
             busy = true;
             match done {
                 Done::Taken(taken) => self.on_taken(taken),
-                Done::Written { id, next, result } => self.on_written(id, next, result),
-                Done::ScrubbedLog(result) => self.on_log_scrubbed(result),
+                Done::Written { id, next, result } => self.fetcher().on_written(id, next, result),
+                Done::ScrubbedLog(result) => self.scrubber().on_log_scrubbed(result),
                 Done::ScrubbedCheckpoint { next, is_damaged } => {
-                    self.on_checkpoint_scrubbed(next, is_damaged);
+                    self.scrubber().on_checkpoint_scrubbed(next, is_damaged);
                 }
                 Done::Blocks { to, mut message } => {
                     match &mut message {
@@ -441,8 +420,7 @@ impl Node {
                         }
                         Message::SnapshotReply { slot, ballot, .. } => {
                             self.checkpoints.note_reader(to, *slot);
-                            *ballot =
-                                self.core.as_ref().map_or(*ballot, |core| core.snapshot_ballot());
+                            *ballot = self.core.snapshot_ballot();
                         }
                         _ => {}
                     }
@@ -461,110 +439,28 @@ impl Node {
 
         let outcome = match taken {
             Ok(checkpoint) => {
-                let (slot, bytes) = (checkpoint.id.slot, checkpoint.bytes);
+                let slot = checkpoint.id.slot;
+                let bytes = checkpoint.bytes;
                 tracing::info!(%slot, bytes, "checkpoint taken");
                 checkpoints.totals.taken += 1;
-                self.on_installed(checkpoint);
+                self.trimmer().on_installed(checkpoint);
                 if let Some(membership) = membership {
                     self.adopt_membership(membership);
                 }
-                self.shared.notify(Notification::CheckpointTaken(slot));
+                self.env.shared.notify(Notification::CheckpointTaken(slot));
                 Ok(CheckpointTaken { slot, bytes })
             }
             Err(error) => {
                 tracing::error!(%error, "the checkpoint failed; earlier ones are unchanged");
                 checkpoints.totals.failed += 1;
                 checkpoints.error = error.to_string();
-                checkpoints.retry_at = self.clock.now + RETRY_DELAY;
-                self.shared.notify(Notification::CheckpointFailed);
+                checkpoints.retry_at = self.env.now() + RETRY_DELAY;
+                self.env.shared.notify(Notification::CheckpointFailed);
                 Err(Failure::Rejected(Reason::CheckpointFailed(error.to_string())))
             }
         };
         for reply in requests {
             let _ = reply.send(outcome.clone());
-        }
-    }
-
-    /// A checkpoint is valid and durable, taken here or fetched.
-    pub(super) fn on_installed(&mut self, checkpoint: Checkpoint) {
-        let checkpoints = &mut self.checkpoints;
-        checkpoints.error.clear();
-        checkpoints.log_from = checkpoints.log_from.max(checkpoint.log_from);
-        if checkpoint.id.slot >= checkpoints.newest_slot() {
-            checkpoints.newest = Some(checkpoint);
-        }
-        self.record_log_start();
-        self.trim_log();
-    }
-
-    /// Counts a checkpoint that was fetched from a peer.
-    pub(super) fn count_received(&mut self) {
-        self.checkpoints.totals.received += 1;
-    }
-
-    /// The log has no space: removes the part that is kept for peers.
-    pub(super) fn trim_for_space(&mut self) {
-        if !self.checkpoints.readers.is_empty() {
-            self.checkpoints.readers.clear();
-            self.trim_log();
-        }
-    }
-
-    /// Removes the part of the log that neither a checkpoint needs nor, within limits, a peer that
-    /// is fetching one.
-    fn trim_log(&mut self) {
-        let Some(mut below) = self.checkpoints.trim_slot() else { return };
-        if self.checkpoints.policy.on_demand {
-            return self.report_log_start();
-        }
-
-        let log = &self.log.log;
-        let log_bytes_max = self.checkpoints.log_bytes_max(log.shared_medium().free_bytes());
-        if let Some(core) = &self.core
-            && let Some(needed) = self.checkpoints.slot_needed_by_readers(core)
-            && log.disk_bytes() <= log_bytes_max
-        {
-            below = below.min(needed);
-        }
-
-        self.trim_below(below, self.checkpoints.policy.log_tail_bytes);
-        self.report_log_start();
-    }
-
-    /// Removes the applied part of a volatile log, except for what lagging peers need, within a
-    /// limit (rule K8).
-    pub(super) fn trim_volatile_log(&mut self) {
-        let Checkpoints { policy, supported, .. } = self.checkpoints;
-        let Some(core) = self.core.as_ref().filter(|_| policy.on_demand && supported) else {
-            return;
-        };
-
-        let applied = core.applied_slot();
-        let rows = self.links.peers().filter_map(|peer| core.peer_row(peer));
-        let in_contact = rows.filter(|(_, age)| *age < READER_TIMEOUT);
-        let everywhere = in_contact.map(|(row, _)| row.commit_slot).fold(applied, Slot::min);
-
-        let bytes_before = self.log.log.disk_bytes();
-        self.trim_below(everywhere.next(), policy.log_tail_bytes);
-        self.trim_below(applied.next(), self.checkpoints.volatile_log_bytes_max(self.clock.now));
-        if self.log.log.disk_bytes() < bytes_before {
-            self.report_log_start();
-        }
-    }
-
-    fn trim_below(&mut self, below: Slot, tail_bytes: u64) {
-        if !self.log.has_failed()
-            && let Err(error) = self.log.log.trim_keeping(below, tail_bytes)
-        {
-            self.fail_log(&error);
-        }
-    }
-
-    /// Reports the first usable slot of the log to the core.
-    fn report_log_start(&mut self) {
-        if let Some(core) = &mut self.core {
-            let first = self.log.log.first_slot_through(core.commit_slot());
-            core.on_log_trimmed(first.max(self.checkpoints.log_from));
         }
     }
 
@@ -581,7 +477,11 @@ impl Node {
             // back to the first slot, or a peer has a checkpoint.
             Ok(None) => self.checkpoints.restoring = false,
             Err(error) => {
-                self.leave_quorum(&format!("the state machine could not be restored from {error}"));
+                self.log.leave_quorum(
+                    &format!("the state machine could not be restored from {error}"),
+                    self.clients,
+                    self.core,
+                );
             }
         }
     }
@@ -593,17 +493,15 @@ impl Node {
 
         self.checkpoints.restoring = false;
         self.application.change(|state| state.resume(&head, sessions));
-        self.shared.lease_reads.on_applied(slot, head.time_ms);
-        if let Some(core) = &mut self.core {
-            core.on_checkpoint(self.clock.now, slot, head.configurations);
-        }
-        self.on_state_replaced(Sample { slot, digest: head.id.digest });
-        if !self.role.is_witness() {
+        self.env.shared.lease_reads.on_applied(slot, head.time_ms);
+        self.core.on_checkpoint(self.env.now(), slot, head.configurations);
+        self.comparer().on_state_replaced(Sample { slot, digest: head.id.digest });
+        if !self.env.role.is_witness() {
             self.complete_restored_commands();
         }
-        self.trim_log();
-        if !self.role.is_witness() {
-            self.shared.notify(Notification::Restored(slot));
+        self.trimmer().trim_log();
+        if !self.env.role.is_witness() {
+            self.env.shared.notify(Notification::Restored(slot));
         }
     }
 
@@ -611,7 +509,7 @@ impl Node {
     /// session table.
     fn complete_restored_commands(&mut self) {
         let Some(ReplicatedState { sessions, .. }) = self.application.state() else { return };
-        if !self.clients.local.on_restored(sessions, self.clock.now) {
+        if !self.clients.local.on_restored(sessions, self.env.now()) {
             self.metrics.counters.requests_failed += self.clients.local.reopen();
         }
         self.clients.proxy.on_restored(sessions);

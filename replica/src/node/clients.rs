@@ -1,29 +1,34 @@
 //! Commands and requests of clients that wait for an outcome.
 
+use super::reads::Reads;
 use crate::client::local_session::LocalSession;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
 use crate::client::session_proxy::SessionProxy;
 use quorate_consensus::{Nanos, NodeId};
 
-/// The sessions through which clients of this replica propose commands.
+/// The sessions through which clients of this replica propose commands, and their reads.
 pub(crate) struct Clients {
     /// The session of clients in this process.
     pub(crate) local: LocalSession,
     /// Sessions that remote clients number themselves.
     pub(crate) proxy: SessionProxy,
+    pub(crate) reads: Reads,
     /// Reply to the leadership transfer in progress.
     pub(crate) transfer: Option<ReplySender>,
 }
 
 impl Clients {
     pub(crate) fn new(local: LocalSession) -> Self {
-        Self { local, proxy: SessionProxy::default(), transfer: None }
+        Self { local, proxy: SessionProxy::default(), reads: Reads::default(), transfer: None }
     }
 
-    /// Whether no command is in flight.
+    /// Whether no command and no read is in flight.
     pub(crate) fn are_idle(&self) -> bool {
-        self.local.in_flight() == 0 && !self.local.is_due() && self.proxy.is_empty()
+        self.local.in_flight() == 0
+            && !self.local.is_due()
+            && self.proxy.is_empty()
+            && self.reads.are_idle()
     }
 
     /// Sends all commands in flight again: the leader may have lost them.
@@ -32,10 +37,11 @@ impl Clients {
         self.proxy.resend();
     }
 
-    /// Fails all commands in flight: this replica will apply no further ones.
+    /// Fails all commands and reads in flight: this replica will apply nothing further.
     pub(crate) fn fail_all(&mut self, reason: &Reason) {
         self.local.fail_all(reason);
         self.proxy.fail_all(reason);
+        self.reads.fail_all(reason);
     }
 
     /// Replies to the leadership transfer in progress, if there is one.

@@ -1,7 +1,7 @@
 //! What a replica does when its state differs from that of its peers, or its directory was rolled
 //! back (rules D1 to D3, and A11).
 
-use super::Node;
+use super::parts::Comparer;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
 use crate::state::digests::{Digests, Sample};
@@ -42,7 +42,15 @@ impl Rollback {
     }
 }
 
-impl Node {
+/// The evidence about the state and the directory of this replica.
+#[derive(Default)]
+pub(super) struct Divergence {
+    pub(super) digests: Digests,
+    pub(super) agreement: Agreement,
+    pub(super) rollback: Rollback,
+}
+
+impl Divergence {
     pub(super) fn is_trusted(&self) -> bool {
         self.agreement == Agreement::Trusted
     }
@@ -51,13 +59,16 @@ impl Node {
     pub(super) fn is_suspect(&self, slot: Slot) -> bool {
         matches!(self.agreement, Agreement::Diverged(diverged_at) if slot <= diverged_at)
     }
+}
 
+impl Comparer<'_> {
     /// Sends the digests of this replica if they are due, and acts on the comparison.
     pub(super) fn exchange_digests(&mut self) {
-        let Some(core) = &self.core else { return };
-        let members = core.configurations().latest();
-        if let Some(message) = self.digests.poll_message(core.node(), members, self.clock.now) {
-            for peer in core.peer_nodes().filter(|peer| !core.is_witness_peer(*peer)) {
+        let members = self.core.configurations().latest();
+        if let Some(message) =
+            self.divergence.digests.poll_message(self.core.node(), members, self.env.now())
+        {
+            for peer in self.core.peer_nodes().filter(|peer| !self.core.is_witness_peer(*peer)) {
                 self.links.post(peer, &message);
             }
         }
@@ -65,8 +76,8 @@ impl Node {
     }
 
     pub(super) fn on_digests(&mut self, from: NodeId, newest: Sample, confirmed: Sample) {
-        if !self.role.is_witness() {
-            self.digests.on_samples(from, newest, confirmed, self.clock.now);
+        if !self.env.role.is_witness() {
+            self.divergence.digests.on_samples(from, newest, confirmed, self.env.now());
             self.stop_if_diverged();
         }
     }
@@ -76,18 +87,17 @@ impl Node {
     pub(super) fn restore_divergence(&mut self) {
         if self.log.recovered.diverged {
             let slot = self.log.recovered.last_slot.max(self.checkpoints.newest_slot());
-            self.digests.suspect(Some(slot));
+            self.divergence.digests.suspect(Some(slot));
             self.stop_if_diverged();
         }
     }
 
     fn stop_if_diverged(&mut self) {
-        match (self.agreement, self.digests.diverged_at()) {
+        match (self.divergence.agreement, self.divergence.digests.diverged_at()) {
             (Agreement::Trusted, Some(slot)) => {
                 tracing::error!(%slot, "the state differs from that of a majority; not serving");
                 self.set_agreement(Agreement::Diverged(slot));
                 self.clients.fail_all(&Reason::Diverged);
-                self.reads.fail_all(&Reason::Diverged);
             }
             (Agreement::Diverged(_), None) => {
                 tracing::info!("a majority has the state of this replica; it serves again");
@@ -98,27 +108,25 @@ impl Node {
     }
 
     fn set_agreement(&mut self, agreement: Agreement) {
-        self.agreement = agreement;
-        if let Err(error) = self.log.log.set_diverged(!self.is_trusted()) {
-            self.fail_log(&error);
+        self.divergence.agreement = agreement;
+        if let Err(error) = self.log.log.set_diverged(!self.divergence.is_trusted()) {
+            self.log.fail(&error, self.clients, self.core);
         }
         // The applied entries may be the cause. Later ones come from the majority, and a candidate
         // may need them.
-        if let Some(core) = &mut self.core {
-            core.discard_applied_values();
-        }
-        self.query_application();
+        self.core.discard_applied_values();
+        self.application.report_to(self.core, self.env, self.divergence, self.log);
     }
 
     /// Begins to replace the state by the checkpoint of a peer.
     pub(super) fn rebuild(&mut self, reply: ReplySender) {
-        let outcome = if self.is_trusted() {
+        let outcome = if self.divergence.is_trusted() {
             Err(Failure::Rejected(Reason::NotDiverged))
         } else if !self.checkpoints.supported {
             Err(Failure::Rejected(Reason::NoCheckpoints))
         } else {
             tracing::warn!("rebuilding the state from the checkpoint of a peer");
-            self.agreement = Agreement::Rebuilding;
+            self.divergence.agreement = Agreement::Rebuilding;
             Ok(Bytes::new())
         };
         let _ = reply.send(outcome);
@@ -126,16 +134,17 @@ impl Node {
 
     /// The state was restored from a checkpoint with this digest.
     pub(super) fn on_state_replaced(&mut self, sample: Sample) {
-        if self.role.is_witness() {
+        if self.env.role.is_witness() {
             return;
         }
         let diverged_at =
-            std::mem::replace(&mut self.digests, Digests::starting_at(sample)).diverged_at();
-        if self.agreement == Agreement::Rebuilding {
+            std::mem::replace(&mut self.divergence.digests, Digests::starting_at(sample))
+                .diverged_at();
+        if self.divergence.agreement == Agreement::Rebuilding {
             tracing::info!(slot = %sample.slot, "the state is rebuilt; this replica serves again");
             self.set_agreement(Agreement::Trusted);
         } else {
-            self.digests.suspect(diverged_at);
+            self.divergence.digests.suspect(diverged_at);
         }
     }
 
@@ -146,7 +155,10 @@ impl Node {
     /// which votes only after a membership change.
     pub(super) fn on_vote_seen(&mut self, from: NodeId, voter: Incarnation, vote: (Ballot, Slot)) {
         let is_own = voter == self.log.recovered.identity.incarnation;
-        if !is_own || self.rollback.checked.contains(&from) || vote <= self.rollback.at_start {
+        if !is_own
+            || self.divergence.rollback.checked.contains(&from)
+            || vote <= self.divergence.rollback.at_start
+        {
             return;
         }
         let (ballot, slot) = vote;
@@ -155,15 +167,13 @@ impl Node {
             "the data directory was rolled back: it lacks a vote that a peer has received; this \
              replica no longer votes"
         );
-        self.rollback.found = Some((from, slot));
-        match self.log.log.renew_incarnation(self.options.consensus.seed as u32) {
+        self.divergence.rollback.found = Some((from, slot));
+        match self.log.log.renew_incarnation(self.env.options.consensus.seed as u32) {
             Ok(incarnation) => {
                 self.log.recovered.identity.incarnation = incarnation;
-                if let Some(core) = &mut self.core {
-                    core.on_incarnation_renewed(incarnation);
-                }
+                self.core.on_incarnation_renewed(incarnation);
             }
-            Err(error) => self.fail_log(&error),
+            Err(error) => self.log.fail(&error, self.clients, self.core),
         }
     }
 }

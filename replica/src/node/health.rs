@@ -1,24 +1,29 @@
 //! What is wrong with a replica, for the operator.
 
-use super::Node;
+use super::Phase;
 use super::divergence::Agreement;
+use super::parts::Parts;
 use crate::node::bootstrap::Bootstrap;
 use quorate_consensus::Paxos;
 
 /// Clock skew that is reported as a problem. Rows can be late by some seconds during an overload.
 const CLOCK_SKEW_MS_MAX: u64 = 5_000;
 
-impl Node {
+impl Parts {
     /// The most important problem and what to do about it, in one line; empty if the replica is
     /// healthy.
-    pub(super) fn unhealthy_reason(&self) -> String {
+    pub(super) fn unhealthy_reason(&self, phase: &Phase) -> String {
         let reason = self
             .log_problem()
             .or_else(|| self.divergence())
-            .or_else(|| self.application.problem(self.clock.now))
-            .or_else(|| self.bootstrap.as_ref().map(|bootstrap| self.bootstrap_state(bootstrap)))
+            .or_else(|| self.application.problem(self.env.now()))
             .or_else(|| {
-                let core = self.core.as_ref()?;
+                let core = match phase {
+                    Phase::Bootstrapping(bootstrap) => {
+                        return Some(self.bootstrap_state(bootstrap));
+                    }
+                    Phase::Running { core, .. } => core,
+                };
                 self.checkpoint_problem()
                     .or_else(|| self.lost_state(core))
                     .or_else(|| self.membership_problem(core))
@@ -61,7 +66,7 @@ impl Node {
     }
 
     fn divergence(&self) -> Option<String> {
-        match self.agreement {
+        match self.divergence.agreement {
             Agreement::Diverged(slot) if self.checkpoints.supported => Some(format!(
                 "the state of this replica differs from that of a majority at slot {slot}: it \
                  serves no client. Keep a copy of its directory for analysis, then run `quorate \
@@ -74,7 +79,7 @@ impl Node {
             Agreement::Rebuilding => {
                 Some("the state is being rebuilt from the checkpoint of a peer".into())
             }
-            Agreement::Trusted => self.digests.unsettled(self.clock.now).map(|(peer, slot)| {
+            Agreement::Trusted => self.divergence.digests.unsettled(self.env.now()).map(|(peer, slot)| {
                 format!(
                     "the states of this replica and of replica {peer} differ at slot {slot}, and \
                      no majority agrees with this one: start the voters that are down, and check \
@@ -110,7 +115,7 @@ impl Node {
             );
         }
         if bootstrap.is_joining() {
-            let option = if self.role.is_witness() { " --witness" } else { "" };
+            let option = if self.env.role.is_witness() { " --witness" } else { "" };
             return format!(
                 "this replica is not a member yet: run `quorate member add{option}` for it"
             );
@@ -137,7 +142,7 @@ impl Node {
     }
 
     fn clock_problem(&self) -> Option<String> {
-        let skew_ms = self.time.clock_skew_ms(self.clock);
+        let skew_ms = self.time.clock_skew_ms(self.env.clock);
         let direction = if skew_ms > 0 { "ahead of" } else { "behind" };
         (skew_ms.unsigned_abs() >= CLOCK_SKEW_MS_MAX).then(|| {
             format!(
@@ -172,7 +177,7 @@ impl Node {
 
     fn membership_problem(&self, core: &Paxos) -> Option<String> {
         let latest = core.configurations().latest();
-        let supported = self.options.consensus.protocol;
+        let supported = self.env.options.consensus.protocol;
         if latest.protocol > supported {
             return Some(format!(
                 "the cluster uses protocol version {}, and this replica supports only {supported}: \
@@ -187,10 +192,10 @@ impl Node {
         if core.votes() || self.is_learner(core) {
             return None;
         }
-        if !latest.names(self.options.consensus.node) {
+        if !latest.names(self.env.options.consensus.node) {
             return Some("this replica is not a member: run `quorate member add` for it".into());
         }
-        let cause = match self.rollback.found {
+        let cause = match self.divergence.rollback.found {
             Some((peer, slot)) => format!(
                 "its directory was rolled back: replica {peer} has its vote for slot {slot}"
             ),
@@ -199,13 +204,13 @@ impl Node {
         Some(format!(
             "this replica lost its voting state ({cause}): it does not vote until it is made a \
              member again. Run `quorate member replace {node} {node}`",
-            node = self.options.consensus.node
+            node = self.env.options.consensus.node
         ))
     }
 
     fn is_learner(&self, core: &Paxos) -> bool {
         let learners = &core.configurations().latest().learners;
-        learners.iter().any(|learner| learner.node == self.options.consensus.node)
+        learners.iter().any(|learner| learner.node == self.env.options.consensus.node)
     }
 }
 

@@ -1,16 +1,18 @@
 //! Requests of clients, and commands that followers forward to the leader.
 
-use super::Node;
+use super::environment::Environment;
+use super::parts::Admission;
 use super::reads::Read;
 use crate::checkpoint::Job;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
 use crate::client::request::{Consistency, Request, Shared};
 use crate::client::session_proxy;
-use crate::options::nanos;
+use crate::options::NodeOptions;
+use crate::status::Counters;
 use bytes::Bytes;
 use quorate_consensus::batch::{CONTROL_SESSION, groups_are_whole, take_group, take_item};
-use quorate_consensus::{Address, Change, Message, Nanos, NodeId, Slot};
+use quorate_consensus::{Address, Change, Message, Nanos, NodeId, Paxos, Slot};
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
@@ -87,6 +89,41 @@ impl Inbox {
         Some(next)
     }
 
+    /// Takes requests from the clients' queue, as many as there is room for. A witness rejects them
+    /// and names a replica that serves clients, if `core` knows one.
+    pub(super) fn fill(
+        &mut self,
+        env: &Environment,
+        core: Option<&Paxos>,
+        counters: &mut Counters,
+    ) {
+        let shared = &env.shared;
+        // To pop from an empty queue costs a memory fence.
+        while self.len() < WAITING_MAX && !shared.requests.is_empty() {
+            let Some(request) = shared.requests.pop() else { break };
+            if env.role.is_witness() && !matches!(request, Request::Checkpoint { .. }) {
+                shared.request_bytes.fetch_sub(request.length(), Ordering::Relaxed);
+                counters.requests_failed += 1;
+                let ask = core.and_then(|core| serving_replica(core, &env.options));
+                let ask = ask.unwrap_or_else(|| "a voter of its cluster".into());
+                request.fail(Failure::Rejected(Reason::Witness { ask }));
+            } else {
+                self.waiting.push_back((request, env.now()));
+            }
+        }
+    }
+
+    /// Fails requests that have waited for `timeout`. Returns their number.
+    pub(super) fn expire(&mut self, env: &Environment, timeout: Nanos, reason: &Reason) -> u64 {
+        let is_late = |_: &Request, arrived| env.now().since(arrived) >= timeout;
+        let mut failed = 0;
+        while let Some((request, _)) = self.pop_if(&env.shared, is_late) {
+            failed += 1;
+            request.fail(Failure::Rejected(reason.clone()));
+        }
+        failed
+    }
+
     /// Fails all requests, also those in the queue, when the replica stops.
     pub(super) fn fail_all(&mut self, shared: &Shared) {
         for (request, _) in self.waiting.drain(..) {
@@ -96,40 +133,23 @@ impl Inbox {
     }
 }
 
-impl Node {
-    /// Takes requests from the clients' queue, as many as there is room for.
-    pub(super) fn take_requests(&mut self) {
-        // To pop from an empty queue costs a memory fence.
-        while self.inbox.len() < WAITING_MAX && !self.shared.requests.is_empty() {
-            let Some(request) = self.shared.requests.pop() else { break };
-            if self.role.is_witness() && !matches!(request, Request::Checkpoint { .. }) {
-                self.shared.request_bytes.fetch_sub(request.length(), Ordering::Relaxed);
-                self.reject_at_witness(request);
-                continue;
-            }
-            self.inbox.waiting.push_back((request, self.clock.now));
-        }
-        if self.core.is_none() {
-            return;
-        }
-
+impl Admission<'_> {
+    /// Processes the waiting requests, as many as there is room for.
+    pub(super) fn admit_requests(&mut self) {
         while let Some((request, arrived)) = self.next_request() {
             self.process_request(request, arrived);
         }
-        if let Some(core) = &mut self.core {
-            core.start_reads();
-        }
+        // Once for all reads of this turn, so that they share a confirmation.
+        self.core.start_reads();
     }
 
     /// Removes the oldest request, if there is room for it.
     fn next_request(&mut self) -> Option<(Request, Nanos)> {
-        let (clients, reads) = (&self.clients, &self.reads);
-        let (log, application) = (&self.log, &self.application);
-        self.inbox.pop_if(&self.shared, |request, _| {
+        self.inbox.pop_if(&self.env.shared, |request, _| {
             let has_room = match request {
-                Request::Propose { .. } => clients.local.has_room(),
-                Request::Group { .. } => clients.proxy.has_room(),
-                Request::Read { .. } => reads.has_room(),
+                Request::Propose { .. } => self.clients.local.has_room(),
+                Request::Group { .. } => self.clients.proxy.has_room(),
+                Request::Read { .. } => self.clients.reads.has_room(),
                 Request::Checkpoint { .. }
                 | Request::Blocks { .. }
                 | Request::Rebuild { .. }
@@ -137,7 +157,7 @@ impl Node {
                 | Request::Change { .. } => true,
             };
             // After a failure, every request fails at once.
-            has_room || log.has_failed() || application.has_failed()
+            has_room || self.log.has_failed() || self.application.has_failed()
         })
     }
 
@@ -152,14 +172,12 @@ impl Node {
             return self.reject(request, Reason::StateMachineFailed);
         }
         let is_rebuild = matches!(request, Request::Rebuild { .. });
-        if !self.is_trusted() && !request.is_for_leader() && !is_rebuild {
+        if !self.divergence.is_trusted() && !request.is_for_leader() && !is_rebuild {
             return self.reject(request, Reason::Diverged);
         }
-        if !matches!(request, Request::Read { .. })
-            && let Some(core) = &mut self.core
-        {
+        if !matches!(request, Request::Read { .. }) {
             // The quiescent leader may have failed.
-            core.wake_up(self.clock.now);
+            self.core.wake_up(self.env.now());
         }
 
         match request {
@@ -183,10 +201,10 @@ impl Node {
             Request::Read { count, queries, consistency, reply } => {
                 self.read(consistency, Read { count, queries, reply, arrived_at });
             }
-            Request::Checkpoint { reply } => self.request_checkpoint(reply),
-            Request::Rebuild { reply } => self.rebuild(reply),
+            Request::Checkpoint { reply } => self.checkpointer().request_checkpoint(reply),
+            Request::Rebuild { reply } => self.comparer().rebuild(reply),
             Request::Blocks { slot, first, reply } => {
-                let now = self.clock.now;
+                let now = self.env.now();
                 self.checkpoints.steps.submit(Job::Export { slot, first, reply, now });
             }
             Request::Transfer { to, reply } => self.transfer_leadership(to, reply),
@@ -212,19 +230,17 @@ impl Node {
                 self.metrics.counters.requests_failed += 1;
                 let _ = read.reply.send(Err(Failure::Rejected(Reason::Restoring)));
             }
-            Consistency::Stale => self.reads.push_bounded(Slot::ZERO, read),
-            Consistency::AtLeast(slot) => self.reads.push_bounded(slot, read),
+            Consistency::Stale => self.clients.reads.push_bounded(Slot::ZERO, read),
+            Consistency::AtLeast(slot) => self.clients.reads.push_bounded(slot, read),
             Consistency::Linearizable => {
-                let Some(core) = &mut self.core else { return };
-                let ticket = core.read_index(self.clock.now);
-                self.reads.push_linearizable(ticket, read);
+                let ticket = self.core.read_index(self.env.now());
+                self.clients.reads.push_linearizable(ticket, read);
             }
         }
     }
 
     fn transfer_leadership(&mut self, to: Option<NodeId>, reply: ReplySender) {
-        let Some(core) = &mut self.core else { return };
-        match core.transfer(self.clock.now, to) {
+        match self.core.transfer(self.env.now(), to) {
             Ok(_) => self.clients.transfer = Some(reply),
             Err(error) => {
                 tracing::warn!(%error, "leadership transfer rejected");
@@ -235,18 +251,16 @@ impl Node {
     }
 
     fn change_members(&mut self, mut change: Change, reply: ReplySender) {
-        let Some(core) = &mut self.core else { return };
-
         // The configuration publishes the addresses of all members, not only of new ones.
         let has = |addresses: &[Address], node| addresses.iter().any(|at| at.node == node);
-        let latest = core.configurations().latest();
-        for address in &self.options.addresses {
+        let latest = self.core.configurations().latest();
+        for address in &self.env.options.addresses {
             if !has(&change.addresses, address.node) && !has(&latest.addresses, address.node) {
                 change.addresses.push(address.clone());
             }
         }
 
-        let outcome = match core.propose_configuration(&change) {
+        let outcome = match self.core.propose_configuration(&change) {
             Ok(slot) => {
                 tracing::info!(%slot, ?change, "membership change proposed");
                 Ok(Bytes::copy_from_slice(&slot.0.to_le_bytes()))
@@ -265,10 +279,9 @@ impl Node {
             self.links.transport.reset(from, "it forwarded an incomplete command group");
             return;
         }
-        let Some(core) = &mut self.core else { return };
-        if !core.is_leader() {
+        if !self.core.is_leader() {
             // Rule R15. Ballots grow along the way, so that no command runs in a circle.
-            if let Some(leader) = core.other_leader().filter(|leader| *leader != from) {
+            if let Some(leader) = self.core.other_leader().filter(|leader| *leader != from) {
                 self.links.post(leader, &Message::Forward { groups });
             }
             return;
@@ -281,21 +294,19 @@ impl Node {
         let counts = std::iter::from_fn(|| Some(u64::from(take_group(&mut rest)?.header.count)));
         let commands = counts.sum();
         self.inbox.forwarded.push(groups, commands);
-        core.on_forwarded(from);
+        self.core.on_forwarded(from);
     }
+}
 
-    /// Fails requests that have waited too long. None of them has left this replica, except groups
-    /// of remote sessions.
-    pub(super) fn expire_requests(&mut self) {
-        let (now, timeout) = (self.clock.now, nanos(self.options.request_timeout));
-        let has_leader = self.core.as_ref().is_some_and(|core| core.leader().is_some());
-        let reason = if has_leader { Reason::TimedOut } else { Reason::NoLeader };
+/// The leader, else a voter, with its address if that is known.
+fn serving_replica(core: &Paxos, options: &NodeOptions) -> Option<String> {
+    let voter = core.configurations().latest().voters.first().map(|voter| voter.node);
+    let node = core.leader().or(voter)?;
 
-        let is_late = |_: &Request, arrived| now.since(arrived) >= timeout;
-        while let Some((request, _)) = self.inbox.pop_if(&self.shared, is_late) {
-            self.reject(request, reason.clone());
-        }
-        self.metrics.counters.requests_failed += self.clients.proxy.expire(now, timeout, &reason);
-        self.metrics.counters.requests_failed += self.reads.expire(now, timeout, &reason);
-    }
+    let configured = options.addresses.iter().find(|at| at.node == node);
+    let address = core.address(node).or(configured).map(|at| at.client.as_str());
+    Some(match address.filter(|address| !address.is_empty()) {
+        Some(address) => format!("replica {node} at {address}"),
+        None => format!("replica {node}"),
+    })
 }

@@ -1,11 +1,13 @@
 //! The durable log, and what the replica does when it is full or fails.
 
-use super::Node;
+use super::clients::Clients;
+use super::environment::Environment;
+use super::parts::Appender;
 use super::peer_reads::PeerReads;
 use crate::client::outcome::Reason;
 use quorate_consensus::buggify::Point;
 use quorate_consensus::{Entry, Nanos, Paxos, Persist, PersistNumber, Repair, Run, Slot};
-use quorate_pmem_log::{Damage, Log, LogError, Record, Recovered};
+use quorate_pmem_log::{Damage, Log, LogError, Lsn, Record, Recovered};
 use std::sync::Arc;
 
 /// Payload bytes per read while accepted entries are restored.
@@ -58,6 +60,35 @@ impl ReplicaLog {
         self.unappended.is_none() && !self.is_full() && !self.has_failed()
     }
 
+    /// The log failed: this replica does not vote until its restart.
+    pub(super) fn fail(&mut self, error: &LogError, clients: &mut Clients, core: &mut Paxos) {
+        tracing::error!(%error, "the log failed");
+        self.leave_quorum(&error.to_string(), clients, core);
+    }
+
+    /// Stops voting until the restart of this replica, and fails all requests.
+    pub(super) fn leave_quorum(&mut self, reason: &str, clients: &mut Clients, core: &mut Paxos) {
+        self.stop_serving(reason, clients);
+        core.on_log_failure();
+    }
+
+    /// The part of [`ReplicaLog::leave_quorum`] that needs no core.
+    pub(super) fn stop_serving(&mut self, reason: &str, clients: &mut Clients) {
+        if !self.has_failed() {
+            tracing::error!(reason, "this replica stops voting");
+            self.failure = Some(reason.to_owned());
+            clients.fail_all(&Reason::LogFailed);
+        }
+    }
+
+    /// The last durable record; `None` if the log has failed before.
+    pub(super) fn durable(&mut self, env: &Environment) -> Result<Option<Lsn>, LogError> {
+        if self.has_failed() || env.buggify(Point::LateDurable) {
+            return Ok(None);
+        }
+        self.log.durable().map(Some)
+    }
+
     /// Appends the next record that the core emitted. Returns its size; `None` if there is none.
     fn append_next(&mut self, core: &mut Paxos) -> Result<Option<usize>, LogError> {
         let Some(persist) = self.unappended.take().or_else(|| core.poll_persist()) else {
@@ -106,16 +137,15 @@ impl ReplicaLog {
     }
 }
 
-impl Node {
+impl Appender<'_> {
     /// Passes intact entries behind the damage of the log to the core, for its repair. Returns
     /// whether it needed any.
     pub(super) fn salvage(&mut self) -> bool {
-        let Some(core) = &mut self.core else { return false };
-        let Some(first) = core.next_to_salvage() else { return false };
+        let Some(first) = self.core.next_to_salvage() else { return false };
         let mut entries = Vec::new();
         match self.log.log.read(first, RESTORE_READ_BYTES, &mut entries) {
-            Ok(()) | Err(LogError::Damaged { .. }) => core.on_salvaged(entries),
-            Err(error) => self.fail_log(&error),
+            Ok(()) | Err(LogError::Damaged { .. }) => self.core.on_salvaged(entries),
+            Err(error) => self.log.fail(&error, self.clients, self.core),
         }
         true
     }
@@ -123,20 +153,20 @@ impl Node {
     /// Appends the records that the core emitted, a large number of them in several turns. Returns
     /// whether there were any.
     pub(super) fn append(&mut self) -> bool {
-        let Some(core) = self.core.as_mut().filter(|_| !self.log.has_failed()) else {
+        if self.log.has_failed() {
             return false;
-        };
+        }
         let mut busy = false;
         let mut bytes = 0;
         while bytes < APPENDED_BYTES_PER_TURN {
-            match self.log.append_next(core) {
+            match self.log.append_next(self.core) {
                 Ok(Some(appended)) => {
                     busy = true;
                     bytes += appended;
                 }
                 Ok(None) => {
                     if !self.log.is_full() {
-                        core.set_leader_eligible(self.leader_eligible);
+                        self.core.set_leader_eligible(self.application.leader_eligible);
                     }
                     return busy;
                 }
@@ -151,7 +181,7 @@ impl Node {
 
     /// Starts the fsync of appended records. Returns whether any became durable.
     pub(super) fn flush(&mut self) -> bool {
-        if self.log.has_failed() || self.buggify(Point::LateFlush) {
+        if self.log.has_failed() || self.env.buggify(Point::LateFlush) {
             return false;
         }
         if let Err(error) = self.log.log.flush() {
@@ -166,64 +196,38 @@ impl Node {
 
     /// Reports durable records to the core. Returns whether there were any.
     pub(super) fn poll_durable(&mut self) -> bool {
-        if self.log.has_failed() || self.buggify(Point::LateDurable) {
-            return false;
-        }
-        match self.log.log.durable() {
-            Ok(lsn) => {
-                let Some(core) = &mut self.core else { return false };
-                let number = PersistNumber(lsn.0);
-                if number <= core.durable_through() {
-                    return false;
-                }
-                core.on_persisted(number);
-                let micros = self.log.log.statistics().last_flush_nanos / 1_000;
-                self.metrics.histograms.log_fsync.record(micros);
-                true
-            }
+        let number = match self.log.durable(self.env) {
+            Ok(Some(lsn)) => PersistNumber(lsn.0),
+            Ok(None) => return false,
             Err(error) => {
                 self.on_log_error(&error);
-                false
+                return false;
             }
+        };
+        if number <= self.core.durable_through() {
+            return false;
         }
+        self.core.on_persisted(number);
+        let micros = self.log.log.statistics().last_flush_nanos / 1_000;
+        self.metrics.histograms.log_fsync.record(micros);
+        true
     }
 
     fn on_log_error(&mut self, error: &LogError) {
         let LogError::Full { what } = error else {
-            return self.fail_log(error);
+            return self.log.fail(error, self.clients, self.core);
         };
 
-        let now = self.clock.now;
+        let now = self.env.now();
         let full_since = self.log.full.as_ref().map(|(since, _)| *since).unwrap_or_else(|| {
             tracing::error!(%error, "not voting until the log can grow again");
             now
         });
         self.log.full = Some((full_since, Arc::clone(what)));
-        if now.since(full_since) >= self.options.consensus.election_timeout_min {
-            self.trim_for_space();
+        if now.since(full_since) >= self.env.options.consensus.election_timeout_min {
+            self.trimmer().trim_for_space();
             // A leader without space transfers leadership to a replica that has some.
-            if let Some(core) = &mut self.core {
-                core.set_leader_eligible(false);
-            }
-        }
-    }
-
-    /// The log failed: this replica does not vote until its restart.
-    pub(super) fn fail_log(&mut self, error: &LogError) {
-        tracing::error!(%error, "the log failed");
-        self.leave_quorum(&error.to_string());
-    }
-
-    /// Stops voting until the restart of this replica, and fails all requests.
-    pub(super) fn leave_quorum(&mut self, reason: &str) {
-        if !self.log.has_failed() {
-            tracing::error!(reason, "this replica stops voting");
-            self.log.failure = Some(reason.to_owned());
-            self.clients.fail_all(&Reason::LogFailed);
-            self.reads.fail_all(&Reason::LogFailed);
-        }
-        if let Some(core) = &mut self.core {
-            core.on_log_failure();
+            self.core.set_leader_eligible(false);
         }
     }
 }

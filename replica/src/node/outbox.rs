@@ -1,9 +1,9 @@
 //! Commands on their way to the log: in batches if this replica leads, else forwarded to the
 //! leader.
 
-use super::Node;
 use super::clients::Clients;
 use super::inbox::Forwarded;
+use super::parts::Proposer;
 use crate::arena;
 use crate::client::local_session::Taken;
 use bytes::{BufMut, Bytes, BytesMut};
@@ -94,44 +94,48 @@ impl Outbox {
         self.buffer.len() <= BATCH_HEADER_BYTES || self.buffer.len() + length <= bytes_max
     }
 
+    /// Whether `peer` receives the commands of this replica.
+    pub(super) fn forwards_to(&self, peer: NodeId) -> bool {
+        self.target == Some(peer)
+    }
+
     /// Removes the proposals up to `slot`. Returns their times.
     pub(super) fn take_proposed(&mut self, slot: Slot) -> Option<Nanos> {
         self.proposed.pop_front_if(|(proposed, _)| *proposed <= slot).map(|(_, at)| at)
     }
 }
 
-impl Node {
+impl Proposer<'_> {
     /// Adjusts replicated time by the newest applied time stamp and the wall clocks of all voters.
     pub(super) fn adjust_time(&mut self) {
-        let Some(core) = self.core.as_ref().filter(|_| self.time.is_due(self.clock.now)) else {
+        if !self.time.is_due(self.env.now()) {
             return;
-        };
-        self.links.compare_clocks(self.clock.now);
+        }
+        self.links.compare_clocks(self.env.now());
         let offset = |node| {
-            let is_own = node == self.options.consensus.node;
-            if is_own { Some(self.clock.offset()) } else { self.links.clock_offset(node) }
+            let is_own = node == self.env.options.consensus.node;
+            if is_own { Some(self.env.clock.offset()) } else { self.links.clock_offset(node) }
         };
-        let voters = core.configurations().latest().electors();
+        let voters = self.core.configurations().latest().electors();
         let clocks = voters.map(|member| offset(member.node));
-        self.time.adjust(self.clock.now, self.application.summary.time_ms, clocks);
+        self.time.adjust(self.env.now(), self.application.summary.time_ms, clocks);
     }
 
     /// Proposes waiting commands, or forwards them to the leader.
     pub(super) fn send_commands(&mut self) {
-        if self.role.is_witness() {
+        if self.env.role.is_witness() {
             return;
         }
-        let Some(core) = &self.core else { return };
-        let (leader, leads, target) =
-            (core.leader_ballot(), core.is_leader(), core.request_target());
+        let leader = self.core.leader_ballot();
+        let target = self.core.request_target();
         if leader != self.outbox.leader {
             self.on_leader_change(leader);
         } else if target != self.outbox.target {
-            self.clients.resend(self.clock.now);
+            self.clients.resend(self.env.now());
         }
         self.outbox.target = target;
 
-        if leads {
+        if self.core.is_leader() {
             self.propose_batches();
         } else if let Some(target) = target {
             self.forward(target);
@@ -140,48 +144,43 @@ impl Node {
 
     fn on_leader_change(&mut self, leader: Option<Ballot>) {
         self.outbox.leader = leader;
-        self.shared.leader.store(leader.map_or(0, |ballot| ballot.node.0), Ordering::Relaxed);
+        self.env.shared.leader.store(leader.map_or(0, |ballot| ballot.node.0), Ordering::Relaxed);
         self.metrics.counters.leader_changes += 1;
 
         // The previous leader may have lost commands. Those that followers forwarded to this
         // replica are theirs to send again.
-        self.clients.resend(self.clock.now);
+        self.clients.resend(self.env.now());
         self.inbox.forwarded.clear();
         self.outbox.proposed.clear();
         self.metrics.stages.abandon();
     }
 
-    /// Whether `peer` receives the commands of this replica.
-    pub(super) fn forwards_to(&self, peer: NodeId) -> bool {
-        self.outbox.target == Some(peer)
-    }
-
     fn propose_batches(&mut self) {
-        if self.log.is_full() || self.is_backlogged() {
+        if self.log.is_full()
+            || self.application.is_backlogged(self.core, self.env, self.divergence)
+        {
             return;
         }
         while self.is_batch_due() {
-            let short = self.buggify(Point::ShortBatch);
-            let bytes_max = if short { 1 } else { self.options.batch_bytes_max };
+            let short = self.env.buggify(Point::ShortBatch);
+            let bytes_max = if short { 1 } else { self.env.options.batch_bytes_max };
             // The turn may have begun long before these commands arrived.
-            let now = self.precise_now();
+            let now = self.env.precise_now();
             let time_ms = self.time.at(now);
-            let received_at = self.clients.local.due_since().unwrap_or(self.clock.now);
+            let received_at = self.clients.local.due_since().unwrap_or(self.env.now());
             let forwarded = &mut self.inbox.forwarded;
-            let mut batch =
-                self.outbox.next_batch(&mut self.clients, forwarded, time_ms, bytes_max);
+            let mut batch = self.outbox.next_batch(self.clients, forwarded, time_ms, bytes_max);
             if let Some(command) = self.new_cluster_command() {
                 batch = batch.preceded_by(&command.to_group());
             }
 
-            let Some(core) = &mut self.core else { return };
-            let Some(slot) = core.propose(batch.value) else { return };
+            let Some(slot) = self.core.propose(batch.value) else { return };
             self.metrics.stages.on_proposed(slot, received_at, now);
             if batch.local.commands > 0 {
-                self.clients.local.on_sent(batch.local, self.clock.now);
+                self.clients.local.on_sent(batch.local, self.env.now());
             }
-            if self.outbox.proposed.len() < self.options.consensus.window_slots_max as usize {
-                self.outbox.proposed.push_back((slot, self.clock.now));
+            if self.outbox.proposed.len() < self.env.options.consensus.window_slots_max as usize {
+                self.outbox.proposed.push_back((slot, self.env.now()));
             }
 
             let commands = u64::from(batch.local.commands) + batch.proxied;
@@ -195,7 +194,7 @@ impl Node {
     /// The command that must precede all others, if this cluster took over the state of another one
     /// (rule N9). Every batch begins with it until one is applied: any of them may be lost.
     fn new_cluster_command(&self) -> Option<NewCluster> {
-        let record = self.record.as_ref()?;
+        let record = self.record;
         let has_taken_over = record.origin.is_some() || record.recovered_from.is_some();
         let is_due = has_taken_over && self.application.summary.entered != record.cluster;
         is_due.then_some(NewCluster { cluster: record.cluster })
@@ -208,28 +207,26 @@ impl Node {
             || self.clients.proxy.is_due()
             || self.tick_is_due();
         is_due
-            && self.core.as_ref().is_some_and(|core| {
-                // With the first committed entry, a quorum has sent its clocks.
-                core.can_propose() && (self.time.has_majority() || core.has_committed_barrier())
-            })
+            && self.core.can_propose()
+            // With the first committed entry, a quorum has sent its clocks.
+            && (self.time.has_majority() || self.core.has_committed_barrier())
             && self.has_quorum_the_backup()
-            && !self.buggify(Point::SmallWindow)
+            && !self.env.buggify(Point::SmallWindow)
     }
 
     /// Whether a quorum has the state from which a restored cluster began (rule N8). Until then the
     /// loss of one disk could lose it, and with it every acknowledged command.
     fn has_quorum_the_backup(&self) -> bool {
-        let Some(origin) = self.record.as_ref().and_then(|record| record.origin) else {
+        let Some(origin) = self.record.origin else {
             return true;
         };
         if self.new_cluster_command().is_none() {
             return true;
         }
-        let Some(core) = &self.core else { return true };
-        core.configurations().latest().is_quorum(|member| {
-            let applied = match member.node == core.node() {
-                true => Some(core.applied_slot()),
-                false => core.peer_row(member.node).map(|(row, _)| row.applied_slot),
+        self.core.configurations().latest().is_quorum(|member| {
+            let applied = match member.node == self.core.node() {
+                true => Some(self.core.applied_slot()),
+                false => self.core.peer_row(member.node).map(|(row, _)| row.applied_slot),
             };
             applied >= Some(origin.slot)
         })
@@ -239,7 +236,7 @@ impl Node {
     fn tick_is_due(&self) -> bool {
         let deadline = self.application.summary.deadline_ms;
         deadline
-            .is_some_and(|due| self.outbox.stamp_ms < due && due <= self.time.at(self.clock.now))
+            .is_some_and(|due| self.outbox.stamp_ms < due && due <= self.time.at(self.env.now()))
     }
 
     /// Forwards waiting commands to `target`. What cannot be sent now remains due.
@@ -249,12 +246,12 @@ impl Node {
         }
         while self.clients.local.is_due() {
             let buffer = &mut self.outbox.buffer;
-            let taken = self.clients.local.take_due(buffer, self.options.batch_bytes_max);
+            let taken = self.clients.local.take_due(buffer, self.env.options.batch_bytes_max);
             let message = Message::Forward { groups: arena::take(buffer) };
             if self.links.send(target, &message).is_err() {
                 return;
             }
-            self.clients.local.on_sent(taken, self.clock.now);
+            self.clients.local.on_sent(taken, self.env.now());
         }
         while let Some((groups, _)) = self.clients.proxy.next_due() {
             if self.links.send(target, &Message::Forward { groups }).is_err() {

@@ -1,15 +1,57 @@
 //! The status of a replica.
 
-use super::{Metrics, Node};
+use super::environment::Environment;
+use super::{Node, Phase};
 use crate::options::NodeOptions;
-use crate::status::stages::Stage;
-use crate::status::{CheckpointStatus, PeerStatus, Status};
-use quorate_consensus::{Ballot, Configuration, Nanos, NodeId, RoleName, Row, RowFlags, Slot};
+use crate::status::stages::{Stage, Stages};
+use crate::status::{CheckpointStatus, Counters, Histograms, PeerStatus, Status};
+use quorate_consensus::{
+    Ballot, Configuration, Nanos, NodeId, Paxos, RoleName, Row, RowFlags, Slot,
+};
 use quorate_pmem_log::Log;
 use std::collections::BTreeMap;
 
 /// Interval at which the status is published.
 const REPORT_INTERVAL: Nanos = Nanos::from_millis(50);
+
+/// Counters and distributions since the start.
+pub(super) struct Metrics {
+    pub(super) counters: Counters,
+    pub(super) histograms: Histograms,
+    pub(super) stages: Stages,
+    /// Time of the last published status.
+    reported_at: Nanos,
+}
+
+impl Metrics {
+    pub(super) fn new() -> Self {
+        Self {
+            counters: Counters::default(),
+            histograms: Histograms::new(),
+            stages: Stages::default(),
+            reported_at: Nanos(0),
+        }
+    }
+
+    /// Notes the time for those of `stages` that the sampled batch has reached.
+    pub(super) fn sample(&mut self, stages: &[Stage], core: &Paxos, env: &Environment) {
+        let Some(slot) = self.stages.slot() else { return };
+        let now = env.precise_now();
+        for &stage in stages {
+            let reached = match stage {
+                Stage::Proposed => core.last_slot(),
+                Stage::Shipped => core.fastest_follower().0,
+                Stage::Persisted => core.durable_slot(),
+                Stage::Voted => core.fastest_follower().1,
+                Stage::Committed => core.commit_slot(),
+                Stage::Applied | Stage::Replied => core.applied_slot(),
+            };
+            if reached >= slot {
+                self.stages.reach(stage, now);
+            }
+        }
+    }
+}
 
 /// The status before the first turn.
 pub(super) fn initial_status(options: &NodeOptions, log: &Log, metrics: &Metrics) -> Status {
@@ -53,53 +95,38 @@ pub(super) fn initial_status(options: &NodeOptions, log: &Log, metrics: &Metrics
 }
 
 impl Node {
-    /// Notes the time for those of `stages` that the sampled batch has reached.
-    pub(super) fn sample(&mut self, stages: &[Stage]) {
-        let (Some(slot), Some(core)) = (self.metrics.stages.slot(), &self.core) else { return };
-        let now = self.precise_now();
-        for &stage in stages {
-            let reached = match stage {
-                Stage::Proposed => core.last_slot(),
-                Stage::Shipped => core.fastest_follower().0,
-                Stage::Persisted => core.durable_slot(),
-                Stage::Voted => core.fastest_follower().1,
-                Stage::Committed => core.commit_slot(),
-                Stage::Applied | Stage::Replied => core.applied_slot(),
-            };
-            if reached >= slot {
-                self.metrics.stages.reach(stage, now);
-            }
-        }
-    }
-
     /// Publishes the status if it is due.
     pub(super) fn report(&mut self) {
-        let is_due = self.clock.now.since(self.metrics.reported_at) >= REPORT_INTERVAL;
-        if is_due || self.metrics.counters.steps <= 1 {
-            self.metrics.reported_at = self.clock.now;
-            self.shared.status.set(self.status());
+        let is_due = self.parts.env.now().since(self.parts.metrics.reported_at) >= REPORT_INTERVAL;
+        if is_due || self.parts.metrics.counters.steps <= 1 {
+            self.parts.metrics.reported_at = self.parts.env.now();
+            self.parts.env.shared.status.set(self.status());
         }
     }
 
     /// The current status.
     #[must_use]
     pub fn status(&self) -> Status {
-        let mut status = initial_status(&self.options, &self.log.log, &self.metrics);
-        status.cluster = self.record.as_ref().map(|record| record.cluster);
-        status.recovered_from = self.record.as_ref().and_then(|record| record.recovered_from);
-        status.clock_skew_ms = self.time.clock_skew_ms(self.clock);
-        status.time_skew_ms = self.time.skew_ms();
-        status.log_blocked = self.log.is_full() || self.log.has_failed();
-        status.diverged = !self.is_trusted();
-        status.unhealthy_reason = self.unhealthy_reason();
-        status.waiting_requests = self.inbox.len() + self.reads.len() + self.shared.requests.len();
-        status.commands_in_flight = self.clients.local.in_flight() as usize;
-        status.counters.lease_reads = self.shared.lease_reads.served();
+        let mut status =
+            initial_status(&self.parts.env.options, &self.parts.log.log, &self.parts.metrics);
+        status.clock_skew_ms = self.parts.time.clock_skew_ms(self.parts.env.clock);
+        status.time_skew_ms = self.parts.time.skew_ms();
+        status.log_blocked = self.parts.log.is_full() || self.parts.log.has_failed();
+        status.diverged = !self.parts.divergence.is_trusted();
+        status.unhealthy_reason = self.parts.unhealthy_reason(&self.phase);
+        status.waiting_requests = self.parts.inbox.len()
+            + self.parts.clients.reads.len()
+            + self.parts.env.shared.requests.len();
+        status.commands_in_flight = self.parts.clients.local.in_flight() as usize;
+        status.counters.lease_reads = self.parts.env.shared.lease_reads.served();
         status.counters.reads += status.counters.lease_reads;
 
-        let log_first = self.core.as_ref().map_or(Slot::ZERO, |core| core.log_first());
-        status.checkpoints = self.checkpoints.status(log_first, self.log.log.disk_bytes());
-        if let Some(core) = &self.core {
+        let log_first = self.core().map_or(Slot::ZERO, |core| core.log_first());
+        status.checkpoints =
+            self.parts.checkpoints.status(log_first, self.parts.log.log.disk_bytes());
+        if let Phase::Running { core, record } = &self.phase {
+            status.cluster = Some(record.cluster);
+            status.recovered_from = record.recovered_from;
             status.role = core.role();
             status.leader = core.leader();
             status.ballot = core.ballot();
@@ -115,13 +142,13 @@ impl Node {
             status.window_bytes = core.window_bytes();
             status.digest = self.digest();
         }
-        status.peers = self.links.peers().map(|peer| self.peer_status(peer)).collect();
+        status.peers = self.parts.links.peers().map(|peer| self.peer_status(peer)).collect();
         status
     }
 
     fn client_addresses(&self, members: &Configuration) -> BTreeMap<u16, String> {
         // The configuration is newer than the settings.
-        let known = self.options.addresses.iter().chain(&members.addresses);
+        let known = self.parts.env.options.addresses.iter().chain(&members.addresses);
         let known = known.filter(|at| members.names(at.node) && !at.client.is_empty());
         known.map(|at| (at.node.0, at.client.clone())).collect()
     }
@@ -129,11 +156,11 @@ impl Node {
     /// The current [`Status::digest`].
     #[must_use]
     pub fn digest(&self) -> u64 {
-        self.application.summary.digest
+        self.parts.application.summary.digest
     }
 
     fn peer_status(&self, peer: NodeId) -> PeerStatus {
-        let core = self.core.as_ref();
+        let core = self.core();
         let contact = core.and_then(|core| core.peer_row(peer));
         let row = contact.map_or(Row::default(), |(row, _)| row);
         let lags = core.map(|core| core.lags()).unwrap_or_default();
@@ -144,7 +171,7 @@ impl Node {
         let votes = contact.is_some() && !row.flags.has(RowFlags::STATE_LOST) && is_voter;
         PeerStatus {
             node: peer,
-            link: self.links.transport.status(peer),
+            link: self.parts.links.transport.status(peer),
             last_contact_ms: contact.map(|(_, ago)| ago.0 / 1_000_000),
             outdated: core.is_none_or(|core| !core.row_is_current(peer)),
             commit_slot: row.commit_slot,

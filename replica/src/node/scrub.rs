@@ -3,7 +3,7 @@
 //! The checkpoint worker reads one piece at a time. The state in memory is intact, so a new
 //! checkpoint replaces whatever is damaged, without the help of a peer.
 
-use super::Node;
+use super::parts::Scrubber;
 use crate::checkpoint::Job;
 use crate::options::nanos;
 use quorate_consensus::{Nanos, Slot};
@@ -39,12 +39,11 @@ pub(super) struct Scrub {
     pub(super) damaged_slot: Slot,
 }
 
-impl Node {
+impl Scrubber<'_> {
     /// Gives the worker the next piece, if it is due.
     pub(super) fn continue_scrub(&mut self) {
-        let Some(core) = &self.core else { return };
         let scrub = &mut self.scrub;
-        let interval = nanos(self.options.scrub_interval);
+        let interval = nanos(self.env.options.scrub_interval);
         let is_kept = self.log.log.durability() > Durability::Volatile;
         if interval == Nanos(0) || !is_kept || scrub.is_reading || self.log.has_failed() {
             return;
@@ -55,14 +54,14 @@ impl Node {
             }
             _ => PIECE_INTERVAL,
         };
-        if self.clock.now.since(scrub.read_at) < pause {
+        if self.env.now().since(scrub.read_at) < pause {
             return;
         }
 
         if let Position::Pause = scrub.position {
-            scrub.began_at = self.clock.now;
-            let last = core.durable_slot().min(core.commit_slot());
-            scrub.position = Position::Log { next: core.log_first(), last };
+            scrub.began_at = self.env.now();
+            let last = self.core.durable_slot().min(self.core.commit_slot());
+            scrub.position = Position::Log { next: self.core.log_first(), last };
         }
         let job = match scrub.position {
             Position::Log { next, last } => match self.log.log.scrub_piece(next, last) {
@@ -78,7 +77,7 @@ impl Node {
     /// The worker verified entries up to a slot, or suspects one.
     pub(super) fn on_log_scrubbed(&mut self, result: Result<Slot, Slot>) {
         self.scrub.is_reading = false;
-        self.scrub.read_at = self.clock.now;
+        self.scrub.read_at = self.env.now();
         if let Position::Log { next, .. } = &mut self.scrub.position {
             *next = result.unwrap_or_else(Slot::next);
         }
@@ -90,18 +89,16 @@ impl Node {
         self.metrics.counters.scrub_damage += 1;
         // The entries behind it may be reachable through its header only. The checkpoint that
         // replaces it covers all applied ones.
-        let applied = self.applied_slot().max(slot);
+        let applied = self.core.applied_slot().max(slot);
         self.scrub.damaged_slot = applied;
         self.scrub.position = Position::Checkpoint { slot: Slot::ZERO, block: 0 };
-        if let Some(core) = &mut self.core {
-            core.on_log_trimmed(applied.next());
-        }
+        self.core.on_log_trimmed(applied.next());
     }
 
     /// The worker verified blocks of a checkpoint.
     pub(super) fn on_checkpoint_scrubbed(&mut self, next: Option<(Slot, u64)>, is_damaged: bool) {
         self.scrub.is_reading = false;
-        self.scrub.read_at = self.clock.now;
+        self.scrub.read_at = self.env.now();
         self.scrub.position =
             next.map_or(Position::Pause, |(slot, block)| Position::Checkpoint { slot, block });
         self.metrics.counters.scrub_passes += u64::from(next.is_none());

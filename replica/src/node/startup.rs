@@ -1,14 +1,37 @@
 //! From a bootstrap record and a log to a running consensus core.
 
-use super::{Node, NodeError};
-use crate::node::bootstrap::Bootstrap;
+use super::application::Application;
+use super::bootstrap::Bootstrap;
+use super::checkpoints::Checkpoints;
+use super::clients::Clients;
+use super::divergence::Divergence;
+use super::environment::Environment;
+use super::error::NodeError;
+use super::inbox::Inbox;
+use super::log::ReplicaLog;
+use super::outbox::Outbox;
+use super::parts::{Parts, Running};
+use super::report::{self, Metrics};
+use super::scrub::Scrub;
+use super::{Node, Phase};
+use crate::checkpoint::CheckpointSteps;
+use crate::client::lease_reads::LeaseReads;
+use crate::client::local_session::LocalSession;
+use crate::client::request::Shared;
+use crate::clock::Clock;
+use crate::links::{LinkOptions, Links};
 use crate::offline::restore::NO_CLUSTER;
+use crate::options::{NodeOptions, nanos};
+use crate::state::replicated_time::ReplicatedTime;
+use crate::state::state_machine::StateMachine;
+use crate::state::witness_machine::WitnessMachine;
 use bytes::Bytes;
 use quorate_consensus::{
-    BootstrapRecord, Configuration, Configurations, Member, Message, NodeId, Origin, Paxos,
+    BootstrapRecord, Configuration, Configurations, Member, Message, Nanos, NodeId, Origin, Paxos,
     Restored, Settings, Slot, ValueKind,
 };
-use quorate_pmem_log::{Damage, LogError};
+use quorate_pmem_log::{CheckpointStore, Damage, Log, LogError, Recovered};
+use quorate_transport::Transport;
 
 /// Payload bytes per read while the log is searched for configurations.
 const SEARCH_BYTES: usize = 1 << 20;
@@ -20,16 +43,59 @@ struct MembershipHistory {
     incomplete_below: Option<Slot>,
 }
 
-impl Node {
+impl Parts {
+    pub(super) fn open(
+        options: NodeOptions,
+        transport: Box<dyn Transport>,
+        log: Log,
+        recovered: Recovered,
+        machine: Box<dyn StateMachine>,
+    ) -> Result<Self, NodeError> {
+        options.check().map_err(NodeError::Options)?;
+        options.check_log(log.durability(), log.value_bytes_max()).map_err(NodeError::Options)?;
+        let role = options.role();
+        let machine = if role.is_witness() { Box::new(WitnessMachine) } else { machine };
+
+        let links = Links::open(transport, LinkOptions::of(&options))?;
+        let waker = links.transport.waker();
+        let supported = machine.checkpoint().is_some();
+        let checkpoints = open_checkpoints(&options, &log, &recovered, &links, supported)?;
+
+        let metrics = Metrics::new();
+        let status = report::initial_status(&options, &log, &metrics);
+        let leases_enabled = options.consensus.lease > Nanos(0);
+        let lease_reads = LeaseReads::new(machine.reader().filter(|_| leases_enabled));
+        let shared = Shared::new(waker, status, &options, lease_reads);
+
+        let session = options.consensus.seed | 1;
+        let request_timeout = nanos(options.request_timeout);
+        let local = LocalSession::new(session, options.consensus.node.0, request_timeout);
+        Ok(Self {
+            env: Environment { options, role, shared, clock: Clock::default(), clock_offset: None },
+            links,
+            log: ReplicaLog::new(log, recovered),
+            application: Application::new(machine),
+            time: ReplicatedTime::default(),
+            checkpoints,
+            scrub: Scrub::default(),
+            divergence: Divergence::default(),
+            inbox: Inbox::default(),
+            outbox: Outbox::default(),
+            clients: Clients::new(local),
+            metrics,
+            checked_at: Nanos(0),
+        })
+    }
+
     /// Starts the core if the log contains a bootstrap record, else the bootstrap.
-    pub(super) fn start(&mut self) -> Result<(), NodeError> {
+    pub(super) fn start(&mut self) -> Result<Phase, NodeError> {
         let identity = &self.log.recovered.identity;
         if let Some(document) = &identity.bootstrap_record {
             let record = BootstrapRecord::decode(document).ok_or(NodeError::BootstrapRecord)?;
             return self.start_core(record);
         }
 
-        let Settings { node, contacts, .. } = &self.options.consensus;
+        let Settings { node, contacts, .. } = &self.env.options.consensus;
         let mut bootstrap = Bootstrap::new(*node, identity.incarnation, contacts.clone());
         let origin = self.checkpoints.head.as_ref().map(|head| Origin {
             slot: head.id.slot,
@@ -40,17 +106,21 @@ impl Node {
             return Err(NodeError::Backup);
         }
         bootstrap.set_origin(*node, origin);
-        self.bootstrap = Some(if self.options.join { bootstrap.joining() } else { bootstrap });
-        Ok(())
+        Ok(Phase::Bootstrapping(if self.env.options.join {
+            bootstrap.joining()
+        } else {
+            bootstrap
+        }))
     }
 
-    fn start_core(&mut self, record: BootstrapRecord) -> Result<(), NodeError> {
-        let mut settings = self.options.consensus.clone();
+    fn start_core(&mut self, record: BootstrapRecord) -> Result<Phase, NodeError> {
+        let mut settings = self.env.options.consensus.clone();
         settings.incarnation = self.log.recovered.identity.incarnation;
 
         let (restored, members_from) = self.restored(&record)?;
         // Rule V3: messages and entries of a newer protocol version are unreadable.
-        let (active, supported) = (restored.configurations.latest().protocol, settings.protocol);
+        let active = restored.configurations.latest().protocol;
+        let supported = settings.protocol;
         if active > supported {
             return Err(NodeError::Protocol { active, supported });
         }
@@ -68,9 +138,9 @@ impl Node {
         let recovered = &self.log.recovered;
         let needs_repair = !restored.state_intact && !recovered.lost_by_reboot;
         let last = if recovered.end_lost { Slot(u64::MAX) } else { recovered.last_slot };
-        self.rollback.at_start = (restored.promised, last.max(restored.commit_slot));
+        self.divergence.rollback.at_start = (restored.promised, last.max(restored.commit_slot));
 
-        let mut core = Paxos::new(settings, restored, self.clock.now);
+        let mut core = Paxos::new(settings, restored, self.env.now());
         if let Some(first) = members_from {
             tracing::warn!(
                 %first,
@@ -91,14 +161,13 @@ impl Node {
         if let Some(lost) = record.recovered_from {
             self.links.transport.set_lost_cluster(lost);
         }
-        self.links.follow_membership(&mut core, self.clock.now);
-        self.core = Some(core);
-        self.record = Some(record);
-        self.bootstrap = None;
-        self.record_log_start();
-        self.restore_divergence();
-        self.restore_at_start();
-        Ok(())
+        self.links.follow_membership(&mut core, self.env.now());
+
+        let mut running = Running { parts: self, core: &mut core, record: &record };
+        running.trimmer().record_log_start();
+        running.comparer().restore_divergence();
+        self.checkpoints.restore_at_start(&mut self.application);
+        Ok(Phase::Running { core: Box::new(core), record })
     }
 
     /// The state of the core before the last stop, and the slot below which configurations may be
@@ -121,7 +190,7 @@ impl Node {
 
         let accepted = if !state_intact {
             Vec::new()
-        } else if self.role.is_witness() {
+        } else if self.env.role.is_witness() {
             // A witness reports the ballots of chosen slots, too (rule W3), if its log has them
             // all.
             let accepted = self.log.accepted_above(covered)?;
@@ -211,8 +280,8 @@ impl Node {
     /// Checks that a witness is started as a witness, and a voter as a voter: a voter without its
     /// payloads would count as a data copy, and a witness cannot supply any.
     fn check_role(&self, restored: &Restored) -> Result<(), NodeError> {
-        let witness = self.role.is_witness();
-        let node = self.options.consensus.node;
+        let witness = self.env.role.is_witness();
+        let node = self.env.options.consensus.node;
         let this = Member { node, incarnation: self.log.recovered.identity.incarnation };
         let latest = restored.configurations.latest();
         let other_role = if witness { &latest.voters } else { &latest.witnesses };
@@ -225,78 +294,9 @@ impl Node {
         Ok(())
     }
 
-    /// Announces this replica, or writes the bootstrap record once all members are present.
-    pub(super) fn continue_bootstrap(&mut self) {
-        let Some(bootstrap) = self.bootstrap.as_mut().filter(|_| !self.log.has_failed()) else {
-            return;
-        };
-        if let Some(document) = bootstrap.document() {
-            if let Some(record) = BootstrapRecord::decode(&document) {
-                tracing::info!(cluster = format_args!("{:016x}", record.cluster), "bootstrap");
-                self.join_cluster(document, record);
-            }
-        } else if let Some(message) = bootstrap.announcement(self.clock.now) {
-            self.post_to_all(&message);
-        }
-    }
-
-    /// Persists the bootstrap record, then participates and passes it on (rule N3).
-    fn join_cluster(&mut self, document: Bytes, record: BootstrapRecord) {
-        let own = self.bootstrap.as_ref().and_then(Bootstrap::own_origin);
-        if own.is_some() && own != record.origin {
-            return self.leave_other_origin();
-        }
-        if let Err(error) = self.log.log.set_bootstrap_record(document.clone()) {
-            self.fail_log(&error);
-            return;
-        }
-        self.log.recovered.identity.bootstrap_record = Some(document.clone());
-        if let Err(error) = self.start_core(record) {
-            tracing::error!(%error, "the replica cannot participate");
-            self.log.failure = Some(error.to_string());
-            return;
-        }
-        self.post_to_all(&Message::BootstrapRecord { document });
-    }
-
-    /// The peers have a cluster that did not start from the backup in this directory (rule N8).
-    fn leave_other_origin(&mut self) {
-        if let Some(bootstrap) = &mut self.bootstrap
-            && !std::mem::replace(&mut bootstrap.is_refused, true)
-        {
-            tracing::error!(
-                "the other replicas have a cluster that was not restored from this backup"
-            );
-        }
-    }
-
     fn post_to_all(&mut self, message: &Message) {
         for peer in self.links.transport.peers() {
             self.links.post(peer, message);
-        }
-    }
-
-    /// A peer sent its bootstrap record.
-    pub(super) fn on_bootstrap_record(&mut self, from: NodeId, document: Bytes) {
-        let Some(theirs) = BootstrapRecord::decode(&document) else {
-            self.links.transport.reset(from, "its bootstrap record cannot be read");
-            return;
-        };
-        match &self.record {
-            None => self.join_cluster(document, theirs),
-            Some(ours) if ours.cluster != theirs.cluster => {
-                let reason = rejection(ours, &theirs);
-                return self.reject_peer(from, reason);
-            }
-            Some(_) => {}
-        }
-        if self.record.is_some() {
-            self.links.on_identified(from);
-            self.rollback.on_identified(from);
-            // An idle peer has not received the digests since its own start.
-            if let Some(digests) = self.digests.message() {
-                self.links.post(from, &digests);
-            }
         }
     }
 
@@ -308,9 +308,91 @@ impl Node {
     }
 }
 
+impl Node {
+    /// The turn of a replica that bootstraps: announces it, or writes the bootstrap record once all
+    /// members are present.
+    pub(super) fn continue_bootstrap(&mut self) {
+        let parts = &mut self.parts;
+        if let Err(error) = parts.log.durable(&parts.env) {
+            parts.log.stop_serving(&error.to_string(), &mut parts.clients);
+        }
+        if parts.begin_checks() {
+            parts.application.check_eligibility(&parts.env, &parts.divergence);
+            parts.expire_requests(false);
+        }
+
+        let Phase::Bootstrapping(bootstrap) = &mut self.phase else { return };
+        if parts.log.has_failed() {
+            return;
+        }
+        if let Some(document) = bootstrap.document() {
+            if let Some(record) = BootstrapRecord::decode(&document) {
+                tracing::info!(cluster = format_args!("{:016x}", record.cluster), "bootstrap");
+                self.join_cluster(document, record);
+            }
+        } else if let Some(message) = bootstrap.announcement(parts.env.now()) {
+            parts.post_to_all(&message);
+        }
+    }
+
+    /// Ends the bootstrap: persists the record, and only then participates and passes it on (rule
+    /// N3). A replica that forgot the record in a crash could help to bootstrap a second cluster.
+    fn join_cluster(&mut self, document: Bytes, record: BootstrapRecord) {
+        let Phase::Bootstrapping(bootstrap) = &mut self.phase else { return };
+        let own = bootstrap.own_origin();
+        if own.is_some() && own != record.origin {
+            // Rule N8.
+            if !std::mem::replace(&mut bootstrap.is_refused, true) {
+                tracing::error!(
+                    "the other replicas have a cluster that was not restored from this backup"
+                );
+            }
+            return;
+        }
+
+        let parts = &mut self.parts;
+        if let Err(error) = parts.log.log.set_bootstrap_record(document.clone()) {
+            return parts.log.stop_serving(&error.to_string(), &mut parts.clients);
+        }
+        parts.log.recovered.identity.bootstrap_record = Some(document.clone());
+        match parts.start_core(record) {
+            Ok(phase) => {
+                self.phase = phase;
+                parts.post_to_all(&Message::BootstrapRecord { document });
+            }
+            Err(error) => {
+                tracing::error!(%error, "the replica cannot participate");
+                parts.log.failure = Some(error.to_string());
+            }
+        }
+    }
+
+    /// A peer sent its bootstrap record.
+    pub(super) fn on_bootstrap_record(&mut self, from: NodeId, document: Bytes) {
+        let Some(theirs) = BootstrapRecord::decode(&document) else {
+            self.parts.links.transport.reset(from, "its bootstrap record cannot be read");
+            return;
+        };
+        self.join_cluster(document, theirs.clone());
+
+        let Phase::Running { record: ours, .. } = &self.phase else { return };
+        let parts = &mut self.parts;
+        if ours.cluster != theirs.cluster {
+            return parts.reject_peer(from, rejection(ours, &theirs));
+        }
+        parts.links.on_identified(from);
+        parts.divergence.rollback.on_identified(from);
+        // An idle peer has not received the digests since its own start.
+        if let Some(digests) = parts.divergence.digests.message() {
+            parts.links.post(from, &digests);
+        }
+    }
+}
+
 /// Why a peer of another cluster is rejected, and what to do.
 fn rejection(ours: &BootstrapRecord, theirs: &BootstrapRecord) -> String {
-    let (our_cluster, their_cluster) = (ours.cluster, theirs.cluster);
+    let our_cluster = ours.cluster;
+    let their_cluster = theirs.cluster;
     if ours.recovered_from == Some(their_cluster) {
         return format!(
             "cluster {their_cluster:016x} lost its majority and was recovered as cluster \
@@ -329,4 +411,29 @@ fn rejection(ours: &BootstrapRecord, theirs: &BootstrapRecord) -> String {
         "it belongs to cluster {their_cluster:016x}, this replica to cluster {our_cluster:016x}: \
          check the peer addresses and the data directories"
     )
+}
+
+fn open_checkpoints(
+    options: &NodeOptions,
+    log: &Log,
+    recovered: &Recovered,
+    links: &Links,
+    supported: bool,
+) -> Result<Checkpoints, NodeError> {
+    let policy = options.checkpoint_policy(log.durability());
+    let kept = if policy.on_demand { 1 } else { policy.kept };
+    let store = CheckpointStore::open(log.shared_medium(), kept).map_err(NodeError::Checkpoints)?;
+    let log_from = store.log_from().max(recovered.valid_from);
+    // Periodic checkpoints would remove each other before a peer has asked again.
+    let on_demand = policy.on_demand && policy.slots == 0;
+    let (steps, head) = CheckpointSteps::new(store, on_demand, links.transport.waker());
+    let mut checkpoints = Checkpoints::new(steps, policy, supported, log_from, head);
+
+    // Above damage, the log may lack the newest accepted value of a slot. Slots that the checkpoint
+    // covers are committed and never received again, so their entries must not be used.
+    let covered = checkpoints.newest_slot();
+    if recovered.intact_through < covered {
+        checkpoints.log_from = checkpoints.log_from.max(covered.next());
+    }
+    Ok(checkpoints)
 }

@@ -1,8 +1,8 @@
 //! Checkpoints in transfer: a replica that no peer's log can catch up fetches a checkpoint block by
 //! block, from any peer that has it. The transfer continues after a crash of either end.
 
-use super::Node;
 use super::divergence::Agreement;
+use super::parts::Fetcher;
 use crate::checkpoint::Job;
 use crate::client::request::Notification;
 use bytes::Bytes;
@@ -38,30 +38,29 @@ impl Transfer {
     }
 }
 
-impl Node {
+impl Fetcher<'_> {
     /// The minimum slot of the checkpoint that this replica needs from a peer, if it needs one.
     fn snapshot_needed(&self) -> Option<Slot> {
-        let core = self.core.as_ref()?;
-        if self.agreement != Agreement::Rebuilding {
-            return core.snapshot_needed();
+        if self.divergence.agreement != Agreement::Rebuilding {
+            return self.core.snapshot_needed();
         }
         // A task that still runs moves the applied slot.
-        let is_ready = self.application.is_idle() && !core.is_leader();
-        is_ready.then(|| core.applied_slot())
+        let is_ready = self.application.is_idle() && !self.core.is_leader();
+        is_ready.then(|| self.core.applied_slot())
     }
 
     /// Promises the ballot in a reply of `from`. Returns whether that promise is durable, so that
     /// the blocks of the reply may be written (rule L7). If not, they are requested again.
     pub(super) fn promise_for_snapshot(&mut self, from: NodeId, ballot: Ballot) -> bool {
-        let now = self.clock.now;
-        let (Some(core), Some(transfer)) = (&mut self.core, &mut self.checkpoints.transfer) else {
+        let now = self.env.now();
+        let Some(transfer) = &mut self.checkpoints.transfer else {
             return false;
         };
         if transfer.source != from {
             return false;
         }
-        let is_durable = core.on_snapshot_ballot(now, ballot);
-        self.links.serve_fences(core, now);
+        let is_durable = self.core.on_snapshot_ballot(now, ballot);
+        self.links.serve_fences(self.core, now);
         if !is_durable {
             transfer.timeout_at = transfer.timeout_at.min(now + NEXT_SOURCE_DELAY);
         }
@@ -70,9 +69,8 @@ impl Node {
 
     /// Starts, continues or ends the transfer of a checkpoint to this replica.
     pub(super) fn fetch_snapshot(&mut self) {
-        let Some(core) = &self.core else { return };
         let writing = self.checkpoints.transfer.as_ref().is_some_and(|transfer| transfer.writing);
-        let witness_is_busy = self.role.is_witness() && self.checkpoints.is_taking();
+        let witness_is_busy = self.env.role.is_witness() && self.checkpoints.is_taking();
         let cannot_restore = self.checkpoints.will_restore() || self.application.has_failed();
         if writing || witness_is_busy || cannot_restore || self.log.has_failed() {
             return;
@@ -84,7 +82,7 @@ impl Node {
             return;
         };
 
-        let now = self.clock.now;
+        let now = self.env.now();
         let transfer = self.checkpoints.transfer.as_ref();
         if now < self.checkpoints.retry_transfer_at
             || transfer.is_some_and(|transfer| now < transfer.timeout_at)
@@ -92,7 +90,7 @@ impl Node {
             return;
         }
         let previous = transfer.map(|transfer| transfer.source);
-        let Some(source) = core.snapshot_source(at_least, previous) else { return };
+        let Some(source) = self.core.snapshot_source(at_least, previous) else { return };
         if previous.is_none() {
             tracing::info!(%source, %at_least, "no peer's log reaches back; fetching a checkpoint");
         }
@@ -104,11 +102,11 @@ impl Node {
 
     /// Requests the next blocks, of the checkpoint that was begun if it is still usable.
     fn request_blocks(&mut self, at_least: Slot) {
-        let cluster = self.record.as_ref().map_or(0, |record| record.cluster);
+        let cluster = self.record.cluster;
         let partial = self.checkpoints.steps.summary().partial;
         let Some(transfer) = &mut self.checkpoints.transfer else { return };
-        let election_timeout = self.options.consensus.election_timeout_max;
-        transfer.timeout_at = self.clock.now + election_timeout + election_timeout;
+        let election_timeout = self.env.options.consensus.election_timeout_max;
+        transfer.timeout_at = self.env.now() + election_timeout + election_timeout;
 
         let begun = transfer.progress.map(|(id, next, _)| (id, next)).or(partial);
         let begun = begun.filter(|(id, _)| id.slot >= at_least && id.cluster == cluster);
@@ -129,14 +127,13 @@ impl Node {
         first: u64,
         bytes_max: u32,
     ) {
-        if self.role.is_witness() || self.send_membership(from, at_least) {
+        if self.env.role.is_witness() || self.send_membership(from, at_least) {
             return;
         }
-        let Some(record) = &self.record else { return };
-        let cluster = record.cluster;
+        let cluster = self.record.cluster;
         let id = CheckpointId { slot, digest, cluster };
-        let log_first = self.core.as_ref().map_or(Slot::ZERO, |core| core.log_first());
-        let at_least = at_least.max(self.checkpoints.on_peer_request(log_first, self.clock.now));
+        let log_first = self.core.log_first();
+        let at_least = at_least.max(self.checkpoints.on_peer_request(log_first, self.env.now()));
         // If the worker is busy it drops the request, and the peer repeats it.
         self.checkpoints.steps.submit(Job::Read {
             to: from,
@@ -144,7 +141,7 @@ impl Node {
             at_least,
             want: (slot > Slot::ZERO).then_some((id, first)),
             bytes_max: (bytes_max as usize).clamp(BLOCK_BYTES, REPLY_BYTES_MAX),
-            now: self.clock.now,
+            now: self.env.now(),
         });
     }
 
@@ -157,8 +154,7 @@ impl Node {
         first: u64,
         bytes: Bytes,
     ) {
-        let now = self.clock.now;
-        let Some(record) = &self.record else { return };
+        let now = self.env.now();
         let Some(at_least) = self.snapshot_needed() else { return };
         let Some(transfer) = &mut self.checkpoints.transfer else { return };
         if transfer.source != from || transfer.writing {
@@ -168,7 +164,7 @@ impl Node {
             transfer.timeout_at = transfer.timeout_at.min(now + NEXT_SOURCE_DELAY);
             return;
         }
-        if self.role.is_witness() {
+        if self.env.role.is_witness() {
             self.checkpoints.transfer = None;
             if blocks == 0 {
                 self.on_membership(slot, &bytes);
@@ -176,10 +172,10 @@ impl Node {
             return;
         }
 
-        let id = CheckpointId { slot, digest, cluster: record.cluster };
+        let id = CheckpointId { slot, digest, cluster: self.record.cluster };
         transfer.progress = Some((id, first, blocks));
         transfer.writing = true;
-        let replaces_own = self.agreement == Agreement::Rebuilding;
+        let replaces_own = self.divergence.agreement == Agreement::Rebuilding;
         self.checkpoints.steps.submit(Job::Write { id, blocks: bytes, replaces_own, now });
     }
 
@@ -190,7 +186,7 @@ impl Node {
         next: u64,
         result: Result<Option<Checkpoint>, CheckpointError>,
     ) {
-        let now = self.clock.now;
+        let now = self.env.now();
         if let Some(transfer) = &mut self.checkpoints.transfer {
             transfer.writing = false;
             transfer.timeout_at = now;
@@ -224,16 +220,16 @@ impl Node {
         let slot = checkpoint.id.slot;
         tracing::info!(%slot, bytes = checkpoint.bytes, "checkpoint received");
         self.checkpoints.transfer = None;
-        self.count_received();
-        self.on_installed(checkpoint);
-        self.shared.notify(Notification::CheckpointReceived(slot));
+        self.checkpoints.totals.received += 1;
+        self.trimmer().on_installed(checkpoint);
+        self.env.shared.notify(Notification::CheckpointReceived(slot));
 
         // The log of a peer may have sufficed meanwhile.
-        let is_behind = self.core.as_ref().is_some_and(|core| core.applied_slot() < slot);
-        if (is_behind || self.agreement == Agreement::Rebuilding)
+        let is_behind = self.core.applied_slot() < slot;
+        if (is_behind || self.divergence.agreement == Agreement::Rebuilding)
             && !self.checkpoints.will_restore()
         {
-            self.restore(slot);
+            self.checkpoints.restore(self.application, slot);
         }
     }
 }

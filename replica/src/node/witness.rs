@@ -3,10 +3,9 @@
 //! A witness that no log can catch up needs no state, only the membership as of a committed slot. A
 //! voter sends it in reply to the witness's request for a checkpoint.
 
-use super::Node;
+use super::parts::Checkpointer;
+use super::parts::Fetcher;
 use crate::checkpoint::{Head, Source};
-use crate::client::outcome::{Failure, Reason};
-use crate::client::request::Request;
 use crate::state::state_machine::StateMachine;
 use crate::state::witness_machine::WitnessMachine;
 use bytes::Bytes;
@@ -21,37 +20,16 @@ pub(crate) struct MembershipSnapshot {
     configurations: Configurations,
 }
 
-impl Node {
-    /// Rejects a client's request at a witness, and names a replica that serves clients.
-    pub(super) fn reject_at_witness(&mut self, request: Request) {
-        self.metrics.counters.requests_failed += 1;
-        let ask = self.serving_replica().unwrap_or_else(|| "a voter of its cluster".into());
-        request.fail(Failure::Rejected(Reason::Witness { ask }));
-    }
-
-    /// The leader, else a voter, with its address if that is known.
-    fn serving_replica(&self) -> Option<String> {
-        let core = self.core.as_ref()?;
-        let voter = core.configurations().latest().voters.first().map(|voter| voter.node);
-        let node = core.leader().or(voter)?;
-
-        let configured = self.options.addresses.iter().find(|at| at.node == node);
-        let address = core.address(node).or(configured).map(|at| at.client.as_str());
-        Some(match address.filter(|address| !address.is_empty()) {
-            Some(address) => format!("replica {node} at {address}"),
-            None => format!("replica {node}"),
-        })
-    }
-
+impl Fetcher<'_> {
     /// Sends the current membership to `peer`, if it is a witness. Returns whether it is one.
     pub(super) fn send_membership(&mut self, peer: NodeId, at_least: Slot) -> bool {
-        let Some(core) = self.core.as_ref().filter(|core| core.is_witness_peer(peer)) else {
+        if !self.core.is_witness_peer(peer) {
             return false;
-        };
-        let slot = core.commit_slot();
+        }
+        let slot = self.core.commit_slot();
         if slot >= at_least {
-            let bytes = core.configurations().as_of(slot).encode();
-            let ballot = core.snapshot_ballot();
+            let bytes = self.core.configurations().as_of(slot).encode();
+            let ballot = self.core.snapshot_ballot();
             let reply =
                 Message::SnapshotReply { slot, digest: 0, blocks: 0, first: 0, ballot, bytes };
             self.links.post(peer, &reply);
@@ -62,13 +40,12 @@ impl Node {
     /// A voter sent this witness the membership as of `slot`. It takes effect once it is durable
     /// (rule K3).
     pub(super) fn on_membership(&mut self, slot: Slot, bytes: &Bytes) {
-        let (Some(core), Some(record)) = (&self.core, &self.record) else { return };
         let Some(configurations) = Configurations::decode(bytes) else { return };
-        if slot <= core.commit_slot() || self.checkpoints.is_taking() {
+        if slot <= self.core.commit_slot() || self.checkpoints.is_taking() {
             return;
         }
 
-        let id = CheckpointId { slot, digest: 0, cluster: record.cluster };
+        let id = CheckpointId { slot, digest: 0, cluster: self.record.cluster };
         let head = Head {
             id,
             time_ms: 0,
@@ -80,15 +57,16 @@ impl Node {
         let source = Source::new(head, SessionTable::new(), view);
         tracing::info!(%slot, "received the membership from a voter");
         let membership = MembershipSnapshot { slot, configurations };
-        self.checkpoints.take_membership(membership, id, source, self.clock.now);
+        self.checkpoints.take_membership(membership, id, source, self.env.now());
     }
+}
 
+impl Checkpointer<'_> {
     /// The membership that a voter sent is durable.
     pub(super) fn adopt_membership(&mut self, membership: MembershipSnapshot) {
         let MembershipSnapshot { slot, configurations } = membership;
-        let Some(core) = &mut self.core else { return };
-        if slot > core.applied_slot() {
-            core.on_checkpoint(self.clock.now, slot, configurations);
+        if slot > self.core.applied_slot() {
+            self.core.on_checkpoint(self.env.now(), slot, configurations);
         }
     }
 }

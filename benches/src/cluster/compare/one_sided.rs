@@ -10,7 +10,7 @@ use clap::Args;
 use quorate::log::Log;
 use quorate::{Handle, LeaderEligibility, LogOptions, MediumKind, Node, NodeOptions, Replica};
 use quorate_benches_report::{Sample, Target, Unit, Work};
-use quorate_consensus::{Incarnation, Nanos, NodeId, Paxos};
+use quorate_consensus::{Incarnation, Nanos, NodeId};
 use quorate_replica::Clock;
 use quorate_rig::machines::Nothing;
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};

@@ -1,0 +1,44 @@
+//! What every part of a replica may read.
+
+use crate::client::request::Shared;
+use crate::clock::{CLOCK_JUMP_NANOS, Clock};
+use crate::options::NodeOptions;
+use crate::role::ReplicaRole;
+use quorate_consensus::Nanos;
+use quorate_consensus::buggify::Point;
+use std::sync::Arc;
+
+/// The options, the clock of this turn, and what the replica shares with its clients.
+pub(super) struct Environment {
+    pub(super) options: NodeOptions,
+    pub(super) role: ReplicaRole,
+    pub(super) shared: Arc<Shared>,
+    pub(super) clock: Clock,
+    /// [`Clock::offset`] of `clock`; `None` before the first turn.
+    pub(super) clock_offset: Option<i128>,
+}
+
+impl Environment {
+    /// The time at which this turn began.
+    pub(super) fn now(&self) -> Nanos {
+        self.clock.now
+    }
+
+    /// The time within a turn. A replica without a thread of its own has only that of the turn.
+    pub(super) fn precise_now(&self) -> Nanos {
+        self.shared.lease_reads.clock().unwrap_or(self.clock).now
+    }
+
+    /// A turn begins. Returns whether a clock was set or stopped since the last one, for example
+    /// because the machine was suspended.
+    pub(super) fn set_clock(&mut self, clock: Clock) -> bool {
+        self.clock = clock;
+        let previous = self.clock_offset.replace(clock.offset());
+        previous.is_some_and(|previous| (clock.offset() - previous).abs() > CLOCK_JUMP_NANOS)
+    }
+
+    /// Whether the simulator injects a fault here.
+    pub(super) fn buggify(&self, point: Point) -> bool {
+        self.options.consensus.buggify.has(point)
+    }
+}

@@ -1,0 +1,63 @@
+//! Why a replica did not start.
+
+use quorate_pmem_log::LogError;
+use quorate_transport::RegionError;
+
+/// Why a replica did not start.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum NodeError {
+    /// The options are invalid or inconsistent.
+    #[error("{0}")]
+    Options(String),
+    /// The transport could not allocate memory.
+    #[error("the transport could not allocate memory for its channels")]
+    Region(#[from] RegionError),
+    /// The log is unreadable.
+    #[error("the log cannot be read")]
+    Log(#[from] LogError),
+    /// The checkpoint store is unreadable.
+    #[error("the checkpoints beside the log cannot be read")]
+    Checkpoints(#[source] std::io::Error),
+    /// The cluster uses a protocol version that this replica does not support.
+    #[error(
+        "the cluster uses protocol version {active}, and this replica supports only {supported}: \
+         start a newer version, or remove `protocol_max` from the configuration. The version of a \
+         cluster never decreases"
+    )]
+    Protocol {
+        /// Active protocol version of the cluster.
+        active: u16,
+        /// Newest protocol version that this replica supports.
+        supported: u16,
+    },
+    /// The log or the cluster lists this replica as a witness and it was started as a voter, or
+    /// vice versa.
+    #[error("{}", role_mismatch(*witness))]
+    Role {
+        /// Whether it was started as a witness.
+        witness: bool,
+    },
+    /// The directory was restored from a backup, and its checkpoint is damaged or missing.
+    #[error(
+        "the backup that was restored into the data directory cannot be read: empty the directory, \
+         and restore it again"
+    )]
+    Backup,
+    /// The bootstrap record is unreadable.
+    #[error(
+        "the bootstrap record in the data directory cannot be read: it is damaged, or a newer \
+         version wrote it. Start that version, or restore the directory"
+    )]
+    BootstrapRecord,
+}
+
+fn role_mismatch(started_as_witness: bool) -> &'static str {
+    if started_as_witness {
+        "this replica was started as a witness, but its log or its cluster has it as a voter: \
+         start it without `witness`, or remove it from the cluster and empty its directory"
+    } else {
+        "this replica is a witness, by its log or its cluster, and was started as a voter: start \
+         it with `witness`, or remove it from the cluster and empty its directory"
+    }
+}

@@ -1,0 +1,100 @@
+//! How far the log is trimmed.
+
+use super::checkpoints::Checkpoints;
+use super::parts::Trimmer;
+use crate::checkpoint::READER_TIMEOUT;
+use quorate_consensus::Slot;
+use quorate_pmem_log::{Checkpoint, LogError};
+
+impl Trimmer<'_> {
+    /// Records in the log below which slot checkpoints have replaced it (rule K4). The certificate
+    /// of the checkpoint states this too, but may be lost with it.
+    pub(super) fn record_log_start(&mut self) {
+        let first = self.checkpoints.log_from;
+        if first <= self.log.recovered.valid_from || self.log.has_failed() {
+            return;
+        }
+        match self.log.log.supersede_below(first) {
+            Ok(()) => self.log.recovered.valid_from = first,
+            // A later turn tries again.
+            Err(LogError::Full { .. }) => {}
+            Err(error) => self.log.fail(&error, self.clients, self.core),
+        }
+    }
+
+    /// A checkpoint is valid and durable, taken here or fetched.
+    pub(super) fn on_installed(&mut self, checkpoint: Checkpoint) {
+        let checkpoints = &mut self.checkpoints;
+        checkpoints.error.clear();
+        checkpoints.log_from = checkpoints.log_from.max(checkpoint.log_from);
+        if checkpoint.id.slot >= checkpoints.newest_slot() {
+            checkpoints.newest = Some(checkpoint);
+        }
+        self.record_log_start();
+        self.trim_log();
+    }
+
+    /// The log has no space: removes the part that is kept for peers.
+    pub(super) fn trim_for_space(&mut self) {
+        if !self.checkpoints.readers.is_empty() {
+            self.checkpoints.readers.clear();
+            self.trim_log();
+        }
+    }
+
+    /// Removes the part of the log that neither a checkpoint needs nor, within limits, a peer that
+    /// is fetching one.
+    pub(super) fn trim_log(&mut self) {
+        let Some(mut below) = self.checkpoints.trim_slot() else { return };
+        if self.checkpoints.policy.on_demand {
+            return self.report_log_start();
+        }
+
+        let log = &self.log.log;
+        let log_bytes_max = self.checkpoints.log_bytes_max(log.shared_medium().free_bytes());
+        if let Some(needed) = self.checkpoints.slot_needed_by_readers(self.core)
+            && log.disk_bytes() <= log_bytes_max
+        {
+            below = below.min(needed);
+        }
+
+        self.trim_below(below, self.checkpoints.policy.log_tail_bytes);
+        self.report_log_start();
+    }
+
+    /// Removes the applied part of a volatile log, except for what lagging peers need, within a
+    /// limit (rule K8).
+    pub(super) fn trim_volatile_log(&mut self) {
+        let Checkpoints { policy, supported, .. } = *self.checkpoints;
+        if !policy.on_demand || !supported {
+            // Without a checkpoint on demand, a peer could never replace the trimmed entries.
+            return;
+        }
+
+        let applied = self.core.applied_slot();
+        let rows = self.links.peers().filter_map(|peer| self.core.peer_row(peer));
+        let in_contact = rows.filter(|(_, age)| *age < READER_TIMEOUT);
+        let everywhere = in_contact.map(|(row, _)| row.commit_slot).fold(applied, Slot::min);
+
+        let bytes_before = self.log.log.disk_bytes();
+        self.trim_below(everywhere.next(), policy.log_tail_bytes);
+        self.trim_below(applied.next(), self.checkpoints.volatile_log_bytes_max(self.env.now()));
+        if self.log.log.disk_bytes() < bytes_before {
+            self.report_log_start();
+        }
+    }
+
+    fn trim_below(&mut self, below: Slot, tail_bytes: u64) {
+        if !self.log.has_failed()
+            && let Err(error) = self.log.log.trim_keeping(below, tail_bytes)
+        {
+            self.log.fail(&error, self.clients, self.core);
+        }
+    }
+
+    /// Reports the first usable slot of the log to the core.
+    fn report_log_start(&mut self) {
+        let first = self.log.log.first_slot_through(self.core.commit_slot());
+        self.core.on_log_trimmed(first.max(self.checkpoints.log_from));
+    }
+}

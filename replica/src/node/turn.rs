@@ -1,0 +1,220 @@
+//! A turn of a running replica: the order of its steps, and the reasons for that order.
+//!
+//! [`crate::Node::begin_turn`] calls the methods from `read_clock` to `send`, in the order of this
+//! file. Then the state machine runs its tasks, and the turn ends.
+
+use super::divergence::Agreement;
+use super::parts::{Parts, Running};
+use crate::client::lease_reads::Published;
+use crate::client::outcome::Reason;
+use crate::options::nanos;
+use crate::status::stages::Stage;
+use quorate_consensus::Nanos;
+use quorate_consensus::buggify::Point;
+use quorate_pmem_log::MediumKind;
+
+/// Interval of the checks that need no precise time: request timeouts, lost commands, checkpoints.
+pub(super) const CHECK_INTERVAL: Nanos = Nanos::from_millis(20);
+/// The same for a quiescent replica without requests.
+const IDLE_INTERVAL: Nanos = Nanos::from_millis(60_000);
+
+impl Running<'_> {
+    /// Comes first: nothing may rely on a lease by a clock that has jumped (rule R11).
+    pub(super) fn read_clock(&mut self, has_jumped: bool) {
+        // The front end has written the replies of the last turn meanwhile.
+        self.sample(&[Stage::Replied]);
+        if has_jumped {
+            self.core.on_clock_anomaly();
+        }
+        self.proposer().adjust_time();
+    }
+
+    /// Passes everything that has arrived to the core: records and rows, finished fsyncs, results
+    /// of the checkpoint worker. Returns whether there was anything.
+    ///
+    /// This precedes the timers. After a pause of this process they would otherwise expire although
+    /// the heartbeats that satisfy them are waiting in memory.
+    pub(super) fn take_input(&mut self) -> bool {
+        let is_stalled = self.is_stalled();
+        let Parts { links, env, .. } = self.parts;
+        // A ring counts as granted before its first record is read (rule B1).
+        links.report_grants(self.core);
+        let mut busy = links.receive(self.core, env.now(), is_stalled);
+
+        // The log comes before the checkpoints: one of them may wait for this fsync (rule K9).
+        busy |= self.appender().poll_durable();
+        busy |= self.checkpointer().poll_checkpoints();
+        busy |= self.appender().salvage();
+        busy
+    }
+
+    /// Runs the timers of the core, and the periodic checks.
+    pub(super) fn run_timers(&mut self) {
+        let now = self.parts.env.now();
+        if now >= self.core.poll_timeout() {
+            self.core.on_time(now);
+        } else {
+            self.core.update_time(now);
+        }
+        // An election may have begun, and no other event may precede its fence (rule B2).
+        self.parts.links.serve_fences(self.core, now);
+
+        if !self.parts.begin_checks() {
+            return;
+        }
+        let Parts { application, env, divergence, log, .. } = self.parts;
+        application.report_to(self.core, env, divergence, log);
+        self.parts.expire_requests(self.core.leader().is_some());
+        self.checkpointer().consider_checkpoint();
+        self.trimmer().trim_volatile_log();
+        self.fetcher().fetch_snapshot();
+        self.trimmer().record_log_start();
+        self.scrubber().continue_scrub();
+        self.comparer().exchange_digests();
+        self.parts.links.reset_unidentified(now);
+    }
+
+    /// Admits requests, and sends what this turn has decided. Returns whether there was anything.
+    ///
+    /// Requests follow the input and the timers, so that they meet the current leader, and a window
+    /// that this turn's commits have freed. They precede the effects, so that a command leaves in
+    /// the turn in which it arrived.
+    pub(super) fn send(&mut self) -> bool {
+        self.admission().admit_requests();
+        // A new member needs its channels before anything is sent to it.
+        self.parts.links.follow_membership(self.core, self.parts.env.now());
+        self.proposer().send_commands();
+
+        let mut busy = self.process_effects();
+        busy |= self.executor().skip_committed();
+        self.sample(&[Stage::Persisted, Stage::Voted, Stage::Committed]);
+        busy
+    }
+
+    /// Carries out what the core has decided. Returns whether there was anything.
+    fn process_effects(&mut self) -> bool {
+        // The repair of a log is recorded before any row carries its vote.
+        self.process_notices();
+        // Heartbeats and records carry the commit slot. Readers on other threads must see it before
+        // a follower can acknowledge it to its clients (rule R14).
+        self.publish_lease();
+
+        // Heartbeats go first: large records take long to write.
+        let Parts { links, log, env, .. } = self.parts;
+        links.send_heartbeats(self.core, env.clock, log.is_full());
+        // Delaying records for the spare follower saves system calls, which only TCP makes.
+        // With `file` no follower is spare for long: the faster fsync changes with each write.
+        let thrifty = links.transport.hints() && log.log.medium() != MediumKind::File;
+        let mut busy = links.ship(self.core, thrifty);
+
+        // Records were shipped first, so that the followers' logs work in parallel with this one.
+        busy |= self.appender().append();
+        busy |= self.appender().flush();
+
+        // On a mapped medium the flush is done now. It can have completed a quorum, an election or
+        // a repair, so both steps from above are due again before the rows leave.
+        self.publish_lease();
+        self.process_notices();
+
+        // Rows follow the flush, since they carry the durable vote (rule A5).
+        let is_stalled = self.is_stalled();
+        let Parts { links, log, env, .. } = self.parts;
+        links.send_rows(self.core, env.clock, is_stalled);
+        // Messages do not wait for the reads of the log, which then add their replies.
+        links.send_messages(self.core);
+        log.peer_reads.serve(&log.log, self.core, env.now());
+        links.send_messages(self.core);
+        // Last, since it resets channels on which the calls above may still have sent.
+        links.renew_fenced(self.core);
+        busy
+    }
+
+    /// Whether this replica can take no further records.
+    fn is_stalled(&self) -> bool {
+        let Parts { log, application, env, divergence, .. } = &*self.parts;
+        log.is_full() || application.is_backlogged(self.core, env, divergence)
+    }
+
+    /// Publishes the lease and the commit slot for reads on other threads (rule R14).
+    fn publish_lease(&self) {
+        let Parts { checkpoints, log, divergence, env, time, .. } = &*self.parts;
+        let is_readable =
+            !checkpoints.is_restoring() && !log.has_failed() && divergence.is_trusted();
+        env.shared.lease_reads.publish(Published {
+            until: if is_readable { self.core.lease_until() } else { None },
+            committed: self.core.commit_slot(),
+            clock_offset: to_i64(env.clock_offset.unwrap_or_default()),
+            time_offset: to_i64(time.offset()),
+        });
+    }
+
+    pub(super) fn sample(&mut self, stages: &[Stage]) {
+        self.parts.metrics.sample(stages, self.core, &self.parts.env);
+    }
+
+    /// When the next turn is due, unless an event arrives before.
+    pub(super) fn next_turn(&self) -> Nanos {
+        let Parts { env, log, application, outbox, time, .. } = &*self.parts;
+        let now = env.now();
+        let is_idle = self.core.is_quiescent() && self.parts.is_idle();
+        let next = now + if is_idle { IDLE_INTERVAL } else { CHECK_INTERVAL };
+        let next = next.min(self.core.poll_timeout());
+        let next = log.peer_reads.next_retry().map_or(next, |retry| retry.min(next));
+
+        // The leader commits a time stamp at each deadline of the state machine.
+        let Some(deadline_ms) = application.summary.deadline_ms else { return next };
+        if !self.core.is_leader() || deadline_ms <= outbox.stamp_ms {
+            return next;
+        }
+        match deadline_ms.saturating_sub(time.at(now)) {
+            // The deadline has passed, so the leader cannot propose now. An event will change that.
+            0 => next,
+            wait_ms => next.min(now + Nanos::from_millis(wait_ms.min(1_000))),
+        }
+    }
+}
+
+impl Parts {
+    /// Whether the periodic checks are due. If so, their next interval begins.
+    pub(super) fn begin_checks(&mut self) -> bool {
+        let now = self.env.now();
+        let is_due = now.since(self.checked_at) >= CHECK_INTERVAL;
+        if is_due {
+            self.checked_at = now;
+        }
+        is_due
+    }
+
+    /// Sends lost commands again, and fails requests that have waited too long.
+    pub(super) fn expire_requests(&mut self, has_leader: bool) {
+        let now = self.env.now();
+        if self.env.buggify(Point::EarlyResend) {
+            self.clients.local.resend(now);
+        }
+        let timeout = nanos(self.env.options.request_timeout);
+        let reason = if has_leader { Reason::TimedOut } else { Reason::NoLeader };
+
+        let failed = &mut self.metrics.counters.requests_failed;
+        *failed += self.clients.local.on_time(now);
+        *failed += self.inbox.expire(&self.env, timeout, &reason);
+        *failed += self.clients.proxy.expire(now, timeout, &reason);
+        *failed += self.clients.reads.expire(now, timeout, &reason);
+    }
+
+    /// Whether nothing waits for an event that only a later turn can detect.
+    fn is_idle(&self) -> bool {
+        self.inbox.is_idle()
+            && self.clients.are_idle()
+            && self.log.is_idle()
+            && self.checkpoints.is_idle()
+            && self.divergence.digests.is_idle()
+            && self.divergence.agreement != Agreement::Rebuilding
+            && self.application.is_idle()
+            && self.links.are_idle()
+    }
+}
+
+/// The nearest value in range.
+fn to_i64(nanos: i128) -> i64 {
+    nanos.clamp(i64::MIN.into(), i64::MAX.into()) as i64
+}
