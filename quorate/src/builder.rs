@@ -66,15 +66,47 @@ pub struct Builder {
     tls: Option<quorate_transport_tcp::Tls>,
     #[cfg(feature = "client")]
     clients: Option<String>,
-    transport: Option<Box<dyn Transport>>,
-    #[cfg(feature = "rdma")]
-    adapter: Option<quorate_transport_rdma::AdapterOptions>,
-    #[cfg(feature = "shm")]
-    shared_memory: Option<PathBuf>,
+    network: Network,
     pub(crate) adjustments: Adjustments,
     pub(crate) options: Option<NodeOptions>,
     leader_eligible: Option<LeaderEligibility>,
     pub(crate) front_end: Option<Arc<dyn crate::FrontEnd>>,
+}
+
+/// What carries the log between the replicas. The last choice of the caller counts.
+#[derive(Debug, Default)]
+enum Network {
+    #[default]
+    Tcp,
+    #[cfg(feature = "rdma")]
+    Rdma(Device, quorate_transport_rdma::AdapterOptions),
+    Custom(Box<dyn Transport>),
+}
+
+/// What carries one-sided writes.
+#[cfg(feature = "rdma")]
+#[derive(Debug)]
+enum Device {
+    Card,
+    #[cfg(feature = "shm")]
+    SharedMemory(PathBuf),
+}
+
+#[cfg(feature = "rdma")]
+impl Device {
+    /// The functions of the device: libibverbs, or shared memory.
+    fn verbs(&self) -> Result<quorate_transport_rdma::verbs::Library, StartError> {
+        match self {
+            Self::Card => quorate_transport_rdma::verbs::Library::load()
+                .map_err(|error| StartError::Transport(error.to_string())),
+            #[cfg(feature = "shm")]
+            Self::SharedMemory(file) => {
+                quorate_transport_rdma::shm::library(file).map_err(|error| {
+                    StartError::Transport(format!("shared memory in {}: {error}", file.display()))
+                })
+            }
+        }
+    }
 }
 
 type Adjustment = Box<dyn Fn(&mut NodeOptions) + Send + Sync>;
@@ -118,11 +150,7 @@ impl Replica {
             tls: None,
             #[cfg(feature = "client")]
             clients: None,
-            transport: None,
-            #[cfg(feature = "rdma")]
-            adapter: None,
-            #[cfg(feature = "shm")]
-            shared_memory: None,
+            network: Network::Tcp,
             adjustments: Adjustments::default(),
             options: None,
             leader_eligible: None,
@@ -295,10 +323,11 @@ impl Builder {
         self
     }
 
-    /// Transport to use instead of TCP.
+    /// Transport to use instead of TCP. Of this method, `rdma` and `shared_memory`, the last call
+    /// counts.
     #[must_use]
     pub fn transport(mut self, transport: Box<dyn Transport>) -> Self {
-        self.transport = Some(transport);
+        self.network = Network::Custom(transport);
         self
     }
 
@@ -314,7 +343,7 @@ impl Builder {
     #[cfg(feature = "rdma")]
     #[must_use]
     pub fn rdma_with(mut self, adapter: quorate_transport_rdma::AdapterOptions) -> Self {
-        self.adapter = Some(adapter);
+        self.network = Network::Rdma(Device::Card, adapter);
         self
     }
 
@@ -327,8 +356,7 @@ impl Builder {
     #[cfg(feature = "shm")]
     #[must_use]
     pub fn shared_memory(mut self, file: impl Into<PathBuf>) -> Self {
-        self.adapter = Some(quorate_transport_rdma::AdapterOptions::default());
-        self.shared_memory = Some(file.into());
+        self.network = Network::Rdma(Device::SharedMemory(file.into()), Default::default());
         self
     }
 
@@ -406,9 +434,12 @@ impl Builder {
     }
 
     pub(crate) fn take_transport(&mut self) -> Result<Box<dyn Transport>, StartError> {
-        match self.transport.take() {
-            Some(transport) => Ok(transport),
-            None => self.build_transport(),
+        match std::mem::take(&mut self.network) {
+            Network::Custom(transport) => Ok(transport),
+            network => {
+                self.network = network;
+                self.build_transport()
+            }
         }
     }
 
@@ -485,19 +516,6 @@ impl Builder {
         resolve(listen)
     }
 
-    /// The functions of the device: libibverbs, or shared memory.
-    #[cfg(feature = "rdma")]
-    fn verbs(&self) -> Result<quorate_transport_rdma::verbs::Library, StartError> {
-        #[cfg(feature = "shm")]
-        if let Some(file) = &self.shared_memory {
-            return quorate_transport_rdma::shm::library(file).map_err(|error| {
-                StartError::Transport(format!("shared memory in {}: {error}", file.display()))
-            });
-        }
-        quorate_transport_rdma::verbs::Library::load()
-            .map_err(|error| StartError::Transport(error.to_string()))
-    }
-
     /// The selection of the RDMA device: by the listen address, or by the address of the member if
     /// the replica listens on all addresses. `None` without RDMA.
     ///
@@ -507,7 +525,7 @@ impl Builder {
     pub fn rdma_options(
         &self,
     ) -> Result<Option<quorate_transport_rdma::AdapterOptions>, StartError> {
-        let Some(adapter) = &self.adapter else { return Ok(None) };
+        let Network::Rdma(_, adapter) = &self.network else { return Ok(None) };
         let own = self.members.iter().find(|(node, _)| *node == self.node);
         let own = own.and_then(|(_, address)| resolve(address).ok());
         let candidates = [Some(self.listen_address()?), own].into_iter().flatten();
@@ -532,11 +550,13 @@ impl Builder {
         options.tls.clone_from(&self.tls);
 
         #[cfg(feature = "rdma")]
-        if let Some(adapter) = self.rdma_options()? {
+        if let Network::Rdma(device, _) = &self.network
+            && let Some(adapter) = self.rdma_options()?
+        {
             use quorate_transport_rdma::{RdmaOptions, RdmaTransport};
             let options = RdmaOptions { tcp: options, adapter };
             let transport =
-                RdmaTransport::bind(&self.verbs()?, options).map_err(|error| failed(&error))?;
+                RdmaTransport::bind(&device.verbs()?, options).map_err(|error| failed(&error))?;
             return Ok(Box::new(transport));
         }
 
@@ -557,10 +577,10 @@ impl Builder {
         }
 
         // The provider of a custom transport is responsible for its fence.
-        if self.transport.is_some() {
+        if let Network::Custom(_) = self.network {
             return Ok(());
         }
-        let Some(adapter) = &mut self.adapter else {
+        let Network::Rdma(_, adapter) = &mut self.network else {
             return Err(StartError::Options(
                 "passive followers require RDMA: select a device (`Builder::rdma`), or omit \
                  `passive`"

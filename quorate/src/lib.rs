@@ -116,7 +116,7 @@ pub use quorate_replica::{
     BUCKET_BOUNDS, Buckets, CheckpointStatus, CheckpointTaken, CheckpointView, Commands,
     Consistency, Context, Counters, Failure, FrontEnd, GroupOutcome, Handle, Latencies,
     LeaderEligibility, NOTIFICATIONS_MAX, Node, NodeError, NodeOptions, Notification, PeerStatus,
-    Pending, PendingGroup, Quantiles, Reason, RecoverError, RecoveredCluster, Recovery, Replay,
+    Pending, Problem, Quantiles, Reason, RecoverError, RecoveredCluster, Recovery, Replay,
     ReplayError, Replayed, Responder, RestoreError, RestoredBackup, Runner, SPIN, Skip, Stage,
     StageLatency, StateMachine, StateReader, Status, restore,
 };

@@ -26,7 +26,7 @@ fn start(directory: &Path) -> Replica {
 fn poisoned_slot(replica: &Replica) -> Slot {
     let deadline = Instant::now() + Duration::from_secs(10);
     loop {
-        let reason = replica.status().unhealthy_reason;
+        let reason = replica.status().unhealthy_reason();
         if let Some((_, rest)) = reason.split_once("panicked on slot ") {
             assert!(reason.contains("\"poison\""), "{reason}");
             return Slot(rest.split(',').next().unwrap().parse().unwrap());

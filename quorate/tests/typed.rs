@@ -225,7 +225,7 @@ fn new_commands_wait_until_every_replica_is_upgraded() {
     let stopped = sum::<1>(&old).query(&(), Consistency::Linearizable).wait().unwrap_err();
     assert_eq!(stopped, Failure::Rejected(Reason::StateMachineFailed));
     until("the status contains the reason", || {
-        old.status().unhealthy_reason.contains("upgrade it")
+        old.status().unhealthy_reason().contains("upgrade it")
     });
 
     old.stop();

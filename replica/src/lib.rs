@@ -39,7 +39,7 @@ pub use checkpoint::{CheckpointSteps, IMAGE_PIECE_BYTES};
 pub use client::commands::Commands;
 pub use client::handle::Handle;
 pub use client::outcome::{Failure, GroupOutcome, Reason};
-pub use client::pending::{Pending, PendingCheckpoint, PendingGroup, Responder};
+pub use client::pending::{Pending, Responder};
 pub use client::request::{Consistency, NOTIFICATIONS_MAX, Notification, REQUEST_BYTES_MAX};
 pub use client::session_proxy::GROUPS_MAX;
 pub use clock::Clock;
@@ -56,7 +56,7 @@ pub use status::distribution::{BUCKET_BOUNDS, Buckets, Quantiles};
 pub use status::metrics;
 pub use status::stages::{Stage, StageLatency};
 pub use status::{
-    CheckpointStatus, CheckpointTaken, Counters, Latencies, PeerStatus, Receiving, Status,
+    CheckpointStatus, CheckpointTaken, Counters, Latencies, PeerStatus, Problem, Receiving, Status,
 };
 pub use threads::front_end::FrontEnd;
 pub use threads::runner::Runner;

@@ -71,7 +71,7 @@ fn no_bootstrap_without_a_durable_record_at_its_writer() {
             assert_eq!(trio.node(index).status().cluster, None);
         }
     }
-    let reason = trio.node(0).status().unhealthy_reason;
+    let reason = trio.node(0).status().unhealthy_reason();
     assert!(reason.contains("failed to sync"), "{reason}");
 
     // With a working disk the bootstrap succeeds.
@@ -92,7 +92,7 @@ fn a_member_without_a_durable_record_does_not_participate() {
         trio.turn();
         assert!(!trio.participates(2), "it participates");
     }
-    let reason = trio.node(2).status().unhealthy_reason;
+    let reason = trio.node(2).status().unhealthy_reason();
     assert!(reason.contains("failed to sync"), "{reason}");
 
     trio.restart(2);

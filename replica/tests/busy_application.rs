@@ -1,6 +1,7 @@
 //! A state machine that takes long, panics or waits for its own replica does not stop the cluster.
 
 use bytes::BytesMut;
+use quorate_replica::Problem;
 use quorate_replica::{
     Consistency, Context, Failure, Handle, Reason, Runner, StateMachine, Status,
 };
@@ -111,8 +112,12 @@ fn busy_state_machines_leave_the_leader_in_office() {
 
     // All replicas execute the command, for several election timeouts.
     for at in 0..3 {
-        let is_slow = |reason: &String| reason.contains("has executed slot");
-        let reason = || Some(cluster.status(at).unhealthy_reason).filter(is_slow);
+        let reason = || match cluster.status(at).problem? {
+            Problem::StateMachineSlow { subject, .. } if subject.starts_with("slot") => {
+                Some(subject)
+            }
+            _ => None,
+        };
         let reason = wait("a report of the command", reason);
         assert!(reason.contains("\"hold\""), "{reason}");
     }
@@ -143,7 +148,7 @@ fn followers_answer_reads_during_ten_slow_commands_of_the_leader() {
     let cluster = Cluster::start();
     let leader = cluster.leader();
     let ballot = cluster.status(leader).ballot;
-    let is_busy = || cluster.status(leader).unhealthy_reason.contains("\"slow\"");
+    let is_busy = || cluster.status(leader).unhealthy_reason().contains("\"slow\"");
 
     for _ in 0..10 {
         let slow = cluster.replicas[leader].handle().propose(b"slow");
@@ -169,10 +174,12 @@ fn panic_names_the_command_and_leaves_the_log_and_the_vote() {
     let outcome = handle.query(b"", Consistency::Stale).wait();
     assert_eq!(outcome, Err(Failure::Rejected(Reason::StateMachineFailed)));
 
-    let is_reported = |status: &Status| status.unhealthy_reason.contains("panicked");
+    let is_reported =
+        |status: &Status| matches!(status.problem, Some(Problem::StateMachineFailed { .. }));
     let failed = || Some(cluster.status(0)).filter(is_reported);
-    let Status { votes, unhealthy_reason: reason, .. } = wait("a report", failed);
-    assert!(votes && cluster.replicas[0].is_running());
+    let status = wait("a report", failed);
+    let reason = status.unhealthy_reason();
+    assert!(status.votes && cluster.replicas[0].is_running());
     for part in ["slot ", "\"panic\" (5 bytes)", "a defect of the application"] {
         assert!(reason.contains(part), "{reason}");
     }

@@ -3,6 +3,7 @@
 use bytes::BytesMut;
 use quorate_consensus::{NodeId, RoleName, Slot};
 use quorate_pmem_log::{Boot, MappedMedium, Medium, MediumKind, open_medium};
+use quorate_replica::Problem;
 use quorate_replica::{
     Consistency, Context, Failure, Handle, LeaderEligibility, NodeOptions, Notification, Reason,
     Runner, StateMachine, StateReader,
@@ -210,7 +211,7 @@ fn leadership_transfers_on_request_and_to_eligible_replicas() {
     handles[new].set_app_tag(4_711);
     let to = handles[new].status().node;
     let answer = handles[old].transfer(Some(to)).wait().unwrap();
-    assert_eq!(&answer[..], to.to_string().as_bytes());
+    assert_eq!(answer, to);
     until("the new leader's notification", || {
         matches!(notifications.try_recv(), Ok(Notification::Leading(_)))
     });
@@ -319,9 +320,9 @@ fn a_replica_that_lost_its_log_follows_and_does_not_vote() {
     until("the status is current", || handle.status().role == RoleName::Learner);
     assert!(!handle.status().votes);
     assert!(
-        handle.status().unhealthy_reason.contains("does not vote"),
+        handle.status().unhealthy_reason().contains("does not vote"),
         "{}",
-        handle.status().unhealthy_reason
+        handle.status().unhealthy_reason()
     );
 }
 
@@ -346,7 +347,7 @@ fn a_replica_applies_nothing_under_a_protocol_version_that_it_does_not_support()
     replicas.push(start(3, 1));
     let outdated = replicas[2].handle();
     until("the outdated replica reaches the upgrade", || {
-        outdated.status().unhealthy_reason.contains("version that this replica does not support")
+        matches!(outdated.status().problem, Some(Problem::Outdated))
     });
     assert!(outdated.status().applied_slot < written);
     let stale = outdated.query(b"", Consistency::Stale).wait();
@@ -370,7 +371,7 @@ fn a_replica_whose_machine_was_rebooted_follows_and_does_not_vote() {
     replicas[follower] = start(&network, node.0, MediumKind::Emulated, home);
     let handle = replicas[follower].handle();
     assert_eq!(read(&handle), "before ");
-    until("it votes", || handle.status().votes && handle.status().unhealthy_reason.is_empty());
+    until("it votes", || handle.status().votes && handle.status().problem.is_none());
 
     replicas[follower].stop();
     let next_boot = Boot(Boot::current().unwrap().0 + 1);
@@ -382,7 +383,11 @@ fn a_replica_whose_machine_was_rebooted_follows_and_does_not_vote() {
     until("the status is current", || handle.status().leader.is_some());
     let status = handle.status();
     assert!(!status.votes, "its promise may be lost");
-    assert!(status.unhealthy_reason.contains("was restarted"), "{}", status.unhealthy_reason);
+    assert!(
+        matches!(status.problem, Some(Problem::LogLostByReboot)),
+        "{}",
+        status.unhealthy_reason()
+    );
 }
 
 // Rule N5.

@@ -2,6 +2,7 @@
 
 use quorate_consensus::{Nanos, NodeId, Slot};
 use quorate_pmem_log::Medium;
+use quorate_replica::Problem;
 use quorate_replica::{Consistency, LeaderEligibility, Node, NodeOptions, Runner};
 use quorate_rig::machines::Counter;
 use quorate_rig::{Driven, Start, Turns, members, until};
@@ -28,8 +29,9 @@ fn replicas_report_full_disks_until_there_is_space() {
     let leader = cluster.leader().unwrap();
     let write = cluster.node(leader).handle().propose(b"add");
     let reports = |cluster: &Driven| {
-        let count =
-            |at: &usize| cluster.node(*at).status().unhealthy_reason.contains("cannot grow");
+        let count = |at: &usize| {
+            matches!(cluster.node(*at).status().problem, Some(Problem::LogFull { .. }))
+        };
         (0..3).filter(count).count()
     };
     cluster.until("reports of all replicas", |cluster| reports(cluster) == 3);

@@ -127,7 +127,7 @@ pub struct ClusterArgs {
     /// persistent memory), `emulated` (a crash of all processes) or `memory` (nothing)
     /// [default: `file`, or that of the existing cluster].
     #[arg(long, value_name = "MEDIUM")]
-    pub durability: Option<String>,
+    pub durability: Option<quorate::MediumKind>,
     /// Transport between replicas.
     #[arg(long, value_enum, default_value_t)]
     pub transport: TransportKind,

@@ -49,8 +49,8 @@ pub struct ReplicaConfig {
     /// Directory of the log and the checkpoints.
     pub directory: PathBuf,
     /// `file`, `dax`, `emulated` or `memory`.
-    #[serde(default = "default_durability")]
-    pub durability: String,
+    #[serde(default = "default_durability", with = "medium_name")]
+    pub durability: MediumKind,
     /// Transport between replicas.
     #[serde(default)]
     pub transport: TransportKind,
@@ -113,6 +113,32 @@ impl TransportKind {
     }
 }
 
+/// How a follower processes commands.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum OnFollower {
+    /// Forward them to the leader, and reply when they are applied at the follower.
+    #[default]
+    Forward,
+    /// Reply with the leader's address.
+    Redirect,
+}
+
+/// A [`MediumKind`] as its name, for serde: the log's crate does not depend on it.
+pub(crate) mod medium_name {
+    use super::MediumKind;
+    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+
+    #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+    pub(crate) fn serialize<S: Serializer>(kind: &MediumKind, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_str(kind)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<MediumKind, D::Error> {
+        String::deserialize(from)?.parse().map_err(D::Error::custom)
+    }
+}
+
 /// How followers vote.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
@@ -151,7 +177,7 @@ pub struct ClientConfig {
     /// Listen address, if it differs from the member's `client` address.
     pub listen: Option<String>,
     /// Commands at a follower: `forward` them to the leader, or `redirect` the client.
-    pub on_follower: String,
+    pub on_follower: OnFollower,
     /// Maximum number of connections.
     pub connections_max: usize,
     /// Maximum size of a value.
@@ -301,8 +327,8 @@ fn is_false(value: &bool) -> bool {
     !value
 }
 
-fn default_durability() -> String {
-    "file".into()
+fn default_durability() -> MediumKind {
+    MediumKind::File
 }
 
 /// The default of [`ReplicaConfig::spin_us`].
@@ -319,7 +345,7 @@ impl Default for ClientConfig {
     fn default() -> Self {
         Self {
             listen: None,
-            on_follower: "forward".into(),
+            on_follower: OnFollower::Forward,
             connections_max: 10_000,
             value_bytes_max: 8 << 20,
             threads: 0,
@@ -441,20 +467,11 @@ impl Config {
         if self.member(node).is_none() {
             return contradiction(format!("replica.node is {node}, but no [[member]] has this ID"));
         }
-        if let Err(text) = self.replica.durability.parse::<MediumKind>() {
-            return contradiction(format!("replica.durability: {text}"));
-        }
         if let Err(text) = check_transport(self.replica.transport) {
             return contradiction(format!("replica.transport: {text}"));
         }
         if let Err(text) = check_followers(&self.replica) {
             return contradiction(format!("replica.followers: {text}"));
-        }
-        if !["forward", "redirect"].contains(&self.client.on_follower.as_str()) {
-            return contradiction(format!(
-                "client.on_follower = \"{}\": use \"forward\" or \"redirect\"",
-                self.client.on_follower
-            ));
         }
         let client = &self.client;
         if client.tls_certificate.is_some() != client.tls_key.is_some() {
@@ -498,12 +515,6 @@ impl Config {
     #[must_use]
     pub fn member(&self, node: u16) -> Option<&MemberConfig> {
         self.members.iter().find(|member| member.node == node)
-    }
-
-    /// The log medium; `file` if the name is unknown, which [`Config::check`] rejects.
-    #[must_use]
-    pub fn medium(&self) -> MediumKind {
-        self.replica.durability.parse().unwrap_or(MediumKind::File)
     }
 
     /// The replica's options. [`quorate::Builder`] sets the seed.
@@ -569,10 +580,10 @@ pub fn check_followers(replica: &ReplicaConfig) -> Result<(), String> {
                     \"active\""
             .into());
     }
-    let reason = match replica.durability.as_str() {
-        "memory" => return Ok(()),
-        "dax" => "memory on a DAX file system cannot be registered with the device",
-        "emulated" => "it must survive a crash of all processes",
+    let reason = match replica.durability {
+        MediumKind::Memory => return Ok(()),
+        MediumKind::Dax => "memory on a DAX file system cannot be registered with the device",
+        MediumKind::Emulated => "it must survive a crash of all processes",
         _ => "it must survive power failure",
     };
     Err(format!(
@@ -614,7 +625,7 @@ mod tests {
     fn minimal_file_gets_all_defaults_and_survives_a_round_trip() {
         let config = Config::parse(MINIMAL).unwrap();
         config.check().unwrap();
-        assert_eq!(config.medium(), MediumKind::File);
+        assert_eq!(config.replica.durability, MediumKind::File);
         assert_eq!(config.client.value_bytes_max, 8 << 20);
         let text = toml::to_string(&config).unwrap();
         assert_eq!(Config::parse(&text).unwrap(), config);
@@ -635,11 +646,11 @@ mod tests {
         let of = |text: &str| Config::parse(text).unwrap().check().unwrap_err().to_string();
         assert!(of(&MINIMAL.replacen("node = 1", "node = 2", 1)).contains("replica.node is 2"));
         let text = MINIMAL.replace("directory =", "durability = \"disk\"\ndirectory =");
-        assert!(of(&text).contains("'disk'"));
+        assert!(Config::parse(&text).unwrap_err().contains("'disk'"));
         let text = format!("{MINIMAL}\n[timers]\nheartbeat_ms = 100\n");
         assert!(of(&text).contains("three heartbeats"));
         let text = format!("{MINIMAL}\n[client]\non_follower = \"drop\"\n");
-        assert!(of(&text).contains("redirect"));
+        assert!(Config::parse(&text).unwrap_err().contains("redirect"));
         let text = format!("{MINIMAL}\n[rdma]\nservice_level = 16\n");
         assert!(of(&text).contains("rdma.service_level is 16"));
         let text = format!("{MINIMAL}\n[rdma]\nstall_ms = 49\n");

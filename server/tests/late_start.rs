@@ -3,7 +3,8 @@
 use crate::process::Ports;
 use quorate::{BytesMut, Context, MediumKind, Replica, StateMachine};
 use quorate_resp::{Backend, Freshness, SubmitError};
-use quorate_server::node::backend::{OnFollower, ReplicaBackend};
+use quorate_server::config::OnFollower;
+use quorate_server::node::backend::ReplicaBackend;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

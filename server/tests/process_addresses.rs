@@ -37,13 +37,15 @@ fn transfer_until_redirected(leader: &str, follower: &str, others: &str) {
 #[test]
 fn ensure_applies_the_file_and_redirects_follow_the_members() {
     let mut cluster = Cluster::prepare("addresses", "file", |config| {
-        config.client.on_follower = "redirect".into();
+        config.client.on_follower = quorate_server::config::OnFollower::Redirect;
     });
     cluster.start_all();
     cluster.leader();
 
     // Replica 4 is in no other replica's file. Its own file lists all four members.
-    let four = cluster.join_with(|config| config.client.on_follower = "redirect".into());
+    let four = cluster.join_with(|config| {
+        config.client.on_follower = quorate_server::config::OnFollower::Redirect
+    });
     let file = cluster.replica(four).file.to_string_lossy().into_owned();
     let ensure = ["member", "ensure", &file, "--timeout", "60"];
     let printed = ran(&ensure);

@@ -3,6 +3,7 @@
 
 use crate::process::client::{Client, Reply};
 use crate::process::{Cluster, quorate};
+use quorate::Problem;
 use quorate::Status;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -148,7 +149,7 @@ fn a_restore_on_every_replica_gives_one_cluster_with_new_revisions() {
         restore(&mut cluster, node, &files[file]);
     }
     cluster.start_all();
-    let refuses = |report: &Status| report.unhealthy_reason.contains("different backups");
+    let refuses = |report: &Status| matches!(report.problem, Some(Problem::BackupsDiffer { .. }));
     cluster.wait("a rejection", || cluster.report(1).filter(refuses));
     assert!(cluster.reports().iter().flatten().all(|report| report.cluster.is_none()));
 

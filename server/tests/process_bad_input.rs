@@ -3,6 +3,7 @@
 
 use crate::process::client::{Client, Outcome, Reply, encode, read_reply};
 use crate::process::{Cluster, Directory, PATIENCE, Ports, config, quorate, wait};
+use quorate::Problem;
 use quorate::RoleName;
 use quorate_linearizability::generate::Random;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -345,7 +346,7 @@ fn memory_durability_restarted_replica_does_not_vote() {
     cluster.restart(victim);
     let report = cluster.wait("a replica without a vote", || {
         let report = cluster.report(victim)?;
-        report.unhealthy_reason.contains("lost its voting state").then_some(report)
+        matches!(report.problem, Some(Problem::VoteLost { .. })).then_some(report)
     });
     assert!(!report.votes, "a replica that lost its state votes: {report:?}");
     assert!(client.insist("SET key other").is_ok());

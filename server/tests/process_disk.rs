@@ -3,6 +3,7 @@
 use crate::process::client::{Client, Outcome};
 use crate::process::load::{Account, Load};
 use crate::process::{self, Cluster, PATIENCE, wait};
+use quorate::Problem;
 use quorate::Status;
 use rustix::io::{ReadWriteFlags, preadv2};
 use std::fs;
@@ -81,10 +82,10 @@ fn arrange(cluster: &mut Cluster, node: u16, leads: bool) {
     }
 }
 
-/// Waits until the status of `node` has an `unhealthy_reason` with `word`.
-fn unhealthy(cluster: &Cluster, node: u16, word: &str) -> Status {
-    cluster.wait(&format!("unhealthy replica {node}: {word:?}"), || {
-        cluster.report(node).filter(|report| report.unhealthy_reason.contains(word))
+/// Waits until the status of `node` has such a problem.
+fn unhealthy(cluster: &Cluster, node: u16, is_it: fn(&Problem) -> bool) -> Status {
+    cluster.wait(&format!("unhealthy replica {node}"), || {
+        cluster.report(node).filter(|report| report.problem.as_ref().is_some_and(is_it))
     })
 }
 
@@ -94,7 +95,7 @@ fn restart_damaged(cluster: &mut Cluster) -> Status {
     cluster.kill(2);
     cluster.kill(3);
     cluster.restart(1);
-    let report = unhealthy(cluster, 1, "damaged part");
+    let report = unhealthy(cluster, 1, |it| matches!(it, Problem::LogDamaged { .. }));
     cluster.restart(2);
     cluster.restart(3);
     report
@@ -108,10 +109,14 @@ fn sync_fails(name: &str, leads: bool) {
     let mut cluster = start(name, &[1], "fdatasync", &fault);
     arrange(&mut cluster, 1, leads);
     let load = Load::start(&cluster.addresses(), 2, 0);
-    let report = unhealthy(&cluster, 1, "the log failed");
-    println!("replica 1 reports: {}", report.unhealthy_reason);
+    let report = unhealthy(&cluster, 1, |it| matches!(it, Problem::LogFailed { .. }));
+    println!("replica 1 reports: {}", report.unhealthy_reason());
     assert!(!report.votes, "a replica whose log failed must not vote");
-    assert!(report.unhealthy_reason.contains("restart it"), "{}", report.unhealthy_reason);
+    assert!(
+        matches!(report.problem, Some(Problem::LogFailed { .. })),
+        "{}",
+        report.unhealthy_reason()
+    );
     let leader = cluster.leader();
     assert_ne!(leader, 1, "a replica whose log failed must not lead");
     load.advance(300);
@@ -131,7 +136,7 @@ fn sync_fails(name: &str, leads: bool) {
     let report = cluster.converged();
     account.check(&cluster.address(1));
     let healed = cluster.report(1).expect("it answers");
-    assert!(healed.votes && healed.unhealthy_reason.is_empty(), "{healed:?}");
+    assert!(healed.votes && healed.problem.is_none(), "{healed:?}");
     println!("healed at slot {}, {} acknowledged", report.applied_slot, account.acknowledged);
 }
 
@@ -221,12 +226,12 @@ fn disk_fills(name: &str, leads: bool) {
             Outcome::Rejected(_) => rejected += 1,
             other => println!("{other:?}"),
         }
-        cluster.report(1).filter(|report| report.unhealthy_reason.contains("no space"))
+        cluster.report(1).filter(|report| report.unhealthy_reason().contains("no space"))
     });
     println!(
         "{} writes, {rejected} rejected, then: {}",
         acknowledged.len(),
-        report.unhealthy_reason
+        report.unhealthy_reason()
     );
     // Meanwhile the other replicas serve: a leader with a full disk transfers leadership.
     let other =
@@ -234,8 +239,11 @@ fn disk_fills(name: &str, leads: bool) {
     let mut elsewhere = Client::new(&cluster.address(other));
     elsewhere.insist("SET while-full yes");
     let still = cluster.report(1).expect("it runs");
-    assert!(still.unhealthy_reason.contains("no space"), "void: there was space again: {still:?}");
-    cluster.wait("space again", || cluster.report(1).filter(|it| it.unhealthy_reason.is_empty()));
+    assert!(
+        still.unhealthy_reason().contains("no space"),
+        "void: there was space again: {still:?}"
+    );
+    cluster.wait("space again", || cluster.report(1).filter(|it| it.problem.is_none()));
     cluster.converged();
     for key in &acknowledged {
         let reply = elsewhere.insist(&format!("STRLEN {key}"));
@@ -264,8 +272,10 @@ fn fsync_errors_at_all_replicas_stop_writes_and_lose_nothing() {
     let load = Load::start(&cluster.addresses(), 2, 0);
     cluster.wait("no majority of disks", || {
         let reports = cluster.reports();
-        let failed =
-            reports.iter().flatten().filter(|it| it.unhealthy_reason.contains("the log failed"));
+        let failed = reports
+            .iter()
+            .flatten()
+            .filter(|it| matches!(it.problem, Some(Problem::LogFailed { .. })));
         (failed.count() >= 2).then_some(())
     });
     let mut account = Account::default();
@@ -318,9 +328,9 @@ fn unreadable_log_records_stop_the_vote_until_they_are_repaired() {
     cluster.kill(1);
     reads_fail(&mut cluster, 1, "1..5", "1+", false);
     let report = restart_damaged(&mut cluster);
-    println!("replica 1 reports: {}", report.unhealthy_reason);
+    println!("replica 1 reports: {}", report.unhealthy_reason());
     assert!(!report.votes, "it may have accepted what it cannot read: {report:?}");
-    assert!(report.unhealthy_reason.contains("does not vote"), "{}", report.unhealthy_reason);
+    assert!(report.unhealthy_reason().contains("does not vote"), "{}", report.unhealthy_reason());
     let printed = cluster.replica(1).logged();
     assert!(printed.contains("the device could not read a part of the log"), "{printed}");
     // The other replicas serve, and the damaged one catches up.
@@ -331,7 +341,7 @@ fn unreadable_log_records_stop_the_vote_until_they_are_repaired() {
     account.check(&cluster.address(1));
     // It has everything that the leader had proposed (decision 19).
     cluster.wait("a vote for the repaired replica", || {
-        cluster.report(1).filter(|report| report.votes && report.unhealthy_reason.is_empty())
+        cluster.report(1).filter(|report| report.votes && report.problem.is_none())
     });
     cluster.converged();
     account.check(&cluster.address(1));
@@ -385,10 +395,13 @@ fn read_errors_while_serving_a_peer_are_reported_and_send_no_wrong_data() {
     let (node, report) = cluster.wait("a replica that cannot read its log", || {
         let reports = [1, 2].map(|node| (node, cluster.report(node)));
         reports.into_iter().find_map(|(node, report)| {
-            Some((node, report.filter(|it| it.unhealthy_reason.contains("cannot read the log"))?))
+            Some((
+                node,
+                report.filter(|it| matches!(it.problem, Some(Problem::LogUnreadable { .. })))?,
+            ))
         })
     });
-    println!("replica {node} reports: {}", report.unhealthy_reason);
+    println!("replica {node} reports: {}", report.unhealthy_reason());
     assert!(report.votes, "the replica has its complete state: {report:?}");
     let behind = cluster.report(3).expect("it runs");
     assert!(behind.applied_slot < report.applied_slot, "void: it has everything: {behind:?}");
@@ -446,12 +459,13 @@ fn missing_bytes_of_short_writes_are_detected_at_the_next_start() {
     }
     cluster.set_strace(1, &[]);
     let report = restart_damaged(&mut cluster);
-    println!("{} writes came short; replica 1 reports: {}", short.len(), report.unhealthy_reason);
+    println!("{} writes came short; replica 1 reports: {}", short.len(), report.unhealthy_reason());
     assert!(!report.votes, "it may have accepted what is missing: {report:?}");
     // The last write is indistinguishable from one that a crash interrupted.
-    let found: usize =
-        report.unhealthy_reason.split(' ').next().and_then(|it| it.parse().ok()).expect("a count");
-    assert!(found == short.len() || found + 1 == short.len(), "{}", report.unhealthy_reason);
+    let Some(Problem::LogDamaged { parts: found, .. }) = report.problem else {
+        panic!("{report:?}")
+    };
+    assert!(found == short.len() || found + 1 == short.len(), "{}", report.unhealthy_reason());
     // The other replicas serve, and the damaged one catches up.
     let load = Load::start(&cluster.addresses(), 2, 1_000_000);
     load.advance(300);

@@ -6,6 +6,7 @@ use crate::process::history::Clients;
 use crate::process::load::Load;
 use crate::process::stream::Stream;
 use crate::process::{self, Cluster, PATIENCE, environment, wait};
+use quorate::Problem;
 use quorate::{RoleName, Slot};
 use quorate_linearizability::{History, Kv, Limits, check};
 use std::process::Output;
@@ -164,7 +165,7 @@ impl Changes {
         assert!(printed.contains("it is safe to stop it"), "{printed}");
         wait("a status of the former leader", PATIENCE, || {
             let report = cluster.report(first)?;
-            (!report.votes && report.unhealthy_reason.contains("removed")).then_some(())
+            (!report.votes && matches!(report.problem, Some(Problem::Removed))).then_some(())
         });
         self.step(cluster, "5 back to 3", &["remove", &name(five)], &[stays, wiped, four]);
         self.lead(cluster, &[stays, wiped, four]);

@@ -235,9 +235,8 @@ fn clients_leave_descriptors_for_the_log_and_a_shortage_passes() {
     limit(100);
     drop(idle);
     cluster.wait("a write", || writer.words("SET after yes").is_ok().then_some(()));
-    cluster.wait("a healthy replica", || {
-        cluster.report(1).filter(|report| report.unhealthy_reason.is_empty())
-    });
+    cluster
+        .wait("a healthy replica", || cluster.report(1).filter(|report| report.problem.is_none()));
 }
 
 /// Runs `quorate cluster` in `directory` to its end.

@@ -3,6 +3,7 @@
 use crate::process::Cluster;
 use crate::process::client::{Client, Outcome, Reply};
 use crate::process_backup::{ran, text};
+use quorate::Problem;
 use quorate::Status;
 use std::fs::{self, OpenOptions};
 use std::ops::Range;
@@ -115,7 +116,7 @@ fn a_rolled_back_directory_loses_its_vote() {
     fs::remove_dir_all(&current).unwrap();
     fs::rename(&copy, &current).unwrap();
     cluster.restart(node);
-    let is_noticed = |report: &Status| report.unhealthy_reason.contains("rolled back");
+    let is_noticed = |report: &Status| matches!(report.problem, Some(Problem::RolledBack { .. }));
     assert!(!report_that(&cluster, node, is_noticed).votes);
     cluster.converged();
     let number = node.to_string();
@@ -137,7 +138,10 @@ fn a_replica_that_differs_stops_serving_until_it_is_rebuilt() {
     cluster.restart(3);
 
     let report = report_that(&cluster, 3, |report| report.diverged);
-    assert!(report.unhealthy_reason.contains("quorate rebuild"), "{report:?}");
+    assert!(
+        matches!(report.problem, Some(Problem::Diverged { can_rebuild: true, .. })),
+        "{report:?}"
+    );
     let rejection = Client::new(&cluster.address(3)).words("GET key-4");
     assert!(
         matches!(&rejection, Outcome::Rejected(text) if text.contains("differs")),

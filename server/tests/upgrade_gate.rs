@@ -3,7 +3,8 @@
 use crate::process::Ports;
 use quorate::{NodeOptions, Replica};
 use quorate_resp::{Backend, ClusterProtocol};
-use quorate_server::node::backend::{OnFollower, ReplicaBackend};
+use quorate_server::config::OnFollower;
+use quorate_server::node::backend::ReplicaBackend;
 use quorate_server::node::machine::KvMachine;
 use quorate_store::Limits;
 use std::path::Path;

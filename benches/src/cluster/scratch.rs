@@ -19,7 +19,7 @@ pub(crate) fn manifest(args: &ClusterArgs, durability: &str) -> Manifest {
     Manifest {
         replicas: 3,
         base_port: args.base_port,
-        durability: durability.to_owned(),
+        durability: durability.parse().unwrap_or_else(|error| panic!("{error}")),
         transport: TransportKind::Tcp,
         followers: Followers::Active,
         timers: args.timers.config(),
@@ -106,7 +106,7 @@ fn config(args: &ClusterArgs, manifest: &Manifest, node: u16, data: &Path) -> Re
         }
     };
     let members: Vec<Table> = (1..=manifest.replicas).map(member).collect();
-    let (data, durability) = (data.display().to_string(), manifest.durability.clone());
+    let (data, durability) = (data.display().to_string(), manifest.durability.to_string());
     let mut config = toml! {
         [replica]
         node = node

@@ -1,6 +1,7 @@
 //! Many shards on one thread per process: each has its own leader, and each fails alone.
 
 use super::hosts::hosts;
+use quorate::Problem;
 use quorate::shards::HostRunner;
 use quorate::shards::links::ShardId;
 use quorate_consensus::{NodeId, RoleName};
@@ -60,7 +61,9 @@ fn a_failed_or_stopped_shard_does_not_affect_others() {
     assert!(matches!(outcome, Err(Failure::Unknown(_))), "{outcome:?}");
     // Every replica that applies the command panics.
     for handle in bad {
-        until("the panic is reported", || handle.status().unhealthy_reason.contains("panicked"));
+        until("the panic is reported", || {
+            matches!(handle.status().problem, Some(Problem::StateMachineFailed { .. }))
+        });
         let outcome = handle.propose(b"+").wait();
         assert_eq!(outcome, Err(Failure::Rejected(Reason::StateMachineFailed)));
     }

@@ -1,11 +1,12 @@
 //! The interface for clients in the same process.
 
 use crate::client::commands::Commands;
-use crate::client::pending::{Pending, PendingCheckpoint, PendingGroup};
+use crate::client::outcome::GroupOutcome;
+use crate::client::pending::Pending;
 use crate::client::request::{Consistency, Notification, Request, Shared};
 use crate::clock::Clock;
-use crate::status::Status;
 use crate::status::metrics::Page;
+use crate::status::{CheckpointTaken, Status};
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::{Change, NodeId, Slot, batch};
 use std::sync::Arc;
@@ -47,10 +48,10 @@ impl Handle {
     /// open and close such sessions. Resolves when the group is applied here; a retry returns the
     /// first outcome.
     #[must_use]
-    pub fn propose_group(&self, group: Bytes) -> PendingGroup {
+    pub fn propose_group(&self, group: Bytes) -> Pending<GroupOutcome> {
         let (reply, receiver) = oneshot::channel();
         self.shared.submit(Request::Group { bytes: group, reply });
-        PendingGroup { receiver }
+        Pending::receiving(receiver)
     }
 
     /// Runs one query.
@@ -109,10 +110,10 @@ impl Handle {
     /// Takes a checkpoint now. Resolves when it is durable; at once if nothing was applied since
     /// the newest one.
     #[must_use]
-    pub fn checkpoint(&self) -> PendingCheckpoint {
+    pub fn checkpoint(&self) -> Pending<CheckpointTaken> {
         let (reply, receiver) = oneshot::channel();
         self.shared.submit(Request::Checkpoint { reply });
-        PendingCheckpoint { receiver }
+        Pending::receiving(receiver)
     }
 
     /// Reads encoded blocks of the checkpoint at `slot`, from block number `first` on: up to 1 MiB,
@@ -130,17 +131,17 @@ impl Handle {
     /// the divergence. Fails with [`crate::Reason::NotDiverged`] or
     /// [`crate::Reason::NoCheckpoints`].
     #[must_use]
-    pub fn rebuild(&self) -> Pending {
+    pub fn rebuild(&self) -> Pending<()> {
         let (reply, receiver) = oneshot::channel();
         self.shared.submit(Request::Rebuild { reply });
         Pending::receiving(receiver)
     }
 
     /// Changes the membership of the cluster. This replica must be leader. Resolves to the slot of
-    /// the new configuration (8 bytes, little endian) once it is proposed. The change is complete
+    /// the new configuration once it is proposed. The change is complete
     /// when [`Status::configuration`] is finalized. Fails with [`crate::Reason::Members`].
     #[must_use]
-    pub fn change_members(&self, change: Change) -> Pending {
+    pub fn change_members(&self, change: Change) -> Pending<Slot> {
         let (reply, receiver) = oneshot::channel();
         self.shared.submit(Request::Change { change, reply });
         Pending::receiving(receiver)
@@ -148,10 +149,9 @@ impl Handle {
 
     /// Transfers leadership to `to`, or to the most suitable replica. This replica must be leader.
     /// It serves commands until its successor has received all of its proposals; then commands wait
-    /// some milliseconds for the election. Resolves to the replica ID of the new leader, in
-    /// decimal.
+    /// some milliseconds for the election. Resolves to the new leader.
     #[must_use]
-    pub fn transfer(&self, to: Option<NodeId>) -> Pending {
+    pub fn transfer(&self, to: Option<NodeId>) -> Pending<NodeId> {
         let (reply, receiver) = oneshot::channel();
         self.shared.submit(Request::Transfer { to, reply });
         Pending::receiving(receiver)

@@ -2,10 +2,12 @@
 
 use crate::client::commands::Commands;
 use crate::client::lease_reads::LeaseReads;
-use crate::client::outcome::{Failure, Reason};
-use crate::client::pending::{CheckpointSender, GroupSender, ReplySender};
+use crate::client::outcome::{Failure, GroupOutcome, Reason};
+use crate::client::pending::ReplySender;
 use crate::client::session_proxy;
 use crate::options::NodeOptions;
+use crate::status::CheckpointTaken;
+use crate::status::Problem;
 use crate::status::{SharedStatus, Status};
 use crate::threads::Parking;
 use bytes::Bytes;
@@ -79,12 +81,12 @@ pub enum Notification {
 pub(crate) enum Request {
     Propose { count: u32, commands: Commands, reply: ReplySender },
     Read { count: u32, queries: Bytes, consistency: Consistency, reply: ReplySender },
-    Group { bytes: Bytes, reply: GroupSender },
-    Checkpoint { reply: CheckpointSender },
-    Rebuild { reply: ReplySender },
+    Group { bytes: Bytes, reply: ReplySender<GroupOutcome> },
+    Checkpoint { reply: ReplySender<CheckpointTaken> },
+    Rebuild { reply: ReplySender<()> },
     Blocks { slot: Slot, first: u64, reply: ReplySender },
-    Transfer { to: Option<NodeId>, reply: ReplySender },
-    Change { change: Change, reply: ReplySender },
+    Transfer { to: Option<NodeId>, reply: ReplySender<NodeId> },
+    Change { change: Change, reply: ReplySender<Slot> },
 }
 
 impl Request {
@@ -126,20 +128,14 @@ impl Request {
     /// Replies with an error. The client may be gone, here as in all replies.
     pub(crate) fn fail(self, failure: Failure) {
         match self {
-            Self::Propose { reply, .. }
-            | Self::Read { reply, .. }
-            | Self::Blocks { reply, .. }
-            | Self::Rebuild { reply }
-            | Self::Change { reply, .. }
-            | Self::Transfer { reply, .. } => {
-                let _ = reply.send(Err(failure));
+            Self::Propose { reply, .. } | Self::Read { reply, .. } | Self::Blocks { reply, .. } => {
+                drop(reply.send(Err(failure)))
             }
-            Self::Group { reply, .. } => {
-                let _ = reply.send(Err(failure));
-            }
-            Self::Checkpoint { reply } => {
-                let _ = reply.send(Err(failure));
-            }
+            Self::Group { reply, .. } => drop(reply.send(Err(failure))),
+            Self::Checkpoint { reply } => drop(reply.send(Err(failure))),
+            Self::Rebuild { reply } => drop(reply.send(Err(failure))),
+            Self::Transfer { reply, .. } => drop(reply.send(Err(failure))),
+            Self::Change { reply, .. } => drop(reply.send(Err(failure))),
         }
     }
 }
@@ -252,14 +248,14 @@ impl Shared {
     /// The replica has ended: fails its queued requests and corrects its status.
     pub(crate) fn on_stopped(&self) {
         let was_stopped = self.stopping.swap(true, Ordering::AcqRel);
-        let reason = if was_stopped { "this replica was stopped" } else { "this replica panicked" };
+        let problem = if was_stopped { Problem::Stopped } else { Problem::Panicked };
         let before = self.status.get();
         self.status.set(Status {
             role: RoleName::Follower,
             leader: None,
             votes: false,
             holds_lease: false,
-            unhealthy_reason: reason.into(),
+            problem: Some(problem),
             ..before
         });
         self.stopped.store(true, Ordering::Release);

@@ -6,7 +6,7 @@
 //! the client retries, here or at another replica, with the same sequence numbers.
 
 use crate::client::outcome::{Failure, GroupOutcome, Reason};
-use crate::client::pending::GroupSender;
+use crate::client::pending::ReplySender;
 use bytes::Bytes;
 use quorate_consensus::Nanos;
 use quorate_consensus::batch::{
@@ -26,7 +26,7 @@ struct PendingGroup {
     header: GroupHeader,
     /// The group with its header.
     bytes: Bytes,
-    reply: GroupSender,
+    reply: ReplySender<GroupOutcome>,
     arrived_at: Nanos,
     /// Whether the group left this replica, so that it may take effect.
     sent: bool,
@@ -102,7 +102,13 @@ impl SessionProxy {
     }
 
     /// Takes a group; `bytes` is the group with its header.
-    pub(crate) fn submit(&mut self, group: &Group, bytes: Bytes, reply: GroupSender, now: Nanos) {
+    pub(crate) fn submit(
+        &mut self,
+        group: &Group,
+        bytes: Bytes,
+        reply: ReplySender<GroupOutcome>,
+        now: Nanos,
+    ) {
         self.arrivals += 1;
         self.bytes += bytes.len();
         self.keys.insert(Key::of(group, self.arrivals), ());

@@ -10,6 +10,7 @@ use crate::client::outcome::{Failure, Reason};
 use crate::state::digests::Sample;
 use crate::state::replicated_state::{AppliedCommands, Outcomes, Position, ReplicatedState};
 use crate::state::state_machine::{self, StateMachine};
+use crate::status::Problem;
 use crate::status::stages::Stage;
 use bytes::Bytes;
 use quorate_consensus::batch::{GroupHeader, SessionCommand, take_item};
@@ -223,16 +224,13 @@ impl Application {
     }
 
     /// What is wrong with the state machine, for the operator.
-    pub(super) fn problem(&self, now: Nanos) -> Option<String> {
-        if let Some(failure) = &self.failure {
-            return Some(format!(
-                "{failure}. This replica votes, but it executes no further command. Start a \
-                 repaired program, or skip the slot on all replicas with `quorate log skip`"
-            ));
+    pub(super) fn problem(&self, now: Nanos) -> Option<Problem> {
+        if let Some(cause) = self.failure.clone() {
+            return Some(Problem::StateMachineFailed { cause });
         }
         let task = self.task.as_ref().filter(|task| now.since(task.since) >= SLOW_TASK)?;
         let seconds = now.since(task.since).0 / 1_000_000_000;
-        Some(format!("the state machine has executed {} for {seconds} s", self.subject(task)))
+        Some(Problem::StateMachineSlow { subject: self.subject(task), seconds })
     }
 
     /// What a task works on.

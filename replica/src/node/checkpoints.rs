@@ -7,7 +7,7 @@ use super::transfer::{RETRY_DELAY, Transfer};
 use super::witness::MembershipSnapshot;
 use crate::checkpoint::{CheckpointSteps, Done, Head, Job, READER_TIMEOUT, Restored, Source};
 use crate::client::outcome::{Failure, Reason};
-use crate::client::pending::CheckpointSender;
+use crate::client::pending::ReplySender;
 use crate::client::request::Notification;
 use crate::options::CheckpointPolicy;
 use crate::state::digests::Sample;
@@ -37,7 +37,7 @@ pub(crate) struct Checkpoints {
     /// The head of the newest readable checkpoint at the start of the replica.
     pub(super) head: Option<Head>,
     /// Requests for the next checkpoint.
-    requests: Vec<CheckpointSender>,
+    requests: Vec<ReplySender<CheckpointTaken>>,
     /// A peer needed a checkpoint and there was no valid one that is new enough, or the scrub found
     /// a damaged one.
     pub(super) is_wanted: bool,
@@ -59,7 +59,7 @@ pub(crate) struct Checkpoints {
 /// The checkpoint that is being taken.
 #[derive(Default)]
 struct Taking {
-    requests: Vec<CheckpointSender>,
+    requests: Vec<ReplySender<CheckpointTaken>>,
     /// Its membership, if a voter sent it to this witness.
     membership: Option<MembershipSnapshot>,
     /// The job, until the log is durable up to the slot of the checkpoint.
@@ -317,7 +317,7 @@ impl Checkpoints {
 }
 
 impl Checkpointer<'_> {
-    pub(super) fn request_checkpoint(&mut self, reply: CheckpointSender) {
+    pub(super) fn request_checkpoint(&mut self, reply: ReplySender<CheckpointTaken>) {
         if self.checkpoints.supported {
             self.checkpoints.requests.push(reply);
             self.consider_checkpoint();

@@ -15,7 +15,7 @@ pub(crate) struct Clients {
     pub(crate) proxy: SessionProxy,
     pub(crate) reads: Reads,
     /// Reply to the leadership transfer in progress.
-    pub(crate) transfer: Option<ReplySender>,
+    pub(crate) transfer: Option<ReplySender<NodeId>>,
 }
 
 impl Clients {
@@ -47,9 +47,8 @@ impl Clients {
     /// Replies to the leadership transfer in progress, if there is one.
     pub(crate) fn end_transfer(&mut self, outcome: Result<NodeId, &str>) {
         let Some(reply) = self.transfer.take() else { return };
-        let _ = reply.send(match outcome {
-            Ok(leader) => Ok(leader.to_string().into()),
-            Err(reason) => Err(Failure::Rejected(Reason::NotTransferred(reason.into()))),
-        });
+        let _ = reply.send(
+            outcome.map_err(|reason| Failure::Rejected(Reason::NotTransferred(reason.into()))),
+        );
     }
 }

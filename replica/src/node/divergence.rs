@@ -5,7 +5,6 @@ use super::parts::Comparer;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
 use crate::state::digests::{Digests, Sample};
-use bytes::Bytes;
 use quorate_consensus::{Ballot, Incarnation, NodeId, Slot};
 
 /// Whether the replicated state can be trusted.
@@ -119,7 +118,7 @@ impl Comparer<'_> {
     }
 
     /// Begins to replace the state by the checkpoint of a peer.
-    pub(super) fn rebuild(&mut self, reply: ReplySender) {
+    pub(super) fn rebuild(&mut self, reply: ReplySender<()>) {
         let outcome = if self.divergence.is_trusted() {
             Err(Failure::Rejected(Reason::NotDiverged))
         } else if !self.checkpoints.supported {
@@ -127,7 +126,7 @@ impl Comparer<'_> {
         } else {
             tracing::warn!("rebuilding the state from the checkpoint of a peer");
             self.divergence.agreement = Agreement::Rebuilding;
-            Ok(Bytes::new())
+            Ok(())
         };
         let _ = reply.send(outcome);
     }

@@ -239,7 +239,7 @@ impl Admission<'_> {
         }
     }
 
-    fn transfer_leadership(&mut self, to: Option<NodeId>, reply: ReplySender) {
+    fn transfer_leadership(&mut self, to: Option<NodeId>, reply: ReplySender<NodeId>) {
         match self.core.transfer(self.env.now(), to) {
             Ok(_) => self.clients.transfer = Some(reply),
             Err(error) => {
@@ -250,7 +250,7 @@ impl Admission<'_> {
         }
     }
 
-    fn change_members(&mut self, mut change: Change, reply: ReplySender) {
+    fn change_members(&mut self, mut change: Change, reply: ReplySender<Slot>) {
         // The configuration publishes the addresses of all members, not only of new ones.
         let has = |addresses: &[Address], node| addresses.iter().any(|at| at.node == node);
         let latest = self.core.configurations().latest();
@@ -263,7 +263,7 @@ impl Admission<'_> {
         let outcome = match self.core.propose_configuration(&change) {
             Ok(slot) => {
                 tracing::info!(%slot, ?change, "membership change proposed");
-                Ok(Bytes::copy_from_slice(&slot.0.to_le_bytes()))
+                Ok(slot)
             }
             Err(error) => {
                 tracing::warn!(%error, ?change, "membership change rejected");

@@ -80,7 +80,7 @@ pub(super) fn initial_status(options: &NodeOptions, log: &Log, metrics: &Metrics
         clock_skew_ms: 0,
         time_skew_ms: 0,
         log_blocked: false,
-        unhealthy_reason: String::new(),
+        problem: None,
         peers: Vec::new(),
         waiting_requests: 0,
         commands_in_flight: 0,
@@ -113,7 +113,7 @@ impl Node {
         status.time_skew_ms = self.parts.time.skew_ms();
         status.log_blocked = self.parts.log.is_full() || self.parts.log.has_failed();
         status.diverged = !self.parts.divergence.is_trusted();
-        status.unhealthy_reason = self.parts.unhealthy_reason(&self.phase);
+        status.problem = self.parts.problem(&self.phase);
         status.waiting_requests = self.parts.inbox.len()
             + self.parts.clients.reads.len()
             + self.parts.env.shared.requests.len();

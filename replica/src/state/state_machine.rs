@@ -30,7 +30,7 @@ pub const REPLY_BYTES_MAX: usize = 64 << 20;
 /// While a method runs, the replica continues to vote and to send heartbeats, but it answers no
 /// other command or query. Methods must not wait for a replica: [`crate::Pending::wait`] fails at
 /// once here. After a panic the replica executes nothing more until its restart, and
-/// [`crate::Status::unhealthy_reason`] names the command.
+/// [`crate::Status::problem`] names the command.
 pub trait StateMachine: Send + 'static {
     /// Applies a committed command and appends the reply. Called exactly once per command. An
     /// invalid command gets an error reply in the application's own format. A reply beyond

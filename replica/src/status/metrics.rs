@@ -62,7 +62,7 @@ impl Page {
             (
                 "quorate_healthy",
                 "1 if the status reports no problem.",
-                flag(status.unhealthy_reason.is_empty()),
+                flag(status.problem.is_none()),
             ),
             (
                 "quorate_diverged",

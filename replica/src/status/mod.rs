@@ -5,6 +5,9 @@ pub mod metrics;
 pub(crate) mod stages;
 
 mod json;
+mod problem;
+
+pub use problem::Problem;
 
 use crate::status::distribution::{Distribution, Quantiles};
 use crate::status::stages::{Stage, StageLatency};
@@ -92,8 +95,10 @@ pub struct Status {
     /// Whether writes are rejected here because the log failed or cannot grow.
     #[serde(default)]
     pub log_blocked: bool,
-    /// What is wrong and what to do, in one line; empty if the replica is healthy.
-    pub unhealthy_reason: String,
+    /// What is wrong; `None` if the replica is healthy. In JSON the key `unhealthy_reason` has its
+    /// text.
+    #[serde(flatten, with = "problem::keys")]
+    pub problem: Option<Problem>,
     /// The other replicas.
     pub peers: Vec<PeerStatus>,
     /// Client requests in the queues.
@@ -116,6 +121,14 @@ pub struct Status {
     pub stages: BTreeMap<Stage, StageLatency>,
     /// Commands per proposed batch since the start.
     pub batch_commands: Quantiles,
+}
+
+impl Status {
+    /// The text of [`Status::problem`], for people; empty if the replica is healthy.
+    #[must_use]
+    pub fn unhealthy_reason(&self) -> String {
+        self.problem.as_ref().map(ToString::to_string).unwrap_or_default()
+    }
 }
 
 /// Checkpoints of a replica.

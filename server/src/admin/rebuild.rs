@@ -35,7 +35,7 @@ pub fn run(args: &RebuildArgs) -> Result<ExitCode> {
                 "timed out after {} checkpoint(s) of peers (--timeout). Replica {} reports: {}",
                 status.checkpoints.received.saturating_sub(before.checkpoints.received),
                 status.node,
-                status.unhealthy_reason
+                status.unhealthy_reason()
             );
         }
     }

@@ -171,7 +171,7 @@ fn problems(polls: &[Poll]) -> Vec<String> {
     }
     for poll in polls.iter().filter(|poll| is_member(poll, newest)) {
         match &poll.status {
-            Ok(status) if status.unhealthy_reason.is_empty() => {}
+            Ok(status) if status.problem.is_none() => {}
             Ok(status) => problems.push(reason(poll, status)),
             Err(error) if error.is_rejection() => {
                 problems.push(format!("{}: {error}", poll.address));
@@ -194,7 +194,7 @@ fn problems(polls: &[Poll]) -> Vec<String> {
 }
 
 fn reason(poll: &Poll, status: &Status) -> String {
-    format!("replica {} ({}): {}", status.node, poll.address, status.unhealthy_reason)
+    format!("replica {} ({}): {}", status.node, poll.address, status.unhealthy_reason())
 }
 
 /// Whether `node` is a member of the cluster of `newest`.
@@ -280,9 +280,8 @@ fn no_leader(polls: &[Poll], newest: Option<&Status>) -> String {
     let up = replicas().count();
     let voting = replicas().filter(|status| status.votes).count();
     // Replicas without another problem report that there is no leader.
-    let has_cause = replicas().any(|status| {
-        !status.unhealthy_reason.is_empty() && !status.unhealthy_reason.starts_with("no leader")
-    });
+    let has_cause =
+        replicas().any(|status| !matches!(status.problem, None | Some(quorate::Problem::NoLeader)));
 
     let is_durable = replicas().all(|status| status.durability == Durability::PowerFailure);
     if replicas().any(|status| status.cluster.is_none()) && up >= majority {

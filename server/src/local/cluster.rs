@@ -72,20 +72,17 @@ fn run_in(
 /// The cluster in the directory, or a new one, with the options of the command line.
 fn plan(args: &ClusterArgs, directory: &Path) -> Result<Manifest> {
     check_transport(args.transport).map_err(|text| anyhow::anyhow!("--transport: {text}"))?;
-    if let Some(durability) = &args.durability {
-        durability.parse::<MediumKind>().map_err(anyhow::Error::msg)?;
-    }
 
     let existing = Manifest::read(directory)?;
     if let Some(existing) = &existing {
         check_matches(args, existing, directory)?;
     }
 
-    let durability = args.durability.clone().or(existing.map(|existing| existing.durability));
+    let durability = args.durability.or(existing.map(|existing| existing.durability));
     let manifest = Manifest {
         replicas: args.replicas,
         base_port: args.base_port,
-        durability: durability.unwrap_or_else(|| "file".into()),
+        durability: durability.unwrap_or(MediumKind::File),
         transport: args.transport,
         followers: args.followers,
         timers: args.timers.config(),
@@ -119,7 +116,7 @@ fn check_matches(args: &ClusterArgs, existing: &Manifest, directory: &Path) -> R
 }
 
 fn print_overview(manifest: &Manifest, directory: &Path, cluster: &ClusterProcesses) -> Result<()> {
-    let medium: MediumKind = manifest.durability.parse().map_err(anyhow::Error::msg)?;
+    let medium = manifest.durability;
     print(format_args!("data in {}\n", directory.display()));
     print(format_args!("replica  clients          peers            metrics          process\n"));
     for replica in &cluster.replicas {
@@ -191,10 +188,10 @@ impl Display {
 
     /// Reports problems that last, once.
     fn report_problems(&mut self, polls: &[Poll]) {
-        let reasons = polls.iter().filter_map(Poll::reachable).map(|status| {
-            let reason = &status.unhealthy_reason;
-            (!reason.is_empty()).then(|| format!("replica {}: {reason}", status.node))
-        });
+        let reasons = polls
+            .iter()
+            .filter_map(Poll::reachable)
+            .map(|status| Some(format!("replica {}: {}", status.node, status.problem.as_ref()?)));
         let reasons: Vec<String> = reasons.flatten().collect();
         if reasons.is_empty() {
             self.problem = None;

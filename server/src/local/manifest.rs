@@ -22,7 +22,8 @@ pub struct Manifest {
     /// Client port of replica 1.
     pub base_port: u16,
     /// `file`, `dax`, `emulated` or `memory`.
-    pub durability: String,
+    #[serde(with = "crate::config::medium_name")]
+    pub durability: quorate::MediumKind,
     /// Transport between replicas.
     pub transport: TransportKind,
     /// How followers vote.
@@ -39,7 +40,7 @@ impl Default for Manifest {
         Self {
             replicas: Self::REPLICAS,
             base_port: Self::BASE_PORT,
-            durability: "file".into(),
+            durability: quorate::MediumKind::File,
             transport: TransportKind::default(),
             followers: Followers::default(),
             timers: TimerConfig::default(),
@@ -140,7 +141,7 @@ impl Manifest {
             replica: ReplicaConfig {
                 node,
                 directory: directory.join(format!("replica-{node}")).join("log"),
-                durability: self.durability.clone(),
+                durability: self.durability,
                 transport: self.transport,
                 followers: self.followers,
                 listen_peer: None,

@@ -1,6 +1,7 @@
 //! Connects the Redis front end to the replica in the same process.
 
 use crate::admin::code;
+use crate::config::OnFollower;
 use crate::node::machine::Keyspace;
 use quorate::{
     Bytes, Commands, Consistency, Failure, Handle, LATE_SLOTS, NodeId, Pending, Reason,
@@ -21,16 +22,6 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often a new replica is asked for its state before the first command.
 const STATUS_POLLS_MAX: usize = 20;
 const STATUS_INTERVAL: Duration = Duration::from_millis(50);
-
-/// How a follower processes commands.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum OnFollower {
-    /// Forward them to the leader, and reply when they are applied at the follower.
-    #[default]
-    Forward,
-    /// Reply with the leader's address.
-    Redirect,
-}
 
 /// A replica as a [`Backend`] of the front end.
 #[derive(Clone, Debug)]
@@ -225,9 +216,7 @@ impl Backend for ReplicaBackend {
         let (sender, receiver) = std::sync::mpsc::channel();
         std::thread::spawn(move || sender.send(pending.wait()));
         let failure = match receiver.recv_timeout(CHANGE_TIMEOUT) {
-            Ok(Ok(slot)) => {
-                return Ok(slot.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes)));
-            }
+            Ok(Ok(slot)) => return Ok(slot.0),
             Ok(Err(failure)) => failure,
             Err(_) => return Err(format!("{} the replica did not reply in time", code::UNKNOWN)),
         };

@@ -118,12 +118,12 @@ async fn reply(path: &str, server: Option<&Monitored>) -> (&'static str, String)
 async fn check_ready(replica: &Handle) -> Result<(), String> {
     let status = replica.status();
     if status.log_blocked {
-        return Err(status.unhealthy_reason);
+        return Err(status.unhealthy_reason());
     }
     match timeout(READ_TIMEOUT, replica.query(b"", Consistency::Linearizable)).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(failure)) => Err(failure.to_string()),
-        Err(_) if status.unhealthy_reason.is_empty() => Err("a read timed out".into()),
-        Err(_) => Err(status.unhealthy_reason),
+        Err(_) if status.problem.is_none() => Err("a read timed out".into()),
+        Err(_) => Err(status.unhealthy_reason()),
     }
 }

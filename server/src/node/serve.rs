@@ -1,7 +1,7 @@
 //! `quorate serve`: runs one replica with its Redis front end.
 
 use crate::config::{ClientConfig, Config, RdmaConfig, ReplicaConfig, TransportKind};
-use crate::node::backend::{OnFollower, ReplicaBackend};
+use crate::node::backend::ReplicaBackend;
 use crate::node::http;
 use crate::node::machine::{Keyspace, KvMachine};
 use crate::node::memory::default_limit;
@@ -177,10 +177,7 @@ fn backend(
     keyspace: Arc<Keyspace>,
     broker: Arc<Broker>,
 ) -> ReplicaBackend {
-    let on_follower = match config.client.on_follower.as_str() {
-        "redirect" => OnFollower::Redirect,
-        _ => OnFollower::Forward,
-    };
+    let on_follower = config.client.on_follower;
     let members = config.members.iter();
     let members = members.map(|member| (NodeId(member.node), member.client.clone())).collect();
     ReplicaBackend::new(handle, on_follower, members, keyspace, broker)
@@ -275,7 +272,7 @@ fn start_replica(
 ) -> Result<Replica> {
     let mut builder = network(config)
         .front_end(event_loop)
-        .medium(config.medium())
+        .medium(config.replica.durability)
         .directory(&config.replica.directory)
         .segment_bytes(config.replica.segment_bytes)
         .options(config.node_options());

@@ -82,7 +82,7 @@ fn restore(backup: &Path, configs: &[Config]) -> Result<()> {
 fn log_options(config: &Config) -> LogOptions {
     LogOptions {
         directory: config.replica.directory.clone(),
-        medium: config.medium(),
+        medium: config.replica.durability,
         node: NodeId(config.replica.node),
         segment_bytes: config.replica.segment_bytes,
     }

@@ -306,7 +306,7 @@ impl Cluster {
         let node = self.replicas.len() as u16 + 1;
         let home = self.root.path().join(format!("replica-{node}"));
         fs::create_dir_all(&home).expect("a directory for the replica");
-        let durability = self.replicas[0].config.replica.durability.clone();
+        let durability = self.replicas[0].config.replica.durability.to_string();
         let mut config = config(&self.ports, &home, node, &durability);
         config.replica.join = true;
         config.replica.secret_file = Some(self.root.path().join(SECRET));
@@ -504,7 +504,7 @@ pub fn config(ports: &Ports, home: &Path, node: u16, durability: &str) -> Config
         replica: ReplicaConfig {
             node,
             directory: home.join("log"),
-            durability: durability.into(),
+            durability: durability.parse().expect("a medium"),
             transport: TransportKind::Tcp,
             followers: Followers::Active,
             listen_peer: None,

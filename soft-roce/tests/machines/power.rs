@@ -3,6 +3,7 @@
 use crate::STEP_TIMEOUT;
 use crate::cluster::Cluster;
 use anyhow::{Result, ensure};
+use quorate::Problem;
 use quorate::{Durability, MediumKind};
 use quorate_soft_roce::Lab;
 use quorate_support_server::client::{Client, Reply};
@@ -56,7 +57,7 @@ fn cut_all(cluster: &mut Cluster<'_>) -> Result<()> {
     for host in lab.hosts() {
         let report = cluster.wait("a healthy voter", || {
             let report = cluster.report(host.number())?;
-            (report.votes && report.unhealthy_reason.is_empty()).then_some(report)
+            (report.votes && report.problem.is_none()).then_some(report)
         });
         assert_eq!(report.durability, Durability::PowerFailure);
         assert_eq!(report.medium, MediumKind::Dax);
@@ -86,10 +87,10 @@ fn cut_one(cluster: &mut Cluster<'_>) -> Result<()> {
     let report = cluster.wait("a replica that has detected the lost log", || {
         cluster
             .report(follower)
-            .filter(|report| report.unhealthy_reason.contains("machine was restarted"))
+            .filter(|report| matches!(report.problem, Some(Problem::LogLostByReboot)))
     });
     ensure!(!report.votes, "{report:?}");
-    println!("replica {follower} reports: {}", report.unhealthy_reason);
+    println!("replica {follower} reports: {}", report.unhealthy_reason());
     client.insist("SET after yes");
     cluster.converged();
     Ok(())

@@ -70,7 +70,7 @@ pub(crate) fn settle(world: &mut World) {
         let replica = &world.replicas[node];
         // A replica that refuses to start has reported its reason.
         let Some(process) = &replica.process else { continue };
-        let silent = process.node.status().unhealthy_reason.is_empty();
+        let silent = process.node.status().problem.is_none();
         if silent && !replica.subject().is_some_and(|subject| subject.core.votes()) {
             return world.fail(format!("disaster: replica {} reports no reason", node + 1));
         }

@@ -10,6 +10,7 @@ use crate::shape::MS;
 use crate::world::{World, WorldEvent};
 use quorate_consensus::{Configuration, NodeId, Slot};
 use quorate_pmem_log::MediumKind;
+use quorate_replica::Problem;
 
 /// Sync delay while a leader is cut off from its new voters.
 const BRIDGE_STALL_NANOS: u64 = 30 * MS;
@@ -508,7 +509,7 @@ impl World {
             Fault::Full { node } => {
                 let process = self.replicas[node].process.as_ref();
                 if process.is_some_and(|process| {
-                    process.node.status().unhealthy_reason.contains("cannot grow")
+                    matches!(process.node.status().problem, Some(Problem::LogFull { .. }))
                 }) {
                     self.coverage.observe(Row::F46);
                 }
@@ -552,8 +553,9 @@ impl World {
     /// Whether the log of a running replica failed. Its disk lacks what it received since.
     pub(crate) fn has_failed_log(&self, node: usize) -> bool {
         // The replica reports this even before its cluster is bootstrapped.
-        let asks =
-            |process: &Process| process.node.status().unhealthy_reason.contains("the log failed");
+        let asks = |process: &Process| {
+            matches!(process.node.status().problem, Some(Problem::LogFailed { .. }))
+        };
         self.replicas[node].process.as_ref().is_some_and(asks)
     }
 

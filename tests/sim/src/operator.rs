@@ -25,9 +25,13 @@ use std::task::{Context, Poll, Waker};
 #[derive(Debug)]
 struct InFlight {
     node: usize,
-    pending: Pending,
-    /// `None` for a leadership transfer.
-    target: Option<Target>,
+    request: Request,
+}
+
+#[derive(Debug)]
+enum Request {
+    Transfer(Pending<NodeId>),
+    Change(Pending<Slot>, Target),
 }
 
 /// A requested configuration, and the circumstances of the request.
@@ -83,7 +87,10 @@ impl Operator {
     /// The requested configuration, while the request is pending.
     #[must_use]
     pub(crate) fn requested(&self) -> Option<&Configuration> {
-        self.in_flight.as_ref()?.target.as_ref().map(|target| &target.configuration)
+        match &self.in_flight.as_ref()?.request {
+            Request::Change(_, target) => Some(&target.configuration),
+            Request::Transfer(_) => None,
+        }
     }
 
     /// Counts `row` as observed when `slot` is decided.
@@ -182,7 +189,7 @@ impl World {
         };
         let Some(process) = &self.replicas[node].process else { return };
         let pending = process.handle.transfer(to);
-        self.operator.in_flight = Some(InFlight { node, pending, target: None });
+        self.operator.in_flight = Some(InFlight { node, request: Request::Transfer(pending) });
         self.log(|| {
             format!("the operator asks replica {} to transfer leadership to {to:?}", node + 1)
         });
@@ -219,11 +226,10 @@ impl World {
         }
 
         let Some(process) = &self.replicas[node].process else { return };
-        self.operator.in_flight = Some(InFlight {
-            node,
-            pending: process.handle.change_members(change.clone()),
-            target: Some(Target { configuration, early, with_slow_member }),
-        });
+        let pending = process.handle.change_members(change.clone());
+        let target = Target { configuration, early, with_slow_member };
+        self.operator.in_flight =
+            Some(InFlight { node, request: Request::Change(pending, target) });
         self.log(|| format!("the operator asks replica {} to {step:?}: {change:?}", node + 1));
         self.wake(node);
     }
@@ -543,19 +549,18 @@ impl World {
     fn take_answer(&mut self) -> bool {
         let Some(in_flight) = &mut self.operator.in_flight else { return true };
         let mut context = Context::from_waker(Waker::noop());
-        let Poll::Ready(outcome) = Pin::new(&mut in_flight.pending).poll(&mut context) else {
-            return false;
+        // The slot of a membership change; `None` for a transfer.
+        let outcome = match &mut in_flight.request {
+            Request::Transfer(pending) => Pin::new(pending).poll(&mut context).map_ok(|_| None),
+            Request::Change(pending, _) => Pin::new(pending).poll(&mut context).map_ok(Some),
         };
-
-        let Some(InFlight { node, target, .. }) = self.operator.in_flight.take() else {
-            return true;
-        };
+        let Poll::Ready(outcome) = outcome else { return false };
+        let Some(InFlight { node, request }) = self.operator.in_flight.take() else { return true };
         self.log(|| format!("replica {} answers the operator: {outcome:?}", node + 1));
 
-        match (outcome, target) {
-            (Ok(_), None) => self.operator.transfers += 1,
-            (Ok(slot), Some(target)) => {
-                let slot = slot[..].try_into().map_or(0, u64::from_le_bytes);
+        match (outcome, request) {
+            (Ok(_), Request::Transfer(_)) => self.operator.transfers += 1,
+            (Ok(Some(slot)), Request::Change(_, target)) => {
                 let electors = target.configuration.electors().count();
                 let meet = target.configuration.quorums.is_none_or(|sizes| {
                     usize::from(sizes.phase_one) + usize::from(sizes.phase_two) > electors
@@ -563,9 +568,9 @@ impl World {
                 if !meet {
                     self.fail("C4: quorums without intersection were accepted".into());
                 }
-                self.on_proposed(node, Slot(slot), &target);
+                self.on_proposed(node, slot, &target);
             }
-            (Err(Failure::Rejected(Reason::Members(rejection))), Some(target)) => {
+            (Err(Failure::Rejected(Reason::Members(rejection))), Request::Change(_, target)) => {
                 self.operator.refused += 1;
                 let early = matches!(
                     rejection,
@@ -576,7 +581,7 @@ impl World {
                     self.coverage.observe(Row::F79);
                 }
             }
-            (Err(_), _) => {}
+            _ => {}
         }
         true
     }

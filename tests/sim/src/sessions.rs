@@ -8,7 +8,7 @@ use crate::random::Random;
 use crate::shape::{MS, SessionsShape, Shape};
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::batch::{GroupHeader, SessionCommand, put_item};
-use quorate_replica::{Failure, GroupOutcome, Handle, PendingGroup};
+use quorate_replica::{Failure, GroupOutcome, Handle, Pending};
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -29,7 +29,7 @@ struct Group {
 
 #[derive(Debug)]
 struct Attempt {
-    pending: PendingGroup,
+    pending: Pending<GroupOutcome>,
     /// Session and first number of the group; `None` for the command that opens the session.
     of: Option<(u64, u64)>,
 }

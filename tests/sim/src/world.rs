@@ -224,7 +224,7 @@ impl World {
                 status.applied_slot,
                 status.last_slot,
                 status.votes,
-                status.unhealthy_reason,
+                status.unhealthy_reason(),
                 status.checkpoints,
             );
             self.log(|| line);

@@ -1,0 +1,254 @@
+//! [`Problem`]: what is wrong with a replica.
+
+use super::json;
+use quorate_consensus::{NodeId, Slot};
+use serde::{Deserialize, Serialize};
+
+/// The most important problem of a replica. Programs match on the variant. Its text is for people:
+/// one line that says what is wrong and what to do, and its wording may change.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
+#[serde(tag = "kind", rename_all = "snake_case")]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the text of each variant describes it and its fields")]
+pub enum Problem {
+    #[error("this replica was stopped")]
+    Stopped,
+    #[error("this replica panicked")]
+    Panicked,
+    #[error(
+        "the cluster uses a protocol version that this replica does not support: start a newer \
+         program"
+    )]
+    Outdated,
+    #[error(
+        "the cluster uses protocol version {active}, and this replica supports only {supported}: \
+         it does not vote. Start a newer version"
+    )]
+    ProtocolTooOld { active: u16, supported: u16 },
+
+    #[error(
+        "the log failed ({cause}): this replica does not vote. Check its disk, then restart it"
+    )]
+    LogFailed { cause: String },
+    #[error(
+        "the log cannot grow: {cause}. Free disk space, or raise the limit that is named; the \
+         replica resumes by itself"
+    )]
+    LogFull { cause: String },
+    #[error(
+        "{cause} (slot {slot}): this replica still votes, and lagging peers use another log. \
+         Check its disk; at the next start its peers repair the damaged part"
+    )]
+    LogUnreadable {
+        #[serde(with = "json")]
+        slot: Slot,
+        cause: String,
+    },
+    #[error(
+        "{parts} damaged part(s) of the log: this replica does not vote until it has received {}. \
+         Start all replicas with their own directories; `quorate log verify` shows the damage",
+        if *.end_lost { "everything that a leader has" } else { "the lost entries from its peers" }
+    )]
+    LogDamaged { parts: usize, end_lost: bool },
+    #[error(
+        "the machine was restarted, and the medium of the log does not survive that: the newest \
+         records may be missing, so this replica does not vote. Start it with an empty directory, \
+         and use `file` or `dax` durability"
+    )]
+    LogLostByReboot,
+    #[error(
+        "the scrub found damage in the log: check the disk. The next checkpoint replaces the \
+         damaged part, or else the peers do at the next start"
+    )]
+    ScrubFoundDamage,
+
+    #[error(
+        "the state of this replica differs from that of a majority at slot {slot}: it serves no \
+         client. {}",
+        if *.can_rebuild { REBUILD } else { REPLACE }
+    )]
+    Diverged {
+        #[serde(with = "json")]
+        slot: Slot,
+        can_rebuild: bool,
+    },
+    #[error("the state is being rebuilt from the checkpoint of a peer")]
+    Rebuilding,
+    #[error(
+        "the states of this replica and of replica {peer} differ at slot {slot}, and no majority \
+         agrees with this one: start the voters that are down, and check that the state machine \
+         is deterministic"
+    )]
+    StatesDiffer {
+        #[serde(with = "json")]
+        peer: NodeId,
+        #[serde(with = "json")]
+        slot: Slot,
+    },
+    #[error(
+        "{cause}. This replica votes, but it executes no further command. Start a repaired \
+         program, or skip the slot on all replicas with `quorate log skip`"
+    )]
+    StateMachineFailed { cause: String },
+    #[error("the state machine has executed {subject} for {seconds} s")]
+    StateMachineSlow { subject: String, seconds: u64 },
+    #[error("the state is being restored from a checkpoint; reads wait for it")]
+    Restoring,
+    #[error("the last checkpoint failed ({cause}): the log grows until one succeeds")]
+    CheckpointFailed { cause: String },
+
+    #[error("{}", bootstrapping(.missing))]
+    Bootstrapping {
+        #[serde(with = "json")]
+        missing: Vec<NodeId>,
+    },
+    #[error(
+        "this directory was restored from a backup, but the other replicas already have a cluster \
+         that did not start from it. To restore the backup, stop all of them, empty all their \
+         directories, and only then start them. To join them, empty this one"
+    )]
+    BackupNotUsed,
+    #[error(
+        "replicas {one} and {other} were restored from different backups, and this one has {}: \
+         stop each replica with a wrong backup, and empty its directory",
+        .own.map_or("none".into(), |slot| format!("the one that ends at slot {slot}"))
+    )]
+    BackupsDiffer {
+        #[serde(with = "json")]
+        one: NodeId,
+        #[serde(with = "json")]
+        other: NodeId,
+        #[serde(with = "json")]
+        own: Option<Slot>,
+    },
+    #[error(
+        "this replica is not a member yet: run `quorate member add{}` for it",
+        if *.witness { " --witness" } else { "" }
+    )]
+    NotAdded { witness: bool },
+    #[error("this replica is not a member: run `quorate member add` for it")]
+    NotMember,
+    #[error("this replica was removed from the cluster; it can be shut down")]
+    Removed,
+    #[error(
+        "this replica lost its voting state (new disk, rolled-back directory, or `memory` \
+         durability and a restart): it does not vote until it is made a member again. Run \
+         `quorate member replace {node} {node}`"
+    )]
+    VoteLost {
+        #[serde(with = "json")]
+        node: NodeId,
+    },
+    #[error(
+        "this replica lost its voting state (its directory was rolled back: replica {peer} has \
+         its vote for slot {slot}): it does not vote until it is made a member again. Run \
+         `quorate member replace {node} {node}`"
+    )]
+    RolledBack {
+        #[serde(with = "json")]
+        node: NodeId,
+        #[serde(with = "json")]
+        peer: NodeId,
+        #[serde(with = "json")]
+        slot: Slot,
+    },
+
+    #[error("no leader: fewer than a majority of the replicas can reach each other")]
+    NoLeader,
+    #[error(
+        "leases are suspended for some seconds: the clock of this machine or of a peer deviates \
+         by more than clock_drift_ppm. A majority confirms reads meanwhile"
+    )]
+    LeasesSuspended,
+    #[error(
+        "the clock of this machine is {} s {} those of a majority: check its time \
+         synchronization. Keys expire on time as long as a majority is right",
+        .ahead_ms.unsigned_abs() / 1_000,
+        if *.ahead_ms > 0 { "ahead of" } else { "behind" }
+    )]
+    ClockSkew { ahead_ms: i64 },
+
+    /// In the status of a replica that runs another version: a problem that this one lacks.
+    #[error("{text}")]
+    Other { text: String },
+}
+
+const REBUILD: &str =
+    "Keep a copy of its directory for analysis, then run `quorate rebuild` with its address";
+const REPLACE: &str = "Start it with an empty directory, and make it a member again";
+
+fn bootstrapping(missing: &[NodeId]) -> String {
+    if missing.is_empty() {
+        return "the cluster is being bootstrapped".into();
+    }
+    let missing: Vec<_> = missing.iter().map(ToString::to_string).collect();
+    format!(
+        "the cluster is not bootstrapped yet: no contact to replica {}. The first start needs all \
+         members online",
+        missing.join(", ")
+    )
+}
+
+/// The two keys of a problem in the JSON of a status: `problem` for programs, `unhealthy_reason`
+/// for people.
+pub(super) mod keys {
+    use super::Problem;
+    use serde::de::IgnoredAny;
+    use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+    #[derive(Serialize)]
+    struct Written<'a> {
+        problem: &'a Option<Problem>,
+        unhealthy_reason: String,
+    }
+
+    #[derive(Deserialize)]
+    struct Read {
+        problem: Option<Kind>,
+        unhealthy_reason: String,
+    }
+
+    #[derive(Deserialize)]
+    #[serde(untagged)]
+    enum Kind {
+        Known(Problem),
+        Unknown(IgnoredAny),
+    }
+
+    pub(crate) fn serialize<S: Serializer>(
+        problem: &Option<Problem>,
+        to: S,
+    ) -> Result<S::Ok, S::Error> {
+        let unhealthy_reason = problem.as_ref().map(ToString::to_string).unwrap_or_default();
+        Written { problem, unhealthy_reason }.serialize(to)
+    }
+
+    pub(crate) fn deserialize<'de, D: Deserializer<'de>>(
+        from: D,
+    ) -> Result<Option<Problem>, D::Error> {
+        let Read { problem, unhealthy_reason: text } = Read::deserialize(from)?;
+        Ok(match problem {
+            Some(Kind::Known(problem)) => Some(problem),
+            _ if text.is_empty() => None,
+            _ => Some(Problem::Other { text }),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn json_has_the_kind_and_the_text_and_a_newer_kind_keeps_its_text() {
+        let problem = Some(Problem::VoteLost { node: NodeId(2) });
+        let written = keys::serialize(&problem, serde_json::value::Serializer).unwrap();
+        assert_eq!(written["problem"], json!({ "kind": "vote_lost", "node": 2 }));
+        assert!(written["unhealthy_reason"].as_str().unwrap().contains("member replace 2 2"));
+        assert_eq!(keys::deserialize(written).unwrap(), problem);
+
+        let newer = json!({ "problem": { "kind": "on_fire" }, "unhealthy_reason": "run" });
+        assert_eq!(keys::deserialize(newer).unwrap(), Some(Problem::Other { text: "run".into() }));
+    }
+}
