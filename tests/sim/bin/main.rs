@@ -262,6 +262,7 @@ struct Sum {
     passive_votes: u64,
     fences: u64,
     checked: u64,
+    store_commands: u64,
     stale_reads: u64,
     probes: u64,
     faults: u64,
@@ -284,6 +285,7 @@ impl Sum {
         self.passive_votes += outcome.passive_votes;
         self.fences += outcome.fences;
         self.checked += outcome.checked;
+        self.store_commands += outcome.application_commands;
         self.stale_reads += outcome.stale_reads;
         self.probes += outcome.probes;
         self.faults += outcome.faults;
@@ -411,6 +413,7 @@ fn report(sum: &Sum, elapsed: Duration, cpu: f64) {
     println!("membership changes  {}", sum.changes);
     println!("leader transfers    {}", sum.transfers);
     println!("operations checked  {}", sum.checked);
+    println!("store commands      {}", sum.store_commands);
     println!("stale reads checked {}", sum.stale_reads);
     println!("disks checked       {}", sum.probes);
 

@@ -81,9 +81,7 @@ rows! {
     F34 Simulated "one replica much slower",
     F35 Simulated "the wall clock jumps; clocks run at other rates",
     F36 Simulated "the wall clock jumps back",
-    F37 Elsewhere(
-        "not applicable: one thread does everything (F31, F34)"
-    ) "the applying thread starves",
+    F37 Simulated "a task of the state machine lasts across turns",
     F38 Elsewhere("tests of the log's sync thread") "a background thread panics",
     F39 Simulated "a crash between a decision and its sync",
     F40 Simulated "a crash loses all that was not synced",

@@ -20,7 +20,9 @@
 //! (`sessions.rs`).
 //!
 //! [`run_application`] runs an application's state machine beside the simulator's own
-//! (`application.rs`).
+//! (`application.rs`). In a tenth of the plain runs, that is the server's key-value store
+//! (`store.rs`). In a fifth of all runs some tasks of the state machine last across turns, as they
+//! do when the standby thread takes over (`tasks.rs`).
 //!
 //! The simulator cannot find defects of the real transports and media, of threads, or of anything
 //! that depends on real time.
@@ -52,6 +54,8 @@ mod shape;
 mod shrink;
 mod spy;
 mod storage_faults;
+mod store;
+mod tasks;
 mod transport;
 mod world;
 

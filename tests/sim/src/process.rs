@@ -5,6 +5,7 @@ use crate::coverage::Row;
 use crate::medium::SimMedium;
 use crate::shape::Shape;
 use crate::spy::Spy;
+use crate::tasks::Tasks;
 use quorate_consensus::{Ballot, Buggify, Configuration, Incarnation, Member, Nanos, NodeId, Slot};
 use quorate_pmem_log::{MediumKind, SyncSteps};
 use quorate_replica::{CheckpointSteps, Clock, Handle, Node, NodeOptions};
@@ -37,6 +38,7 @@ pub(crate) struct Process {
     pub(crate) restored: Ballot,
     /// State after its last turn.
     pub(crate) seen: Seen,
+    pub(crate) tasks: Tasks,
 }
 
 /// A replica, with or without a running process.

@@ -10,6 +10,7 @@ use crate::process::{Process, options};
 use crate::random::Random;
 use crate::shape::MS;
 use crate::spy::Spy;
+use crate::tasks::Tasks;
 use crate::transport::SimTransport;
 use crate::world::{World, WorldEvent};
 use quorate_consensus::{Incarnation, Member, Slot};
@@ -193,6 +194,7 @@ impl World {
             started_at,
             restored,
             seen,
+            tasks: Tasks::new(Random::split(self.shape.slow_tasks_seed, epoch)),
         };
 
         self.replicas[node].process = Some(process);

@@ -11,6 +11,7 @@ use crate::plan::{self, Item};
 use crate::process::Replica;
 use crate::random::Random;
 use crate::shape::{MS, Shape};
+use crate::store::KeyValueStore;
 use crate::transport::lock;
 use crate::world::World;
 use quorate_consensus::buggify::Point;
@@ -174,6 +175,9 @@ pub fn run_application(application: Arc<dyn Application>, seed: u64, trace: bool
 }
 
 fn run_world(mut world: World) -> Outcome {
+    if world.shape.with_store {
+        world.clients.application.get_or_insert_with(|| Arc::new(KeyValueStore));
+    }
     let seed = world.seed;
     let faults = world.plan.len() as u64;
     world.log(|| format!("seed {seed}"));

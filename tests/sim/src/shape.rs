@@ -20,6 +20,12 @@ pub(crate) struct Shape {
     pub(crate) initial_members: usize,
     /// Number of witnesses, the last of the spare replicas.
     pub(crate) witnesses: usize,
+    /// Tasks of the state machine that last across turns, per million.
+    pub(crate) slow_tasks_ppm: u64,
+    /// Selects these tasks.
+    pub(crate) slow_tasks_seed: u64,
+    /// Whether the key-value store runs beside the simulator's own state machine.
+    pub(crate) with_store: bool,
     /// Passive followers, as a bit set.
     pub(crate) passive: u64,
     /// Membership changes, if there are any.
@@ -141,11 +147,19 @@ const SESSIONS_STREAM: u64 = 1254;
 /// membership changes have none, and stay as they were.
 const MEMBERS_STREAM: u64 = 5235;
 
+/// Random stream for slow tasks, chosen like [`MEMBERS_STREAM`].
+const SLOW_TASKS_STREAM: u64 = 72_136;
+
+/// Random stream for the key-value store, chosen like [`MEMBERS_STREAM`].
+const STORE_STREAM: u64 = 720;
+
 impl Shape {
     /// Draws the shape of `seed`.
     #[must_use]
     pub(crate) fn draw(seed: u64) -> Self {
-        Self::draw_towards(seed, Focus::default())
+        let mut shape = Self::draw_towards(seed, Focus::default());
+        shape.with_store = Random::split(seed, STORE_STREAM).chance(100_000);
+        shape
     }
 
     /// Draws the shape of `seed` and applies `focus`.
@@ -336,10 +350,15 @@ impl Shape {
         kinds.truncate(if random.chance(250_000) { KINDS } else { few });
         kinds.sort_unstable();
 
+        let tasks = &mut Random::split(seed, SLOW_TASKS_STREAM);
+        let has_slow_tasks = tasks.chance(200_000);
         Self {
             nodes,
             initial_members: nodes,
             witnesses: 0,
+            slow_tasks_ppm: if has_slow_tasks { tasks.pick(&[2_000, 10_000, 50_000]) } else { 0 },
+            slow_tasks_seed: tasks.word(),
+            with_store: false,
             passive: 0,
             members: None,
             sessions: None,

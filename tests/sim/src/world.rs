@@ -13,6 +13,7 @@ use crate::plan::Item;
 use crate::process::Replica;
 use crate::random::{Random, mix};
 use crate::shape::{MS, Shape};
+use crate::tasks::SlowTask;
 use crate::transport::{SharedNet, lock};
 use quorate_consensus::trace::Trace;
 use quorate_consensus::{Ballot, Buggify, Member, RoleName, Slot};
@@ -340,12 +341,18 @@ impl World {
 
         let Some(process) = &mut self.replicas[node].process else { return };
         lock(&self.net).now = self.now;
-        let turn = attempt(|| process.node.step(clock));
+        let turn = attempt(|| process.tasks.turn(&mut process.node, clock, self.now, &self.shape));
+        let task_end = process.tasks.end().unwrap_or(u64::MAX);
         self.with_net(|_| {});
-        let turn = match turn {
+        let (turn, slow_task) = match turn {
             Ok(turn) => turn,
             Err(panic) => return self.fail(format!("panic: replica {}: {panic}", node + 1)),
         };
+        match slow_task {
+            SlowTask::Began => self.coverage.inject(Row::F37),
+            SlowTask::Continued => self.coverage.observe(Row::F37),
+            SlowTask::None | SlowTask::Ended => {}
+        }
 
         self.observe(node);
 
@@ -386,7 +393,7 @@ impl World {
         } else {
             self.replicas[node].world_time(turn.next, rate).max(self.now + 1)
         };
-        self.step_by(node, next);
+        self.step_by(node, next.min(task_end.max(self.now + 1)));
     }
 
     fn observe(&mut self, node: usize) {

@@ -1,0 +1,172 @@
+//! The server's key-value store as an [`Application`], with random commands.
+//!
+//! Few keys and short deadlines make commands meet: on the same key, and at the moment of its
+//! expiry. `application.rs` compares the replies, the states and the checkpoints of all replicas.
+
+use crate::application::Application;
+use crate::random::Random;
+use bytes::{BufMut, BytesMut};
+use quorate_replica::{CheckpointView, Context, StateMachine};
+use quorate_store::{
+    Command, Condition, ExpireOptions, Expiry, FrozenView, Limits, PackedItems, SetForm, Store,
+    TtlForm,
+};
+use std::io::{self, Read};
+
+const KEYS: [&[u8]; 8] = [b"a", b"b", b"c", b"d", b"user:1", b"user:2", b"user:3", b""];
+const VALUES: [&[u8]; 6] = [b"", b"0", b"-7", b"1.5", b"text", b"9223372036854775807"];
+/// Small enough that `APPEND`, `SETRANGE` and `MGET` meet them.
+const LIMITS: Limits = Limits { max_value_bytes: 200, max_reply_bytes: 400 };
+
+/// Creates the stores and draws their commands.
+pub(crate) struct KeyValueStore;
+
+impl Application for KeyValueStore {
+    fn machine(&self) -> Box<dyn StateMachine> {
+        Box::new(Machine(Store::new(LIMITS)))
+    }
+
+    fn command(&self, random: u64) -> Vec<u8> {
+        let random = &mut Random::new(random);
+        let mut out = BytesMut::new();
+        if random.chance(100_000) {
+            draw_transaction(random, &mut out);
+        } else {
+            draw_write(random, &mut out);
+        }
+        out.into()
+    }
+
+    fn query(&self, random: u64) -> Vec<u8> {
+        let mut out = BytesMut::new();
+        draw_read(&mut Random::new(random), &mut out);
+        out.into()
+    }
+}
+
+fn draw_write(random: &mut Random, out: &mut BytesMut) {
+    let key = random.pick(&KEYS);
+    let value = random.pick(&VALUES);
+    let soon = Expiry::In(random.between(1, 800) as i64);
+    let only_if_absent = random.chance(500_000);
+    let list = draw_keys(random);
+
+    let command = match random.below(24) {
+        0..=6 => Command::Set {
+            key,
+            value,
+            condition: random.pick(&[
+                Condition::Always,
+                Condition::Always,
+                Condition::Absent,
+                Condition::Present,
+                Condition::Equals(b"0"),
+            ]),
+            expiry: random.pick(&[Expiry::None, Expiry::Keep, soon]),
+            get: random.chance(300_000),
+            form: SetForm::Set,
+        },
+        7 => Command::GetEx { key, expiry: random.pick(&[Expiry::None, soon]) },
+        8 => Command::GetDel { key },
+        9 => Command::MSet { pairs: list.items(), only_if_absent },
+        10 => Command::Del { keys: list.items() },
+        11 | 12 => Command::IncrBy { key, by: random.pick(&[1, -1, i64::MAX]) },
+        13 => Command::IncrByFloat { key, by: value },
+        14 => Command::Append { key, value },
+        15 => Command::SetRange { key, offset: random.below(220), value },
+        16 | 17 => {
+            let options = [ExpireOptions::default(), ExpireOptions::NX, ExpireOptions::GT];
+            Command::Expire { key, expiry: soon, options: random.pick(&options), seconds: false }
+        }
+        18 => Command::Persist { key },
+        19 => Command::Rename { from: key, to: random.pick(&KEYS), only_if_absent },
+        20 => Command::DelIfEqual { key, value },
+        21 => Command::Initialize { hash_key: [random.word(), random.word()], memory_max: 0 },
+        22 => Command::SetMemoryMax { bytes: random.pick(&[0, 0, 600]) },
+        _ => random.pick(&[
+            Command::FlushAll,
+            Command::Publish { channel: key, message: value },
+            Command::WatchPrefix { prefix: key },
+        ]),
+    };
+    command.encode(out);
+}
+
+fn draw_read(random: &mut Random, out: &mut BytesMut) {
+    let key = random.pick(&KEYS);
+    let list = draw_keys(random);
+    let commands = [
+        Command::Get { key },
+        Command::GetRange { key, start: 1, end: -2 },
+        Command::MGet { keys: list.items() },
+        Command::Versions { keys: list.items() },
+        Command::Ttl { key, form: TtlForm { absolute: false, milliseconds: true } },
+        Command::RandomKey { seed: random.word() },
+        Command::Keys { pattern: b"user:*" },
+        Command::Scan { cursor: 0, count: 3, pattern: b"*", strings: true },
+        Command::DbSize,
+    ];
+    random.pick(&commands).encode(out);
+}
+
+/// Draws a transaction. Half of them require that a key is absent, and so some abort.
+fn draw_transaction(random: &mut Random, out: &mut BytesMut) {
+    let mut watches = PackedItems::default();
+    if random.chance(500_000) {
+        watches.push_watch(random.pick(&KEYS), 0);
+    }
+    let mut commands = PackedItems::default();
+    commands.push(|out| draw_write(random, out));
+    commands.push(|out| draw_read(random, out));
+    commands.push(|out| draw_write(random, out));
+    Command::Transaction { writes: true, watches: watches.items(), commands: commands.items() }
+        .encode(out);
+}
+
+/// Draws an even number of keys, so that they also serve as the pairs of `MSET`.
+fn draw_keys(random: &mut Random) -> PackedItems {
+    let mut keys = PackedItems::default();
+    for _ in 0..random.pick(&[2, 4]) {
+        keys.push(|out| out.put_slice(random.pick(&KEYS)));
+    }
+    keys
+}
+
+/// The calls of the server's `KvMachine`, without its subscribers and its statistics. The simulator
+/// does not depend on the server, since it is compiled again for each mutation.
+struct Machine(Store);
+
+impl StateMachine for Machine {
+    fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
+        self.0.apply_within(context.reply_bytes_max, context.time_ms, command, reply);
+    }
+
+    fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
+        self.0.query_within(context.reply_bytes_max, context.time_ms, query, reply);
+    }
+
+    fn next_deadline_ms(&self) -> Option<u64> {
+        self.0.next_deadline_ms()
+    }
+
+    fn advance(&mut self, time_ms: u64) {
+        self.0.advance(time_ms);
+    }
+
+    fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
+        Some(Box::new(View(self.0.freeze().into_view())))
+    }
+
+    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+        self.0 = Store::restore_from(LIMITS, image).map_err(io::Error::other)?;
+        Ok(())
+    }
+}
+
+struct View(FrozenView);
+
+impl CheckpointView for View {
+    fn next_piece(&mut self, out: &mut BytesMut) -> bool {
+        self.0.next_piece(out)
+    }
+}

@@ -1,0 +1,81 @@
+//! Tasks of the state machine that last across turns.
+//!
+//! In production a slow task keeps the main thread, and the standby thread runs the turns meanwhile
+//! (`replica/src/threads/driver.rs`). The replica then votes, leads and loses its leadership without
+//! its state machine. The calls here are those of the two threads, in the same order.
+
+use crate::random::Random;
+use crate::shape::Shape;
+use quorate_replica::{Clock, Node, Task, Turn};
+
+/// The slow tasks of one process.
+pub(crate) struct Tasks {
+    /// A stream of its own, so that a run without slow tasks does not depend on it.
+    random: Random,
+    /// The task that the state machine is working on, and the time of its end.
+    running: Option<(Task, u64)>,
+}
+
+/// What happened to the slow task in a turn.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum SlowTask {
+    /// There was none.
+    None,
+    Began,
+    /// The turn ran without the state machine.
+    Continued,
+    Ended,
+}
+
+impl Tasks {
+    pub(crate) fn new(random: Random) -> Self {
+        Self { random, running: None }
+    }
+
+    /// When the running task ends, in the time of the world.
+    pub(crate) fn end(&self) -> Option<u64> {
+        self.running.as_ref().map(|(_, end)| *end)
+    }
+
+    /// Runs a turn of `node`. `now` is the time of the world.
+    pub(crate) fn turn(
+        &mut self,
+        node: &mut Node,
+        clock: Clock,
+        now: u64,
+        shape: &Shape,
+    ) -> (Turn, SlowTask) {
+        // The main thread returns into the turn in which its task began: it reads no clock.
+        if let Some((mut task, _)) = self.running.take_if(|(_, end)| *end <= now) {
+            task.run();
+            node.complete(task);
+            return (node.end_turn(true), SlowTask::Ended);
+        }
+
+        let mut busy = node.begin_turn(clock);
+        if self.running.is_some() {
+            return (node.end_turn(busy), SlowTask::Continued);
+        }
+
+        while let Some(mut task) = node.next_task() {
+            if let Some(end) = self.draw_end(now, shape) {
+                self.running = Some((task, end));
+                // This turn does not end yet. The standby thread runs the next one.
+                return (Turn { busy: true, next: clock.now }, SlowTask::Began);
+            }
+            task.run();
+            node.complete(task);
+            busy = true;
+        }
+        (node.end_turn(busy), SlowTask::None)
+    }
+
+    /// The end of a task, if it is slow. All slow tasks end within the safety phase.
+    fn draw_end(&mut self, now: u64, shape: &Shape) -> Option<u64> {
+        if !self.random.chance(shape.slow_tasks_ppm) {
+            return None;
+        }
+        let end = now + self.random.between(1, 3 * shape.election_max);
+        (end < shape.safety_nanos).then_some(end)
+    }
+}
