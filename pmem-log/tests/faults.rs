@@ -603,7 +603,8 @@ fn crash_and_recover(profile: Profile, seed: u64, crash_at: u64, again_at: u64) 
 }
 
 #[test]
-fn a_crash_at_any_operation_preserves_acknowledged_records() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_a_crash_at_any_operation_preserves_acknowledged_records() {
     for profile in PROFILES {
         let seeds = if profile.sync_thread { 1 } else { 2 };
         for seed in 0..seeds {

@@ -45,7 +45,8 @@ fn ticks_in_a_second() -> u64 {
 }
 
 #[test]
-fn idle_shards_use_no_processor_time_and_survive_their_leaders() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_idle_shards_use_no_processor_time_and_survive_their_leaders() {
     let network = MemoryNetwork::new(31);
     let mut hosts = hosts(&network);
     let handles: Vec<Vec<Handle>> = (0..SHARDS)

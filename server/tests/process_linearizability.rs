@@ -132,7 +132,8 @@ fn long_history_is_linearizable_while_replicas_are_killed_and_paused() {
 }
 
 #[test]
-fn history_is_linearizable_over_shared_memory() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_history_is_linearizable_over_shared_memory() {
     let seconds = environment("QUORATE_SECONDS", 10);
     let operations = environment("QUORATE_OPERATIONS", 10_000);
     let cluster = Cluster::start_over_shared_memory("linearizability-shm", "file");

@@ -25,7 +25,8 @@ fn conformance_over_shared_memory() {
 }
 
 #[test]
-fn deregistration_is_a_fence() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_deregistration_is_a_fence() {
     for bytes in [512, 4096, 65_536] {
         let options = AdapterOptions::default();
         let found = fence_test::run(&LIBRARY, &options, Fence::Deregister, bytes, 200).unwrap();

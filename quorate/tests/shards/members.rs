@@ -199,7 +199,8 @@ fn addresses(numbers: &[u16]) -> Vec<Address> {
 }
 
 #[test]
-fn replacing_a_member_of_a_shard_does_not_affect_other_shards() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_replacing_a_member_of_a_shard_does_not_affect_other_shards() {
     let network = MemoryNetwork::new(51);
     let mut hosts: Vec<HostRunner> = (1..=3).map(|node| host(&network, node)).collect();
     let start = |shard: u16| -> Vec<Handle> {

@@ -275,6 +275,7 @@ fn an_ambiguous_state_never_starts_a_counterexample() {
 }
 
 #[test]
+#[ignore = "a search, or slow: `.ci/run long`"]
 fn long_legal_histories_are_accepted() {
     for (seed, commands) in [(1, Commands::Registers), (2, Commands::All), (3, Commands::All)] {
         for unknown_per_mille in [0, 10, 50] {

@@ -16,7 +16,8 @@ fn holds(bounds: &Bounds) {
 
 /// A membership change that removes the leader, and a restart. Rules C1, C2, C7.
 #[test]
-fn one_proposer_with_reconfiguration_and_crash() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_one_proposer_with_reconfiguration_and_crash() {
     holds(&Bounds { change: Some(vec![2, 3]), crashes: 1, last_slot: 3, ..Bounds::least() });
 }
 

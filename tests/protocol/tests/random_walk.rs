@@ -30,7 +30,8 @@ fn random_walks_stay_safe_and_recover() {
 }
 
 #[test]
-fn random_walks_with_witnesses_stay_safe_and_recover() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_random_walks_with_witnesses_stay_safe_and_recover() {
     walk_many(walk_with_witnesses);
 }
 
@@ -40,7 +41,7 @@ fn storms_stay_safe() {
 }
 
 #[test]
-#[ignore = "takes half a minute"]
+#[ignore = "a search, or slow: `.ci/run long`"]
 fn long_storms_stay_safe() {
     storms(8_000);
 }

@@ -81,7 +81,8 @@ fn long_fixed_seeds_pass_and_cover_most_faults() {
 
 /// TCP connections stay silent after a partition, unless the transport closes them.
 #[test]
-fn partition_heals_and_service_returns_within_two_seconds() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_partition_heals_and_service_returns_within_two_seconds() {
     let partitions = RunKind::Focused("partitions".parse().unwrap());
     for seed in 1..=30 {
         assert_eq!(run_as(partitions, seed, false).violation, None, "seed {seed}");
@@ -99,7 +100,8 @@ fn regression_seeds_pass() {
 }
 
 #[test]
-fn loss_of_a_quorum_of_disks_stalls_the_cluster() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_loss_of_a_quorum_of_disks_stalls_the_cluster() {
     let mut stalled = 0;
     for seed in 1..=40 {
         let outcome = run_disaster(seed, false);
@@ -112,7 +114,8 @@ fn loss_of_a_quorum_of_disks_stalls_the_cluster() {
 
 // Rules W1 to W7, together with all faults.
 #[test]
-fn clusters_with_witnesses_are_safe_and_live() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_clusters_with_witnesses_are_safe_and_live() {
     let mut changes = 0;
     for seed in 1..=60 {
         let outcome = run_as(RunKind::Witnesses, seed, false);

@@ -26,7 +26,8 @@ fn the_fence_test_tells_a_broken_fence_from_one_that_holds() {
 }
 
 #[test]
-fn a_diagnosis_lists_devices_and_problems() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_a_diagnosis_lists_devices_and_problems() {
     let fabric = Fabric::new(1);
     let (library, only) = (Fabric::library(), Some(fabric.name()));
     let found = diagnose_with(&library, only, true);

@@ -23,7 +23,8 @@ fn rounds(fabric: &Fabric, directory: &Path, boot: &str) -> Result<u32, ProofErr
 const ALL: u32 = PROOF_ROUNDS * PROOF_BYTES.len() as u32;
 
 #[test]
-fn a_proof_is_valid_for_one_boot_device_and_address() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_a_proof_is_valid_for_one_boot_device_and_address() {
     let home = tempfile::tempdir().unwrap();
     let (home, fabric) = (home.path().join("log"), Fabric::new(1));
 
@@ -49,7 +50,8 @@ fn a_proof_is_valid_for_one_boot_device_and_address() {
 }
 
 #[test]
-fn fault_a_broken_fence_is_rejected_and_its_proof_deleted() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_fault_a_broken_fence_is_rejected_and_its_proof_deleted() {
     let home = tempfile::tempdir().unwrap();
     let fabric = Fabric::new(3);
     assert_eq!(rounds(fabric, home.path(), "first").unwrap(), ALL);
@@ -67,7 +69,8 @@ fn fault_a_broken_fence_is_rejected_and_its_proof_deleted() {
 }
 
 #[test]
-fn a_device_that_returns_is_used_after_its_own_test() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_a_device_that_returns_is_used_after_its_own_test() {
     let home = tempfile::tempdir().unwrap();
     let fabric = Fabric::new(5);
     let fence_proof = FenceProof::StoredIn(home.path().to_owned());

@@ -30,7 +30,8 @@ fn records_that_a_deposed_leader_counts_are_reported() {
 }
 
 #[test]
-fn fault_a_missing_late_or_broken_fence_loses_records() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_fault_a_missing_late_or_broken_fence_loses_records() {
     for (promise, late_packets) in
         [(Promise::ReadOnly, 0), (Promise::ReadThenFence, 0), (Promise::FenceThenRead, 1_000)]
     {

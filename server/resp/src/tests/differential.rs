@@ -337,7 +337,8 @@ async fn ask(stream: &mut TcpStream, requests: &[u8]) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-async fn replies_to_generated_requests_match_redis() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+async fn long_replies_to_generated_requests_match_redis() {
     let Some((_redis, redis_address)) = Redis::start().await else {
         println!("skipped: redis-server is not installed");
         return;
