@@ -9,6 +9,18 @@
 //! ```
 //! All integers are little endian. A group contains consecutive commands of one session. Its
 //! overhead is a header of 32 bytes, and one or two bytes per command.
+//!
+//! # Why a slot holds a batch
+//!
+//! Each slot costs a record, a vote and memory on every replica, whatever it contains, and small
+//! commands arrive by the thousand. The leader therefore puts everything that is waiting into one
+//! batch, up to `batch_bytes_max`. There is no delay timer: batches grow under load, and a single
+//! client does not wait. Sequence numbers are stored once per group, so exactly-once delivery costs
+//! 32 bytes per submission instead of 24 bytes per command.
+//!
+//! A single command of 64 bytes takes 176 bytes of log, 2.75 times its size. Sixteen of them in one
+//! group take 1144 bytes, 1.12 times their size. On the medium `file`, each sync is also rounded up
+//! to 4096 bytes.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 

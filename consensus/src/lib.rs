@@ -47,6 +47,15 @@
 //! [`batch`] is the format of client commands in the log. [`session`] is the replicated table that
 //! applies each command exactly once. Both are for the state machine: [`Paxos`] does not read
 //! commands.
+//!
+//! # Why the caller polls
+//! The usual interface of a core without I/O is an outbox: a list of messages after each step.
+//! Records and rows are most of the traffic. In an outbox they would wait while a link is full, and
+//! would have to be removed when it breaks. Here the reset of a link only changes one position per
+//! peer. Only one-time events use a queue: control messages, log writes, notices and released
+//! reads. The price is the drain rule above.
+//!
+//! The crate is `no_std` with `alloc`, and `cargo xtask no-io` proves that it cannot reach any I/O.
 #![no_std]
 #![forbid(unsafe_code)]
 

@@ -3,6 +3,27 @@
 //! The commands of a session have consecutive sequence numbers, and are applied in this order. A
 //! retry of an applied command returns the first reply. A command behind a gap is rejected without
 //! effect. Only chosen batches change the table, so that it is the same on all replicas.
+//!
+//! # Why a session is a stream
+//!
+//! The usual way to apply a retried command once is a table with the last request of each client.
+//! Here each replica opens one session when it starts, and numbers the commands of all its clients
+//! in it. The table then has one row per replica instead of one per client, and the check costs one
+//! comparison per group. A lost group is revealed by the next one, which starts behind a gap; the
+//! sender then repeats everything from its first unanswered command. The first outcome of a command
+//! is kept until the session acknowledges it.
+//!
+//! The cost is that a restarted replica closes its old session, so the commands that were in flight
+//! have an *unknown* outcome. Clients in other processes have sessions of their own
+//! (`quorate/src/remote`). `docs/limits.md` lists the bounds of the table.
+//!
+//! # Why a session ID is used only once
+//!
+//! Replicas repeat the commands that they forward, so the command that opens a session may be
+//! applied again after the session was closed. If that reopened the session, an old group could
+//! take effect twice. The table therefore keeps the IDs of the last `CLOSED_MAX` closed sessions
+//! (rule S10). Deriving the ID from the slot that opens the session would avoid this list, but
+//! would delay the first command of each client.
 
 mod image;
 

@@ -10,6 +10,26 @@
 //!
 //! The functions are safe: they take the memory as a slice of atomics, so that it is mapped, and a
 //! write-back changes nothing that the program can observe.
+//!
+//! # Why stores bypass the cache
+//!
+//! Both ways to durability need one fence at the end, and non-temporal stores are faster. On
+//! x86-64, `store_through` therefore uses them, and a sync is a single fence. Write-back remains
+//! for data that another process may have left in the cache, and for AArch64.
+//!
+//! The table shows nanoseconds per commit including the fence, on two cores of an AMD EPYC with a
+//! memory-mapped tmpfs, as the best of nine interleaved rounds.
+//!
+//! | bytes | stores + `clwb` | `memcpy` + `clwb` | `movnti` | `movntdq` | AVX-512 |
+//! | --- | --- | --- | --- | --- | --- |
+//! | 64 | 160 | 159 | 105 | 95 | 95 |
+//! | 1024 | 199 | 193 | 173 | 119 | 119 |
+//! | 4096 | 320 | 397 | 239 | 190 | 187 |
+//! | 65,536 | 4813 | 3168 | 2150 | 1677 | 1645 |
+//!
+//! Every x86-64 processor has `movntdq`, and AVX-512 is not faster, so there is one code path. The
+//! cost is that a new record is not in the cache when it is read back. That is rare, because
+//! replicas apply entries from memory.
 
 use core::cell::Cell;
 use core::fmt;

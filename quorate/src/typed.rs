@@ -1,4 +1,26 @@
 //! [`TypedStateMachine`]: commands, queries, replies and the state as serde types.
+//!
+//! # Why new commands are activated
+//!
+//! In a rolling upgrade, replicas with the old and the new program apply the same log. The old
+//! program cannot decode a new command. If it skipped a command that the new program applies, their
+//! states would differ permanently. If it stopped at whatever it cannot decode, any client could
+//! stop the cluster with damaged bytes.
+//!
+//! The active version of the commands is therefore part of the replicated state. A command of a
+//! later version gets the same error from both programs: the old one cannot decode it, and the new
+//! one finds that it is not active. `TypedClient::activate` raises the version when all members
+//! have reported that they support it. A program that meets an activated version that it does not
+//! support, for example after a rollback, stops applying commands. For that reason only the process
+//! of a replica may propose an activation, and remote clients get an error
+//! (`StateMachine::privileged`).
+//!
+//! Two alternatives were rejected:
+//!
+//! * With a format that has field names, such as CBOR, an old program silently ignores an unknown
+//!   field, and its state differs. Values are also larger.
+//! * With automatic activation, as for the protocol version of the replicas, an application could
+//!   not return to the old program after it has tried the new one.
 
 use crate::{
     Bytes, BytesMut, CheckpointView, Consistency, Context, Failure, Handle, PeerStatus, Pending,

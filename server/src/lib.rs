@@ -12,6 +12,16 @@
 //! The deterministic store is the crate [`quorate_store`], and the Redis protocol the crate
 //! [`quorate_resp`]. This one connects them to a replica: all writes go through the replicated log,
 //! and reads use its read index or a lease.
+//!
+//! # Why RDMA is compiled in
+//!
+//! The feature `rdma` is enabled by default here, because the build needs no headers and no
+//! library, and a server without RDMA in its configuration never loads libibverbs. In the library
+//! `quorate` it is disabled by default, so that applications choose whether to include the code.
+//!
+//! A server with `transport = "rdma"` does not start if libibverbs is missing or the device name is
+//! wrong, because these are configuration errors. If only a port is down, the server starts and
+//! uses TCP until the port is up.
 #![forbid(unsafe_code)]
 
 #[macro_use]

@@ -9,6 +9,16 @@
 //! 3. The compiled code calls only Rust code of `core`, `alloc` and the crates themselves, and a
 //!    few functions that the compiler inserts (`memcpy`).
 //! 4. The core builds for a target without an operating system, if one is installed.
+//!
+//! # Why `#![no_std]` is not enough
+//!
+//! The attribute does not cover dependencies, and `extern crate std` circumvents it. Step 2 detects
+//! both, because the standard library has a panic handler too, and the compiler accepts only one.
+//! Step 3 excludes C functions that are declared by hand. Step 4 is equivalent to step 2, but needs
+//! the target `x86_64-unknown-none`.
+//!
+//! The tests compile libraries that use `std` or declare `getpid`, and verify that the check
+//! refuses them.
 
 use std::collections::BTreeSet;
 use std::fs;

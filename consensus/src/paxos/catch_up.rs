@@ -1,6 +1,22 @@
 //! Catch-up: a replica that lags fetches chosen values from the log of any peer.
 //!
 //! A replica lags after an outage, after a restart, or while it has no link to the leader.
+//!
+//! The leader replicates from memory only. A follower that is further behind receives
+//! `Message::Behind`, and requests chosen entries from any peer that has them, other followers
+//! first. One request of at most 1 MiB is outstanding at a time. Normal replication continues when
+//! the follower has reached the entries in the leader's memory. A new leader that lacks chosen
+//! slots uses the same path. If no log reaches back far enough, the replica fetches a checkpoint.
+//!
+//! # Why catch-up is pulled
+//!
+//! A leader that read its log for one follower would slow down the whole cluster. Chosen values are
+//! equal everywhere, so any log can serve them, and a slow replica costs the leader nothing. The
+//! receiver also controls its own flow and memory. Only with two replicas is the leader the sole
+//! source, and must read its log.
+//!
+//! A read of the log waits until everything that the core emitted before it is durable. Otherwise
+//! it could return an older, different value for a slot.
 
 use super::LogRead;
 use super::peers::Peer;

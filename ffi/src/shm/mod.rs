@@ -6,6 +6,27 @@
 //!
 //! Regions for peers must consist of whole pages. SEND, atomics, memory windows and asynchronous
 //! events do not exist: Quorate does not need them.
+//!
+//! Registered memory consists of the pages of a file (`memfd_create`) that peers map; `pages.rs`
+//! describes the fence. Another file, which all processes map, holds their queue pairs and regions.
+//! A write to a process that has ended succeeds until its TCP connection closes, as if the process
+//! had ended just after the write.
+//!
+//! # Why shared memory is a verbs device
+//!
+//! Replicas on one machine, and tests without a network card, need one-sided writes with the rules
+//! of RDMA: access rights that the target grants, and fences after which no byte changes. With the
+//! functions of libibverbs as the interface, the RDMA transport runs here unchanged, and its
+//! conformance suite and fence test cover both cases.
+//!
+//! These alternatives were rejected:
+//!
+//! * `process_vm_writev` lets the kernel reject a write, but costs two system calls per commit. A
+//!   commit took 14 to 21 µs with them, and takes 7 to 8 µs without (row 15 of the benchmarks, in
+//!   separate runs).
+//! * A transport of its own would be another implementation of connections, back-pressure and
+//!   fences.
+//! * A thread that receives the writes is not one-sided: a busy target would delay its peers.
 
 mod device;
 mod objects;

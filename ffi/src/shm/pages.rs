@@ -2,7 +2,21 @@
 //!
 //! A peer checks its rights and then stores. It can be stopped in between for any time, and its
 //! mapping cannot be taken away. A fence that finds such a peer therefore moves the memory to new
-//! pages, and the late store reaches the old ones (decision 35).
+//! pages, and the late store reaches the old ones.
+//!
+//! 1. A writer publishes its request, reads which file has the pages, checks its rights, and
+//!    stores.
+//! 2. A fence withdraws the region or the queue pair, and then reads the requests of all writers.
+//!    Both sides use sequentially consistent accesses, so either the writer's check fails, or the
+//!    fence finds the request.
+//! 3. The fence waits 2 ms for such a request to end. Then it withdraws the file, copies the memory
+//!    into a new one, and maps that at the same address.
+//! 4. A writer checks the file again after its stores, and reports an error if it has changed. The
+//!    copy of step 3 therefore contains every write that was reported as complete, which passive
+//!    followers require.
+//!
+//! Step 3 and the first registration of memory copy all of that memory. Step 3 also fails the
+//! requests that other peers make to the same memory at that moment; their channels reconnect.
 
 use super::table::Table;
 use core::ffi::c_void;

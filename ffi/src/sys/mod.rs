@@ -1,7 +1,12 @@
 //! The declarations of rdma-core 44, as bindgen makes them; see `cargo xtask bindings`.
 //!
-//! Only version 44's are right with every library since. Outside of this crate, only simulated
-//! cards use them.
+//! Outside of this crate, only simulated cards use them.
+//!
+//! # Why version 44
+//!
+//! Since that version, structures have only been extended at their end, so these declarations work
+//! with every newer library. They are checked in, and `cargo xtask bindings --check` compares them
+//! with the headers. In `layout.rs`, a C compiler compares their layout with the installed headers.
 
 /// libibverbs: types, constants, and the table of functions that are looked up at run time.
 #[allow(clippy::all, clippy::undocumented_unsafe_blocks, clippy::multiple_unsafe_ops_per_block)]

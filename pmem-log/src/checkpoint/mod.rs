@@ -13,6 +13,12 @@
 //! failed sync the state of the blocks is unknown, so the whole checkpoint is discarded.
 //!
 //! `pmem-log/checkpoint-format.md` describes the format.
+//!
+//! # Why beside the log, and with a certificate
+//!
+//! Checkpoints use the medium of the log, so that one directory, one lock, one durability setting
+//! and one crash explorer cover both. The certificate is a separate, small file so that the blocks
+//! never have to move. It also states from which slot on the log is valid (rule K4).
 
 mod block;
 mod parts;

@@ -3,6 +3,10 @@
 //! Small records are collected and stored together when they are flushed, so that the medium
 //! receives whole cache lines in order. Single non-temporal stores are slow: every locked
 //! instruction in between, such as an atomic reference count, waits for them.
+//!
+//! With one store per record, 256 records of 64 bytes took 322 ns each. Assembled here first, they
+//! took 66 ns each. Payloads from 4 KiB on are stored at once. `ffi/src/cache.rs` explains why the
+//! stores are non-temporal.
 
 use crate::format::{HEADER_BYTES, WORD_BYTES};
 use crate::medium::Area;

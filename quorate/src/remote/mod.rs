@@ -6,6 +6,22 @@
 //! command was not and will not be executed) and *unknown*.
 //!
 //! Connections are neither encrypted nor authenticated: keep the port inside a trusted network.
+//!
+//! The outcome is *unknown* only if an attempt may still take effect when the deadline passes. Such
+//! a command stays in the session, and is sent again before later ones. It is *rejected* if every
+//! attempt was certainly refused. Replicated time closes an idle session (rule S8), so the client
+//! sends a keep-alive after a third of the idle limit.
+//!
+//! # Why a client has its own session
+//!
+//! When the connection between a client and its replica breaks, the outcome of the last commands is
+//! unknown. If they belonged to the session of that replica, no other replica could determine it.
+//! With its own session, the client sends the same group to the next replica, whose session proxy
+//! (`replica/src/client/session_proxy.rs`) replies with the first outcome.
+//!
+//! Two alternatives were rejected. If only the leader replied, a client that cannot reach the
+//! leader would get no service. One session per command would give no order between commands, and
+//! no bound on the session table.
 
 mod client;
 mod driver;

@@ -5,6 +5,24 @@
 //! for peers, and restores the state machine, which it owns meanwhile. It works in small steps
 //! ([`CheckpointSteps::step`]): on a thread that runs while there is work, or under the control of
 //! a simulator.
+//!
+//! # Why a checkpoint is a shared view
+//!
+//! A state of gigabytes must be written to disk while the replica continues to vote and to apply
+//! commands. `StateMachine::checkpoint` therefore returns a view that shares the state. It is
+//! optional, like `restore`: without them the log is never trimmed, and the status reports that.
+//!
+//! The worker requests one piece after the other from the view. A method that writes the whole
+//! state to a `Write` would be simpler to implement, but it could be throttled only by blocking,
+//! and the simulator could not stop it in the middle.
+//!
+//! These alternatives were rejected:
+//!
+//! * A fork of the process, as in Redis, is not possible with threads and gigabytes of page tables.
+//! * A copy under a lock pauses the replica.
+//! * Versions per key slow down every read.
+//! * With snapshots at the same slot on all replicas, as in some Raft systems, all replicas would
+//!   write at the same time.
 
 mod image;
 mod worker;

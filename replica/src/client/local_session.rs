@@ -2,6 +2,17 @@
 //!
 //! It numbers their commands, sends them to the current leader, resends what may be lost, and
 //! replies when this replica applies them.
+//!
+//! # Why the replica that received a command replies
+//!
+//! A follower forwards commands to the leader and keeps them, and the protocol has no reply
+//! message. Every replica computes every reply anyway, so the leader needs no table of waiting
+//! clients. A change of the leader loses no replies: either the new leader commits the command, or
+//! the follower sends it again. Clients also read their own writes at their replica.
+//!
+//! The reply of a follower takes one message delay longer than that of the leader, because the
+//! follower must first receive the commit slot. In the server, `client.on_follower = "redirect"`
+//! sends clients to the leader instead.
 
 use crate::arena;
 use crate::client::commands::Commands;

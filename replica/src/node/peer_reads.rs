@@ -1,8 +1,18 @@
-//! Reads of the log for lagging peers (decision 9).
+//! Reads of the log for lagging peers.
 //!
 //! The thread that votes must not wait for a disk. If an entry is not in the page cache, the kernel
 //! loads it, and the core receives the peer's request again later. To the protocol that is a
 //! delayed message, so the log may be trimmed or replaced meanwhile.
+//!
+//! # Why only from the page cache
+//!
+//! Blocking reads from a saturated disk took longer than an election timeout, so the file medium
+//! reads with `RWF_NOWAIT`. A reader thread would avoid the misses, but would need a copy of the
+//! index and protection against recycled segments.
+//!
+//! The cost is that a repeated request waits for an fsync again. A read still blocks in three
+//! cases: after misses for 2 s, so that a bad sector is reported; on file systems without that
+//! flag; and on the medium `emulated`, which is mapped.
 
 use quorate_consensus::{Entry, LogRead, Message, Nanos, Paxos, Slot};
 use quorate_pmem_log::{Log, LogError};

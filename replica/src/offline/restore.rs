@@ -7,6 +7,20 @@
 //! A restored directory belongs to no cluster yet. The cluster comes into being by an ordinary
 //! bootstrap, which needs all its members (rule N8). So it does not matter on how many of their
 //! machines the backup is restored, and nothing serves while the procedure is half done.
+//!
+//! Because sessions and replicated time remain, a retried command keeps its first outcome, and keys
+//! whose deadline has passed meanwhile expire with the first batch.
+//!
+//! # Why a restore does not create the cluster
+//!
+//! Users of etcd restore each member from the same file, and others restore only one. If the
+//! restore itself created a cluster, the first habit would give three clusters that all serve. With
+//! a bootstrap, both give one.
+//!
+//! # Why the superblock is written last
+//!
+//! The image becomes the first checkpoint of a new log, and a log with a checkpoint does not open
+//! without its superblock. A replica therefore never starts from an interrupted restore.
 
 use crate::checkpoint::{Head, read_head};
 use bytes::BytesMut;

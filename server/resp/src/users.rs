@@ -6,6 +6,12 @@
 //!
 //! Unlike Redis, rules cannot name single commands or patterns of keys. Such a rule is an error:
 //! ignoring it would grant more than intended.
+//!
+//! # Why users are not replicated
+//!
+//! A replica must authenticate clients before it has a quorum, because that is when an operator
+//! needs `quorate status`. Password hashes also stay out of the log and of backups, and the file
+//! can be distributed with the configuration.
 
 use crate::files;
 use crate::hex;

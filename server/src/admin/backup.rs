@@ -4,6 +4,19 @@
 //! write, then takes a checkpoint and sends its blocks. The reply to `QUORATE BACKUP` is a sequence
 //! of integers (the size of the checkpoint, which grows while it is written) and of bulk strings
 //! with the blocks. Then the connection closes. An error ends the reply early.
+//!
+//! # Why a backup is the blocks of a checkpoint
+//!
+//! A backup must contain every acknowledged write, and must not pause the cluster. An export of a
+//! stopped replica does not suffice, because it ends at the last slot that the replica recorded as
+//! committed: in a test, one of three exports lacked 33 of 3,414 acknowledged keys.
+//!
+//! Each block has a checksum, an index and a running checksum of the image, and the last one is
+//! marked. The file therefore needs no format of its own to detect damage, truncation and foreign
+//! files. The blocks come from a checkpoint on disk, because a view of the state that was sent
+//! directly would stay in memory for as long as the slowest client needs.
+//!
+//! `replica/src/offline/restore.rs` describes the way back.
 
 use crate::admin;
 use crate::cli::BackupArgs;

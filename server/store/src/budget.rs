@@ -1,5 +1,15 @@
 //! What one request may cost. Every replica executes each write, on the thread that applies
 //! commands: none may occupy it for long, whatever a client sends.
+//!
+//! **The constants in this file are part of the meaning of the log.** After the first release, a
+//! change to them needs a new protocol version. Replies and work depend on keys and their hashes,
+//! never on the pages of the table, because a replica that was restored from a checkpoint has other
+//! pages. The front end cuts a pipeline into batches by estimated work, so that other clients run
+//! in between.
+//!
+//! Two costs are not covered exactly. `SCAN` reveals the order of hashes, so a client that may
+//! write can collect keys for one page; a scan sorts that page at a fixed price. A watched value is
+//! copied at each change outside of the limit, because watches are not replicated state.
 
 use crate::command::Command;
 use crate::store::Limits;

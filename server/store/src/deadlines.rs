@@ -1,4 +1,17 @@
 //! The deadlines of keys, earliest first.
+//!
+//! # Why keys expire by replicated time
+//!
+//! A key must expire at the same slot on every replica, or the states diverge. Expiry therefore
+//! depends only on the log, and reads ignore the local clock. The leader stamps each batch with a
+//! time in milliseconds that never decreases (`docs/decisions/0028-time-follows-a-majority.md`).
+//! Before the commands of a batch run, every key whose deadline the stamp has reached expires. If a
+//! deadline passes without a command, the leader proposes an empty batch, a *tick*.
+//!
+//! The cost is that a key stays readable until the next batch or tick is applied, about one commit
+//! after its deadline. Each tick takes a slot, and nothing expires while there is no leader.
+//!
+//! Each step of time removes a bounded number of expired keys from memory (`Store::advance`).
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,16 @@
 //! `EXEC`: commands that run as one, if no watched key was modified.
+//!
+//! # Why limits are checked before the first write
+//!
+//! A transaction must be atomic and have the same effect on every replica, and a script has its
+//! reply before its writes are applied. A transaction is therefore admitted or rejected as a whole.
+//! The work of its writes is computed in advance, and only its reads can exhaust the rest of the
+//! budget. The alternative is to undo a transaction that reaches a limit, but then every write
+//! would have to keep the old entry.
+//!
+//! An admitted transaction may exceed `memory_max`, as in Redis. A write that returns the old value
+//! fails if that value exceeds the limit of the reply, and `EXEC` reports it. Scripts replicate
+//! such writes in a form without the old value.
 
 use crate::budget::{Budget, TOO_MUCH_WORK};
 use crate::command::Command;

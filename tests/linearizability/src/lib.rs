@@ -43,6 +43,20 @@
 //! - Only complete histories are checked, on one thread.
 //! - The cache stores 128-bit fingerprints of configurations. A collision (odds below 1 in 10²⁰ at
 //!   the default limit) can report a legal history as a violation, but never hides a violation.
+//! - A counterexample with many unknown outcomes may stay hundreds of operations long.
+//!
+//! # Why not an existing checker
+//!
+//! `todc-utils` needs 7.5 s for 100,000 operations on 100 keys, and the tester of `stateright`
+//! needs 2 s for 2,000 operations. Porcupine (Go) checks 115,000 to 165,000 operations per second,
+//! and did not finish 10,000 operations of 20 clients on one key within 60 s.
+//!
+//! On one shared core, this search checks 2.5 to 3.6 million operations per second with 10 clients
+//! and 10 keys, and about 50,000 with 20 clients on one key. It finds and minimizes a wrong read
+//! among 100,000 operations in 0.04 s. To repeat this, run
+//! `cargo run --release -p quorate-linearizability --example throughput`.
+//!
+//! A test compares the search with the definition, by trying all orders of up to seven operations.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,13 @@
 //! The latest changes below watched prefixes, and the connections that watch them.
+//!
+//! # Why a watch goes through the log
+//!
+//! `QUORATE WATCH` is a command of the log, so all replicas begin the history of a prefix at the
+//! same revision, and a client can continue at any of them. Without a watch, a write only checks
+//! that there is none.
+//!
+//! The revision is the store's count of modifications, which checkpoints contain. A slot would not
+//! identify a change, because it holds a batch.
 
 use super::mailbox::{Delivery, Mailbox};
 use bytes::Bytes;

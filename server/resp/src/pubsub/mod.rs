@@ -14,6 +14,24 @@
 //! While a connection is open, it misses nothing: if a mailbox or the queue is full, or if the
 //! replica restores a checkpoint instead of applying the log, the subscribers that would miss
 //! messages are disconnected.
+//!
+//! # Why messages go through the log
+//!
+//! In a Redis cluster each node forwards messages to the others. That is faster, but subscribers
+//! may observe two publishers in different orders, and a broken link or a failover loses messages
+//! without an error. Here `PUBLISH` is a command of the log that changes no state, so the order of
+//! messages is also the order of writes: if a client writes a key and then publishes, the receivers
+//! can read the key at their replica. The links between replicas need no second protocol.
+//!
+//! `SUBSCRIBE` waits for a linearizable read, which separates old messages from new ones: a replica
+//! applies its log again after a restart, and a lagging replica applies it late.
+//!
+//! The cost is that a message needs a majority and an fsync, as a write does. The reply to a
+//! command must be equal on all replicas, so the log contains no number of receivers; the front end
+//! counts those of its own replica.
+//!
+//! Delivery on the thread that applies commands would need no queue, but ten thousand subscribers
+//! of a channel would then delay every write.
 
 mod history;
 mod mailbox;
