@@ -1,4 +1,5 @@
-//! The bootstrap record of a cluster.
+//! The bootstrap record: the first configuration of a cluster, which names each initial member with
+//! the incarnation of its storage. Every member stores it before it takes part.
 
 use crate::{Configuration, Configurations, Incarnation, Member, NodeId, Slot};
 use alloc::vec::Vec;

@@ -1,7 +1,8 @@
 //! Write access of peers to the rings of this replica, and the fence before a higher promise.
 //!
-//! A passive follower lets its leader count completed writes as votes (rule B1). Such a write may
-//! still be unread when another ballot is to be promised. The promise therefore waits until the
+//! A passive follower lets its leader count completed writes as votes (rule B1). When a candidate
+//! asks for a higher promise, such a write may still be unread in the ring, and the promise would
+//! not report a vote that the leader has already counted. The promise therefore waits until the
 //! caller has revoked the leader's write access and has read the ring to its end (rule B2).
 
 use crate::{Accept, Ballot, NodeId, Row, Slot, requires};

@@ -1,5 +1,5 @@
-//! Chunked buffers. Batches, replies and messages are slices of a chunk, without an allocation
-//! each.
+//! Chunked buffers. Batches, replies and messages are slices of a shared chunk, so that they do not
+//! need an allocation each.
 
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::Value;

@@ -1,4 +1,5 @@
-//! Checkpoints: slots that are known chosen although their values are not available.
+//! Checkpoints, as the protocol sees them: the slots that a checkpoint covers are known to be
+//! chosen, although their values may no longer be in any log.
 
 use super::catch_up::CatchUp;
 use super::parts::Learner;

@@ -1,4 +1,5 @@
-//! The calls of [`Paxos`] that concern one part of the protocol, and are passed on to it.
+//! The methods of [`Paxos`] that concern only one part of the protocol. Each delegates to that
+//! part. Events that concern several parts are in `mod.rs`.
 
 use super::{Change, Gap, LogRead, Paxos, ReadReady, ReconfigurationError, Repair, TransferError};
 use crate::role::Role;

@@ -1,4 +1,5 @@
-//! Chosen values that arrive without a leader's record: by catch-up, or in a checkpoint.
+//! Learning of chosen values that do not arrive in a record of the leader, but by catch-up from a
+//! peer or as part of a checkpoint.
 
 use super::parts::Learner;
 use crate::buggify::Point;

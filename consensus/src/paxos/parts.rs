@@ -2,7 +2,7 @@
 //!
 //! Each part borrows what it needs from [`Paxos`], for one event. Its logic is in the file that its
 //! name suggests. A part can call only the parts that it can construct below, so the calls form no
-//! circle:
+//! cycle:
 //!
 //! ```text
 //! Repairer           -> Learner

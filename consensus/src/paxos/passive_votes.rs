@@ -1,8 +1,8 @@
 //! Passive followers: completed writes into their rings count as their votes (rules B1 to B7).
 //!
-//! The argument is in `docs/decisions/0023-what-a-write-completion-may-count-for.md`. The
-//! follower's rows allow the leader to count completed writes. [`Fence`](crate::fence::Fence)
-//! protects the promise.
+//! The argument is in `docs/decisions/0023-what-a-write-completion-may-count-for.md`. A follower
+//! announces in its rows that the leader may count completed writes. [`Fence`](crate::fence::Fence)
+//! delays a higher promise until the follower has read every write that may have been counted.
 
 use super::parts::Replication;
 use crate::role::Role;

@@ -1,8 +1,9 @@
 //! Linearizable reads by read-index (Raft thesis, section 6.4; etcd's `ReadOnlySafe`).
 //!
-//! The leader records its commit slot and sends a ping in its rows. A quorum that answers without a
-//! higher promise proves that no later leader had a value chosen before the read arrived. Reads
-//! that arrive during a ping share the next one.
+//! The leader records its commit slot and sends a ping in its rows. If a quorum answers without
+//! having promised a higher ballot, no later leader can have had a value chosen before the read
+//! arrived, so the recorded slot includes every acknowledged write. Reads that arrive while a ping
+//! is outstanding wait for the next ping, and share it.
 
 use super::lease::Lease;
 use super::state::State;

@@ -5,8 +5,9 @@
 //! its own log. A lost one comes from a peer: as a chosen value by catch-up, or as the copy of an
 //! entry whose ballot is not below that of the lost one. None of this needs a leader, so replicas
 //! that are all damaged repair each other (Alagappan and others, "Protocol-Aware Recovery for
-//! Consensus-Based Storage", FAST 2018). Only if the end of the log is lost, or no peer has a copy,
-//! must a leader bound what the replica can have voted for.
+//! Consensus-Based Storage", FAST 2018). A leader is needed only if the end of the log is lost, or
+//! if no peer has a copy. The leader then provides an upper bound on what the replica can have
+//! voted for.
 //!
 //! The argument is in `docs/decisions/0019-a-repaired-log-votes-again.md`.
 

@@ -1,4 +1,4 @@
-//! Queries that change nothing.
+//! Read-only queries of the protocol state.
 
 use super::state::State;
 use crate::{

@@ -1,4 +1,4 @@
-//! Witnesses: replicas that vote without payloads (rules W1 to W7).
+//! Witnesses: replicas that vote, but do not store the bytes of commands (rules W1 to W7).
 //!
 //! The argument is in `docs/decisions/0022-what-a-witness-may-decide.md`. The settings of a replica
 //! make it a witness from its first start on, and configurations must list it as one.

@@ -1,9 +1,9 @@
 //! Linearizable reads on the client's thread, under the leader's lease (rule R14).
 //!
 //! In every turn the replica's thread publishes the end of its lease, the commit slot and the
-//! applied slot, before anything leaves the process that depends on them. A client that finds the
-//! lease valid and all committed slots applied reads the state machine itself: without a message, a
-//! queue or another thread.
+//! applied slot. It does so before it sends any message or reply that depends on them. If a client
+//! finds that the lease is valid and that all committed slots are applied, it reads the state
+//! machine directly, without a message, a queue or another thread.
 
 use crate::clock::{CLOCK_JUMP_NANOS, Clock};
 use crate::state::replies::{READ_BYTES_MAX, Replies};

@@ -1,8 +1,9 @@
 //! Write access to the rings of a passive follower (rules B2 to B6).
 //!
-//! A grant lasts for one epoch of the data channel. The ring is fenced and read before the
-//! follower's promise rises, and read at the end of each epoch. The leader tracks which write
-//! carries which record.
+//! A grant lasts for one epoch of the data channel. The leader may have counted any completed write
+//! as a vote, so the follower must not overlook one. Before it promises a higher ballot, it revokes
+//! the grant and reads the ring to its end. It also reads the ring at the end of each epoch. The
+//! leader tracks which write carries which record, so that it can turn a completion into a vote.
 
 use super::Links;
 use super::channels::RingGrant;

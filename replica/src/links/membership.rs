@@ -1,4 +1,4 @@
-//! Connections follow the membership of the cluster.
+//! Adds and removes the connections to peers when the membership of the cluster changes.
 
 use super::Links;
 use super::channels::Channels;

@@ -1,8 +1,9 @@
 //! The state machine of a replica, which works between the replica's turns.
 //!
-//! A turn hands out committed values and confirmed reads as a [`Task`]. While a task runs, the
-//! replica has no state machine, but it can run further turns: on another thread it continues to
-//! vote and to send heartbeats, however long a command takes.
+//! A turn hands out committed values and confirmed reads as a [`Task`]. The task takes the state
+//! machine with it, so the replica can run further turns while the task runs. If a command takes
+//! long, the standby thread runs these turns, and the replica continues to vote and to send
+//! heartbeats.
 
 use super::parts::Executor;
 use super::reads::Read;

@@ -1,4 +1,5 @@
-//! Committed values on their way to the state machine, and reads that are ready.
+//! Selects the next work for the state machine: committed values, from memory or from the log, and
+//! reads whose slot has been applied.
 
 use super::application::Application;
 use super::divergence::{Agreement, Divergence};

@@ -1,4 +1,4 @@
-//! What every part of a replica may read.
+//! The context that every step of a turn may read: the options, the role and the clock.
 
 use crate::client::request::Shared;
 use crate::clock::{CLOCK_JUMP_NANOS, Clock};

@@ -1,4 +1,4 @@
-//! Messages of the peers and notices of the core, at a running replica.
+//! How a running replica handles messages from its peers and notices from the consensus core.
 
 use super::parts::Running;
 use crate::client::request::Notification;

@@ -1,4 +1,4 @@
-//! Which problem a replica reports.
+//! Health: selects the most important problem of a replica for its status.
 
 use super::Phase;
 use super::bootstrap::Bootstrap;

@@ -1,5 +1,5 @@
-//! Commands on their way to the log: in batches if this replica leads, else forwarded to the
-//! leader.
+//! Commands on their way to the log. A leader collects them into batches and proposes those; any
+//! other replica forwards them to the leader.
 
 use super::clients::Clients;
 use super::inbox::Forwarded;

@@ -1,4 +1,4 @@
-//! From a bootstrap record and a log to a running consensus core.
+//! Startup: creates the consensus core from the bootstrap record and the recovered log.
 
 use super::application::Application;
 use super::bootstrap::Bootstrap;

@@ -1,4 +1,4 @@
-//! How far the log is trimmed.
+//! Log trimming: removes the entries that neither a restart nor a lagging peer needs.
 //!
 //! # Why a volatile log is trimmed without a checkpoint
 //!

@@ -4,9 +4,9 @@
 //! new cluster keeps the state machine, the sessions and replicated time. Its ID, its members and
 //! their storage incarnations are new, so that nothing passes between the two clusters.
 //!
-//! A restored directory belongs to no cluster yet. The cluster comes into being by an ordinary
-//! bootstrap, which needs all its members (rule N8). So it does not matter on how many of their
-//! machines the backup is restored, and nothing serves while the procedure is half done.
+//! A restored directory belongs to no cluster yet. An ordinary bootstrap creates the cluster, and
+//! needs all its members (rule N8). The backup may therefore be restored on one of their machines
+//! or on several, and no replica serves clients before all members have agreed on the backup.
 //!
 //! Because sessions and replicated time remain, a retried command keeps its first outcome, and keys
 //! whose deadline has passed meanwhile expire with the first batch.

@@ -2,8 +2,9 @@
 //!
 //! A digest chains every value and reply up to its slot, so replicas that differ once differ at all
 //! later slots. Each replica sends two of its digests: the newest, and the newest that a majority
-//! of the voters shares. A replica that has another digest at the slot of the second one has
-//! diverged. A difference from the first one does not show which of the two replicas is wrong.
+//! of the voters shares. If the receiver's own digest differs from the majority's at that slot, the
+//! receiver has diverged. If it differs only from the sender's newest digest, one of the two
+//! replicas is wrong, but the comparison does not show which.
 
 use quorate_consensus::{Configuration, Message, Nanos, NodeId, Slot};
 use std::collections::{BTreeMap, VecDeque};

@@ -3,8 +3,8 @@
 //! The *main* thread runs the turns and, between them, the tasks of the state machines and the
 //! front end. If one of these takes long, a *standby* thread runs the turns meanwhile, and nothing
 //! else: the replicas vote, send heartbeats and reply to requests that need no state machine. As
-//! long as all is short, the standby thread only looks at the [`Handover`] 50 times per second, and
-//! not even that while the replicas are idle.
+//! long as all tasks are short, the standby thread only checks the [`Handover`] 50 times per
+//! second. While the replicas are idle, it blocks.
 //!
 //! A thread of its own for the state machine would be simpler, but cost each command two thread
 //! switches, about 10 µs. Here a short command pays for a lock without contention and two atomic

@@ -1,4 +1,5 @@
-//! Blocking without missing work.
+//! Lets the replica's thread block when it is idle, without missing work that another thread
+//! submits at the same moment.
 
 use super::atomic::{AtomicBool, Ordering, fence};
 

@@ -1,4 +1,4 @@
-//! Whether a thread without work polls again, or blocks.
+//! Adaptive polling: decides whether a thread without work polls again or blocks.
 
 use quorate_consensus::Nanos;
 
