@@ -1,8 +1,11 @@
-//! One measured figure and its verdict.
+//! One measured figure, and its comparison with the peer.
 
 use crate::Conditions;
 use serde::Serialize;
 use std::fmt;
+
+/// Sides that differ by less than this factor count as even: turns vary by as much.
+const EVEN_FACTOR_MAX: f64 = 1.1;
 
 /// The median; not a number if there are no values.
 pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
@@ -15,7 +18,7 @@ pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
 }
 
 /// A number with at least three significant digits from 0.1 on.
-pub(crate) fn rounded(value: f64) -> String {
+fn rounded(value: f64) -> String {
     let decimals = [100.0, 10.0, 1.0].iter().filter(|limit| value < **limit).count();
     format!("{value:.decimals$}")
 }
@@ -35,7 +38,7 @@ pub enum Unit {
 }
 
 impl Unit {
-    pub(crate) fn format(self, value: f64) -> String {
+    fn format(self, value: f64) -> String {
         let (scale, symbol) = match self {
             Self::CommandsPerSecond => (1e3, "k/s"),
             Self::BytesPerSecond => (1e6, "MB/s"),
@@ -48,23 +51,9 @@ impl Unit {
         format!("{} {symbol}", rounded(value / scale))
     }
 
-    pub(crate) fn is_rate(self) -> bool {
+    fn is_rate(self) -> bool {
         matches!(self, Self::CommandsPerSecond | Self::BytesPerSecond)
     }
-}
-
-/// The goal for a figure.
-#[derive(Clone, Copy, Debug, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Target {
-    /// Minimum of Quorate's value divided by the peer's.
-    RatioAtLeast(f64),
-    /// Maximum of that ratio.
-    RatioAtMost(f64),
-    /// Maximum of Quorate's value.
-    AtMost(f64),
-    /// The figure is for information.
-    None,
 }
 
 /// What a figure measures.
@@ -78,24 +67,13 @@ pub struct Work {
     pub against: &'static str,
     /// Unit of both sides.
     pub unit: Unit,
-    /// The goal.
-    pub target: Target,
 }
 
 impl Work {
     /// Describes a figure.
     #[must_use]
-    pub fn new(row: u8, name: &str, against: &'static str, unit: Unit, target: Target) -> Self {
-        Self { row, name: name.into(), against, unit, target }
-    }
-
-    pub(crate) fn target_text(&self) -> String {
-        match self.target {
-            Target::RatioAtLeast(limit) => format!("≥{limit}"),
-            Target::RatioAtMost(limit) => format!("≤{limit}"),
-            Target::AtMost(limit) => format!("≤{}", self.unit.format(limit)),
-            Target::None => String::new(),
-        }
+    pub fn new(row: u8, name: &str, against: &'static str, unit: Unit) -> Self {
+        Self { row, name: name.into(), against, unit }
     }
 }
 
@@ -106,20 +84,25 @@ pub struct Sample {
     pub value: f64,
     /// CPU time per command of all servers of this side.
     pub cpu_us: Option<f64>,
+    /// CPU time per command of the leader alone.
+    pub leader_cpu_us: Option<f64>,
 }
 
 impl From<f64> for Sample {
     fn from(value: f64) -> Self {
-        Self { value, cpu_us: None }
+        Self { value, cpu_us: None, leader_cpu_us: None }
     }
 }
 
 impl Sample {
     fn median(samples: &[Self]) -> Self {
-        let cpu_us: Option<Vec<f64>> = samples.iter().map(|sample| sample.cpu_us).collect();
+        let optional = |field: fn(&Self) -> Option<f64>| {
+            samples.iter().map(field).collect::<Option<Vec<f64>>>().map(median)
+        };
         Self {
             value: median(samples.iter().map(|sample| sample.value)),
-            cpu_us: cpu_us.map(median),
+            cpu_us: optional(|sample| sample.cpu_us),
+            leader_cpu_us: optional(|sample| sample.leader_cpu_us),
         }
     }
 }
@@ -133,46 +116,25 @@ pub struct Turn {
     pub peer: Option<Sample>,
 }
 
-/// Whether a figure meets its target.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Verdict {
-    /// Valid, and within the target.
-    Met,
-    /// Valid, and outside the target.
-    Missed,
-    /// Valid, without a target.
-    Valid,
-    /// The conditions allow no conclusion.
-    Invalid,
-}
-
-impl fmt::Display for Verdict {
-    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.pad(match self {
-            Self::Met => "met",
-            Self::Missed => "missed",
-            Self::Valid => "valid",
-            Self::Invalid => "INVALID",
-        })
-    }
-}
-
 /// The medians of all turns of one work. Displays as two lines of a table.
 #[derive(Clone, Debug, Serialize)]
 pub struct Figure {
     #[serde(flatten)]
-    pub(crate) work: Work,
-    pub(crate) ours: Sample,
-    pub(crate) peer: Option<Sample>,
+    work: Work,
+    ours: Sample,
+    peer: Option<Sample>,
     /// The median of the ratios, in which a drift of the machine cancels out.
-    pub(crate) ratio: Option<f64>,
-    pub(crate) verdict: Verdict,
+    ratio: Option<f64>,
+    is_valid: bool,
     pub(crate) conditions: Conditions,
     turns: Vec<Turn>,
 }
 
 impl Figure {
+    /// The titles of [`Self::cells`].
+    pub(crate) const TITLES: [&str; 7] =
+        ["work", "against", "Quorate", "peer", "ratio", "CPU µs, all", "CPU µs, leader"];
+
     /// Evaluates the turns.
     #[must_use]
     pub fn new(work: Work, turns: Vec<Turn>, conditions: Conditions) -> Self {
@@ -182,108 +144,118 @@ impl Figure {
         let ratios = turns.iter().map(|turn| Some(turn.ours.value / turn.peer?.value));
         let ratio = ratios.collect::<Option<Vec<f64>>>().map(median);
 
-        let verdict = match (work.target, ratio) {
-            _ if !conditions.are_valid() => Verdict::Invalid,
-            _ if !ratio.unwrap_or(ours.value).is_finite() => Verdict::Invalid,
-            (Target::None, _) => Verdict::Valid,
-            (Target::AtMost(limit), _) if ours.value <= limit => Verdict::Met,
-            (Target::RatioAtMost(limit), Some(ratio)) if ratio <= limit => Verdict::Met,
-            (Target::RatioAtLeast(limit), Some(ratio)) if ratio >= limit => Verdict::Met,
-            _ => Verdict::Missed,
-        };
-        Self { work, ours, peer, ratio, verdict, conditions, turns }
+        let is_valid = conditions.are_valid() && ratio.unwrap_or(ours.value).is_finite();
+        Self { work, ours, peer, ratio, is_valid, conditions, turns }
+    }
+
+    /// Whether the conditions allow a conclusion, and both sides made progress.
+    #[must_use]
+    pub fn is_valid(&self) -> bool {
+        self.is_valid
     }
 
     /// The first line of the table.
     #[must_use]
     pub fn header() -> String {
-        let cpu = "CPU µs/command";
-        line(["row", "work", "against", "Quorate", "peer", "ratio", "target", "verdict", cpu])
+        line("row", Self::TITLES)
     }
 
-    /// Quorate's value, the peer's, and the ratio.
-    pub(crate) fn texts(&self) -> [String; 3] {
+    /// The texts of a table's row. What was not measured is empty.
+    pub(crate) fn cells(&self) -> [String; 7] {
         let value = |sample: Sample| self.work.unit.format(sample.value);
-        [Some(value(self.ours)), self.peer.map(value), self.ratio.map(rounded)]
-            .map(Option::unwrap_or_default)
+        let both_sides = |field: fn(Sample) -> Option<f64>| {
+            let sides = [field(self.ours), self.peer.and_then(field)];
+            sides.into_iter().flatten().map(rounded).collect::<Vec<_>>().join(" : ")
+        };
+        [
+            self.work.name.clone(),
+            self.work.against.into(),
+            value(self.ours),
+            self.peer.map(value).unwrap_or_default(),
+            self.ratio.map(|ratio| self.ratio_text(ratio)).unwrap_or_default(),
+            both_sides(|sample| sample.cpu_us),
+            both_sides(|sample| sample.leader_cpu_us),
+        ]
     }
 
-    pub(crate) fn cpu_text(&self) -> String {
-        let sides = [self.ours.cpu_us, self.peer.and_then(|peer| peer.cpu_us)];
-        sides.into_iter().flatten().map(rounded).collect::<Vec<_>>().join(" : ")
+    /// The ratio with its meaning for Quorate, which depends on the unit.
+    fn ratio_text(&self, ratio: f64) -> String {
+        let advantage = if self.work.unit.is_rate() { ratio } else { ratio.recip() };
+        let outcome = if advantage > EVEN_FACTOR_MAX {
+            "better"
+        } else if advantage < EVEN_FACTOR_MAX.recip() {
+            "worse"
+        } else {
+            "even"
+        };
+        format!("{} × ({outcome})", rounded(ratio))
     }
 }
 
-fn line([row, work, against, ours, peer, ratio, target, verdict, cpu]: [&str; 9]) -> String {
+fn line(row: &str, [work, against, ours, peer, ratio, cpu, leader_cpu]: [&str; 7]) -> String {
     format!(
-        "{row:>3} {work:<22} {against:<11} {ours:>10} {peer:>10} {ratio:>6} {target:>9} \
-         {verdict:<7} {cpu}"
+        "{row:>3} {work:<22} {against:<14} {ours:>10} {peer:>10}  {ratio:<14} {cpu:<13} \
+         {leader_cpu}"
     )
 }
 
 impl fmt::Display for Figure {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Work { row, name, against, .. } = &self.work;
-        let [ours, peer, ratio] = self.texts();
-        let (row, target) = (row.to_string(), self.work.target_text());
-        let (verdict, cpu) = (self.verdict.to_string(), self.cpu_text());
-        let line = line([&row, name, against, &ours, &peer, &ratio, &target, &verdict, &cpu]);
-        write!(out, "{}\n      {}", line.trim_end(), self.conditions)
+        let cells = self.cells();
+        let line = line(&self.work.row.to_string(), cells.each_ref().map(String::as_str));
+        let warning = if self.is_valid { "" } else { "INVALID: " };
+        write!(out, "{}\n      {warning}{}", line.trim_end(), self.conditions)
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
-    fn figure(target: Target, turns: &[[f64; 2]], conditions: Conditions) -> Figure {
+    pub(crate) fn figure(unit: Unit, turns: &[[f64; 2]], conditions: Conditions) -> Figure {
         let turn = |&[ours, peer]: &[f64; 2]| Turn { ours: ours.into(), peer: Some(peer.into()) };
-        let work = Work::new(1, "work", "peer", Unit::Seconds, target);
+        let work = Work::new(1, "SET", "Redis", unit);
         Figure::new(work, turns.iter().map(turn).collect(), conditions)
     }
 
-    fn quiet() -> Conditions {
+    pub(crate) fn quiet() -> Conditions {
         Conditions { cores: 2, load_average: 3.0, other_work_cores: 0.02, ..Conditions::default() }
     }
 
     #[test]
-    fn targets_include_their_limit() {
-        for (target, verdict) in [
-            (Target::RatioAtLeast(2.0), Verdict::Met),
-            (Target::RatioAtLeast(2.1), Verdict::Missed),
-            (Target::RatioAtMost(2.0), Verdict::Met),
-            (Target::RatioAtMost(1.9), Verdict::Missed),
-            (Target::AtMost(6.0), Verdict::Met),
-            (Target::AtMost(5.0), Verdict::Missed),
-            (Target::None, Verdict::Valid),
+    fn higher_rates_and_lower_times_are_better() {
+        for (unit, ours, text) in [
+            (Unit::CommandsPerSecond, 2.0, "2.00 × (better)"),
+            (Unit::CommandsPerSecond, 0.5, "0.500 × (worse)"),
+            (Unit::Seconds, 2.0, "2.00 × (worse)"),
+            (Unit::Seconds, 0.5, "0.500 × (better)"),
+            (Unit::Seconds, 0.95, "0.950 × (even)"),
         ] {
-            assert_eq!(figure(target, &[[6.0, 3.0]], quiet()).verdict, verdict, "{target:?}");
+            assert_eq!(figure(unit, &[[ours, 1.0]], quiet()).cells()[4], text);
         }
     }
 
     #[test]
     fn no_figure_is_valid_on_a_busy_machine_or_in_a_debug_build() {
+        assert!(figure(Unit::Seconds, &[[6.0, 3.0]], quiet()).is_valid());
         for conditions in [
             Conditions { other_work_cores: 0.11, ..quiet() },
             Conditions { other_work_cores: f64::NAN, ..quiet() },
             Conditions { steal_cores: 0.21, ..quiet() },
             Conditions { debug_build: true, ..quiet() },
         ] {
-            for target in [Target::AtMost(9.0), Target::AtMost(1.0), Target::None] {
-                assert_eq!(figure(target, &[[6.0, 3.0]], conditions).verdict, Verdict::Invalid);
-            }
+            assert!(!figure(Unit::Seconds, &[[6.0, 3.0]], conditions).is_valid());
         }
     }
 
     #[test]
-    fn stalled_peer_does_not_meet_a_target() {
-        let figure = figure(Target::RatioAtLeast(1.0), &[[6.0, 0.0]], quiet());
-        assert_eq!(figure.verdict, Verdict::Invalid);
+    fn stalled_peer_makes_a_figure_invalid() {
+        assert!(!figure(Unit::CommandsPerSecond, &[[6.0, 0.0]], quiet()).is_valid());
     }
 
     #[test]
     fn ratio_compares_samples_of_the_same_turn() {
-        let figure = figure(Target::None, &[[2.0, 1.0], [8.0, 4.0], [3.0, 9.0]], quiet());
+        let figure = figure(Unit::Seconds, &[[2.0, 1.0], [8.0, 4.0], [3.0, 9.0]], quiet());
         assert_eq!(figure.ratio, Some(2.0));
     }
 }

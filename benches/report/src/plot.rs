@@ -1,72 +1,66 @@
-//! A bar for each figure: the factor between Quorate and the peer, on a logarithmic axis.
+//! A bar for each ratio: the factor between Quorate and the peer, on a logarithmic axis.
+//!
+//! The input is the page, because only the page has the results of earlier runs.
 
-use crate::{Figure, Target, Verdict, Work};
-
-const WIDTH: usize = 940;
-const HEADER_HEIGHT: usize = 56;
-const ROW_HEIGHT: usize = 52;
+const WIDTH: usize = 760;
+const HEADER_HEIGHT: usize = 48;
+const ROW_HEIGHT: usize = 20;
 /// Position of the factor 1.
-const PARITY_X: f64 = 720.0;
-const DECADE_WIDTH: f64 = 95.0;
+const PARITY_X: f64 = 570.0;
+const DECADE_WIDTH: f64 = 110.0;
+/// Longer bars would leave the plot.
+const DECADES_MAX: f64 = 1.6;
 
-pub(crate) fn svg(figures: &[Figure]) -> String {
-    let height = HEADER_HEIGHT + ROW_HEIGHT * figures.len();
+pub(crate) fn svg(page: &str) -> String {
+    let (mut rows, mut heading) = (Vec::new(), None);
+    for line in page.lines() {
+        if let Some(title) = line.strip_prefix("## ") {
+            heading = Some(title);
+        } else if let Some(bar) = bar(line) {
+            let bold = |title| format!("<text x='8' y='14' font-weight='bold'>{title}</text>");
+            rows.extend(heading.take().map(bold));
+            rows.push(bar);
+        }
+    }
+
+    let height = HEADER_HEIGHT + ROW_HEIGHT * rows.len();
     let mut svg = format!(
         "<svg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 {WIDTH} {height}' \
-         font-family='sans-serif' font-size='13'>\n\
+         font-family='sans-serif' font-size='12'>\n\
          <rect width='{WIDTH}' height='{height}' fill='white'/>\n\
          <text x='{PARITY_X}' y='18' text-anchor='middle'>\
-         ← peer is better · black mark: target · Quorate is better →</text>\n"
+         ← the peer is better · Quorate is better →</text>\n"
     );
-
-    for decade in -2..=2_i32 {
-        let (x, label) = (position(10_f64.powi(decade)), 10_u32.pow(decade.unsigned_abs()));
+    for (decades, label) in [(-1.0, "10 ×"), (0.0, "1 ×"), (1.0, "10 ×")] {
+        let x = PARITY_X + DECADE_WIDTH * decades;
         svg += &format!(
-            "<text x='{x:.0}' y='42' text-anchor='middle'>{label}×</text>\n\
-             <path d='M{x:.0} 48V{height}' stroke='#ccc'/>\n"
+            "<text x='{x}' y='40' text-anchor='middle'>{label}</text>\n\
+             <path d='M{x} {HEADER_HEIGHT}V{height}' stroke='#ccc'/>\n"
         );
     }
-    for (index, figure) in figures.iter().enumerate() {
+    for (index, row) in rows.iter().enumerate() {
         let y = HEADER_HEIGHT + ROW_HEIGHT * index;
-        let bar = bar(figure).unwrap_or_default();
-        svg += &format!("<g transform='translate(0 {y})'>\n{}{bar}</g>\n", labels(figure));
+        svg += &format!("<g transform='translate(0 {y})'>{row}</g>\n");
     }
     svg + "</svg>\n"
 }
 
-fn position(advantage: f64) -> f64 {
-    PARITY_X + DECADE_WIDTH * advantage.log10().clamp(-2.2, 2.2)
-}
-
-fn labels(figure: &Figure) -> String {
-    let Figure { work: Work { row, name, against, .. }, verdict, conditions, .. } = figure;
-    let [ours, peer, ratio] = figure.texts();
-    let (target, cpu) = (figure.work.target_text(), figure.cpu_text());
-    let parts = [(*against, peer), ("ratio", ratio), ("target", target), ("CPU µs", cpu)];
-    let present = parts.iter().filter(|(_, value)| !value.is_empty());
-    let details: String = present.map(|(label, value)| format!(", {label} {value}")).collect();
-    format!(
-        "<text x='8' y='12' font-weight='bold'>{row}. {name}: {verdict}</text>\n\
-         <text x='8' y='27' font-size='12'>{ours}{details}</text>\n\
-         <text x='8' y='40' font-size='10' fill='#666'>{conditions}</text>\n"
-    )
-}
-
-fn bar(figure: &Figure) -> Option<String> {
-    let x = |ratio: f64| position(if figure.work.unit.is_rate() { ratio } else { ratio.recip() });
-    let color = match figure.verdict {
-        Verdict::Met => "#0072b2",
-        Verdict::Missed => "#d55e00",
-        Verdict::Valid => "#56b4e9",
-        Verdict::Invalid => "#aaa",
+/// The labels and the bar for a line of the page, if that is a table's row with a ratio.
+fn bar(line: &str) -> Option<String> {
+    let mut cells = line.strip_prefix('|')?.split('|').map(str::trim);
+    let (work, against) = (cells.next()?, cells.next()?);
+    let (ratio, outcome) = cells.find_map(|cell| cell.split_once(" × "))?;
+    let (direction, color) = match outcome {
+        "(better)" => (1.0, "#0072b2"),
+        "(worse)" => (-1.0, "#d55e00"),
+        _ => (0.0, "none"),
     };
-    let end = x(figure.ratio.filter(|ratio| ratio.is_finite())?);
-    let bar = format!("<path d='M{PARITY_X} 20H{end:.1}' stroke='{color}' stroke-width='18'/>\n");
 
-    let target = match figure.work.target {
-        Target::RatioAtLeast(ratio) | Target::RatioAtMost(ratio) => x(ratio),
-        Target::AtMost(value) => x(value / figure.peer?.value),
-        Target::None => return Some(bar),
-    };
-    Some(format!("{bar}<path d='M{target:.1} 6v28' stroke='black' stroke-width='2'/>\n"))
+    let decades = ratio.parse::<f64>().ok()?.log10().abs().min(DECADES_MAX);
+    let end = PARITY_X + DECADE_WIDTH * decades * direction;
+    Some(format!(
+        "<text x='20' y='14'>{work}</text><text x='170' y='14'>{against}</text>\
+         <text x='290' y='14'>{ratio} × {outcome}</text>\
+         <path d='M{PARITY_X} 10H{end:.1}' stroke='{color}' stroke-width='14'/>"
+    ))
 }

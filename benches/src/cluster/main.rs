@@ -33,8 +33,8 @@ struct Cli {
 enum Command {
     /// Measure throughput and latency of writes.
     Bench(BenchArgs),
-    /// Compare with Redis, etcd and other peers, and with the targets of this project.
-    Compare(CompareArgs),
+    /// Compare with Valkey, etcd, Redis and other peers.
+    Compare(Box<CompareArgs>),
     /// Measure how long writes are unavailable when the leader changes.
     Failover(FailoverArgs),
     /// Compare linearizable reads at the leader with and without leases.

@@ -2,7 +2,7 @@
 
 use crate::ClusterArgs;
 use crate::load::Server;
-use crate::process::{Process, ids, unused, wait_for};
+use crate::process::{Process, unused, wait_for};
 use anyhow::{Context, Result, bail};
 use quorate_consensus::{Incarnation, NodeId, Settings};
 use quorate_server::admin;
@@ -87,7 +87,7 @@ impl Scratch {
     /// The cluster, with the address of its current leader.
     pub(crate) fn server(&self) -> Result<Server> {
         let address = wait_for("a leader", || leader(&self.manifest))?;
-        Ok(Server { address, processes: ids(&self.replicas) })
+        Server::among(address, &self.manifest.client_addresses(), &self.replicas)
     }
 }
 

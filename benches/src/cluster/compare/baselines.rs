@@ -46,7 +46,7 @@ impl MinimalCluster {
             Helper::start(&["follower", &directory, &second])?,
         ];
         connect(&leader)?;
-        let server = Server { address: leader, processes: ids(&processes) };
+        let server = Server::new(leader, &processes);
         Ok(Self { server, _processes: processes })
     }
 }
@@ -155,6 +155,7 @@ impl Streams {
         Ok(Sample {
             value: values * LARGE_VALUE_BYTES as f64 / start.elapsed().as_secs_f64(),
             cpu_us: Some((cpu_seconds(&processes) - cpu_before) * 1e6 / values),
+            leader_cpu_us: None,
         })
     }
 }

@@ -1,14 +1,14 @@
 //! Rows 11 and 12: three etcd members, and a gRPC client for them.
 
+use super::programs::Program;
 use super::servers::{KEYS, rate, sets};
 use super::{Comparison, interleave};
 use crate::load::{Load, Recorder, Server, key};
-use crate::process::{Process, ids, loopback, unused, wait_for};
+use crate::process::{Process, loopback, unused, wait_for};
 use anyhow::{Context, Result, ensure};
 use bytes::{BufMut, Bytes};
 use h2::client::SendRequest;
 use http::{Request, Uri};
-use quorate_benches_report::Target::{RatioAtLeast, RatioAtMost};
 use quorate_benches_report::{Conditions, Sample, Turn, Unit, Work};
 use std::io::Write;
 use std::process::{Command, Stdio};
@@ -21,24 +21,19 @@ const IN_FLIGHT: usize = 1024;
 const VALUE: [u8; 256] = [b'x'; 256];
 
 pub(super) fn few_connections(run: &mut Comparison) -> Result<()> {
-    let (turns, conditions) = rates(run, 11, 16, 50.0)?;
+    let (turns, conditions) = rates(run, 11, 16)?;
     let cpu = |sample: Sample| Sample::from(sample.cpu_us.unwrap_or(f64::NAN));
     let turns = turns.iter().map(|turn| Turn { ours: cpu(turn.ours), peer: turn.peer.map(cpu) });
-    let work = Work::new(11, "SET 16×64, CPU", "etcd", Unit::Microseconds, RatioAtMost(0.02));
+    let work = Work::new(11, "SET 16×64, CPU", "etcd", Unit::Microseconds);
     run.record(work, turns.collect(), conditions);
     Ok(())
 }
 
 pub(super) fn many_connections(run: &mut Comparison) -> Result<()> {
-    rates(run, 12, IN_FLIGHT, 10.0).map(drop)
+    rates(run, 12, IN_FLIGHT).map(drop)
 }
 
-fn rates(
-    run: &mut Comparison,
-    row: u8,
-    connections: usize,
-    ratio_min: f64,
-) -> Result<(Vec<Turn>, Conditions)> {
+fn rates(run: &mut Comparison, row: u8, connections: usize) -> Result<(Vec<Turn>, Conditions)> {
     let (etcd, cluster) = (Etcd::start(run)?, run.cluster("file")?);
     let depth = IN_FLIGHT / connections;
     let load = Load { value_bytes: VALUE.len(), ..sets(connections, depth, run.args.time) };
@@ -48,7 +43,7 @@ fn rates(
     let (turns, conditions) = run.observe(|| interleave(run.args.turns, ours, peer))?;
 
     let name = format!("SET {connections}×{depth}, file");
-    let work = Work::new(row, &name, "etcd", Unit::CommandsPerSecond, RatioAtLeast(ratio_min));
+    let work = Work::new(row, &name, "etcd", Unit::CommandsPerSecond);
     run.record(work, turns.clone(), conditions);
     Ok((turns, conditions))
 }
@@ -62,7 +57,7 @@ struct Etcd {
 
 impl Etcd {
     fn start(run: &mut Comparison) -> Result<Self> {
-        run.require("etcd", "etcd-server")?;
+        let program = run.require(Program::Etcd)?;
         let directory = TempDir::new_in(&run.directory)?;
         let mut etcd = Self { members: Vec::new(), addresses: Vec::new(), directory };
         let peer_url = |member| format!("http://{}", loopback(run.port(10 + member)));
@@ -71,7 +66,7 @@ impl Etcd {
         for member in 0..3 {
             let address = unused(loopback(run.port(member)))?;
             let (client, peer) = (format!("http://{address}"), peer_url(member));
-            let mut command = Command::new("etcd");
+            let mut command = Command::new(&program);
             command
                 .args(["--name", &format!("m{member}"), "--initial-cluster", &initial])
                 .args(["--listen-client-urls", &client, "--advertise-client-urls", &client])
@@ -91,7 +86,7 @@ impl Etcd {
     fn server(&self) -> Result<Server> {
         let leader = || self.addresses.iter().find(|address| is_leader(address).unwrap_or(false));
         let address = wait_for("an etcd leader", leader)?.clone();
-        Ok(Server { address, processes: ids(&self.members) })
+        Server::among(address, &self.addresses, &self.members)
     }
 }
 

@@ -1,6 +1,6 @@
 //! Rows 7, 8 and 14: speed, memory and restart with many keys.
 
-use super::redis::{Mode, Redis, call, first_write};
+use super::redis::{Durability, Redis, call, first_write};
 use super::servers::{fill, rate, sets};
 use super::{Comparison, interleave};
 use crate::load::{Keys, Load};
@@ -8,7 +8,6 @@ use crate::machine::{resident_bytes, settle};
 use crate::process::{Process, ids};
 use crate::scratch::Scratch;
 use anyhow::Result;
-use quorate_benches_report::Target::{AtMost, RatioAtMost};
 use quorate_benches_report::{Sample, Turn, Unit, Work};
 use quorate_server::admin::checkpoint;
 use std::time::{Duration, Instant};
@@ -20,20 +19,20 @@ const RESTARTS_MAX: u32 = 3;
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) fn measure(run: &mut Comparison) -> Result<()> {
-    let (mut redis, mut cluster) = (Redis::start(run, Mode::Volatile)?, run.cluster("file")?);
+    let (mut redis, mut cluster) = (Redis::single(run, Durability::Memory)?, run.cluster("file")?);
     let keys = run.args.keys;
     let name = |what| format!("{}M keys: {what}", keys as f64 / 1e6);
 
     let phase = |keys| Phase::measure(run, &cluster, &redis, keys);
     let ((few, many), conditions) = run.observe(|| Ok((phase(FEW_KEYS)?, phase(keys)?)))?;
-    let work = Work::new(7, &name("slowdown"), "Redis", Unit::Factor, AtMost(1.5));
+    let work = Work::new(7, &name("slowdown"), "Redis", Unit::Factor);
     run.record(work, few.rates.iter().zip(&many.rates).map(slowdown).collect(), conditions);
 
     let [ours, peer] = [0, 1].map(|side| {
         let growth = many.resident_bytes[side].saturating_sub(few.resident_bytes[side]);
         Sample::from(growth as f64 / (keys - FEW_KEYS) as f64)
     });
-    let work = Work::new(8, &name("memory/key"), "Redis", Unit::Bytes, AtMost(228.0));
+    let work = Work::new(8, &name("memory/key"), "Redis", Unit::Bytes);
     run.record(work, vec![Turn { ours, peer: Some(peer) }], conditions);
 
     if run.includes(14) {
@@ -43,7 +42,7 @@ pub(super) fn measure(run: &mut Comparison) -> Result<()> {
         let peer = || restart(&mut redis.processes, &redis.address, keys);
         let (turns, conditions) =
             run.observe(|| interleave(run.args.turns.min(RESTARTS_MAX), ours, peer))?;
-        let work = Work::new(14, &name("restart"), "Redis", Unit::Seconds, RatioAtMost(0.5));
+        let work = Work::new(14, &name("restart"), "Redis", Unit::Seconds);
         run.record(work, turns, conditions);
     }
     Ok(())

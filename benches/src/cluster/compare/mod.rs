@@ -8,6 +8,8 @@ mod etcd;
 mod helper;
 mod large_state;
 mod one_sided;
+mod programs;
+mod publish;
 mod redis;
 mod servers;
 mod tune;
@@ -18,20 +20,31 @@ use crate::ClusterArgs;
 use crate::machine::observe;
 use crate::scratch::{self, Scratch, manifest};
 use anyhow::{Context, Result, ensure};
+use clap::builder::PossibleValuesParser;
 use clap::{Args, value_parser};
-use quorate_benches_report::{Conditions, Figure, Omission, Report, Sample, Turn, Work};
+use programs::{Program, ProgramArgs};
+use publish::Publisher;
+use quorate_benches_report::{Conditions, Figure, Sample, Turn, Work};
+use redis::Durability::{File, Memory};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde::Serialize;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::Duration;
 use tempfile::TempDir;
 
 #[derive(Clone, Debug, Args)]
 pub(crate) struct CompareArgs {
-    /// Rows to measure, comma separated [default: all].
+    /// Sections of the page to measure, comma separated [default: all].
     #[arg(long, value_delimiter = ',', conflicts_with = "tune")]
-    #[arg(value_parser = value_parser!(u8).range(1..=16))]
+    #[arg(value_parser = PossibleValuesParser::new(SECTIONS.iter().map(|(name, _)| *name)))]
+    sections: Vec<String>,
+    /// Rows to measure, comma separated [default: all].
+    #[arg(long, value_delimiter = ',', conflicts_with_all = ["tune", "sections"])]
+    #[arg(value_parser = value_parser!(u8).range(1..=18))]
     rows: Vec<u8>,
+    /// Write the measured sections to docs/benchmarks.md and its plot, and keep the others.
+    #[arg(long, conflicts_with_all = ["tune", "rows", "settings", "program", "timers"])]
+    publish: bool,
     /// Turns of each side per figure.
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u32).range(1..))]
     turns: u32,
@@ -41,11 +54,13 @@ pub(crate) struct CompareArgs {
     /// Keys of the large state.
     #[arg(long, default_value_t = 5_000_000, value_parser = value_parser!(u64).range(20_000..))]
     keys: u64,
-    /// Write the JSON, the page and its plot to this directory.
+    /// Write all samples as JSON to this directory.
     #[arg(long, default_value = "target/compare", value_name = "DIR")]
     out: PathBuf,
     #[command(flatten)]
     cluster: ClusterArgs,
+    #[command(flatten)]
+    programs: ProgramArgs,
     #[command(flatten)]
     tuning: tune::TuneArgs,
 }
@@ -56,33 +71,47 @@ fn seconds(text: &str) -> Result<Duration> {
     Ok(time)
 }
 
-type Measure = fn(&mut Comparison) -> Result<()>;
-
 /// Row numbers, and the function that measures them.
-const ROWS: &[(&[u8], Measure)] = &[
-    (&[1], servers::latency_in_memory),
-    (&[2], servers::latency_on_file),
-    (&[3], |run| servers::writes(run, 3, "memory", 1, 1.0)),
-    (&[4], |run| servers::writes(run, 4, "file", 1, 1.2)),
-    (&[5], |run| servers::writes(run, 5, "memory", 64, 0.9)),
-    (&[6], |run| servers::writes(run, 6, "file", 64, 2.0)),
-    (&[7, 8, 14], large_state::measure),
-    (&[9], servers::reads),
-    (&[10], servers::large_values),
-    (&[11], etcd::few_connections),
-    (&[12], etcd::many_connections),
-    #[cfg(feature = "peers")]
-    (&[13], cores::measure),
-    #[cfg(not(feature = "peers"))]
-    (&[13], |_| {
-        let peer = "omnipaxos, raft-rs and openraft";
-        Err(Missing { peer, remedy: "pass `--features peers` to cargo".into() }.into())
-    }),
-    (&[15], one_sided::measure),
-    (&[16], servers::idle),
+type Rows = (&'static [u8], fn(&mut Comparison) -> Result<()>);
+
+/// The sections of the page, in its order: the peers that do the same job, then the limits.
+const SECTIONS: &[(&str, &[Rows])] = &[
+    (
+        "valkey",
+        &[
+            (&[1], servers::latency_in_memory),
+            (&[17], |run| servers::replicated_writes(run, 17, Memory)),
+            (&[18], |run| servers::replicated_writes(run, 18, File)),
+        ],
+    ),
+    ("etcd", &[(&[11], etcd::few_connections), (&[12], etcd::many_connections)]),
+    ("libraries", &[(&[13], libraries)]),
+    (
+        "redis",
+        &[
+            (&[3], |run| servers::writes(run, 3, Memory, 1)),
+            (&[4], |run| servers::writes(run, 4, File, 1)),
+            (&[5], |run| servers::writes(run, 5, Memory, 64)),
+            (&[6], |run| servers::writes(run, 6, File, 64)),
+            (&[9], servers::reads),
+        ],
+    ),
+    ("large-state", &[(&[7, 8, 14], large_state::measure)]),
+    ("raw-io", &[(&[2], servers::latency_on_file), (&[10], servers::large_values)]),
+    ("shared-memory", &[(&[15], one_sided::measure)]),
+    ("idle", &[(&[16], servers::idle)]),
 ];
 
-/// A peer that is not installed. It omits a row without failing the run.
+#[cfg(feature = "peers")]
+use cores::measure as libraries;
+
+#[cfg(not(feature = "peers"))]
+fn libraries(_: &mut Comparison) -> Result<()> {
+    let peer = "omnipaxos, raft-rs and openraft";
+    Err(Missing { peer, remedy: "pass `--features peers` to cargo".into() }.into())
+}
+
+/// A peer that is not installed. It fails only a run that publishes, or that selects its rows.
 #[derive(Debug, thiserror::Error)]
 #[error("needs {peer}: {remedy}")]
 struct Missing {
@@ -98,28 +127,36 @@ pub(crate) fn run(args: &CompareArgs) -> Result<()> {
         return tune::run(args);
     }
 
+    let mut publisher = args.publish.then(Publisher::new).transpose()?;
     let directory = scratch::directory(&args.cluster)?;
-    let mut run = Comparison { args: args.clone(), directory, report: Report::default() };
-    run.report.settings.clone_from(&args.cluster.settings);
+    let mut run = Comparison { args: args.clone(), directory, results: Results::default() };
     println!("Medians of {} turns of {:?}; other work and steal in cores", args.turns, args.time);
     println!("{}", Figure::header());
 
-    let mut failed = Vec::new();
-    for (rows, measure) in ROWS {
-        if rows.iter().any(|row| run.includes(*row))
-            && let Err(error) = measure(&mut run)
-        {
-            run.omit(rows, &error);
-            if !error.is::<Missing>() {
-                failed.extend_from_slice(rows);
+    let may_omit = args.sections.is_empty() && args.rows.is_empty() && !args.publish;
+    let (mut sections, mut failed) = (Vec::new(), Vec::new());
+    for &(section, rows) in SECTIONS {
+        if !args.sections.is_empty() && !args.sections.iter().any(|name| name == section) {
+            continue;
+        }
+
+        let mut outcome = run.measure(rows);
+        let results = Results { section, ..std::mem::take(&mut run.results) };
+        if let Some(publisher) = &mut publisher {
+            outcome = outcome.and_then(|()| publisher.publish(&results));
+        }
+        if let Err(error) = outcome {
+            println!("section {section}: {error:#}");
+            if !(may_omit && error.is::<Missing>()) {
+                failed.push(section);
             }
         }
+        sections.push(results);
     }
 
-    write(&args.out.join("benchmarks.json"), &serde_json::to_string_pretty(&run.report)?)?;
-    write(&args.out.join("benchmarks.md"), &run.report.page())?;
-    write(&args.out.join(Report::PLOT_PATH), &run.report.plot())?;
-    ensure!(failed.is_empty(), "the measurement of rows {failed:?} failed");
+    let json = serde_json::json!({ "settings": args.cluster.settings, "sections": sections });
+    write(&args.out.join("benchmarks.json"), &format!("{json:#}"))?;
+    ensure!(failed.is_empty(), "these sections failed: {}", failed.join(","));
     Ok(())
 }
 
@@ -138,15 +175,35 @@ fn start_cluster(args: &ClusterArgs, durability: &str) -> Result<Scratch> {
     Scratch::start(args, manifest)
 }
 
+/// The results of one section.
+#[derive(Default, Serialize)]
+struct Results {
+    section: &'static str,
+    /// Names and versions of the peers' programs.
+    versions: Vec<String>,
+    figures: Vec<Figure>,
+}
+
 /// A run in progress.
 struct Comparison {
     args: CompareArgs,
     /// On the disk under test.
     directory: TempDir,
-    report: Report,
+    /// Of the current section.
+    results: Results,
 }
 
 impl Comparison {
+    /// Measures the selected rows of a section.
+    fn measure(&mut self, section: &[Rows]) -> Result<()> {
+        for (rows, measure) in section {
+            if rows.iter().any(|row| self.includes(*row)) {
+                measure(self).with_context(|| format!("rows {rows:?}"))?;
+            }
+        }
+        Ok(())
+    }
+
     fn includes(&self, row: u8) -> bool {
         self.args.rows.is_empty() || self.args.rows.contains(&row)
     }
@@ -160,19 +217,13 @@ impl Comparison {
         self.args.cluster.base_port + 300 + index
     }
 
-    /// Checks that a peer is installed, and records its version.
-    fn require(&mut self, program: &'static str, package: &str) -> Result<()> {
-        let remedy = format!("install it (on Debian: `apt-get install {package}`)");
-        let output = Command::new(program).arg("--version").output();
-        let output = output.map_err(|_| Missing { peer: program, remedy })?;
-
-        let text = String::from_utf8_lossy(&output.stdout);
-        let number = text.split([' ', '=', '\n']).find(|word| word.contains('.'));
-        let version = format!("{program} {}", number.unwrap_or("of unknown version"));
-        if !self.report.versions.contains(&version) {
-            self.report.versions.push(version);
+    /// Returns the path of a peer's program, and records its version.
+    fn require(&mut self, program: Program) -> Result<PathBuf> {
+        let (path, version) = self.args.programs.find(program)?;
+        if !self.results.versions.contains(&version) {
+            self.results.versions.push(version);
         }
-        Ok(())
+        Ok(path)
     }
 
     fn observe<T>(&self, measure: impl FnOnce() -> Result<T>) -> Result<(T, Conditions)> {
@@ -195,16 +246,7 @@ impl Comparison {
         if self.includes(work.row) {
             let figure = Figure::new(work, turns, conditions);
             println!("{figure}");
-            self.report.add(figure);
-        }
-    }
-
-    fn omit(&mut self, rows: &[u8], error: &anyhow::Error) {
-        println!("rows {rows:?}: {error:#}");
-        for &row in rows {
-            if self.includes(row) && !self.report.contains(row) {
-                self.report.omissions.push(Omission { row, reason: format!("{error:#}") });
-            }
+            self.results.figures.push(figure);
         }
     }
 }

@@ -9,7 +9,7 @@ use anyhow::{Context as _, Result, ensure};
 use clap::Args;
 use quorate::log::Log;
 use quorate::{Handle, LeaderEligibility, LogOptions, MediumKind, Node, NodeOptions, Replica};
-use quorate_benches_report::{Sample, Target, Unit, Work};
+use quorate_benches_report::{Sample, Unit, Work};
 use quorate_consensus::{Incarnation, Nanos, NodeId};
 use quorate_replica::Clock;
 use quorate_rig::machines::Nothing;
@@ -37,10 +37,10 @@ pub(super) fn measure(run: &mut Comparison) -> Result<()> {
     // Commits are short, and the log is not trimmed.
     let time = run.args.time / 3;
 
-    for (medium, limit_us) in [("memory", 1.0), ("emulated", 3.0)] {
+    for medium in ["memory", "emulated"] {
         let name = format!("shm p50, {medium}");
         run.compare(
-            Work::new(15, &name, "flag", Unit::Microseconds, Target::AtMost(limit_us)),
+            Work::new(15, &name, "flag", Unit::Microseconds),
             || commit_latency(medium, &addresses, [first, last], time),
             || flag_round_trip([first, last], time),
         )?;
@@ -65,7 +65,7 @@ fn commit_latency(
     let _follower = start(FOLLOWER, cores[1])?;
     let output = start(LEADER, cores[0])?.output()?;
     let (value, cpu_us) = serde_json::from_str(&output).context("the leader has no result")?;
-    Ok(Sample { value, cpu_us })
+    Ok(Sample { value, cpu_us, leader_cpu_us: None })
 }
 
 fn pin_thread(core: usize) -> Result<()> {

@@ -1,62 +1,100 @@
-//! A Redis server to compare with.
+//! Redis and Valkey servers to compare with.
 
 use super::Comparison;
+use super::programs::Program;
 use crate::load::Server;
-use crate::process::{Process, ids, loopback, unused, wait_for};
+use crate::process::{Process, loopback, unused, wait_for};
 use anyhow::{Result, ensure};
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 use tempfile::TempDir;
 
-/// What Redis does with a write.
+/// What each server of both sides does with a write before it acknowledges it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Mode {
-    Volatile,
-    /// Syncs it before the reply.
-    Synced,
-    /// Sends it to one replica.
-    Replicated,
+pub(super) enum Durability {
+    /// Nothing: Redis runs without persistence.
+    Memory,
+    /// Syncs it: Redis runs with `appendfsync always`.
+    File,
+}
+
+impl Durability {
+    /// The value in Quorate's configuration.
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Memory => "memory",
+            Self::File => "file",
+        }
+    }
 }
 
 /// Dropping it kills the processes and deletes the data.
 pub(super) struct Redis {
     pub(super) address: String,
+    /// The primary is the first.
     pub(super) processes: Vec<Process>,
+    program: PathBuf,
+    durability: Durability,
     directory: TempDir,
 }
 
 impl Redis {
-    pub(super) fn start(run: &mut Comparison, mode: Mode) -> Result<Self> {
-        run.require("redis-server", "redis-server")?;
-        let (port, directory) = (run.port(0), TempDir::new_in(&run.directory)?);
-        let mut redis = Self { address: loopback(port), processes: Vec::new(), directory };
-        redis.spawn(port, &["--appendonly", if mode == Mode::Synced { "yes" } else { "no" }])?;
-        first_write(&redis.address)?;
+    /// Starts one Redis without replicas.
+    pub(super) fn single(run: &mut Comparison, durability: Durability) -> Result<Self> {
+        Self::primary(run, Program::Redis, durability, &[])
+    }
 
-        if mode == Mode::Replicated {
-            redis.spawn(run.port(1), &["--replicaof", "127.0.0.1", &port.to_string()])?;
-            wait_for("the Redis replica", || call(&redis.address, "WAIT 1 100", ":1").ok())?;
-        }
+    /// Starts a Valkey primary with two replicas.
+    pub(super) fn replicated(run: &mut Comparison, durability: Durability) -> Result<Self> {
+        // A rewrite of the append-only file would take a core from a short turn.
+        let options = ["--auto-aof-rewrite-percentage", "0"];
+        let mut valkey = Self::primary(run, Program::Valkey, durability, &options)?;
+
+        let primary = run.port(0).to_string();
+        let options = [&options[..], &["--replicaof", "127.0.0.1", &primary]].concat();
+        valkey.spawn(run.port(1), &options)?;
+        valkey.spawn(run.port(2), &options)?;
+        wait_for("two Valkey replicas", || call(&valkey.address, "WAIT 2 100", ":2").ok())?;
+        Ok(valkey)
+    }
+
+    fn primary(
+        run: &mut Comparison,
+        program: Program,
+        durability: Durability,
+        options: &[&str],
+    ) -> Result<Self> {
+        let program = run.require(program)?;
+        let (port, directory) = (run.port(0), TempDir::new_in(&run.directory)?);
+        let address = loopback(port);
+        let mut redis = Self { address, processes: Vec::new(), program, durability, directory };
+        redis.spawn(port, options)?;
+        first_write(&redis.address)?;
         Ok(redis)
     }
 
     fn spawn(&mut self, port: u16, options: &[&str]) -> Result<()> {
         unused(loopback(port))?;
-        let mut command = Command::new("redis-server");
+        let directory = self.directory.path().join(port.to_string());
+        std::fs::create_dir(&directory)?;
+
+        let mut command = Command::new(&self.program);
         command
             .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", ""])
+            .args(["--appendonly", if self.durability == Durability::File { "yes" } else { "no" }])
             .args(["--appendfsync", "always", "--repl-diskless-sync-delay", "0"])
             .args(options)
-            .current_dir(&self.directory)
+            .current_dir(directory)
             .stdout(Stdio::null());
         self.processes.push(Process::start(command)?);
         Ok(())
     }
 
     pub(super) fn server(&self) -> Server {
-        Server { address: self.address.clone(), processes: ids(&self.processes) }
+        Server::new(self.address.clone(), &self.processes)
     }
 }
 

@@ -1,13 +1,12 @@
 //! Rows that measure servers with a small state.
 
 use super::baselines::{LARGE_VALUE_BYTES, MinimalCluster, Streams};
-use super::redis::{Mode, Redis, first_write};
+use super::redis::{Durability, Redis, first_write};
 use super::{Comparison, start_cluster};
 use crate::load::{Keys, Load, LoadResult, Operation, Server};
 use crate::machine::used_cores;
 use crate::process::ids;
 use anyhow::Result;
-use quorate_benches_report::Target::{AtMost, RatioAtLeast, RatioAtMost};
 use quorate_benches_report::{Sample, Turn, Unit, Work};
 use std::time::Duration;
 
@@ -26,28 +25,58 @@ pub(super) fn fill(server: &Server, keys: u64) -> Result<()> {
 }
 
 pub(super) fn rate(result: LoadResult) -> Sample {
-    Sample { value: result.rate(), cpu_us: Some(result.cpu_us()) }
+    sample(result.rate(), &result)
 }
 
 fn p50(result: LoadResult) -> Sample {
-    Sample { value: result.latency_us(0.5), cpu_us: Some(result.cpu_us()) }
+    sample(result.latency_us(0.5), &result)
+}
+
+fn sample(value: f64, result: &LoadResult) -> Sample {
+    Sample { value, cpu_us: Some(result.cpu_us()), leader_cpu_us: Some(result.leader_cpu_us()) }
 }
 
 pub(super) fn latency_in_memory(run: &mut Comparison) -> Result<()> {
-    let (redis, cluster) = (Redis::start(run, Mode::Replicated)?, run.cluster("memory")?);
+    let (valkey, cluster) = (Redis::replicated(run, Durability::Memory)?, run.cluster("memory")?);
     let load = sets(1, 1, run.args.time);
     run.compare(
-        Work::new(1, "SET p50, memory", "Redis+WAIT", Unit::Microseconds, RatioAtMost(0.8)),
+        Work::new(1, "SET p50, memory", "Valkey+WAIT", Unit::Microseconds),
         || load.run(&cluster.server()?).map(p50),
-        || Load { operation: Operation::SetAndWait, ..load }.run(&redis.server()).map(p50),
+        || Load { operation: Operation::SetAndWait, ..load }.run(&valkey.server()).map(p50),
     )
+}
+
+/// Both sides have three copies, and acknowledge a write when two of them have it.
+pub(super) fn replicated_writes(
+    run: &mut Comparison,
+    row: u8,
+    durability: Durability,
+) -> Result<()> {
+    let (operation, against) = match durability {
+        Durability::Memory => (Operation::SetAndWait, "Valkey+WAIT"),
+        Durability::File => (Operation::SetAndWaitAof, "Valkey+WAITAOF"),
+    };
+    let (valkey, cluster) = (Redis::replicated(run, durability)?, run.cluster(durability.name())?);
+    fill(&cluster.server()?, KEYS)?;
+    fill(&valkey.server(), KEYS)?;
+
+    for depth in [1, 16] {
+        let load = sets(50, depth, run.args.time);
+        let name = format!("SET 50×{depth}, {}", durability.name());
+        run.compare(
+            Work::new(row, &name, against, Unit::CommandsPerSecond),
+            || load.run(&cluster.server()?).map(rate),
+            || Load { operation, ..load }.run(&valkey.server()).map(rate),
+        )?;
+    }
+    Ok(())
 }
 
 pub(super) fn latency_on_file(run: &mut Comparison) -> Result<()> {
     let (minimal, cluster) = (MinimalCluster::start(run)?, run.cluster("file")?);
     let load = sets(1, 1, run.args.time);
     run.compare(
-        Work::new(2, "SET p50, file", "bare I/O", Unit::Microseconds, RatioAtMost(1.1)),
+        Work::new(2, "SET p50, file", "bare I/O", Unit::Microseconds),
         || load.run(&cluster.server()?).map(p50),
         || load.run(&minimal.server).map(p50),
     )
@@ -56,27 +85,31 @@ pub(super) fn latency_on_file(run: &mut Comparison) -> Result<()> {
 pub(super) fn writes(
     run: &mut Comparison,
     row: u8,
-    durability: &str,
+    durability: Durability,
     depth: usize,
-    ratio_min: f64,
 ) -> Result<()> {
-    let (mode, against) = match durability {
-        "file" => (Mode::Synced, "Redis+fsync"),
-        _ => (Mode::Volatile, "Redis"),
+    let against = match durability {
+        Durability::Memory => "Redis",
+        Durability::File => "Redis+fsync",
     };
-    let name = format!("SET 50×{depth}, {durability}");
-    let work = Work::new(row, &name, against, Unit::CommandsPerSecond, RatioAtLeast(ratio_min));
-    rates(run, work, durability, mode, sets(50, depth, run.args.time))
+    let name = format!("SET 50×{depth}, {}", durability.name());
+    let work = Work::new(row, &name, against, Unit::CommandsPerSecond);
+    rates(run, work, [durability; 2], sets(50, depth, run.args.time))
 }
 
 pub(super) fn reads(run: &mut Comparison) -> Result<()> {
-    let work = Work::new(9, "GET 50×16", "Redis", Unit::CommandsPerSecond, RatioAtLeast(1.0));
+    let work = Work::new(9, "GET 50×16", "Redis", Unit::CommandsPerSecond);
     let load = Load { operation: Operation::Get, ..sets(50, 16, run.args.time) };
-    rates(run, work, "file", Mode::Volatile, load)
+    rates(run, work, [Durability::File, Durability::Memory], load)
 }
 
-fn rates(run: &mut Comparison, work: Work, durability: &str, mode: Mode, load: Load) -> Result<()> {
-    let (redis, cluster) = (Redis::start(run, mode)?, run.cluster(durability)?);
+fn rates(
+    run: &mut Comparison,
+    work: Work,
+    [ours, peer]: [Durability; 2],
+    load: Load,
+) -> Result<()> {
+    let (redis, cluster) = (Redis::single(run, peer)?, run.cluster(ours.name())?);
     fill(&cluster.server()?, KEYS)?;
     fill(&redis.server(), KEYS)?;
     let measure = |server| load.run(&server).map(rate);
@@ -87,9 +120,13 @@ pub(super) fn large_values(run: &mut Comparison) -> Result<()> {
     let (mut streams, cluster) = (Streams::start(run)?, run.cluster("memory")?);
     let time = run.args.time;
     let load = Load { keys: Keys::Random(16), value_bytes: LARGE_VALUE_BYTES, ..sets(4, 1, time) };
-    let bytes = |rate: Sample| Sample { value: rate.value * LARGE_VALUE_BYTES as f64, ..rate };
+    let bytes = |rate: Sample| Sample {
+        value: rate.value * LARGE_VALUE_BYTES as f64,
+        leader_cpu_us: None,
+        ..rate
+    };
     run.compare(
-        Work::new(10, "SET 1 MiB, memory", "TCP", Unit::BytesPerSecond, RatioAtLeast(0.6)),
+        Work::new(10, "SET 1 MiB, memory", "TCP", Unit::BytesPerSecond),
         || load.run(&cluster.server()?).map(rate).map(bytes),
         || streams.measure(time),
     )
@@ -106,7 +143,7 @@ pub(super) fn idle(run: &mut Comparison) -> Result<()> {
         // One long turn: a median would hide periodic work.
         let time = run.args.time * run.args.turns;
         let (cores, conditions) = run.observe(|| Ok(used_cores(&ids(&cluster.replicas), time)))?;
-        let work = Work::new(16, name, "", Unit::PercentOfCore, AtMost(0.5));
+        let work = Work::new(16, name, "", Unit::PercentOfCore);
         run.record(work, vec![Turn { ours: (cores * 100.0).into(), peer: None }], conditions);
     }
     Ok(())

@@ -8,7 +8,7 @@ use super::Comparison;
 use anyhow::Result;
 use bytes::Bytes;
 use quorate_benches::CorePump;
-use quorate_benches_report::{Sample, Target, Unit, Work};
+use quorate_benches_report::{Sample, Unit, Work};
 use rustix::time::{ClockId, clock_gettime};
 use std::time::{Duration, Instant};
 
@@ -42,22 +42,17 @@ impl Cores for CorePump {
 }
 
 pub(super) fn measure(run: &mut Comparison) -> Result<()> {
-    compare::<omnipaxos::Replicas>(run, "omnipaxos", 1, Target::RatioAtMost(0.5))?;
-    compare::<omnipaxos::Replicas>(run, "omnipaxos", 64, Target::RatioAtMost(0.5))?;
-    compare::<raft_rs::Replicas>(run, "raft-rs", 64, Target::None)?;
-    compare::<openraft::Replicas>(run, "openraft", 64, Target::None)
+    compare::<omnipaxos::Replicas>(run, "omnipaxos", 1)?;
+    compare::<omnipaxos::Replicas>(run, "omnipaxos", 64)?;
+    compare::<raft_rs::Replicas>(run, "raft-rs", 64)?;
+    compare::<openraft::Replicas>(run, "openraft", 64)
 }
 
-fn compare<Peer: Cores>(
-    run: &mut Comparison,
-    against: &'static str,
-    in_flight: u64,
-    target: Target,
-) -> Result<()> {
+fn compare<Peer: Cores>(run: &mut Comparison, against: &'static str, in_flight: u64) -> Result<()> {
     // Without I/O, short turns are accurate.
     let time = run.args.time / 5;
     run.compare(
-        Work::new(13, &format!("core 1×{in_flight}, CPU"), against, Unit::Microseconds, target),
+        Work::new(13, &format!("core 1×{in_flight}, CPU"), against, Unit::Microseconds),
         || cpu_per_command::<CorePump>(in_flight, time),
         || cpu_per_command::<Peer>(in_flight, time),
     )

@@ -1,0 +1,59 @@
+//! The programs of the peers.
+
+use super::Missing;
+use anyhow::Result;
+use clap::Args;
+use std::path::PathBuf;
+use std::process::Command;
+
+#[derive(Clone, Copy)]
+pub(super) enum Program {
+    Valkey,
+    Redis,
+    Etcd,
+}
+
+#[derive(Clone, Debug, Args)]
+#[command(next_help_heading = "Peers")]
+pub(super) struct ProgramArgs {
+    /// Run this program as the replicated Valkey. It must support `WAITAOF`.
+    #[arg(long, default_value = "valkey-server", value_name = "PATH")]
+    valkey: PathBuf,
+    /// Run this program as the unreplicated Redis.
+    #[arg(long, default_value = "redis-server", value_name = "PATH")]
+    redis: PathBuf,
+    /// Run this program as etcd.
+    #[arg(long, default_value = "etcd", value_name = "PATH")]
+    etcd: PathBuf,
+}
+
+impl ProgramArgs {
+    /// Returns the path of a program, and its name with its version.
+    pub(super) fn find(&self, program: Program) -> Result<(PathBuf, String)> {
+        let (path, peer, option, package) = match program {
+            Program::Valkey => {
+                (&self.valkey, "valkey-server", "valkey", "conda-forge's `valkey-server`")
+            }
+            Program::Redis => (&self.redis, "redis-server", "redis", "Debian's `redis-server`"),
+            Program::Etcd => (&self.etcd, "etcd", "etcd", "Debian's `etcd-server`"),
+        };
+        // The peers start in other directories. A bare name is for the search in `PATH`.
+        let is_bare = path.components().count() == 1;
+        let path = if is_bare { path.clone() } else { std::path::absolute(path)? };
+
+        let output = Command::new(&path).arg("--version").output().map_err(|error| {
+            let remedy = format!(
+                "cannot run {} ({error}); install {package}, or pass --{option} PATH",
+                path.display()
+            );
+            Missing { peer, remedy }
+        })?;
+
+        // The name comes from the output too: Valkey also installs itself as `redis-server`.
+        let text = String::from_utf8_lossy(&output.stdout);
+        let mut words = text.split([' ', '=', '\n']);
+        let name = words.next().unwrap_or(peer);
+        let number = words.find(|word| word.contains('.')).unwrap_or("of unknown version");
+        Ok((path, format!("{name} {number}")))
+    }
+}
