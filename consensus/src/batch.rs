@@ -249,12 +249,14 @@ impl SessionCommand {
         match (item.first()?, item.len()) {
             (1, 11) => {
                 item.advance(1);
-                let (session, owner) = (item.get_u64_le(), item.get_u16_le());
+                let session = item.get_u64_le();
+                let owner = item.get_u16_le();
                 Some(Self::Open { session, owner, idle_ms: 0 })
             }
             (3, 19) => {
                 item.advance(1);
-                let (session, owner) = (item.get_u64_le(), item.get_u16_le());
+                let session = item.get_u64_le();
+                let owner = item.get_u16_le();
                 // Permanent sessions have the shorter form only.
                 let idle_ms = Some(item.get_u64_le()).filter(|idle_ms| *idle_ms > 0)?;
                 Some(Self::Open { session, owner, idle_ms })

@@ -223,7 +223,8 @@ impl Configuration {
         }
         if let Some(sizes) = self.quorums {
             let electors = self.voters.len() + self.witnesses.len();
-            let (one, two) = (usize::from(sizes.phase_one), usize::from(sizes.phase_two));
+            let one = usize::from(sizes.phase_one);
+            let two = usize::from(sizes.phase_two);
             if one == 0 || two == 0 || one > electors || two > electors || one + two <= electors {
                 return Err(ConfigurationError::Quorums(sizes));
             }

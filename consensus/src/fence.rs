@@ -82,7 +82,7 @@ impl Fence {
 
     /// The peer whose ring must be fenced now.
     pub(crate) fn due(&self) -> Option<NodeId> {
-        self.counting.filter(|_| self.held.is_some())
+        if self.is_waiting() { self.counting } else { None }
     }
 
     /// Whether an event waits for the fence.

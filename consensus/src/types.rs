@@ -126,7 +126,8 @@ impl Value {
         let mut digest = [0; DIGEST_BYTES];
         digest[..4].copy_from_slice(&(self.bytes.len() as u32).to_le_bytes());
         digest[4..].copy_from_slice(&self.checksum.to_le_bytes());
-        let (checksum, bytes) = (crc32c(&digest), Bytes::copy_from_slice(&digest));
+        let checksum = crc32c(&digest);
+        let bytes = Bytes::copy_from_slice(&digest);
         Self { kind: ValueKind::DigestOnly, checksum, bytes }
     }
 

@@ -254,7 +254,8 @@ mod machine {
     /// `at` starts at a cache line: `movntdq` requires 16-byte alignment.
     fn stream_line(at: &[AtomicU64; LINE_WORDS], line: &[[u8; WORD_BYTES]; LINE_WORDS]) {
         debug_assert!((at.as_ptr() as usize).is_multiple_of(LINE_BYTES), "unaligned line");
-        let (to, from) = (at.as_ptr(), line.as_ptr());
+        let to = at.as_ptr();
+        let from = line.as_ptr();
         // SAFETY: reads the 64 bytes of `line`, which need no alignment, and writes the 64 bytes of
         // `at`, which all callers align to a cache line. The borrowed atomics guarantee that they
         // are mapped and may change under a shared borrow. Each aligned word of a 16-byte store is
@@ -428,7 +429,8 @@ mod tests {
                         .collect();
 
                     let from = start * WORD_BYTES;
-                    let (to, end) = (from + length, from + length.next_multiple_of(WORD_BYTES));
+                    let to = from + length;
+                    let end = from + length.next_multiple_of(WORD_BYTES);
                     assert_eq!(seen[from..to], bytes[..length], "{length} bytes at word {start}");
                     assert!(seen[to..end].iter().all(|byte| *byte == 0), "padding at {length}");
 

@@ -68,7 +68,8 @@ fn writer() {
     let mut end = End::new(std::env::var(VARIABLE).unwrap().as_ref());
     let source = SharedMemory::new(BYTES).unwrap();
     let region = end.domain.register(&source, Access::Source).unwrap();
-    let (mut poster, mut number) = (Poster::new(), 0);
+    let mut poster = Poster::new();
+    let mut number = 0;
     let mut lines = stdin().lines().map(Result::unwrap);
     while let Some(line) = lines.next() {
         let numbers: Vec<u64> = line.split(' ').map(|word| word.parse().unwrap()).collect();
@@ -124,11 +125,13 @@ impl Writer {
     ) -> (MemoryRegion, QueuePair) {
         let region = end.domain.register(memory, Access::RemoteWrite).unwrap();
         let own = end.pair();
-        let (pair, key) = (own.destination(0).pair, region.remote_key());
+        let pair = own.destination(0).pair;
+        let key = region.remote_key();
         writeln!(self.input, "{pair} {} {key} {length}", memory.address()).unwrap();
         let pair = end.connect(own, self.next_number() as u32);
 
-        let (before, deadline) = (words(memory), Instant::now() + Duration::from_secs(60));
+        let before = words(memory);
+        let deadline = Instant::now() + Duration::from_secs(60);
         writeln!(self.input, "go").unwrap();
         while words(memory) == before {
             assert!(Instant::now() < deadline, "the other process does not write");
@@ -170,16 +173,19 @@ fn is_torn(words: &[u64]) -> bool {
 
 #[test]
 fn a_fence_keeps_completed_writes_of_a_stopped_process_and_no_later_byte() {
-    let (end, mut writer) = (End::new(&file()), Writer::start(&file()));
+    let end = End::new(&file());
+    let mut writer = Writer::start(&file());
     let memory = SharedMemory::new(BYTES).unwrap();
-    let (mut late_without_a_fence, mut interrupted_writes) = (0, 0);
+    let mut late_without_a_fence = 0;
+    let mut interrupted_writes = 0;
 
     for round in 0..200 {
         let length = if round % 3 == 0 { 8 } else { BYTES };
         let (region, pair) = writer.connect(&end, &memory, length);
         std::thread::sleep(Duration::from_micros(u64::from(round % 37) * 11));
         writer.signal(Signal::STOP);
-        let (mut region, mut pair) = (Some(region), Some(pair));
+        let mut region = Some(region);
+        let mut pair = Some(pair);
         match round % CONTROL_EVERY {
             0 => {}
             fence if fence % 2 == 0 => region.take().unwrap().deregister().unwrap(),

@@ -176,10 +176,11 @@ pub fn truncation(directory: &Path) -> Result<Truncation, OpenError> {
         left = before;
     }
 
-    let torn_in = left.last().filter(|_| tail.torn.0 < tail.torn.1);
+    let torn_in = if tail.torn.0 < tail.torn.1 { left.last() } else { None };
     let cut = torn_in.map(|segment| {
         let start = geometry.position(segment.number, 0);
-        let (from, to) = (tail.torn.0 - start, (tail.torn.1 - start).min(segment.area.bytes()));
+        let from = tail.torn.0 - start;
+        let to = (tail.torn.1 - start).min(segment.area.bytes());
         let records = headers_between(segment, &geometry, from, to).map_err(|source| {
             let path = file_of(&medium, segment.number);
             OpenError::Io { action: "read", path, source }

@@ -207,7 +207,8 @@ impl Log {
             }
         };
 
-        let (bytes, bytes_max) = (payload.len(), self.value_bytes_max());
+        let bytes = payload.len();
+        let bytes_max = self.value_bytes_max();
         if bytes > bytes_max {
             return Err(LogError::TooLarge { bytes, bytes_max });
         }
@@ -342,7 +343,10 @@ impl Log {
             self.segments.pop_front();
         }
 
-        let Some(first) = self.segments.front().filter(|_| !retired.is_empty()) else {
+        if retired.is_empty() {
+            return Ok(());
+        }
+        let Some(first) = self.segments.front() else {
             return Ok(());
         };
         let first = first.number;
@@ -659,8 +663,9 @@ impl Writer {
         driver: Driver<'_>,
     ) -> Result<Self, OpenError> {
         let current = segments.back().and_then(|last| Some((last.number, last.area.clone()?)));
-        let Some(current) = current.filter(|_| medium.profile().sync_thread) else {
-            return Ok(Self::Direct(Staging::default()));
+        let current = match current {
+            Some(current) if medium.profile().sync_thread => current,
+            _ => return Ok(Self::Direct(Staging::default())),
         };
         let path = medium.path(&segment_name(current.0));
         let thread = SyncThread::start(Arc::clone(allocator), current, wake, driver)

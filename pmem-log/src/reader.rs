@@ -207,7 +207,8 @@ impl Reader<'_> {
 
     fn fill(&mut self, position: u64, into: &mut [u8]) -> Result<(), LogError> {
         let geometry = self.source.geometry;
-        let (number, offset) = (geometry.number(position), geometry.offset(position));
+        let number = geometry.number(position);
+        let offset = geometry.offset(position);
         if let Some(bytes) = self.unwritten(position, into.len()) {
             into.copy_from_slice(bytes);
             return Ok(());
@@ -222,7 +223,8 @@ impl Reader<'_> {
     /// The bytes of this range, if they are staged or in flight.
     fn unwritten(&self, position: u64, length: usize) -> Option<&[u8]> {
         let geometry = self.source.geometry;
-        let (number, offset) = (geometry.number(position), geometry.offset(position));
+        let number = geometry.number(position);
+        let offset = geometry.offset(position);
         self.source.log.and_then(|log| log.unwritten(number, offset, length))
     }
 

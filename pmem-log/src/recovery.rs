@@ -231,7 +231,8 @@ fn check(
     options: &LogOptions,
     superblock: &Superblock,
 ) -> Result<(), OpenError> {
-    let (directory, asked) = (medium.path(""), medium.profile());
+    let directory = medium.path("");
+    let asked = medium.profile();
     if superblock.node != options.node {
         return Err(OpenError::OtherNode {
             directory,
@@ -241,7 +242,8 @@ fn check(
     }
 
     if superblock.kind != asked.kind || superblock.alignment != asked.alignment {
-        let (found, asked) = (superblock.kind, asked.kind);
+        let found = superblock.kind;
+        let asked = asked.kind;
         return Err(OpenError::OtherMedium { directory, found, asked });
     }
 

@@ -268,7 +268,8 @@ impl Scanner<'_> {
     /// Whether there is evidence that the log was durable beyond its last record. An invalid range
     /// at `offset` is then damage, and otherwise a torn tail.
     fn was_durable(&self, index: usize, offset: u64) -> io::Result<bool> {
-        let (number, end) = (self.segments[index].number, self.tail.end);
+        let number = self.segments[index].number;
+        let end = self.tail.end;
         Ok(self.superblock.durable > end
             || self.is_unreadable_from(offset)
             || self.proves_durable_here(number, offset + WORD_BYTES, end)
@@ -326,7 +327,10 @@ impl Scanner<'_> {
     /// The bytes between are padding, or were truncated by an earlier recovery.
     fn next_batch(&self, number: u64, offset: u64) -> Option<u64> {
         let aligned = self.geometry.align_up(offset);
-        let header = self.header(number, aligned).filter(|_| aligned != offset)?;
+        if aligned == offset {
+            return None;
+        }
+        let header = self.header(number, aligned)?;
         (header.durable == self.tail.end).then_some(aligned)
     }
 
@@ -484,10 +488,10 @@ fn written_end(buffer: &[u8], from: u64) -> u64 {
 fn previous_ends(segment: &Present, geometry: &Geometry) -> io::Result<[Option<u64>; 2]> {
     let mut bytes = [0; HEADER_BYTES];
     let lost = read_or_zero(segment.area.as_ref(), 0, &mut bytes)?;
-    let own = SegmentHeader::decode(&bytes, geometry, segment.number).filter(|_| !lost);
+    let own = if lost { None } else { SegmentHeader::decode(&bytes, geometry, segment.number) };
     let lost = read_or_zero(segment.area.as_ref(), geometry.first_offset(), &mut bytes)?;
     let position = geometry.position(segment.number, geometry.first_offset());
-    let first = Header::decode(&bytes, geometry, position).filter(|_| !lost);
+    let first = if lost { None } else { Header::decode(&bytes, geometry, position) };
     Ok([own.map(|header| header.previous_end), first.map(|header| header.durable)])
 }
 

@@ -203,7 +203,8 @@ fn a_receiver_resumes_after_a_crash_at_any_operation() {
 #[test]
 fn a_partly_received_checkpoint_resumes_from_another_peer() {
     let bytes = 6 * BLOCK_PAYLOAD_BYTES;
-    let (first, second) = (source(30, bytes), source(30, bytes));
+    let first = source(30, bytes);
+    let second = source(30, bytes);
     let medium = Disk::new(PAGED);
     let mut receiver = open(&medium).receive(first.1.id).unwrap();
     receiver.take(&first.0.blocks(&first.1, 0, 4 * BLOCK_BYTES).unwrap()).unwrap();

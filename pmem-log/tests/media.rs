@@ -239,7 +239,8 @@ fn maintenance_removes_trimmed_segments_one_by_one() {
 
         maintenance.prepare();
         assert!(!maintenance.is_due() && maintenance.remove_one().is_none());
-        let (before, so_far) = (place.files(), told.load(Ordering::SeqCst));
+        let before = place.files();
+        let so_far = told.load(Ordering::SeqCst);
         log.trim(Slot(295)).unwrap();
         eventually("all notifications arrived", || told.load(Ordering::SeqCst) >= so_far + 7);
         assert_eq!(place.files(), before, "some became spares, and none is gone yet");

@@ -316,7 +316,8 @@ impl<M: TypedStateMachine> StateMachine for Typed<M> {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
 
-        let (written_by, active) = (rest.get_u32_le(), rest.get_u32_le());
+        let written_by = rest.get_u32_le();
+        let active = rest.get_u32_le();
         if written_by > M::VERSION {
             return Err(io::Error::new(
                 io::ErrorKind::Unsupported,

@@ -68,22 +68,27 @@ impl Proxy {
     fn to(target: SocketAddr) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let (cuts, cutting) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(true)));
-        let (counted, active) = (Arc::clone(&cuts), Arc::clone(&cutting));
+        let cuts = Arc::new(AtomicU64::new(0));
+        let cutting = Arc::new(AtomicBool::new(true));
+        let counted = Arc::clone(&cuts);
+        let active = Arc::clone(&cutting);
         let connections = Arc::new(AtomicU64::new(0));
         let accepted_count = Arc::clone(&connections);
         std::thread::spawn(move || {
             for (index, accepted) in listener.incoming().enumerate() {
                 accepted_count.fetch_add(1, Ordering::Relaxed);
-                let (near, far) = (accepted.unwrap(), TcpStream::connect(target));
+                let near = accepted.unwrap();
+                let far = TcpStream::connect(target);
                 let Ok(far) = far else { continue };
                 // Cut some connections in a reply, others in a request.
                 let budget = 150 + index * 97 % 900;
                 let (up, down) =
                     if index % 2 == 0 { (budget, usize::MAX) } else { (usize::MAX, budget) };
                 for (from, into, limit) in [(&near, &far, up), (&far, &near, down)] {
-                    let (from, into) = (from.try_clone().unwrap(), into.try_clone().unwrap());
-                    let (counted, active) = (Arc::clone(&counted), Arc::clone(&active));
+                    let from = from.try_clone().unwrap();
+                    let into = into.try_clone().unwrap();
+                    let counted = Arc::clone(&counted);
+                    let active = Arc::clone(&active);
                     std::thread::spawn(move || pass(from, into, limit, &counted, &active));
                 }
             }

@@ -278,7 +278,8 @@ fn a_replica_catches_up_with_one_checkpoint_however_much_is_written_meanwhile() 
         replicas[..2].iter().all(|replica| trimmed_beyond(replica, 10))
     });
 
-    let (begun, permitted) = (Arc::new(AtomicBool::new(false)), Arc::default());
+    let begun = Arc::new(AtomicBool::new(false));
+    let permitted = Arc::default();
     let machine = Paused {
         machine: Appender::default(),
         begun: Arc::clone(&begun),

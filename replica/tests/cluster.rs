@@ -394,7 +394,8 @@ fn a_replica_whose_machine_was_rebooted_follows_and_does_not_vote() {
 #[test]
 fn a_replica_of_another_cluster_is_ignored() {
     let directory = tempfile::tempdir().unwrap();
-    let (ours, theirs) = (directory.path().join("ours"), directory.path().join("theirs"));
+    let ours = directory.path().join("ours");
+    let theirs = directory.path().join("theirs");
     for (seed, home) in [(20, &ours), (21, &theirs)] {
         let network = MemoryNetwork::new(seed);
         let replicas: Vec<_> =

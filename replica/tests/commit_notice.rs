@@ -23,7 +23,8 @@ fn start() -> (Driven, usize) {
 #[test]
 fn a_follower_that_forwarded_a_command_learns_of_its_commit_at_once() {
     let (mut cluster, leader) = start();
-    let (follower, other) = ((leader + 1) % 3, (leader + 2) % 3);
+    let follower = (leader + 1) % 3;
+    let other = (leader + 2) % 3;
     let applied = |cluster: &Driven, at: usize| cluster.node(at).handle().applied_slot();
 
     let before = applied(&cluster, leader);

@@ -52,7 +52,8 @@ fn cluster(machines: &[SharingMachine; 3]) -> (Driven, usize) {
 fn leader_applies_from_the_buffer_of_the_client_and_its_log_serves_a_late_follower() {
     let machines = <[SharingMachine; 3]>::default();
     let (mut cluster, leader) = cluster(&machines);
-    let (follower, late) = ((leader + 1) % 3, (leader + 2) % 3);
+    let follower = (leader + 1) % 3;
+    let late = (leader + 2) % 3;
     let expected: Vec<Bytes> = (0..20).map(|number| vec![number; LARGE_BYTES].into()).collect();
 
     // More than the ring of the late follower holds.

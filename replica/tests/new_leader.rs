@@ -25,7 +25,8 @@ fn a_large_window_is_appended_in_several_turns_behind_the_first_heartbeat() {
 
     // One follower receives the window, and the leader dies before it counts any vote.
     let first = cluster.leader().unwrap();
-    let (second, third) = ((first + 1) % 3, (first + 2) % 3);
+    let second = (first + 1) % 3;
+    let third = (first + 2) % 3;
     let committed = cluster.core(first).commit_slot();
     let handle = cluster.node(first).handle();
     let requests: Vec<_> = (0..VALUES).map(|_| handle.propose(&vec![7; VALUE_BYTES])).collect();

@@ -71,7 +71,8 @@ fn commit_unseen(seed: u64, disconnect: impl Fn(&mut Three, usize, usize)) {
     let mut three = Three::new(seed);
     let leader = three.elect_leader();
     let others: Vec<usize> = (0..3).filter(|at| *at != leader).collect();
-    let (follower, third) = (others[0], others[1]);
+    let follower = others[0];
+    let third = others[1];
     three.within(1_000, "both followers are passive", |three| {
         let peers = three.driven.node(leader).handle().status().peers;
         peers.iter().filter(|peer| peer.passive).count() == 2

@@ -64,7 +64,8 @@ fn error(result: Result<Recovery, RecoverError>) -> String {
 #[test]
 fn a_recovery_keeps_the_values_with_the_highest_ballots() {
     let home = tempfile::tempdir().unwrap();
-    let (old, new) = (ballot(1, 1), ballot(2, 2));
+    let old = ballot(1, 1);
+    let new = ballot(2, 2);
     let of_three: Vec<(u64, Ballot, &str)> =
         (1..=7).map(|slot| (slot, old, if slot <= 5 { "chosen" } else { "old" })).collect();
     let of_two = [&of_three[..5], &[(6, new, "new"), (9, new, "beyond")]].concat();

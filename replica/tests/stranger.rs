@@ -90,7 +90,8 @@ impl Trio {
 
     /// Writes a record to replica 1, as if the stranger were leader under a high ballot.
     fn ship(&mut self) {
-        let (to, slot) = (NodeId(1), Slot(1));
+        let to = NodeId(1);
+        let slot = Slot(1);
         let values = [Value::noop()];
         // The channel may be down.
         let _ = self.ring.ship(&mut self.stranger, to, HIGH, slot, slot, &values);

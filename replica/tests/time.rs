@@ -160,7 +160,8 @@ fn a_command_that_arrives_in_the_middle_of_a_turn_gets_a_later_time_stamp() {
 
     let mut start = Start::at_random(NodeId(1));
     start.options.consensus.contacts = vec![NodeId(1)];
-    let (own, sent) = (Arc::clone(&handle), Arc::clone(&proposed));
+    let own = Arc::clone(&handle);
+    let sent = Arc::clone(&proposed);
     // The replica calls this after it has read the clock, and before it takes its requests.
     start.options.leader_eligible = LeaderEligibility::new(move || {
         std::thread::sleep(Duration::from_millis(10));

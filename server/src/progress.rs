@@ -35,7 +35,8 @@ impl Progress {
             return;
         }
         self.printed_at = Instant::now();
-        let (done, total) = (megabytes(self.done), megabytes(self.total));
+        let done = megabytes(self.done);
+        let total = megabytes(self.total);
         // The command continues if standard error is closed.
         let _ = writeln!(io::stderr(), "{} {done} of {total} MB", self.verb);
     }

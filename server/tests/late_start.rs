@@ -30,8 +30,8 @@ fn start(node: u16, ports: &Ports, root: &Path, duration: Duration) -> Replica {
 
 #[tokio::test]
 async fn commands_are_rejected_until_the_log_is_applied() {
-    let (root, ports) =
-        (tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap(), Ports::reserve());
+    let root = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let ports = Ports::reserve();
     let start = |node, duration| start(node, &ports, root.path(), duration);
     let replicas = [1, 2, 3].map(|node| start(node, Duration::ZERO));
     for _ in 0..6_000 {

@@ -62,7 +62,8 @@ fn ensure_applies_the_file_and_redirects_follow_the_members() {
     transfer_until_redirected(&cluster.address(four), &cluster.address(1), &addresses);
 
     // It moves to other ports for clients and peers.
-    let (peer, client) = (cluster.ports.peer(9), cluster.ports.client(9));
+    let peer = cluster.ports.peer(9);
+    let client = cluster.ports.client(9);
     cluster.kill(four);
     let config = &mut cluster.replica(four).config;
     for member in config.members.iter_mut().filter(|member| member.node == four) {

@@ -25,8 +25,9 @@ pub(crate) fn text(path: &Path) -> String {
 
 /// Writes numbered keys to the leader until `stop`. Returns the thread.
 fn write(address: &str, acknowledged: &Arc<AtomicU64>, stop: &Arc<AtomicBool>) -> Writer {
-    let (mut client, count, stop) =
-        (Client::new(address), Arc::clone(acknowledged), Arc::clone(stop));
+    let mut client = Client::new(address);
+    let count = Arc::clone(acknowledged);
+    let stop = Arc::clone(stop);
     std::thread::spawn(move || {
         while !stop.load(Ordering::Relaxed) {
             let number = count.load(Ordering::Relaxed);
@@ -41,12 +42,14 @@ type Writer = std::thread::JoinHandle<()>;
 #[test]
 fn backup_contains_all_earlier_writes_and_becomes_a_new_cluster() {
     let mut cluster = Cluster::start("backup", "file");
-    let (leader, follower) = (cluster.leader(), cluster.follower(&[]));
+    let leader = cluster.leader();
+    let follower = cluster.follower(&[]);
     let mut client = Client::new(&cluster.address(leader));
     assert!(client.insist("SET soon gone PX 1000").is_ok());
     assert!(client.insist("SET later there EX 100000").is_ok());
 
-    let (acknowledged, stop) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
+    let acknowledged = Arc::new(AtomicU64::new(0));
+    let stop = Arc::new(AtomicBool::new(false));
     let writer = write(&cluster.address(leader), &acknowledged, &stop);
     cluster.wait("some writes", || (acknowledged.load(Ordering::Relaxed) > 200).then_some(()));
 

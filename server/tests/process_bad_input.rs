@@ -183,7 +183,8 @@ fn directory_of_another_replica_or_cluster_or_in_use_is_rejected() {
         let id = cluster.wait("the cluster's ID", || cluster.report(node)?.cluster);
         format!("{id:016x}")
     };
-    let (foreign, ours) = (cluster_id(1), cluster_id(2));
+    let foreign = cluster_id(1);
+    let ours = cluster_id(2);
     assert_ne!(foreign, ours);
     // `quorate status` shows the reason.
     cluster.wait("a status that names both clusters", || {

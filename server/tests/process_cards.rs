@@ -207,7 +207,9 @@ fn longest_gap(clients: &Clients, card: &Card, fault: &Fault) -> Duration {
         (card.requests() > posted + 20).then_some(())
     });
     (fault.begin)(card);
-    let (begin, mut last, mut longest) = (Instant::now(), Instant::now(), Duration::ZERO);
+    let begin = Instant::now();
+    let mut last = Instant::now();
+    let mut longest = Duration::ZERO;
     let mut count = clients.answered();
     while begin.elapsed() < FAULT_TIME || clients.answered() == count {
         let now = clients.answered();

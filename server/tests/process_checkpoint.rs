@@ -220,7 +220,9 @@ fn commits_continue_while_a_large_checkpoint_is_taken() {
     }
     cluster.converged();
     let mut gaps = |until: &dyn Fn() -> bool| {
-        let (mut longest, mut count, begin) = (Duration::ZERO, 0u64, Instant::now());
+        let mut longest = Duration::ZERO;
+        let mut count = 0u64;
+        let begin = Instant::now();
         let mut all = Vec::new();
         while !until() {
             // Overwrite keys everywhere in the state: the first write to a bucket copies it.

@@ -61,7 +61,8 @@ fn killed_leader_is_replaced_within_a_second_and_nothing_is_lost_or_doubled() {
         );
     }
     times.sort();
-    let (median, worst) = (times[times.len() / 2], times[times.len() - 1]);
+    let median = times[times.len() / 2];
+    let worst = times[times.len() - 1];
     println!("failover of {rounds} rounds: p50 {median:?}, max {worst:?}");
     // Check the median, since other load on the machine can slow down a round. A run with
     // QUORATE_ROUNDS has the machine to itself.

@@ -32,10 +32,12 @@ impl Watch {
     fn over(acknowledged: Arc<AtomicU64>) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let longest_us = Arc::new(AtomicU64::new(0));
-        let (ends, longest) = (Arc::clone(&stop), Arc::clone(&longest_us));
+        let ends = Arc::clone(&stop);
+        let longest = Arc::clone(&longest_us);
         let begun = Instant::now();
         let thread = std::thread::spawn(move || {
-            let (mut count, mut since) = (acknowledged.load(Ordering::Relaxed), Instant::now());
+            let mut count = acknowledged.load(Ordering::Relaxed);
+            let mut since = Instant::now();
             // Scheduling delay of this idle thread during the gap.
             let mut kept = Duration::ZERO;
             while !ends.load(Ordering::Relaxed) {
@@ -100,7 +102,8 @@ impl Changes {
     /// The clients are connected to `stays`.
     fn new(cluster: &mut Cluster, first: u16, stays: u16, watch: Watch) -> Self {
         let wiped = (1..=3).find(|node| *node != first && *node != stays).expect("three replicas");
-        let (four, five) = (cluster.join(), cluster.join());
+        let four = cluster.join();
+        let five = cluster.join();
         Self { first, stays, wiped, four, five, watch, longest: Duration::ZERO }
     }
 
@@ -136,7 +139,8 @@ impl Changes {
     /// Transfers leadership to `stays`, so that no following step measures a failover.
     fn lead(&self, cluster: &Cluster, voters: &[u16]) {
         let addresses: Vec<_> = voters.iter().map(|node| cluster.address(*node)).collect();
-        let (to, addresses) = (self.stays.to_string(), addresses.join(","));
+        let to = self.stays.to_string();
+        let addresses = addresses.join(",");
         wait("leadership at the replica that stays", PATIENCE, || {
             if cluster.report(self.stays)?.role == RoleName::Leader {
                 return Some(());
@@ -151,9 +155,12 @@ impl Changes {
     /// readmits a wiped one.
     fn all(&mut self, cluster: &mut Cluster) {
         let Self { first, stays, wiped, four, five, .. } = *self;
-        let (peer4, client4) = (cluster.ports.peer(four), cluster.address(four));
-        let (peer5, client5) = (cluster.ports.peer(five), cluster.address(five));
-        let (peer1, client1) = (cluster.ports.peer(first), cluster.address(first));
+        let peer4 = cluster.ports.peer(four);
+        let client4 = cluster.address(four);
+        let peer5 = cluster.ports.peer(five);
+        let client5 = cluster.address(five);
+        let peer1 = cluster.ports.peer(first);
+        let client1 = cluster.address(first);
         let name = |node: u16| node.to_string();
         self.step(cluster, "3 and a learner", &["add", &name(four), &peer4, &client4], &[1, 2, 3]);
         self.step(cluster, "3 to 4", &["promote", &name(four)], &[1, 2, 3, 4]);

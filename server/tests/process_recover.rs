@@ -88,7 +88,8 @@ fn new_cluster_starts_from_two_of_five_replicas_and_rejects_the_old_one() {
     let printed = ran(&["recover", "--config", &file, "--accept-loss", "0123456789abcdef"], 2);
     assert!(printed.contains("nothing was changed"), "{printed}");
     // Recovery is rejected when the directories are a quorum.
-    let (third, fourth) = (directory(&cluster, 3), old.to_string_lossy().into_owned());
+    let third = directory(&cluster, 3);
+    let fourth = old.to_string_lossy().into_owned();
     let printed = ran(&["recover", "--config", &file, "--merge", &second, "--merge", &fourth], 2);
     assert!(
         printed.contains("enough for a majority") && printed.contains(&*third.to_string_lossy()),
@@ -136,7 +137,8 @@ fn new_cluster_starts_from_two_of_five_replicas_and_rejects_the_old_one() {
     });
     for node in [2, 4] {
         cluster.restart(node);
-        let (peer, at) = (cluster.ports.peer(node), cluster.address(node));
+        let peer = cluster.ports.peer(node);
+        let at = cluster.address(node);
         let number = node.to_string();
         let ask = ["--addr", &cluster.address(3), "--timeout", "60"];
         ran(&[&["member", "add", &number, &peer, &at][..], &ask].concat(), 0);

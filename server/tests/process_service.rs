@@ -13,7 +13,8 @@ fn printed(output: &Output) -> String {
 
 #[test]
 fn systemd_is_notified_when_the_replica_serves_and_when_it_stops() {
-    let (root, ports) = (Directory::new("service-notify"), Ports::reserve());
+    let root = Directory::new("service-notify");
+    let ports = Ports::reserve();
     let file = root.path().join("replica.toml");
     let mut config = config(&ports, root.path(), 1, "memory");
     config.replica.secret_file = None;
@@ -48,7 +49,8 @@ fn systemd_is_notified_when_the_replica_serves_and_when_it_stops() {
 
 #[test]
 fn configuration_is_checked_without_touching_the_data_directory() {
-    let (root, ports) = (Directory::new("service-config"), Ports::reserve());
+    let root = Directory::new("service-config");
+    let ports = Ports::reserve();
     let config = config(&ports, root.path(), 1, "file");
     let file = root.path().join("replica.toml");
     let check = |text: &str| {

@@ -143,7 +143,8 @@ fn current_members_are_judged_whichever_replicas_are_asked() {
     let mut cluster = Cluster::start("status-members", "memory");
     let four = cluster.join();
     let old = cluster.follower(&[]);
-    let (peer, client) = (cluster.ports.peer(four), cluster.address(four));
+    let peer = cluster.ports.peer(four);
+    let client = cluster.address(four);
     let output = cluster.member(&["replace", &old.to_string(), &four.to_string(), &peer, &client]);
     assert!(output.status.success(), "{}", text(&output));
     cluster.kill(old);

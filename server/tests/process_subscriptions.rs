@@ -202,7 +202,8 @@ fn watch_continues_at_another_replica() {
         }
     });
 
-    let (mut revision, mut expected) = (0, 0);
+    let mut revision = 0;
+    let mut expected = 0;
     while expected < VALUES {
         match read_reply(&mut watcher.0) {
             Ok(Reply::Array(Some(parts))) => {

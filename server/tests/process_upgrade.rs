@@ -82,7 +82,8 @@ fn protocol_version_rises_with_the_last_upgrade_and_never_falls() {
     // A replica with an old program cannot become a voter.
     cluster.converged();
     let node = cluster.join_with(|config| config.replica.protocol_max = Some(1));
-    let (peer, client) = (cluster.ports.peer(node), cluster.address(node));
+    let peer = cluster.ports.peer(node);
+    let client = cluster.address(node);
     let number = node.to_string();
     let leader = cluster.address(cluster.leader());
     let ask = ["--addr", &leader, "--timeout", "30"];

@@ -26,7 +26,8 @@ fn start(name: &str, copies: &str) -> Cluster {
         config.members.pop();
     });
     assert_eq!(node, WITNESS);
-    let (peer, client) = (cluster.ports.peer(node), cluster.address(node));
+    let peer = cluster.ports.peer(node);
+    let client = cluster.address(node);
     // The leader rejects the change while the witness is not connected: retry.
     wait("the witness is a member", PATIENCE, || {
         let added =
@@ -120,7 +121,8 @@ fn two_data_copies_reads_continue_and_writes_wait() {
     let account = load.stop();
     for round in 0..2 {
         let leader = leads(&cluster);
-        let (key, value) = (format!("before-{round}"), format!("value-{round}"));
+        let key = format!("before-{round}");
+        let value = format!("value-{round}");
         let mut client = Client::new(&cluster.address(leader));
         wait("a write", PATIENCE, || {
             client.words(&format!("SET {key} {value}")).is_ok().then_some(())
@@ -174,7 +176,8 @@ fn witness_is_rejected_while_a_member_does_not_support_it() {
         config.replica.witness = true;
         config.members.pop();
     });
-    let (peer, client) = (cluster.ports.peer(node), cluster.address(node));
+    let peer = cluster.ports.peer(node);
+    let client = cluster.address(node);
     let add = ["add", "3", &peer, &client, "--witness"];
     wait("version 2", PATIENCE, || (cluster.report(leads(&cluster))?.protocol == 2).then_some(()));
     // The reason is the same at both leaders. Right after the start it may be a missing connection.

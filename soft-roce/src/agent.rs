@@ -282,7 +282,8 @@ fn start(program: Program, host: u16, id: u32, output: &Output, groups: &Groups)
         groups.lock().unwrap_or_else(PoisonError::into_inner).insert(id, pid);
     }
 
-    let (output, groups) = (Arc::clone(output), Arc::clone(groups));
+    let output = Arc::clone(output);
+    let groups = Arc::clone(groups);
     std::thread::spawn(move || {
         let status = follow(child, id, &output);
         groups.lock().unwrap_or_else(PoisonError::into_inner).remove(&id);

@@ -64,7 +64,8 @@ pub(crate) fn planned(text: &str) -> Result<Planned, String> {
         "cut" => Act::Cut(host()?, host()?, false),
         "cut-rdma" => Act::Cut(host()?, host()?, true),
         "loss" => {
-            let (from, to) = (host()?, host()?);
+            let from = host()?;
+            let to = host()?;
             let share = words.next().and_then(|word| word.parse().ok());
             let share = share.filter(|share| (0.0..=1.0).contains(share)).ok_or_else(wrong)?;
             Act::Loss(from, to, share)

@@ -26,7 +26,7 @@ pub(crate) fn class(frame: &[u8]) -> Class {
 /// Host number of the receiver: the last byte of its MAC address. `None` for a group address.
 pub(crate) fn receiver(frame: &[u8]) -> Option<u8> {
     let group = frame.first()? & 1 == 1;
-    frame.get(5).copied().filter(|_| !group)
+    if group { None } else { frame.get(5).copied() }
 }
 
 /// Protocol number and payload of the IP packet in a frame. IPv6 extension headers are not
@@ -38,7 +38,7 @@ fn transport(frame: &[u8]) -> Option<(u8, &[u8])> {
             let header = usize::from(packet.first()? & 0xf) * 4;
             // Only the first fragment has the transport header.
             let first = word(packet, 6)? & 0x1fff == 0;
-            Some((*packet.get(9)?, packet.get(header..)?)).filter(|_| first)
+            if first { Some((*packet.get(9)?, packet.get(header..)?)) } else { None }
         }
         0x86dd => Some((*packet.get(6)?, packet.get(40..)?)),
         _ => None,

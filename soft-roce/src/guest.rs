@@ -199,7 +199,8 @@ impl Running {
     /// The program exceeds the time limit and is killed, or the machine has ended.
     pub fn wait(self, limit: Duration) -> Result<Output> {
         let deadline = Instant::now() + limit;
-        let (mut stdout, mut stderr) = (Vec::new(), Vec::new());
+        let mut stdout = Vec::new();
+        let mut stderr = Vec::new();
         loop {
             let append = |kept: &mut Vec<u8>, piece: Vec<u8>| {
                 let remaining = OUTPUT_BYTES_MAX - kept.len();

@@ -1,6 +1,6 @@
 //! Initial file system of a virtual machine: BusyBox, the first kernel modules and a script.
 
-use crate::requirements;
+use crate::programs;
 use anyhow::{Context, Result, bail};
 use std::fs::{self, File};
 use std::os::unix::fs::PermissionsExt;
@@ -54,7 +54,7 @@ poweroff -f
 /// BusyBox is missing, or a file cannot be copied.
 pub(crate) fn build(script: &str, modules: &[PathBuf], target: &Path) -> Result<()> {
     let busybox =
-        requirements::locate("busybox").context("no static busybox: install busybox-static")?;
+        programs::locate("busybox").context("no static busybox: install busybox-static")?;
     let tree = target.with_extension("tree");
     for root in ["bin", "modules"] {
         fs::create_dir_all(tree.join(root))?;

@@ -1,7 +1,7 @@
 //! The kernel of the virtual machines: Debian's, unpacked into the user's cache and never
 //! installed.
 
-use crate::requirements::run;
+use crate::programs;
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeSet;
 use std::fs;
@@ -66,7 +66,8 @@ pub fn fetch() -> Result<Kernel> {
         bail!("virtual machines require x86_64, but this machine is {}", std::env::consts::ARCH);
     }
 
-    let depends = run(Command::new("apt-cache").args(["depends", "--important", META_PACKAGE]))?;
+    let depends =
+        programs::run(Command::new("apt-cache").args(["depends", "--important", META_PACKAGE]))?;
     let mut words = depends.split_whitespace().skip_while(|word| *word != "Depends:");
     let package = words.nth(1).context("apt has no kernel package: run apt-get update as root")?;
 
@@ -75,22 +76,24 @@ pub fn fetch() -> Result<Kernel> {
 
     // Unpack in a temporary directory, so that other processes find only complete kernels.
     let work = tempfile::Builder::new().prefix("unpacking-").tempdir_in(&cache)?;
-    run(Command::new("apt-get").current_dir(work.path()).args(["-qq", "download", package]))?;
+    programs::run(
+        Command::new("apt-get").current_dir(work.path()).args(["-qq", "download", package]),
+    )?;
 
     let files = fs::read_dir(work.path())?.filter_map(|entry| Some(entry.ok()?.path()));
     let file = files.into_iter().find(|path| path.extension().is_some_and(|e| e == "deb"));
     let file = file.with_context(|| format!("apt-get download {package} did not create a file"))?;
     let name = file.file_stem().context("a package without a name")?.to_string_lossy().into_owned();
     let tree = work.path().join("tree");
-    run(Command::new("dpkg-deb").arg("-x").arg(&file).arg(&tree))?;
+    programs::run(Command::new("dpkg-deb").arg("-x").arg(&file).arg(&tree))?;
 
     let release = package.trim_start_matches("linux-image-");
-    run(Command::new(
-        crate::requirements::locate("depmod").context("depmod is missing: install kmod")?,
-    )
-    .arg("-b")
-    .arg(&tree)
-    .arg(release))?;
+    programs::run(
+        Command::new(programs::locate("depmod").context("depmod is missing: install kmod")?)
+            .arg("-b")
+            .arg(&tree)
+            .arg(release),
+    )?;
 
     let boot = tree.join("boot");
     if let Err(error) = unpack_image(

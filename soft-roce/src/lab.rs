@@ -2,12 +2,12 @@
 
 use crate::agent::{self, SETUP, Setup};
 use crate::guest::{Guest, Output, Running};
-use crate::initramfs;
 use crate::kernel::Kernel;
 use crate::machine::{self, Accelerator, Machine, Parts, Pmem};
 use crate::requirements;
 use crate::switch::Switch;
 use crate::wire::{Program, Ready};
+use crate::{initramfs, programs};
 use anyhow::{Context, Result, bail};
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
@@ -161,7 +161,7 @@ impl Builder {
         if !found.complete() {
             bail!(found.summary());
         }
-        if matches!(self.pmem, Some(Pmem::Kept { .. })) && requirements::locate("ndctl").is_none() {
+        if matches!(self.pmem, Some(Pmem::Kept { .. })) && programs::locate("ndctl").is_none() {
             bail!("persistent memory in a file requires ndctl: apt-get install ndctl");
         }
 
@@ -473,7 +473,9 @@ impl Host {
         let guest = Guest::accept(listener, deadline, alive)?;
 
         let ports: Vec<u16> = self.forwards.iter().map(|(here, _)| *here).collect();
-        if let Some(machine) = self.machine().as_ref().filter(|_| !ports.is_empty()) {
+        if !ports.is_empty()
+            && let Some(machine) = self.machine().as_ref()
+        {
             // Without this permission simultaneous connections are slow.
             machine.raise_backlog(&ports).unwrap_or_else(|error| {
                 eprintln!("cannot raise the backlog of forwarded ports: {error:#}")

@@ -36,6 +36,7 @@ pub mod kernel;
 mod lab;
 mod machine;
 mod nak;
+pub mod programs;
 pub mod requirements;
 pub mod rxe;
 mod switch;

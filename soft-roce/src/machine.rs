@@ -1,7 +1,8 @@
 //! A virtual machine as an emulator process that never outlives this one.
 
 use crate::kernel::Kernel;
-use crate::requirements::{self, EMULATOR};
+use crate::programs;
+use crate::requirements::EMULATOR;
 use anyhow::{Context, Result, bail};
 use rustix::process::{
     Pid, PidfdFlags, PidfdGetfdFlags, Signal, kill_process, pidfd_getfd, pidfd_open,
@@ -183,7 +184,8 @@ impl Parts<'_> {
 
     fn add_network(&self, list: &mut Vec<OsString>) -> Result<()> {
         if let Some((own, switch)) = &self.network {
-            let (own, switch) = (escaped(own)?, escaped(switch)?);
+            let own = escaped(own)?;
+            let switch = escaped(switch)?;
             let local = format!("local.type=unix,local.path={own}");
             let remote = format!("remote.type=unix,remote.path={switch}");
             add(list, &["-netdev", &format!("dgram,id=lab0,{local},{remote}")]);
@@ -232,10 +234,9 @@ fn escaped(path: &Path) -> Result<String> {
 /// A command that is killed when the thread that started it ends (setpriv(1), prctl(2)
 /// `PR_SET_PDEATHSIG`), and that does not receive the terminal's Ctrl-C.
 fn bound_command(program: &str) -> Result<Command> {
-    let setpriv =
-        requirements::locate("setpriv").context("setpriv is missing: install util-linux")?;
+    let setpriv = programs::locate("setpriv").context("setpriv is missing: install util-linux")?;
     let program =
-        requirements::locate(program).with_context(|| format!("{program} is not installed"))?;
+        programs::locate(program).with_context(|| format!("{program} is not installed"))?;
     let mut command = Command::new(setpriv);
     command.args(["--pdeathsig", "KILL", "--"]).arg(program).process_group(0);
     Ok(command)
@@ -309,9 +310,10 @@ impl Machine {
         for entry in std::fs::read_dir(format!("/proc/{}/fd", self.child.id()))? {
             let entry = entry?;
             let target = std::fs::read_link(entry.path()).unwrap_or_default();
-            let number = entry.file_name().to_string_lossy().parse().ok();
-            let Some(number) = number.filter(|_| target.to_string_lossy().starts_with("socket:"))
-            else {
+            if !target.to_string_lossy().starts_with("socket:") {
+                continue;
+            }
+            let Ok(number) = entry.file_name().to_string_lossy().parse() else {
                 continue;
             };
 
@@ -410,8 +412,8 @@ pub(crate) fn make_disk(file: &Path, mebibytes: u32) -> Result<()> {
         bail!("{} already exists", file.display());
     }
     std::fs::File::create(file)?.set_len(u64::from(mebibytes) << 20)?;
-    let mke2fs = requirements::locate("mke2fs").context("mke2fs is missing: install e2fsprogs")?;
-    requirements::run(Command::new(mke2fs).args(["-q", "-F", "-t", "ext4"]).arg(file)).map(drop)
+    let mke2fs = programs::locate("mke2fs").context("mke2fs is missing: install e2fsprogs")?;
+    programs::run(Command::new(mke2fs).args(["-q", "-F", "-t", "ext4"]).arg(file)).map(drop)
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! Requirements of virtual machines, and the Debian packages that satisfy them.
 
 use crate::kernel::{self, Kernel};
-use anyhow::{Context, Result, bail};
-use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use crate::programs::{locate, run};
+use anyhow::{Result, bail};
+use std::process::Command;
 
 /// A requirement.
 #[derive(Clone, Copy, Debug)]
@@ -127,26 +127,6 @@ pub fn check() -> Found {
     found
 }
 
-/// Finds a program by name, or a file by absolute path.
-#[must_use]
-pub fn locate(name: &str) -> Option<PathBuf> {
-    if name.starts_with('/') {
-        return Some(PathBuf::from(name)).filter(|path| path.exists());
-    }
-
-    let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
-    // On Debian, PATH of normal users lacks the sbin directories, which are readable nevertheless.
-    let directories = std::env::split_paths(&path).chain(["/usr/sbin", "/sbin"].map(PathBuf::from));
-    let mut candidates = directories.map(|root| root.join(name)).filter(|path| path.is_file());
-    candidates.find(|path| name != "busybox" || is_static(path))
-}
-
-/// Whether an executable is statically linked: the initial file system has no loader.
-fn is_static(path: &Path) -> bool {
-    let loader = b"/ld-linux";
-    std::fs::read(path).is_ok_and(|bytes| !bytes.windows(loader.len()).any(|at| at == loader))
-}
-
 /// Installs missing packages, and unpacks a kernel into the user's cache.
 ///
 /// # Errors
@@ -177,20 +157,6 @@ pub fn install(found: &Found) -> Result<()> {
     Ok(())
 }
 
-/// Runs a program and returns its standard output. The error contains its standard error.
-pub(crate) fn run(command: &mut Command) -> Result<String> {
-    let name = command.get_program().to_string_lossy().into_owned();
-    command.env("DEBIAN_FRONTEND", "noninteractive").env("LC_ALL", "C").stdin(Stdio::null());
-    let output = command.output().with_context(|| format!("cannot run {name}"))?;
-
-    if !output.status.success() {
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        let arguments: Vec<_> = command.get_args().map(|a| a.to_string_lossy()).collect();
-        bail!("{name} {} failed: {}", arguments.join(" "), stderr.trim());
-    }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -214,13 +180,5 @@ mod tests {
         assert_eq!(found.packages(), ["iproute2", "ndctl"]);
         let summary = found.summary();
         assert!(summary.starts_with("missing: ndctl, ip, rdma. Run: "), "{summary}");
-    }
-
-    #[test]
-    fn programs_are_found_by_name_and_path() {
-        assert!(locate("sh").is_some());
-        assert!(locate("/bin/sh").is_some());
-        assert!(locate("no-such-program").is_none());
-        assert!(!is_static(&locate("sh").unwrap()), "Debian's shell is linked dynamically");
     }
 }

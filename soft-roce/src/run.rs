@@ -131,7 +131,8 @@ fn in_machines(args: &RunArgs) -> Result<ExitCode> {
         1 => "virtual machine".to_owned(),
         hosts => format!("{hosts} virtual machines"),
     };
-    let (seconds, accelerator) = (begin.elapsed().as_secs_f64(), lab.accelerator());
+    let seconds = begin.elapsed().as_secs_f64();
+    let accelerator = lab.accelerator();
     let device = agent::DEVICE;
     log(
         args,

@@ -1,6 +1,6 @@
 //! Soft-RoCE devices on network interfaces of the running kernel, in a guest or on the host.
 
-use crate::requirements::{locate, run};
+use crate::programs::{locate, run};
 use anyhow::{Context, Result, bail};
 use std::fs;
 use std::net::Ipv4Addr;
@@ -50,7 +50,7 @@ pub fn create(name: &str, netdev: &str, address: Ipv4Addr) -> Result<Device> {
         let gid_index = gid_index(name, address);
         let active = fs::read_to_string(format!("{DEVICES}/{name}/ports/1/state"));
         let active = active.is_ok_and(|state| state.contains("ACTIVE"));
-        if let Some(gid_index) = gid_index.filter(|_| active) {
+        if active && let Some(gid_index) = gid_index {
             return Ok(Device { name: name.into(), gid_index });
         }
 

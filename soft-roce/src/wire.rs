@@ -199,8 +199,9 @@ pub fn read(input: &mut impl Read) -> io::Result<Frame> {
     let mut head = [0; 9];
     input.read_exact(&mut head)?;
     let word = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
-    let (id, length) = (word(1), word(5) as usize);
-    let kind = Kind::from_byte(head[0]).filter(|_| length <= FRAME_BYTES_MAX);
+    let id = word(1);
+    let length = word(5) as usize;
+    let kind = if length <= FRAME_BYTES_MAX { Kind::from_byte(head[0]) } else { None };
     let kind = kind.ok_or_else(|| io::Error::other("invalid frame on the control channel"))?;
 
     let mut payload = vec![0; length];

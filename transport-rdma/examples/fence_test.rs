@@ -17,7 +17,8 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
     let options = AdapterOptions { device, ..AdapterOptions::default() };
 
     println!("fence           bytes  rounds  late  torn  rejected");
-    let (mut held, mut detected) = (true, true);
+    let mut held = true;
+    let mut detected = true;
     for bytes in [512, 4096, 65_536] {
         let fenced = run(&library, &options, Fence::Deregister, bytes, rounds)?;
         let control = run(&library, &options, Fence::None, bytes, rounds)?;

@@ -188,7 +188,8 @@ impl Planner<'_> {
         let posted = std::iter::once(write.done).chain(std::iter::repeat(0));
         let data = pieces.zip(posted).map(|(piece, posted)| &piece[posted..]);
         batch.chain.write_inline(batch.next_id, to, data, None);
-        let (bytes, number) = (write.length, Some(write.number));
+        let bytes = write.length;
+        let number = Some(write.number);
         batch.record_data(Planned { kind: Kind::Inline, bytes, number, chunks: 0, wakes: false });
         true
     }
@@ -224,7 +225,8 @@ impl Planner<'_> {
     fn stage_request(&mut self, cursor: &mut Cursor<'_>) -> Option<(usize, usize)> {
         self.sources.clear();
         self.staging.align();
-        let (mut bytes, mut chunks) = (0, 0);
+        let mut bytes = 0;
+        let mut chunks = 0;
         let mut last: Option<Staged> = None;
         while bytes < self.request_bytes_max {
             let Some(piece) = cursor.piece() else { break };

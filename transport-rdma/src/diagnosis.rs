@@ -215,7 +215,8 @@ fn fence(
     found: &mut Diagnosis,
 ) -> Result<(), VerbsError> {
     let run = |fence| fence_test::run(library, options, fence, FENCE_TEST_BYTES, ROUNDS);
-    let (holds, control) = (run(Fence::Deregister)?, run(Fence::None)?);
+    let holds = run(Fence::Deregister)?;
+    let control = run(Fence::None)?;
 
     let text = format!(
         "{name}: fence by deregistration: late writes in {} of {} rounds, interrupted writes in {} \

@@ -77,7 +77,8 @@ impl RdmaTransport {
     fn peer_has_disconnected(&mut self, id: NodeId) -> bool {
         let before = self.tcp_events.len();
         self.tcp.poll(&mut self.tcp_events);
-        let (mut disconnected, mut reconnected) = (false, false);
+        let mut disconnected = false;
+        let mut reconnected = false;
         for event in &self.tcp_events[before..] {
             match event {
                 Event::LinkDown { peer, channel: Channel::Data, .. } if *peer == id => {

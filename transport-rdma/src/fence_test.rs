@@ -107,7 +107,8 @@ fn round(
 ) -> Result<(), VerbsError> {
     let (End { pair: owned, queue: _queue }, End { pair: written, queue }) =
         (End::new(owner)?, End::new(writer)?);
-    let (psn_a, psn_b) = (random.word() as u32, random.word() as u32);
+    let psn_a = random.word() as u32;
+    let psn_b = random.word() as u32;
     let (at_a, at_b): (Destination, Destination) =
         (owned.destination(psn_a), written.destination(psn_b));
     let _owned = owned.ready_to_receive(&at_b)?.ready_to_send(psn_a)?;
@@ -115,7 +116,8 @@ fn round(
 
     let memory = shared_memory(finding.bytes)?;
     let region = owner.domain().register(&memory, Access::RemoteWrite)?;
-    let (stop, completed) = (AtomicBool::new(false), AtomicU64::new(0));
+    let stop = AtomicBool::new(false);
+    let completed = AtomicU64::new(0);
     let to = Remote { address: memory.address(), key: region.remote_key() };
     let target = Target { to, bytes: finding.bytes, stop: &stop, completed: &completed };
     let writes_before_fence = 1 + random.below(6);
@@ -171,8 +173,10 @@ fn write(
     source: &MemoryRegion,
     target: &Target<'_>,
 ) -> bool {
-    let (mut poster, mut completions) = (Poster::new(), Vec::new());
-    let (mut posted, mut done) = (0u64, 0u64);
+    let mut poster = Poster::new();
+    let mut completions = Vec::new();
+    let mut posted = 0u64;
+    let mut done = 0u64;
     let mut rejected = false;
     while !target.stop.load(Ordering::Acquire) && !rejected {
         if posted - done < WRITES_IN_FLIGHT as u64 {

@@ -115,8 +115,10 @@ pub(crate) fn prove_in(
     directory: Option<&Path>,
     boot: &str,
 ) -> Result<u32, ProofError> {
-    let (device, path) = (adapter.device().name(), adapter.path()?);
-    let (port, gid) = (path.port.number, path.gid.to_string());
+    let device = adapter.device().name();
+    let path = adapter.path()?;
+    let port = path.port.number;
+    let gid = path.gid.to_string();
     let instance = adapter.device().instance().unwrap_or(0);
     let record = format!(
         "quorate fence proof {VERSION}\nboot {boot}\ndevice {device}\ninstance {instance}\n\

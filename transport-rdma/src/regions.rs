@@ -336,8 +336,9 @@ impl Regions {
         // Other peers can only damage records and rows, which have checksums.
         let rights = self.regions.values().filter_map(|entry| entry.right(peer));
         let relies_on_fence = rights.into_iter().any(|right| right.by_epoch);
-        if let Some(FailedFences { region: Some(region), pair: Some(pair) }) =
-            self.unfenced.get(&peer).filter(|_| relies_on_fence)
+        if relies_on_fence
+            && let Some(FailedFences { region: Some(region), pair: Some(pair) }) =
+                self.unfenced.get(&peer)
         {
             panic!(
                 "cannot fence replica {peer}, which can still write to this replica's memory: \

@@ -68,7 +68,9 @@ impl SendQueue {
         write.length -= length;
         write.offset = write.offset.wrapping_add(length as u64);
 
-        while let Some(front) = self.pieces.front().filter(|_| write.pieces > 0) {
+        while write.pieces > 0
+            && let Some(front) = self.pieces.front()
+        {
             let left = front.len() - write.done;
             if length < left {
                 write.done += length;

@@ -1,10 +1,9 @@
 //! State of the channels to a peer.
 
-use crate::connection::Connection;
+use crate::connection::{Connection, Ready};
 use crate::greeting::Greeting;
-use crate::stream::Stream;
 use mio::net::TcpStream;
-use quorate_consensus::{Incarnation, NodeId};
+use quorate_consensus::NodeId;
 use quorate_transport::integrity::Randomness;
 use quorate_transport::{Channel, LinkStatus};
 use std::net::SocketAddr;
@@ -80,16 +79,6 @@ pub(crate) struct ChannelSlot {
     /// Number of failed attempts. It selects one of several addresses.
     failures: usize,
     was_up: bool,
-}
-
-#[derive(Debug)]
-pub(crate) struct Ready {
-    pub(crate) stream: Stream,
-    pub(crate) epoch: Incarnation,
-    /// Cluster ID of the peer.
-    pub(crate) cluster: u64,
-    /// Identifies the peer's process.
-    pub(crate) process: u64,
 }
 
 /// State of the dialing end. The listening end stays `Idle`.

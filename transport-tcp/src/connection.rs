@@ -1,7 +1,6 @@
 //! A connection: one epoch of one channel.
 
 use crate::Statistics;
-use crate::channel::Ready;
 use crate::queue::SendQueue;
 use crate::receiver::{ReceiveContext, ReceiveError, Receiver};
 use crate::stream::Stream;
@@ -18,6 +17,16 @@ const ACK_AFTER_WRITES: u64 = 32;
 const ACK_AFTER_POLLS: u32 = 32;
 /// The same as a time, for an end that blocks. Each frame of its own would wake the peer.
 const ACK_DELAY: Duration = Duration::from_millis(5);
+
+#[derive(Debug)]
+pub(crate) struct Ready {
+    pub(crate) stream: Stream,
+    pub(crate) epoch: Incarnation,
+    /// Cluster ID of the peer.
+    pub(crate) cluster: u64,
+    /// Identifies the peer's process.
+    pub(crate) process: u64,
+}
 
 #[derive(Debug)]
 pub(crate) struct Connection {
@@ -215,7 +224,8 @@ impl Connection {
         let acknowledged = self.receiver.acknowledged();
         if self.channel == Channel::Data && acknowledged > self.reported {
             self.reported = acknowledged;
-            let (peer, through) = (self.peer, OpNumber(acknowledged));
+            let peer = self.peer;
+            let through = OpNumber(acknowledged);
             events.push(Event::Completed { peer, through, level: Level::Visible });
         }
         Ok(())

@@ -65,7 +65,8 @@ pub fn receive(
     events: &mut Vec<Event>,
 ) -> Result<(u64, u64), String> {
     let mut receiver = Receiver::new(peer, channel, epoch);
-    let (mut statistics, mut side_messages) = (Statistics::default(), Vec::new());
+    let mut statistics = Statistics::default();
+    let mut side_messages = Vec::new();
 
     while !stream.bytes.is_empty() || receiver.holds_write {
         let mut context = ReceiveContext {

@@ -5,9 +5,9 @@
 
 use crate::TcpTransport;
 use crate::channel::{
-    Address, CHANNELS, CONNECT_TIMEOUT, Dial, GREETING_TIMEOUT, PEER_TIMEOUT, Ready, channel_index,
+    Address, CHANNELS, CONNECT_TIMEOUT, Dial, GREETING_TIMEOUT, PEER_TIMEOUT, channel_index,
 };
-use crate::connection::Connection;
+use crate::connection::{Connection, Ready};
 use crate::greeting::{Greeting, Pending};
 use crate::resolver::{Resolver, Ticket};
 use crate::secret::End;
@@ -405,7 +405,8 @@ impl TcpTransport {
 
     fn process_answers(&mut self, now: Instant) {
         while let Some(answer) = self.resolver.as_ref().and_then(Resolver::answer) {
-            let (index, channel) = (answer.ticket.index / 2, CHANNELS[answer.ticket.index % 2]);
+            let index = answer.ticket.index / 2;
+            let channel = CHANNELS[answer.ticket.index % 2];
             // The peer may have been removed.
             let Some(peer) = self.peers.get_mut(index) else { continue };
 

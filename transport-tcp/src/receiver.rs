@@ -198,7 +198,8 @@ impl Receiver {
             ) => &mut bytes[*filled..],
         };
 
-        let (rest, asked) = (target.len(), target.len() + staging.len());
+        let rest = target.len();
+        let asked = target.len() + staging.len();
         let length =
             stream.read_vectored(&mut [IoSliceMut::new(target), IoSliceMut::new(staging)])?;
         let direct = length.min(rest);
@@ -269,7 +270,9 @@ impl Receiver {
             (Kind::Write, Channel::Data) => {
                 self.check_number(header.number)?;
                 context.regions.check(self.peer, header.region, header.offset, length)?;
-                let (region, offset, rest) = (header.region, header.offset, length);
+                let region = header.region;
+                let offset = header.offset;
+                let rest = length;
                 self.current = Some(Current::Write { region, offset, rest });
             }
             (Kind::Message, Channel::Control) => {
@@ -359,7 +362,8 @@ impl Receiver {
                 }
             }
             Some(Current::Message { bytes, filled }) if filled == bytes.len() => {
-                let (peer, message) = (self.peer, Bytes::from(bytes));
+                let peer = self.peer;
+                let message = Bytes::from(bytes);
                 context.events.push(Event::Control { peer, message });
             }
             Some(Current::Goodbye { bytes, filled }) if filled == bytes.len() => {

@@ -286,7 +286,8 @@ mod tests {
 
     #[test]
     fn both_ends_compute_the_same_incarnation() {
-        let (a, b) = ((NodeId(1), 10), (NodeId(2), 20));
+        let a = (NodeId(1), 10);
+        let b = (NodeId(2), 20);
         assert_eq!(incarnation(a, b, Channel::Data), incarnation(b, a, Channel::Data));
         assert_ne!(incarnation(a, b, Channel::Data), incarnation(a, b, Channel::Control));
         for (a, b) in [((NodeId(1), 11), b), (a, (NodeId(2), 21))] {

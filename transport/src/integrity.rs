@@ -11,7 +11,8 @@ pub fn seeded_crc(incarnation: Incarnation, parts: &[&[u8]]) -> u32 {
     // Each call of the library costs more than the copy of a row or a header.
     let mut start = [0; 128];
     start[..8].copy_from_slice(&incarnation.0.to_le_bytes());
-    let (mut length, mut rest) = (8, parts);
+    let mut length = 8;
+    let mut rest = parts;
     while let [part, others @ ..] = rest
         && let Some(place) = start.get_mut(length..length + part.len())
     {

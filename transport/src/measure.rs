@@ -80,8 +80,10 @@ impl<'t> End<'t> {
             transport.register(region, length).map_err(|error| error.to_string())?;
             transport.grant(region, peer).map_err(|error| error.to_string())?;
         }
-        let (events, messages) = (Vec::new(), Vec::new());
-        let (control_up, data_up) = (false, false);
+        let events = Vec::new();
+        let messages = Vec::new();
+        let control_up = false;
+        let data_up = false;
         Ok(Self { transport, peer, events, control_up, data_up, messages, echoes: 0 })
     }
 
@@ -178,7 +180,8 @@ pub fn answer(transport: &mut dyn Transport, wait: Duration, report: &str) -> Re
 /// rest is not tested.
 fn fence(end: &mut End<'_>) -> Result<(u32, u32), String> {
     let carrier = end.transport.status(end.peer).carrier;
-    let (mut rounds, mut late) = (0, 0);
+    let mut rounds = 0;
+    let mut late = 0;
     while rounds < FENCE_ROUNDS {
         let before = end.transport.load(FENCED, 0);
         end.until("the writes for the fence", STEP_TIMEOUT, |end| {
@@ -256,7 +259,8 @@ fn measure_once(end: &mut End<'_>) -> Result<Measured, String> {
 }
 
 fn latency(end: &mut End<'_>, bytes: usize) -> Result<Latency, String> {
-    let (begin, mut times) = (Instant::now(), Vec::new());
+    let begin = Instant::now();
+    let mut times = Vec::new();
     while begin.elapsed() < STEP_TIME {
         let number = end.next_number(bytes);
         let message = numbered(number);
@@ -273,7 +277,8 @@ fn latency(end: &mut End<'_>, bytes: usize) -> Result<Latency, String> {
 
 fn bandwidth(end: &mut End<'_>) -> Result<f64, String> {
     let bytes = Bytes::from(vec![7; BULK_BYTES]);
-    let (begin, mut written) = (Instant::now(), 0);
+    let begin = Instant::now();
+    let mut written = 0;
     while begin.elapsed() < STEP_TIME {
         end.write(BULK, &bytes)?;
         written += bytes.len();

@@ -329,7 +329,9 @@ mod tests {
 
     #[test]
     fn registering_a_region_touches_none_of_its_pages() {
-        let (region, peer, length) = (RegionId::inbox(NodeId(2)), NodeId(2), 16 << 20);
+        let region = RegionId::inbox(NodeId(2));
+        let peer = NodeId(2);
+        let length = 16 << 20;
         let mut table = RegionTable::default();
         let mut bytes = vec![0; 8 << 10];
 

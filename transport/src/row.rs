@@ -118,7 +118,8 @@ fn line(incarnation: Incarnation, sequence: u64, clock: u32, words: [u64; 6]) ->
 
 /// The sender's wall clock; 0 if an earlier release sent the row.
 fn clock_ms(first: &[u8], second: &[u8], sequence: u64) -> u64 {
-    let (low, high) = (word32(first, 0), word32(second, 0));
+    let low = word32(first, 0);
+    let high = word32(second, 0);
     let is_sequence = low == sequence as u32 && high == low;
     if is_sequence { 0 } else { u64::from(high) << 32 | u64::from(low) }
 }

@@ -94,7 +94,8 @@ impl Rig {
 
     /// Ships all values, reads them, and returns the credit.
     fn pass(&mut self, values: &[Value]) -> Vec<Value> {
-        let (mut sent, mut taken) = (0, Vec::new());
+        let mut sent = 0;
+        let mut taken = Vec::new();
         for _ in 0..100_000 {
             if taken.len() == values.len() {
                 return taken;
@@ -323,7 +324,8 @@ fn completions_do_not_precede_visibility() {
 fn a_record_without_a_trailer_is_not_a_mismatch() {
     let mut rig = Rig::new(8192);
     rig.network.set_landing(FOLLOWER, Landing { tear_bytes: Some(8), ..Landing::default() });
-    let (mut unfinished, trailer) = (0, trailer_at(1, 4000));
+    let mut unfinished = 0;
+    let trailer = trailer_at(1, 4000);
     for i in 0..100 {
         // Each record is the first of an epoch, so that all of them have the same offset.
         rig.ship(&[value(4000, i)]).unwrap();

@@ -196,7 +196,8 @@ fn foreign_calls(library: &Path) -> Result<Vec<String>, String> {
 
     // Columns: number, value, size, type, binding, visibility, section, name.
     let columns = text.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let (mut calls, mut defined) = (Vec::new(), BTreeSet::new());
+    let mut calls = Vec::new();
+    let mut defined = BTreeSet::new();
     for columns in columns {
         match columns[..] {
             [_, _, _, _, _, _, "UND", name] => calls.push(name.to_owned()),

@@ -1,7 +1,12 @@
 //! Adoption: a candidate with a quorum of promises fetches every value that may have been chosen.
 
-use super::Notice;
-use super::parts::Adopter;
+use super::catch_up::CatchUp;
+use super::outbox::Notice;
+use super::read_index::Reads;
+use super::replication::Replication;
+use super::state::State;
+use super::timers::Timers;
+use super::transitions::Transitions;
 use super::witness::Reports;
 use crate::buggify::Point;
 use crate::role::{Adopting, Adoption, Candidate, ReceivedPromise, Role};
@@ -84,6 +89,14 @@ fn newest_reports<'a>(
     best
 }
 
+/// A candidate between its quorum of promises and its leadership.
+pub(super) struct Adopter<'a> {
+    pub(super) state: &'a mut State,
+    pub(super) timers: &'a mut Timers,
+    pub(super) reads: &'a mut Reads,
+    pub(super) catch_up: &'a mut CatchUp,
+}
+
 impl Adopter<'_> {
     /// A quorum promised: determines the value to propose for each open slot, the one accepted
     /// under the highest ballot (rule P3).
@@ -164,7 +177,8 @@ impl Adopter<'_> {
     pub(super) fn continue_adoption(&mut self) {
         let Role::Adopting(adopting) = &self.state.role else { return };
         if self.state.commit_slot < adopting.chosen_through {
-            let (source, through) = (adopting.chosen_source, adopting.chosen_through);
+            let source = adopting.chosen_source;
+            let through = adopting.chosen_through;
             self.catch_up.catch_up_from(self.state, source, through);
             return;
         }
@@ -313,7 +327,8 @@ impl Adopter<'_> {
         }
 
         if found != adopting.found {
-            let (ballot, from) = (adopting.ballot, adopting.from);
+            let ballot = adopting.ballot;
+            let from = adopting.from;
             let is_absent =
                 |member: &Member| member.node != self.state.settings.node && !promised(*member);
             let absent = found.iter().flat_map(Configuration::electors).filter(is_absent);
@@ -344,7 +359,8 @@ impl Adopter<'_> {
         let is_peer = |member: Member| member.node == peer;
         let is_elector = |configuration: &Configuration| configuration.electors().any(is_peer);
         if !has_promised && adopting.found.iter().any(is_elector) {
-            let (ballot, from) = (adopting.ballot, adopting.from);
+            let ballot = adopting.ballot;
+            let from = adopting.from;
             let released = self.reads.lease.released_for(ballot);
             self.state.outbox.send(peer, Message::Prepare { ballot, from, released });
         }
@@ -404,5 +420,13 @@ impl Adopter<'_> {
             self.timers.restart_election_timer(self.state);
             self.continue_adoption();
         }
+    }
+
+    pub(super) fn replication(&mut self) -> Replication<'_> {
+        Replication { state: self.state, timers: self.timers, reads: self.reads }
+    }
+
+    pub(super) fn transitions(&mut self) -> Transitions<'_> {
+        Transitions { state: self.state, timers: self.timers, reads: self.reads }
     }
 }

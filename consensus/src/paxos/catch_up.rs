@@ -189,7 +189,8 @@ impl CatchUp {
         }
         self.paused = None;
         self.requested = Some((source, state.now + state.settings.election_timeout_min));
-        let (first, bytes_max) = (state.commit_slot.next(), state.settings.catch_up_bytes);
+        let first = state.commit_slot.next();
+        let bytes_max = state.settings.catch_up_bytes;
         state.outbox.send(source, Message::CatchUpRequest { first, bytes_max });
     }
 
@@ -258,7 +259,8 @@ impl CatchUp {
             "a catch-up reply contains consecutive chosen values"
         );
         trace!(state.settings.trace, "serve {}", Word(&entries[..]));
-        let (commit_slot, log_first) = (state.commit_slot, self.log_first);
+        let commit_slot = state.commit_slot;
+        let log_first = self.log_first;
         state.outbox.send(to, Message::CatchUpReply { first, commit_slot, log_first, entries });
     }
 

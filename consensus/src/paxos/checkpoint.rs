@@ -2,7 +2,7 @@
 //! chosen, although their values may no longer be in any log.
 
 use super::catch_up::CatchUp;
-use super::parts::Learner;
+use super::learner::Learner;
 use super::state::State;
 use crate::role::Role;
 use crate::trace::trace;

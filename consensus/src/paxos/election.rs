@@ -8,112 +8,30 @@
 //! * *adoption*: a candidate needs no complete log, since it fetches missing values
 //!   (`adoption.rs`).
 
-use super::Notice;
-use super::parts::Election;
+use super::adoption::Adopter;
+use super::catch_up::CatchUp;
+use super::outbox::Notice;
+use super::read_index::Reads;
 use super::state::State;
-use crate::buggify::Point;
-use crate::fence::HeldEvent;
-use crate::prng::Prng;
+use super::timers::Timers;
+use super::transitions::Transitions;
+use crate::fence::{Fence, HeldEvent};
 use crate::role::{Candidate, PreCandidate, ReceivedPromise, Role};
 use crate::trace::{Word, trace};
-use crate::{Ballot, Member, Message, Nanos, NodeId, Run, Settings, Slot, requires};
+use crate::{Ballot, Member, Message, Nanos, NodeId, Run, Slot, requires};
 use alloc::vec::Vec;
 
 /// A state machine that has applied more than this many slots less than another is late: as a
 /// leader, its replica could not serve for a while. This limit does not affect safety.
 pub const LATE_SLOTS: u64 = 4096;
 
-/// The leader that this replica follows, or this replica itself.
-#[derive(Clone, Debug)]
-pub(super) struct KnownLeader {
-    /// None while no leader is known.
-    pub(super) ballot: Option<Ballot>,
-    /// The time of the last contact. For this replica itself: when it began to lead.
-    pub(super) last_contact: Option<Nanos>,
-    /// When this replica started.
-    started_at: Nanos,
-}
-
-impl KnownLeader {
-    pub(super) fn none(started_at: Nanos) -> Self {
-        Self { ballot: None, last_contact: None, started_at }
-    }
-
-    pub(super) fn node(&self) -> Option<NodeId> {
-        self.ballot.map(|ballot| ballot.node)
-    }
-
-    pub(super) fn is_silent_for(&self, now: Nanos, timeout: Nanos) -> bool {
-        now.since(self.last_contact.unwrap_or(self.started_at)) >= timeout
-    }
-}
-
-/// Limit for the growth of the election timeouts: eight times the settings.
-const DOUBLINGS_MAX: u32 = 3;
-
-/// Determines when the next election starts, and under which ballot.
-#[derive(Clone, Debug)]
-pub(super) struct ElectionTimer {
-    pub(super) deadline: Nanos,
-    /// Consecutive ballots under which this replica learned of no chosen slot.
-    failed_ballots: u32,
-    /// The commit slot when it promised the newest ballot. None before the first promise.
-    committed_before: Option<Slot>,
-    /// The highest round in any message or row. The next ballot must exceed it.
-    pub(super) round_seen: u64,
-    random: Prng,
-}
-
-impl ElectionTimer {
-    pub(super) fn new(seed: u64, round_seen: u64) -> Self {
-        Self {
-            deadline: Nanos::MAX,
-            failed_ballots: 0,
-            committed_before: None,
-            round_seen,
-            random: Prng::new(seed),
-        }
-    }
-
-    /// This replica promises another ballot.
-    fn on_new_ballot(&mut self, commit_slot: Slot) {
-        let has_failed = self.committed_before == Some(commit_slot);
-        self.failed_ballots = if has_failed { self.failed_ballots + 1 } else { 0 };
-        self.committed_before = Some(commit_slot);
-    }
-
-    /// `timeout`, doubled for each failed election since the last chosen slot: replicas that are
-    /// too slow for the configured timeouts must not replace each other forever.
-    pub(super) fn extended(&self, timeout: Nanos, commit_slot: Slot) -> Nanos {
-        let is_settled = self.committed_before != Some(commit_slot);
-        let doublings = if is_settled { 0 } else { self.failed_ballots.min(DOUBLINGS_MAX) };
-        Nanos(timeout.0 << doublings)
-    }
-
-    /// Starts a new wait of random length, so that competing candidates do not collide forever.
-    pub(super) fn restart(&mut self, now: Nanos, commit_slot: Slot, settings: &Settings) {
-        let (min, max) = (settings.election_timeout_min, settings.election_timeout_max);
-        let wait = self.random_between(min, max);
-        let wait = self.extended(wait, commit_slot);
-        let early = settings.buggify.has(Point::EarlyElection);
-        self.deadline = now + if early { Nanos(wait.0 / 8) } else { wait };
-    }
-
-    /// Lets the timer expire at a random time within `range` from `now`, unless it does so before.
-    pub(super) fn expire_within(&mut self, now: Nanos, range: Nanos) {
-        let delay = self.random_between(Nanos(0), range);
-        self.deadline = self.deadline.min(now + delay);
-    }
-
-    pub(super) fn observe_round(&mut self, round: u64) {
-        self.round_seen = self.round_seen.max(round);
-    }
-
-    /// A duration from `low` (inclusive) to `high` (exclusive).
-    fn random_between(&mut self, low: Nanos, high: Nanos) -> Nanos {
-        let range = high.0.saturating_sub(low.0).max(1);
-        Nanos(low.0 + self.random.below(range))
-    }
+/// Pre-votes and phase 1, as a candidate and as an acceptor.
+pub(super) struct Election<'a> {
+    pub(super) state: &'a mut State,
+    pub(super) timers: &'a mut Timers,
+    pub(super) reads: &'a mut Reads,
+    pub(super) catch_up: &'a mut CatchUp,
+    pub(super) fence: &'a mut Fence,
 }
 
 impl Election<'_> {
@@ -284,9 +202,11 @@ impl Election<'_> {
             candidate.ballot == self.state.acceptor.promised(),
             "a candidate's own promise is of its ballot"
         );
-        let (ballot, from) = (candidate.ballot, candidate.from);
+        let ballot = candidate.ballot;
+        let from = candidate.from;
         let runs = self.state.acceptor.window.runs(self.state.commit_slot.next());
-        let (member, commit_slot) = (self.state.me(), self.state.commit_slot);
+        let member = self.state.me();
+        let commit_slot = self.state.commit_slot;
         self.trace_promise(ballot, from, self.reads.lease.released_for(ballot), &runs);
         self.on_promise(ReceivedPromise { member, commit_slot, runs }, ballot, from);
     }
@@ -341,7 +261,8 @@ impl Election<'_> {
         };
         let runs = self.state.acceptor.window.runs(open);
         self.trace_promise(ballot, first, released, &runs);
-        let (commit_slot, incarnation) = (self.state.commit_slot, self.state.me().incarnation);
+        let commit_slot = self.state.commit_slot;
+        let incarnation = self.state.me().incarnation;
         let promise = Message::Promise { ballot, from: first, commit_slot, runs, incarnation };
         self.state.outbox.drop_held_promises(from);
         self.state.outbox.send_after(self.state.acceptor.emitted(), from, promise);
@@ -409,6 +330,19 @@ impl Election<'_> {
             self.begin_phase_one(next, ballot);
         }
     }
+
+    pub(super) fn adopter(&mut self) -> Adopter<'_> {
+        Adopter {
+            state: self.state,
+            timers: self.timers,
+            reads: self.reads,
+            catch_up: self.catch_up,
+        }
+    }
+
+    pub(super) fn transitions(&mut self) -> Transitions<'_> {
+        Transitions { state: self.state, timers: self.timers, reads: self.reads }
+    }
 }
 
 impl State {
@@ -456,30 +390,5 @@ impl State {
     #[must_use]
     pub fn election_timeout_max(&self) -> Nanos {
         self.settings.election_timeout_max
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::Incarnation;
-
-    // Rule E1.
-    #[test]
-    fn timeouts_double_until_a_slot_is_chosen() {
-        let settings = Settings::new(NodeId(1), Incarnation(1));
-        let mut timer = ElectionTimer::new(1, 0);
-        for (ballot, factor) in [1, 2, 4, 8, 8].into_iter().enumerate() {
-            timer.on_new_ballot(Slot(7));
-            let unit = Nanos::MILLISECOND;
-            assert_eq!(timer.extended(unit, Slot(7)).0, factor * unit.0, "ballot {ballot}");
-            assert_eq!(timer.extended(unit, Slot(8)), unit, "a slot was chosen");
-
-            timer.restart(Nanos(0), Slot(7), &settings);
-            let (min, max) = (settings.election_timeout_min.0, settings.election_timeout_max.0);
-            assert!((factor * min..factor * max).contains(&timer.deadline.0));
-        }
-        timer.on_new_ballot(Slot(8));
-        assert_eq!(timer.extended(Nanos(5), Slot(8)), Nanos(5));
     }
 }

@@ -1,8 +1,12 @@
 //! The follower's side of phase 2: accepts records, and learns which slots are chosen.
 
-use super::parts::Follower;
+use super::catch_up::CatchUp;
+use super::membership::Members;
+use super::read_index::Reads;
 use super::state::State;
-use crate::fence::HeldEvent;
+use super::timers::Timers;
+use super::transitions::Transitions;
+use crate::fence::{Fence, HeldEvent};
 use crate::trace::trace;
 use crate::{Accept, Ballot, Message, NodeId, Row, Slot, ensures, old};
 
@@ -20,6 +24,15 @@ impl core::fmt::Display for Gap {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         write!(f, "expected slot {}, received slot {}", self.expected, self.found)
     }
+}
+
+/// Phase 2 as an acceptor.
+pub(super) struct Follower<'a> {
+    pub(super) state: &'a mut State,
+    pub(super) timers: &'a mut Timers,
+    pub(super) reads: &'a mut Reads,
+    pub(super) catch_up: &'a mut CatchUp,
+    pub(super) fence: &'a mut Fence,
 }
 
 impl Follower<'_> {
@@ -161,6 +174,14 @@ impl Follower<'_> {
             self.members().on_commit_moved();
             self.catch_up.note_progress(self.state.now);
         }
+    }
+
+    pub(super) fn members(&mut self) -> Members<'_> {
+        Members { state: self.state, reads: self.reads }
+    }
+
+    pub(super) fn transitions(&mut self) -> Transitions<'_> {
+        Transitions { state: self.state, timers: self.timers, reads: self.reads }
     }
 }
 

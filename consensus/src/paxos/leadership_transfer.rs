@@ -5,11 +5,13 @@
 //! slots, gives up its lease, and asks the successor to campaign at once (rule E9). Every leader
 //! monitors its own progress, and transfers leadership when it stalls (rule E8).
 
-use super::Notice;
-use super::parts::LeadershipTransfer;
+use super::outbox::Notice;
+use super::read_index::Reads;
 use super::state::State;
+use super::timers::Timers;
+use super::transitions::Transitions;
 use crate::role::{Role, Transfer};
-use crate::{Member, Message, Nanos, NodeId, PersistNumber, RowFlags, Slot};
+use crate::{Member, Message, Nanos, NodeId, RowFlags};
 
 /// Proposals pause when the successor lacks at most this many slots.
 const CLOSE_SLOTS: u64 = 64;
@@ -49,41 +51,11 @@ impl core::fmt::Display for TransferError {
 /// How long a leader may execute a value that another replica has executed.
 const EXECUTION_MAX: Nanos = Nanos::from_millis(5_000);
 
-/// A leader's record of its own progress.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct StallMonitor {
-    commit: Watermark<Slot>,
-    applied: Watermark<Slot>,
-    durable: Watermark<PersistNumber>,
-    /// After a failed transfer: no further attempt before this time.
-    retry_at: Nanos,
-    /// The state machine is executing a value.
-    pub(super) executing: bool,
-}
-
-impl StallMonitor {
-    /// Observations from before a pause do not count.
-    pub(super) fn restart(&mut self) {
-        let Self { retry_at, executing, .. } = *self;
-        *self = Self { retry_at, executing, ..Self::default() };
-    }
-}
-
-/// A position that should keep up with a target.
-#[derive(Clone, Copy, Debug, Default)]
-struct Watermark<T> {
-    position: T,
-    moved_at: Nanos,
-}
-
-impl<T: Copy + PartialOrd> Watermark<T> {
-    /// Records `position`. Returns how long it has been behind `target` without moving.
-    fn stalled_for(&mut self, position: T, target: T, now: Nanos) -> Nanos {
-        if position != self.position || position >= target {
-            *self = Self { position, moved_at: now };
-        }
-        now.since(self.moved_at)
-    }
+/// The leader's side of a transfer.
+pub(super) struct LeadershipTransfer<'a> {
+    pub(super) state: &'a mut State,
+    pub(super) timers: &'a mut Timers,
+    pub(super) reads: &'a mut Reads,
 }
 
 impl LeadershipTransfer<'_> {
@@ -120,7 +92,8 @@ impl LeadershipTransfer<'_> {
     /// Performs the next step of a transfer, if it is due.
     pub(super) fn continue_transfer(&mut self) {
         let Role::Leader(leader) = &mut self.state.role else { return };
-        let (ballot, newest) = (leader.ballot, leader.newest_slot());
+        let ballot = leader.ballot;
+        let newest = leader.newest_slot();
         let Some(to) = leader.transfer.map(|transfer| transfer.to) else { return };
         let matched = leader.matched(to);
         let Some(transfer) = &mut leader.transfer else { return };
@@ -238,6 +211,10 @@ impl LeadershipTransfer<'_> {
         {
             self.transitions().step_down("it is no longer a voter");
         }
+    }
+
+    pub(super) fn transitions(&mut self) -> Transitions<'_> {
+        Transitions { state: self.state, timers: self.timers, reads: self.reads }
     }
 }
 

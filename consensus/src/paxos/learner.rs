@@ -1,9 +1,15 @@
 //! Learning of chosen values that do not arrive in a record of the leader, but by catch-up from a
 //! peer or as part of a checkpoint.
 
-use super::parts::Learner;
+use super::adoption::Adopter;
+use super::catch_up::CatchUp;
+use super::membership::Members;
+use super::read_index::Reads;
+use super::state::State;
+use super::timers::Timers;
+use super::transitions::Transitions;
 use crate::buggify::Point;
-use crate::fence::HeldEvent;
+use crate::fence::{Fence, HeldEvent};
 use crate::role::Role;
 use crate::trace::{Word, trace};
 use crate::{Ballot, Entry, NodeId, Slot};
@@ -12,6 +18,15 @@ use alloc::vec::Vec;
 /// Size of the window above which values that all peers have committed leave it. Their memory is
 /// then reused while it is still in the processor's cache.
 const SETTLED_BYTES_MAX: usize = 1 << 20;
+
+/// Learns chosen values that no leader has sent in its records.
+pub(super) struct Learner<'a> {
+    pub(super) state: &'a mut State,
+    pub(super) timers: &'a mut Timers,
+    pub(super) reads: &'a mut Reads,
+    pub(super) catch_up: &'a mut CatchUp,
+    pub(super) fence: &'a mut Fence,
+}
 
 impl Learner<'_> {
     pub(super) fn on_catch_up_reply(
@@ -123,5 +138,22 @@ impl Learner<'_> {
         self.state.configurations.forget_below(self.state.applied_slot);
         self.catch_up.resume_catch_up(self.state);
         self.reads.confirm_reads(self.state);
+    }
+
+    pub(super) fn adopter(&mut self) -> Adopter<'_> {
+        Adopter {
+            state: self.state,
+            timers: self.timers,
+            reads: self.reads,
+            catch_up: self.catch_up,
+        }
+    }
+
+    pub(super) fn members(&mut self) -> Members<'_> {
+        Members { state: self.state, reads: self.reads }
+    }
+
+    pub(super) fn transitions(&mut self) -> Transitions<'_> {
+        Transitions { state: self.state, timers: self.timers, reads: self.reads }
     }
 }

@@ -6,16 +6,13 @@
 use super::state::State;
 use crate::role::Role;
 use crate::trace::trace;
-use crate::{Ballot, Nanos, NodeId, Row, Settings, ensures};
+use crate::{Ballot, Nanos, NodeId, Row, ensures};
 use alloc::collections::VecDeque;
 
 /// Pings whose send times are kept. An answer to an older ping extends no lease.
 const PINGS_MAX: usize = 256;
 /// Duration for which a leader requests no lease after a clock anomaly.
 const SUSPENSION: Nanos = Nanos::from_millis(10_000);
-/// Period over which the heartbeats of a peer are counted.
-const RATE_PERIOD: Nanos = Nanos::from_millis(10_000);
-
 /// The lease that this replica granted as an acceptor, and the lease that it holds as a leader.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Lease {
@@ -123,72 +120,6 @@ impl Lease {
     fn suspend(&mut self, now: Nanos) {
         self.suspended_until = now + SUSPENSION;
         self.reset();
-    }
-}
-
-/// A heartbeat of a peer, with the local time of its arrival.
-#[derive(Clone, Copy, Debug, Default)]
-struct Heartbeat {
-    number: u64,
-    at: Nanos,
-}
-
-impl Heartbeat {
-    /// Whether this heartbeat was delayed less than `earlier`, if one is sent per `interval`.
-    fn is_more_punctual(&self, earlier: &Self, interval: Nanos) -> bool {
-        let sent_after = (self.number - earlier.number).saturating_mul(interval.0);
-        sent_after > self.at.since(earlier.at).0
-    }
-}
-
-/// Heartbeats of a peer, counted by the local clock.
-///
-/// Delayed heartbeats arrive in a burst. They are therefore counted from the most punctual one of
-/// the previous period, and not from the first one of a burst.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct HeartbeatRate {
-    /// The most punctual heartbeat of the previous period. Number 0 before the first one.
-    first: Heartbeat,
-    /// The most punctual heartbeat of the current period.
-    next: Heartbeat,
-    /// When the current period began.
-    since: Nanos,
-}
-
-impl HeartbeatRate {
-    fn starting_with(heartbeat: Heartbeat) -> Self {
-        Self { first: heartbeat, next: heartbeat, since: heartbeat.at }
-    }
-
-    /// Records a heartbeat. Returns whether the peer sends more of them than the assumed drift
-    /// allows. Then its clock is too fast, or the local one too slow, and its grants may end before
-    /// the lease that they support.
-    fn is_too_high(&mut self, now: Nanos, number: u64, settings: &Settings) -> bool {
-        let heartbeat = Heartbeat { number, at: now };
-        if self.first.number == 0 || number < self.next.number {
-            *self = Self::starting_with(heartbeat);
-            return false;
-        }
-        if now.since(self.since) >= RATE_PERIOD {
-            *self = Self { first: self.next, next: heartbeat, since: now };
-        } else if heartbeat.is_more_punctual(&self.next, settings.heartbeat_interval) {
-            self.next = heartbeat;
-        }
-        if settings.lease == Nanos(0) {
-            return false;
-        }
-
-        let interval = (settings.heartbeat_interval.0 / 1_000).max(1);
-        let drift = u64::from(settings.clock_drift_ppm.min(999_999));
-        let elapsed = now.since(self.first.at).0.div_ceil(1_000);
-        let fastest = elapsed.saturating_mul(1_000_000 + drift) / (1_000_000 - drift);
-        // The first counted row may have been delayed by about an election timeout.
-        let delay = settings.election_timeout_max.0 / 1_000;
-        let is_too_high = number - self.first.number > fastest.saturating_add(delay) / interval + 2;
-        if is_too_high {
-            *self = Self::starting_with(heartbeat);
-        }
-        is_too_high
     }
 }
 
@@ -358,7 +289,6 @@ impl Lease {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Incarnation;
 
     fn ballot(round: u64) -> Ballot {
         Ballot { round, node: NodeId(1) }
@@ -376,41 +306,5 @@ mod tests {
         assert!(!lease.binds(Nanos(1_049), ballot(1), Ballot::ZERO), "the leader itself");
         assert!(!lease.binds(Nanos(1_049), ballot(2), ballot(1)), "released");
         assert!(!lease.binds(Nanos(1_050), ballot(2), Ballot::ZERO));
-    }
-
-    // Rule R11.
-    #[test]
-    fn fast_heartbeats_are_detected() {
-        let mut settings = Settings::new(NodeId(1), Incarnation(1));
-        settings.lease = Nanos::from_millis(100);
-        let interval = settings.heartbeat_interval;
-        let mut exact = HeartbeatRate::default();
-        let mut fast = HeartbeatRate::default();
-        let mut detected = false;
-        for beat in 1..300 {
-            let now = Nanos(beat * interval.0);
-            assert!(!exact.is_too_high(now, beat, &settings));
-            detected |= fast.is_too_high(now, 2 * beat, &settings);
-        }
-        assert!(detected);
-    }
-
-    // Rule R11.
-    #[test]
-    fn delayed_heartbeats_are_not_fast() {
-        let mut settings = Settings::new(NodeId(1), Incarnation(1));
-        settings.lease = Nanos::from_millis(100);
-        let interval = settings.heartbeat_interval.0;
-        for cut in (1_000..60_000).step_by(1_700).map(Nanos::from_millis) {
-            // From `begin` to `end` nothing arrives, then everything at once.
-            let begin = Nanos(interval * 700);
-            let end = begin + cut;
-            let mut rate = HeartbeatRate::default();
-            for beat in 1..4_000 {
-                let sent = Nanos(beat * interval);
-                let now = if sent > begin { sent.max(end) } else { sent };
-                assert!(!rate.is_too_high(now, beat, &settings), "heartbeat {beat} after {cut:?}");
-            }
-        }
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! Rules C1 to C11. `reconfiguration.rs` proposes changes.
 
-use super::Notice;
-use super::parts::Members;
+use super::outbox::Notice;
+use super::read_index::Reads;
 use super::state::State;
 use crate::role::{Adopting, Progress, Role};
 use crate::{
@@ -15,35 +15,10 @@ use alloc::vec::Vec;
 /// its removal.
 const REMOVAL_TIMEOUTS: u64 = 10;
 
-/// Membership state besides the configurations.
-#[derive(Clone, Debug)]
-pub(super) struct Membership {
-    /// The configuration in the last [`Notice::Configured`]: its ID, and whether it was finalized.
-    announced: (u64, bool),
-    /// Whether this replica has led, or followed a leader that its configuration lists. Until then
-    /// it also connects to [`Settings::contacts`](crate::Settings::contacts).
-    pub(super) met_leader: bool,
-    /// Configurations below this slot may be missing: neither a readable checkpoint nor the log
-    /// covers them.
-    pub(super) history_lost_below: Option<Slot>,
-}
-
-impl Membership {
-    pub(super) fn new(current: &Configuration) -> Self {
-        let announced = (current.id, current.finalized);
-        Self { announced, met_leader: false, history_lost_below: None }
-    }
-
-    /// Whether no configuration can be missing.
-    pub(super) fn is_history_complete(&self) -> bool {
-        self.history_lost_below.is_none()
-    }
-
-    /// Feeds everything that affects later effects to `hasher`.
-    pub(super) fn hash_canonical<H: core::hash::Hasher>(&self, hasher: &mut H) {
-        use core::hash::Hash;
-        (self.announced, self.met_leader, self.history_lost_below).hash(hasher);
-    }
+/// Follows the configurations as the commit slot moves.
+pub(super) struct Members<'a> {
+    pub(super) state: &'a mut State,
+    pub(super) reads: &'a mut Reads,
 }
 
 impl Members<'_> {
@@ -83,7 +58,8 @@ impl Members<'_> {
     /// The commit slot moved: the configurations up to it are certain.
     pub(super) fn on_commit_moved(&mut self) {
         let current = self.state.configurations.at(self.state.commit_slot.next());
-        let (id, finalized) = (current.id, current.finalized);
+        let id = current.id;
+        let finalized = current.finalized;
         if self.state.membership.announced != (id, finalized) {
             self.state.membership.announced = (id, finalized);
             self.state.outbox.notify(Notice::Configured { id, finalized });

@@ -6,23 +6,31 @@
 //! 1. [`State`]: what every part reads, such as the role, the commit slot and the peers.
 //! 2. Parts with data of their own, which take the state as an argument: `Reads` with its `Lease`,
 //!    `CatchUp` and `Timers`.
-//! 3. Parts that borrow several of these for one event, such as `Election` and `Replication`:
-//!    see `parts.rs`.
+//! 3. Parts that borrow several of these for one event, such as `Election` and `Replication`. The
+//!    fields of such a part list all that it can touch. It can call only the parts that it can
+//!    construct, so the calls form no circle:
+//!
+//! ```text
+//! Repairer           -> Learner
+//! Learner            -> Adopter, Members, Transitions
+//! Follower           -> Members, Transitions
+//! Election           -> Adopter, Transitions
+//! Adopter            -> Replication, Transitions
+//! Replication        -> LeadershipTransfer, Members, Readiness, Transitions
+//! LeadershipTransfer -> Transitions
+//! ```
 
 mod adoption;
 mod catch_up;
 mod checkpoint;
 mod election;
-mod eligibility;
 mod follower;
 mod interface;
 mod leadership_transfer;
 mod learner;
 mod lease;
 mod membership;
-mod outbox;
-mod parts;
-mod passive_votes;
+pub(super) mod outbox;
 mod peers;
 mod quiescence;
 mod read_index;
@@ -44,59 +52,31 @@ use crate::role::{ReceivedPromise, Role};
 use crate::{
     Ballot, Member, Message, Nanos, NodeId, Row, RowFlags, Settings, Slot, invariant, requires,
 };
+use adoption::Adopter;
+use election::Election;
+use follower::Follower;
+use leadership_transfer::LeadershipTransfer;
+use learner::Learner;
+use membership::Members;
+use quiescence::Idleness;
+use repair::Repairer;
+use replication::Replication;
+use transitions::Transitions;
 
 pub use election::LATE_SLOTS;
 pub use follower::Gap;
 pub use leadership_transfer::TransferError;
-pub use outbox::LogRead;
+pub use outbox::{LogRead, Notice};
 pub use read_index::ReadReady;
 pub use reconfiguration::{Change, ReconfigurationError};
-pub use repair::Repair;
 pub use replication::{Lag, Shipment};
 
-pub use state::{Restored, State};
+pub use state::{Repair, Restored, State};
 
 use catch_up::CatchUp;
-use election::ElectionTimer;
-use leadership_transfer::StallMonitor;
 use peers::Peer;
-use quiescence::Quiescence;
 use read_index::Reads;
-use row::OwnRow;
-use timers::Timers;
-
-/// An event for the operator or the application.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Notice {
-    /// This replica leads under this ballot.
-    Leading(Ballot),
-    /// This replica no longer leads, for this reason.
-    SteppedDown(Ballot, &'static str),
-    /// This replica follows the owner of this ballot.
-    Following(Ballot),
-    /// This leader transfers leadership to that replica.
-    Transferring(NodeId),
-    /// The leadership transfer to that replica timed out. This replica still leads.
-    TransferFailed(NodeId),
-    /// No leader is known.
-    Leaderless,
-    /// This replica started an election under this ballot.
-    Campaigning(Ballot),
-    /// This configuration is in force at the commit slot of this replica.
-    Configured {
-        /// The ID of the configuration.
-        id: u64,
-        /// Whether the change is complete, so that removed members can be shut down.
-        finalized: bool,
-    },
-    /// This candidate waits for another voter: only a witness reports a value that may have been
-    /// chosen, and too few voters promised this ballot to rule that out (rule W4).
-    AwaitsDataCopy(Ballot),
-    /// The log of this replica is repaired, and it votes again.
-    LogRepaired,
-    /// The configuration in this slot needs a newer release. This replica no longer votes.
-    UnsupportedConfiguration(Slot),
-}
+use timers::{ElectionTimer, OwnRow, Quiescence, StallMonitor, Timers};
 
 /// One replica of multi-Paxos.
 ///
@@ -493,5 +473,85 @@ impl Paxos {
         );
         self.state.applied_slot = slot;
         self.learner().after_apply();
+    }
+}
+
+impl Paxos {
+    fn adopter(&mut self) -> Adopter<'_> {
+        Adopter {
+            state: &mut self.state,
+            timers: &mut self.timers,
+            reads: &mut self.reads,
+            catch_up: &mut self.catch_up,
+        }
+    }
+
+    fn election(&mut self) -> Election<'_> {
+        Election {
+            state: &mut self.state,
+            timers: &mut self.timers,
+            reads: &mut self.reads,
+            catch_up: &mut self.catch_up,
+            fence: &mut self.fence,
+        }
+    }
+
+    fn follower(&mut self) -> Follower<'_> {
+        Follower {
+            state: &mut self.state,
+            timers: &mut self.timers,
+            reads: &mut self.reads,
+            catch_up: &mut self.catch_up,
+            fence: &mut self.fence,
+        }
+    }
+
+    fn idleness(&mut self) -> Idleness<'_> {
+        Idleness {
+            state: &mut self.state,
+            timers: &mut self.timers,
+            reads: &mut self.reads,
+            catch_up: &mut self.catch_up,
+        }
+    }
+
+    fn leadership_transfer(&mut self) -> LeadershipTransfer<'_> {
+        LeadershipTransfer {
+            state: &mut self.state,
+            timers: &mut self.timers,
+            reads: &mut self.reads,
+        }
+    }
+
+    fn learner(&mut self) -> Learner<'_> {
+        Learner {
+            state: &mut self.state,
+            timers: &mut self.timers,
+            reads: &mut self.reads,
+            catch_up: &mut self.catch_up,
+            fence: &mut self.fence,
+        }
+    }
+
+    fn members(&mut self) -> Members<'_> {
+        Members { state: &mut self.state, reads: &mut self.reads }
+    }
+
+    fn repairer(&mut self) -> Repairer<'_> {
+        Repairer {
+            state: &mut self.state,
+            timers: &mut self.timers,
+            reads: &mut self.reads,
+            catch_up: &mut self.catch_up,
+            fence: &mut self.fence,
+        }
+    }
+
+    fn replication(&mut self) -> Replication<'_> {
+        Replication { state: &mut self.state, timers: &mut self.timers, reads: &mut self.reads }
+    }
+
+    fn transitions(&mut self) -> Transitions<'_> {
+        Transitions { state: &mut self.state, timers: &mut self.timers, reads: &mut self.reads }
     }
 }

@@ -1,13 +1,45 @@
 //! Effects that wait for the caller: messages, log reads and notices.
 
-use super::Notice;
-use crate::{Entry, Message, NodeId, PersistNumber, Slot};
+use crate::{Ballot, Entry, Message, NodeId, PersistNumber, Slot};
 use alloc::collections::VecDeque;
 
 /// Queued log reads for peers. Further requests are dropped, and the peers repeat them.
 const LOG_READS_MAX: usize = 16;
 /// Queued notices. The oldest are dropped first.
 const NOTICES_MAX: usize = 256;
+
+/// An event for the operator or the application.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Notice {
+    /// This replica leads under this ballot.
+    Leading(Ballot),
+    /// This replica no longer leads, for this reason.
+    SteppedDown(Ballot, &'static str),
+    /// This replica follows the owner of this ballot.
+    Following(Ballot),
+    /// This leader transfers leadership to that replica.
+    Transferring(NodeId),
+    /// The leadership transfer to that replica timed out. This replica still leads.
+    TransferFailed(NodeId),
+    /// No leader is known.
+    Leaderless,
+    /// This replica started an election under this ballot.
+    Campaigning(Ballot),
+    /// This configuration is in force at the commit slot of this replica.
+    Configured {
+        /// The ID of the configuration.
+        id: u64,
+        /// Whether the change is complete, so that removed members can be shut down.
+        finalized: bool,
+    },
+    /// This candidate waits for another voter: only a witness reports a value that may have been
+    /// chosen, and too few voters promised this ballot to rule that out (rule W4).
+    AwaitsDataCopy(Ballot),
+    /// The log of this replica is repaired, and it votes again.
+    LogRepaired,
+    /// The configuration in this slot needs a newer release. This replica no longer votes.
+    UnsupportedConfiguration(Slot),
+}
 
 /// A read of this replica's log that a peer requested in order to catch up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

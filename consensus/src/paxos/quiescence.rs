@@ -13,24 +13,13 @@
 //!   otherwise keep each other awake.
 //! * All timers restart on wake-up.
 
-use super::lease::HeartbeatRate;
-use super::parts::Idleness;
+use super::catch_up::CatchUp;
+use super::peers::HeartbeatRate;
+use super::read_index::Reads;
 use super::state::State;
-use super::timers::Timers;
+use super::timers::{Quiescence, Timers};
 use crate::role::Role;
-use crate::{Nanos, NodeId, Row, RowFlags, Slot};
-
-/// Whether this replica is quiescent.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Quiescence {
-    pub(super) active: bool,
-    /// Whether the next heartbeat is the one that follows a wake-up, which does not count.
-    skip_heartbeat: bool,
-    /// Consecutive heartbeats without any change.
-    idle_heartbeats: u32,
-    /// The newest slot at the last heartbeat.
-    last_slot: Slot,
-}
+use crate::{Nanos, NodeId, Row, RowFlags};
 
 impl Timers {
     /// Whether the rows of this follower request a probe from its quiescent leader. Without one the
@@ -58,6 +47,14 @@ impl Timers {
         self.restart_election_timer(state);
         state.peers.mark_rows_due();
     }
+}
+
+/// Decides when this replica becomes quiescent.
+pub(super) struct Idleness<'a> {
+    pub(super) state: &'a mut State,
+    pub(super) timers: &'a mut Timers,
+    pub(super) reads: &'a mut Reads,
+    pub(super) catch_up: &'a mut CatchUp,
 }
 
 impl Idleness<'_> {

@@ -239,7 +239,8 @@ impl Reads {
             }
             return;
         };
-        let (ping, slot) = (*ping, *slot);
+        let ping = *ping;
+        let slot = *slot;
 
         // Every quorum that elects a later leader intersects one that commits.
         let confirmed = state.configurations.is_commit_quorum_from(slot.next(), |member| {

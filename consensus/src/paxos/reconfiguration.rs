@@ -1,19 +1,17 @@
-//! Membership changes: checks, proposal and finalization. Rules C4 to C9 and V1 to V3.
+//! Membership changes: the request and its checks. Rules C4 to C9 and V1 to V3.
+//!
+//! The leader proposes and finalizes a change in `replication.rs`.
 
-use super::parts::Readiness;
-use super::parts::Replication;
 use super::state::State;
 use crate::configuration::ConfigurationError;
-use crate::role::{Leader, Role};
-use crate::{
-    Address, Configuration, Incarnation, Member, Nanos, NodeId, QuorumSizes, Slot, Value,
-    ValueKind, requires,
-};
+use crate::role::Leader;
+use crate::{Address, Configuration, Incarnation, Member, NodeId, QuorumSizes};
 use alloc::vec::Vec;
 use core::fmt;
 
 /// Maximum lag of a new voter behind the commit slot.
 const CAUGHT_UP_SLOTS: u64 = 1024;
+
 /// Data copies per commit when the first witness is added.
 const DEFAULT_DATA_COPIES: u16 = 2;
 
@@ -145,103 +143,18 @@ impl fmt::Display for ReconfigurationError {
     }
 }
 
-impl Replication<'_> {
-    /// See [`Paxos::propose_configuration`](super::Paxos::propose_configuration).
-    pub(super) fn propose_configuration(
-        &mut self,
-        change: &Change,
-    ) -> Result<Slot, ReconfigurationError> {
-        let Role::Leader(leader) = &self.state.role else {
-            return Err(ReconfigurationError::NotLeader);
-        };
-        let latest = self.state.configurations.latest();
-        if self.state.commit_slot < leader.barrier {
-            return Err(ReconfigurationError::LeaderNotReady);
-        }
-        if !self.state.configurations.is_final(self.state.commit_slot) {
-            return Err(ReconfigurationError::InProgress { id: latest.id });
-        }
-
-        let next = self.readiness().configuration_after(latest, change);
-        next.check().map_err(ReconfigurationError::Invalid)?;
-        let keeps_quorums = next.has_same_quorums(latest);
-        if keeps_quorums && next.learners == latest.learners && next.addresses == latest.addresses {
-            return Err(ReconfigurationError::Unchanged);
-        }
-        if !keeps_quorums {
-            self.readiness().check_ready(leader, latest, &next)?;
-        }
-
-        requires!(
-            checked,
-            C4,
-            latest.finalized && self.state.configurations.latest_slot() <= self.state.commit_slot,
-            "a change begins after the previous one is finalized and chosen"
-        );
-        requires!(checked, C9, next.check().is_ok(), "the quorums of a configuration intersect");
-        let slot = self.append(next.to_value());
-        self.state.acceptor.mark();
-        self.advance_commit();
-        Ok(slot)
-    }
-
-    /// The newest configuration is chosen: records in the log that the change is final (rule C7).
-    pub(super) fn finalize_change(&mut self) {
-        let latest = self.state.configurations.latest();
-        let chosen = self.state.configurations.latest_slot() <= self.state.commit_slot;
-        if latest.finalized || !chosen {
-            return;
-        }
-        requires!(
-            checked,
-            C7,
-            self.state.configurations.latest_slot() <= self.state.commit_slot,
-            "a change is finalized after its configuration is chosen"
-        );
-        let change_slot = self.state.configurations.latest_slot();
-        let finalized = Configuration { finalized: true, change_slot, ..latest.clone() };
-        self.append(finalized.to_value());
-        self.state.acceptor.mark();
-    }
-
-    /// A leader in contact with all members activates the newest protocol version that all of them
-    /// support (rule V2).
-    pub(super) fn raise_protocol(&mut self) {
-        let Role::Leader(leader) = &self.state.role else { return };
-        if !self.state.configurations.is_final(self.state.commit_slot)
-            || self.state.commit_slot < leader.barrier
-            || leader.transfer.is_some()
-        {
-            return;
-        }
-
-        let latest = self.state.configurations.latest();
-        let within = Nanos(4 * self.state.settings.heartbeat_interval.0);
-        let supported = |node: NodeId| {
-            let is_current =
-                self.state.peers.get(node).is_some_and(|peer| {
-                    peer.row_is_current && peer.is_alive(self.state.now, within)
-                });
-            (is_current || node == self.state.settings.node)
-                .then(|| self.readiness().protocol_supported_by(node))
-        };
-        // None is the minimum: one member without contact prevents the upgrade.
-        let all = latest.members().map(|member| supported(member.node));
-        let Some(Some(newest)) = all.min() else { return };
-        let newest = newest.min(crate::PROTOCOL_RISES_TO);
-        if newest <= latest.protocol {
-            return;
-        }
-        let next = Configuration { id: latest.id + 1, protocol: newest, ..latest.clone() };
-        self.append(next.to_value());
-        self.state.acceptor.mark();
-        self.advance_commit();
-    }
+/// Decides whether a requested membership can take over. It changes nothing.
+pub(super) struct Readiness<'a> {
+    pub(super) state: &'a State,
 }
 
 impl Readiness<'_> {
     /// The configuration that `change` makes of `latest`.
-    fn configuration_after(&self, latest: &Configuration, change: &Change) -> Configuration {
+    pub(super) fn configuration_after(
+        &self,
+        latest: &Configuration,
+        change: &Change,
+    ) -> Configuration {
         let members = |nodes: &[NodeId]| {
             let member = |node: &NodeId| {
                 let incarnation = self.incarnation_after(latest, change, *node);
@@ -306,7 +219,7 @@ impl Readiness<'_> {
     }
 
     /// Checks that the new voters can take over (rule C5).
-    fn check_ready(
+    pub(super) fn check_ready(
         &self,
         leader: &Leader,
         latest: &Configuration,
@@ -342,7 +255,8 @@ impl Readiness<'_> {
         member: Member,
     ) -> Result<(), ReconfigurationError> {
         let node = member.node;
-        let (supported, active) = (self.protocol_supported_by(node), next.protocol);
+        let supported = self.protocol_supported_by(node);
+        let active = next.protocol;
         let had_contact =
             self.state.peers.get(node).is_some_and(|peer| peer.last_contact.is_some());
         if had_contact && supported < active {
@@ -420,7 +334,7 @@ impl Readiness<'_> {
     }
 
     /// The newest protocol version that `node` supports, as of its last row (rule V1).
-    fn protocol_supported_by(&self, node: NodeId) -> u16 {
+    pub(super) fn protocol_supported_by(&self, node: NodeId) -> u16 {
         if node == self.state.settings.node {
             return self.state.settings.protocol;
         }
@@ -434,18 +348,4 @@ impl State {
     pub fn protocol(&self) -> u16 {
         self.configurations.at(self.commit_slot.next()).protocol
     }
-}
-
-/// The highest slot that `entries` prove to be chosen (rule C7).
-///
-/// An acceptor that accepted a finalizing entry had accepted all earlier slots under the same
-/// ballot, or had learned that they are chosen. The slots up to the one that the entry names
-/// therefore hold the chosen values. Equal content would not identify that slot: an operator may
-/// repeat a change, and a later leader may put the copy that was not chosen below the entry.
-pub(super) fn chosen_by_finalization<'a>(entries: impl Iterator<Item = (Slot, &'a Value)>) -> Slot {
-    let configurations = entries.filter(|(_, value)| value.kind == ValueKind::Configuration);
-    let named = configurations.filter_map(|(slot, value)| {
-        Some(Configuration::decode(&value.bytes)?.change_slot.min(slot))
-    });
-    named.max().unwrap_or(Slot::ZERO)
 }

@@ -11,49 +11,24 @@
 //!
 //! The argument is in `docs/decisions/0019-a-repaired-log-votes-again.md`.
 
-use super::Notice;
-use super::parts::Repairer;
-use super::state::State;
+use super::catch_up::CatchUp;
+use super::learner::Learner;
+use super::outbox::Notice;
+use super::read_index::Reads;
+use super::state::{Repair, RepairState, State};
+use super::timers::Timers;
+use crate::fence::Fence;
 use crate::trace::{Word, trace};
-use crate::{Ballot, Entry, Message, NodeId, PersistNumber, Run, Slot, ValueKind};
+use crate::{Entry, Message, NodeId, Slot, ValueKind};
 use alloc::vec::Vec;
 
-/// What a damaged log reports about its contents. Its promise is intact.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Repair {
-    /// The highest slot that the log ever contained. None if the end of the log is lost.
-    pub last: Option<Slot>,
-    /// The highest commit slot in an intact record.
-    pub commit_slot: Slot,
-    /// Lost slots, each range with the highest ballot that its entries can have had. For any other
-    /// missing slot that is the promise.
-    pub lost: Vec<Run>,
-}
-
-/// Progress of a repair.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct RepairState {
-    log: Repair,
-    /// The promise at the start.
-    promised: Ballot,
-    /// The slot that the own log last failed to deliver.
-    hole: Slot,
-    /// The lowest among the newest slots that leaders have reported since the start.
-    proposed: Option<Slot>,
-    /// The newest leader that was asked for its newest slot.
-    asked: Option<Ballot>,
-    /// The ticket of the read that carries this question, until it is answered.
-    ticket: Option<u64>,
-    /// Nothing is missing, and the vote returns when this persist is durable.
-    complete_with: Option<PersistNumber>,
-}
-
-impl RepairState {
-    /// The highest ballot that the lost entry of `slot` can have had.
-    fn lost_ballot(&self, slot: Slot) -> Ballot {
-        let covering = self.log.lost.iter().filter(|run| run.first <= slot && slot <= run.last);
-        covering.map(|run| run.ballot).max().unwrap_or(self.promised)
-    }
+/// Rebuilds the window of a damaged log.
+pub(super) struct Repairer<'a> {
+    pub(super) state: &'a mut State,
+    pub(super) timers: &'a mut Timers,
+    pub(super) reads: &'a mut Reads,
+    pub(super) catch_up: &'a mut CatchUp,
+    pub(super) fence: &'a mut Fence,
 }
 
 impl Repairer<'_> {
@@ -192,6 +167,16 @@ impl Repairer<'_> {
                 .contains(&entry.ballot)
             && matches!(entry.value.kind, ValueKind::Noop | ValueKind::Commands)
             && !self.state.eligibility.log_failed
+    }
+
+    pub(super) fn learner(&mut self) -> Learner<'_> {
+        Learner {
+            state: self.state,
+            timers: self.timers,
+            reads: self.reads,
+            catch_up: self.catch_up,
+            fence: self.fence,
+        }
     }
 }
 

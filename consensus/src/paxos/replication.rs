@@ -1,13 +1,21 @@
 //! The leader's side of phase 2: proposes values, sends them to the followers and counts votes.
 
-use super::Notice;
-use super::parts::Replication;
+use super::leadership_transfer::LeadershipTransfer;
+use super::membership::Members;
+use super::outbox::Notice;
+use super::read_index::Reads;
+use super::reconfiguration::{Change, Readiness, ReconfigurationError};
 use super::state::State;
+use super::timers::Timers;
+use super::transitions::Transitions;
 use crate::buggify::Point;
 use crate::role::{Adopting, Adoption, Leader, Progress, Role};
-use crate::trace::trace;
+use crate::trace::{Word, trace};
 use crate::types::PayloadForm;
-use crate::{Ballot, Message, NodeId, Row, Slot, Value, ValueKind, ensures, requires};
+use crate::{
+    Ballot, Configuration, Member, Message, Nanos, NodeId, Row, RowFlags, Slot, Value, ValueKind,
+    ensures, requires,
+};
 use alloc::collections::vec_deque;
 use alloc::vec::Vec;
 
@@ -82,6 +90,13 @@ impl Progress {
         self.next = Some(next);
         next < first_available
     }
+}
+
+/// The leader: proposes values and counts votes.
+pub(super) struct Replication<'a> {
+    pub(super) state: &'a mut State,
+    pub(super) timers: &'a mut Timers,
+    pub(super) reads: &'a mut Reads,
 }
 
 impl Replication<'_> {
@@ -213,7 +228,8 @@ impl Replication<'_> {
         let Some(peer) = self.state.peers.get(from) else { return };
         let counts = peer.has_valid_votes();
         let Role::Leader(leader) = &mut self.state.role else { return };
-        let (ballot, ping) = (leader.ballot, leader.ping);
+        let ballot = leader.ballot;
+        let ping = leader.ping;
         if counts && row.promised > ballot {
             self.transitions().step_down("a voter promised a higher ballot");
             return;
@@ -301,6 +317,22 @@ impl Replication<'_> {
             peer.awaited_slot = next_slot;
         }
     }
+
+    pub(super) fn leadership_transfer(&mut self) -> LeadershipTransfer<'_> {
+        LeadershipTransfer { state: self.state, timers: self.timers, reads: self.reads }
+    }
+
+    pub(super) fn members(&mut self) -> Members<'_> {
+        Members { state: self.state, reads: self.reads }
+    }
+
+    pub(super) fn readiness(&self) -> Readiness<'_> {
+        Readiness { state: self.state }
+    }
+
+    pub(super) fn transitions(&mut self) -> Transitions<'_> {
+        Transitions { state: self.state, timers: self.timers, reads: self.reads }
+    }
 }
 
 impl State {
@@ -348,7 +380,8 @@ impl State {
         }
         let last = last.previous();
 
-        let (ballot, commit_slot) = (leader.ballot, self.commit_slot);
+        let ballot = leader.ballot;
+        let commit_slot = self.commit_slot;
         if form == PayloadForm::DigestOnly {
             let digests: Vec<Value> = window.values(first, last).map(Value::digest_only).collect();
             requires!(
@@ -410,5 +443,151 @@ impl State {
             }
         };
         leader.progress.iter().map(lag).collect()
+    }
+}
+
+/// Passive followers: completed writes into their rings count as their votes (rules B1 to B7).
+///
+/// The argument is in `docs/decisions/0023-what-a-write-completion-may-count-for.md`. The
+/// follower's rows allow the leader to count completed writes. [`Fence`](crate::fence::Fence)
+/// protects the promise.
+impl Replication<'_> {
+    /// See [`Paxos::on_write_completed`](super::Paxos::on_write_completed).
+    pub(super) fn on_write_completed(&mut self, peer: NodeId, ballot: Ballot, slot: Slot) {
+        let Some(receiver) = self.state.peers.get_mut(peer) else { return };
+        let written = &mut receiver.written;
+        *written = (*written).max((ballot, slot));
+        if self.count_written(peer) {
+            self.leadership_transfer().continue_transfer();
+            self.advance_commit();
+        }
+    }
+
+    /// A row of `peer`, which votes if `counts`, arrived at this leader.
+    pub(super) fn update_passive(&mut self, peer: NodeId, row: &Row, counts: bool) {
+        if let Role::Leader(leader) = &mut self.state.role {
+            let ballot = leader.ballot;
+            if let Some(progress) = leader.progress_mut(peer) {
+                let passive = counts && row.flags.has(RowFlags::PASSIVE);
+                progress.passive = passive && row.promised == ballot;
+            }
+        }
+        self.count_written(peer);
+    }
+
+    /// Counts completed writes to `peer` as its vote, if its row allows it. Returns whether the
+    /// vote advanced.
+    fn count_written(&mut self, peer: NodeId) -> bool {
+        let Some(receiver) = self.state.peers.get(peer) else { return false };
+        let (ballot, slot) = receiver.written;
+        let is_witness = receiver.is_witness();
+        let Role::Leader(leader) = &mut self.state.role else { return false };
+        if ballot != leader.ballot {
+            return false;
+        }
+        let last = leader.newest_slot();
+        let Some(progress) = leader.progress_mut(peer) else { return false };
+        if !progress.passive || is_witness || slot <= progress.matched {
+            return false;
+        }
+        requires!(always, B1, slot <= last, "only proposed slots are written");
+        progress.matched = slot;
+        let member = Member { node: peer, incarnation: progress.incarnation };
+        trace!(self.state.settings.trace, "written {} {ballot} {slot}", Word(&member));
+        true
+    }
+}
+
+impl Replication<'_> {
+    /// See [`Paxos::propose_configuration`](super::Paxos::propose_configuration).
+    pub(super) fn propose_configuration(
+        &mut self,
+        change: &Change,
+    ) -> Result<Slot, ReconfigurationError> {
+        let Role::Leader(leader) = &self.state.role else {
+            return Err(ReconfigurationError::NotLeader);
+        };
+        let latest = self.state.configurations.latest();
+        if self.state.commit_slot < leader.barrier {
+            return Err(ReconfigurationError::LeaderNotReady);
+        }
+        if !self.state.configurations.is_final(self.state.commit_slot) {
+            return Err(ReconfigurationError::InProgress { id: latest.id });
+        }
+
+        let next = self.readiness().configuration_after(latest, change);
+        next.check().map_err(ReconfigurationError::Invalid)?;
+        let keeps_quorums = next.has_same_quorums(latest);
+        if keeps_quorums && next.learners == latest.learners && next.addresses == latest.addresses {
+            return Err(ReconfigurationError::Unchanged);
+        }
+        if !keeps_quorums {
+            self.readiness().check_ready(leader, latest, &next)?;
+        }
+
+        requires!(
+            checked,
+            C4,
+            latest.finalized && self.state.configurations.latest_slot() <= self.state.commit_slot,
+            "a change begins after the previous one is finalized and chosen"
+        );
+        requires!(checked, C9, next.check().is_ok(), "the quorums of a configuration intersect");
+        let slot = self.append(next.to_value());
+        self.state.acceptor.mark();
+        self.advance_commit();
+        Ok(slot)
+    }
+
+    /// The newest configuration is chosen: records in the log that the change is final (rule C7).
+    pub(super) fn finalize_change(&mut self) {
+        let latest = self.state.configurations.latest();
+        let chosen = self.state.configurations.latest_slot() <= self.state.commit_slot;
+        if latest.finalized || !chosen {
+            return;
+        }
+        requires!(
+            checked,
+            C7,
+            self.state.configurations.latest_slot() <= self.state.commit_slot,
+            "a change is finalized after its configuration is chosen"
+        );
+        let change_slot = self.state.configurations.latest_slot();
+        let finalized = Configuration { finalized: true, change_slot, ..latest.clone() };
+        self.append(finalized.to_value());
+        self.state.acceptor.mark();
+    }
+
+    /// A leader in contact with all members activates the newest protocol version that all of them
+    /// support (rule V2).
+    pub(super) fn raise_protocol(&mut self) {
+        let Role::Leader(leader) = &self.state.role else { return };
+        if !self.state.configurations.is_final(self.state.commit_slot)
+            || self.state.commit_slot < leader.barrier
+            || leader.transfer.is_some()
+        {
+            return;
+        }
+
+        let latest = self.state.configurations.latest();
+        let within = Nanos(4 * self.state.settings.heartbeat_interval.0);
+        let supported = |node: NodeId| {
+            let is_current =
+                self.state.peers.get(node).is_some_and(|peer| {
+                    peer.row_is_current && peer.is_alive(self.state.now, within)
+                });
+            (is_current || node == self.state.settings.node)
+                .then(|| self.readiness().protocol_supported_by(node))
+        };
+        // None is the minimum: one member without contact prevents the upgrade.
+        let all = latest.members().map(|member| supported(member.node));
+        let Some(Some(newest)) = all.min() else { return };
+        let newest = newest.min(crate::PROTOCOL_RISES_TO);
+        if newest <= latest.protocol {
+            return;
+        }
+        let next = Configuration { id: latest.id + 1, protocol: newest, ..latest.clone() };
+        self.append(next.to_value());
+        self.state.acceptor.mark();
+        self.advance_commit();
     }
 }

@@ -5,18 +5,7 @@ use super::peers::Peer;
 use super::state::State;
 use super::timers::Timers;
 use crate::trace::trace;
-use crate::{Nanos, NodeId, Row, RowFlags, Slot, ensures};
-
-/// The parts of this replica's rows that no other module owns.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct OwnRow {
-    pub(super) heartbeat: u64,
-    pub(super) next_heartbeat: Nanos,
-    /// When the peers that await a commit notice receive a row.
-    pub(super) commit_notice_at: Nanos,
-    /// Set by the application.
-    pub(super) app_tag: u32,
-}
+use crate::{NodeId, Row, RowFlags, Slot, ensures};
 
 impl Paxos {
     /// Whether completed writes of `peer` count as votes of this replica: `peer` owns the current

@@ -2,17 +2,16 @@
 //!
 //! Its queries are in `status.rs`, or in the file of the subject that they belong to.
 
-use super::election::KnownLeader;
-use super::eligibility::Eligibility;
-use super::membership::Membership;
 use super::outbox::Outbox;
 use super::peers::Peers;
-use super::reconfiguration;
 use crate::acceptor::Acceptor;
 use crate::role::Role;
 use crate::trace::{Word, trace};
 use crate::window::Window;
-use crate::{Ballot, Configurations, Entry, Member, Nanos, Settings, Slot, Value, ValueKind};
+use crate::{
+    Ballot, Configuration, Configurations, Entry, Member, Nanos, NodeId, PersistNumber, Run,
+    Settings, Slot, Value, ValueKind,
+};
 use alloc::vec::Vec;
 
 /// The state of a replica as its log restores it.
@@ -75,8 +74,7 @@ impl State {
 
         let Restored { promised, accepted, configurations, state_intact, .. } = restored;
         let entries = accepted.iter().map(|entry| (entry.slot, &entry.value));
-        let commit_slot =
-            restored.commit_slot.max(reconfiguration::chosen_by_finalization(entries.clone()));
+        let commit_slot = restored.commit_slot.max(chosen_by_finalization(entries.clone()));
         if commit_slot > restored.commit_slot {
             trace!(settings.trace, "finalized {commit_slot}");
         }
@@ -134,4 +132,125 @@ impl State {
         };
         Self::new(Settings::new(NodeId(1), Incarnation(7)), restored, Nanos(0))
     }
+}
+
+/// The leader that this replica follows, or this replica itself.
+#[derive(Clone, Debug)]
+pub(super) struct KnownLeader {
+    /// None while no leader is known.
+    pub(super) ballot: Option<Ballot>,
+    /// The time of the last contact. For this replica itself: when it began to lead.
+    pub(super) last_contact: Option<Nanos>,
+    /// When this replica started.
+    started_at: Nanos,
+}
+
+impl KnownLeader {
+    pub(super) fn none(started_at: Nanos) -> Self {
+        Self { ballot: None, last_contact: None, started_at }
+    }
+
+    pub(super) fn node(&self) -> Option<NodeId> {
+        self.ballot.map(|ballot| ballot.node)
+    }
+
+    pub(super) fn is_silent_for(&self, now: Nanos, timeout: Nanos) -> bool {
+        now.since(self.last_contact.unwrap_or(self.started_at)) >= timeout
+    }
+}
+
+/// Whether this replica may vote and lead, apart from what the configurations determine.
+#[derive(Clone, Debug)]
+pub(super) struct Eligibility {
+    /// Whether every promise and vote of this storage incarnation is known (rule A8).
+    pub(super) state_intact: bool,
+    /// How `state_intact` can be regained after damage of the log.
+    pub(super) repair: Option<RepairState>,
+    /// Whether the log failed. This is permanent.
+    pub(super) log_failed: bool,
+    /// Whether the application allows this replica to lead.
+    pub(super) may_lead: bool,
+}
+
+/// What a damaged log reports about its contents. Its promise is intact.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Repair {
+    /// The highest slot that the log ever contained. None if the end of the log is lost.
+    pub last: Option<Slot>,
+    /// The highest commit slot in an intact record.
+    pub commit_slot: Slot,
+    /// Lost slots, each range with the highest ballot that its entries can have had. For any other
+    /// missing slot that is the promise.
+    pub lost: Vec<Run>,
+}
+
+/// Progress of a repair.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct RepairState {
+    pub(super) log: Repair,
+    /// The promise at the start.
+    pub(super) promised: Ballot,
+    /// The slot that the own log last failed to deliver.
+    pub(super) hole: Slot,
+    /// The lowest among the newest slots that leaders have reported since the start.
+    pub(super) proposed: Option<Slot>,
+    /// The newest leader that was asked for its newest slot.
+    pub(super) asked: Option<Ballot>,
+    /// The ticket of the read that carries this question, until it is answered.
+    pub(super) ticket: Option<u64>,
+    /// Nothing is missing, and the vote returns when this persist is durable.
+    pub(super) complete_with: Option<PersistNumber>,
+}
+
+impl RepairState {
+    /// The highest ballot that the lost entry of `slot` can have had.
+    pub(super) fn lost_ballot(&self, slot: Slot) -> Ballot {
+        let covering = self.log.lost.iter().filter(|run| run.first <= slot && slot <= run.last);
+        covering.map(|run| run.ballot).max().unwrap_or(self.promised)
+    }
+}
+
+/// Membership state besides the configurations.
+#[derive(Clone, Debug)]
+pub(super) struct Membership {
+    /// The configuration in the last [`Notice::Configured`]: its ID, and whether it was finalized.
+    pub(super) announced: (u64, bool),
+    /// Whether this replica has led, or followed a leader that its configuration lists. Until then
+    /// it also connects to [`Settings::contacts`](crate::Settings::contacts).
+    pub(super) met_leader: bool,
+    /// Configurations below this slot may be missing: neither a readable checkpoint nor the log
+    /// covers them.
+    pub(super) history_lost_below: Option<Slot>,
+}
+
+impl Membership {
+    pub(super) fn new(current: &Configuration) -> Self {
+        let announced = (current.id, current.finalized);
+        Self { announced, met_leader: false, history_lost_below: None }
+    }
+
+    /// Whether no configuration can be missing.
+    pub(super) fn is_history_complete(&self) -> bool {
+        self.history_lost_below.is_none()
+    }
+
+    /// Feeds everything that affects later effects to `hasher`.
+    pub(super) fn hash_canonical<H: core::hash::Hasher>(&self, hasher: &mut H) {
+        use core::hash::Hash;
+        (self.announced, self.met_leader, self.history_lost_below).hash(hasher);
+    }
+}
+
+/// The highest slot that `entries` prove to be chosen (rule C7).
+///
+/// An acceptor that accepted a finalizing entry had accepted all earlier slots under the same
+/// ballot, or had learned that they are chosen. The slots up to the one that the entry names
+/// therefore hold the chosen values. Equal content would not identify that slot: an operator may
+/// repeat a change, and a later leader may put the copy that was not chosen below the entry.
+pub(super) fn chosen_by_finalization<'a>(entries: impl Iterator<Item = (Slot, &'a Value)>) -> Slot {
+    let configurations = entries.filter(|(_, value)| value.kind == ValueKind::Configuration);
+    let named = configurations.filter_map(|(slot, value)| {
+        Some(Configuration::decode(&value.bytes)?.change_slot.min(slot))
+    });
+    named.max().unwrap_or(Slot::ZERO)
 }

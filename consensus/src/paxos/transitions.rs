@@ -1,10 +1,19 @@
 //! How a replica becomes a follower: it steps down, loses its leader, or finds one.
 
-use super::Notice;
-use super::parts::Transitions;
+use super::outbox::Notice;
+use super::read_index::Reads;
+use super::state::State;
+use super::timers::Timers;
 use crate::Ballot;
 use crate::role::Role;
 use crate::trace::trace;
+
+/// The changes of role that end in a follower.
+pub(super) struct Transitions<'a> {
+    pub(super) state: &'a mut State,
+    pub(super) timers: &'a mut Timers,
+    pub(super) reads: &'a mut Reads,
+}
 
 impl Transitions<'_> {
     pub(super) fn on_nack(&mut self, ballot: Ballot, promised: Ballot) {

@@ -3,8 +3,8 @@
 //! The argument is in `docs/decisions/0022-what-a-witness-may-decide.md`. The settings of a replica
 //! make it a witness from its first start on, and configurations must list it as one.
 
-use super::parts::Replication;
 use super::peers::Peer;
+use super::replication::Replication;
 use super::state::State;
 use crate::role::{ReceivedPromise, Role};
 use crate::{Ballot, Configuration, Member, NodeId, Run, Slot, ValueKind};

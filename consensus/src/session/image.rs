@@ -79,7 +79,8 @@ impl SessionTable {
             if bytes.len() < OUTCOMES_BYTES {
                 return None;
             }
-            let (first, count) = (bytes.get_u64_le(), bytes.get_u32_le());
+            let first = bytes.get_u64_le();
+            let count = bytes.get_u32_le();
             let length = bytes.get_u32_le() as usize;
             let end = first.checked_add(u64::from(count))?;
             if bytes.len() < length || expected.is_some_and(|expected| first != expected) {

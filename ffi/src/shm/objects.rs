@@ -107,7 +107,8 @@ impl Objects {
         access: u32,
     ) -> io::Result<Keys> {
         let remote = a::IBV_ACCESS_REMOTE_WRITE.0 | a::IBV_ACCESS_REMOTE_READ.0;
-        let (start, bytes) = (address.expose_provenance() as u64, length as u64);
+        let start = address.expose_provenance() as u64;
+        let bytes = length as u64;
         let mut key = None;
         if access & remote != 0 {
             let new = *key.insert(self.table.add_region((domain, access), (start, bytes))?);
@@ -264,7 +265,8 @@ impl Objects {
         if (request.signaled || !success)
             && let Some(queue) = self.queues.get_mut(&queue)
         {
-            let (id, opcode) = (request.id, sys::ibv_wc_opcode::IBV_WC_RDMA_WRITE);
+            let id = request.id;
+            let opcode = sys::ibv_wc_opcode::IBV_WC_RDMA_WRITE;
             queue.push(Entry { id, status: result, opcode, pair: number, immediate: None });
         }
         if !success {
@@ -346,7 +348,8 @@ impl Pair {
             entry.peer.store(0, SeqCst);
         }
         for id in self.receives.drain(..) {
-            let (status, opcode) = (s::IBV_WC_WR_FLUSH_ERR, sys::ibv_wc_opcode::IBV_WC_RECV);
+            let status = s::IBV_WC_WR_FLUSH_ERR;
+            let opcode = sys::ibv_wc_opcode::IBV_WC_RECV;
             queue.push(Entry { id, status, opcode, pair: number, immediate: None });
         }
     }

@@ -63,7 +63,8 @@ pub(super) unsafe fn share(
     length: usize,
 ) -> io::Result<()> {
     let page = rustix::param::page_size();
-    let (address, length) = (address.expose_provenance(), length.next_multiple_of(page));
+    let address = address.expose_provenance();
+    let length = length.next_multiple_of(page);
     let mut shared = shared();
     let known = shared.iter_mut().find(|pages| pages.address == address);
     let has_other_length = known.as_ref().is_some_and(|pages| pages.length != length);
@@ -116,7 +117,8 @@ impl Pages {
     /// Replaces the pages by those of a new file, with the same content. Other threads of this
     /// process must not write meanwhile, or their bytes are lost.
     fn move_to_new_file(&mut self, table: &Table) -> io::Result<()> {
-        let (old, length) = (core::ptr::with_exposed_provenance_mut(self.address), self.length);
+        let old = core::ptr::with_exposed_provenance_mut(self.address);
+        let length = self.length;
         let file = memfd_create("quorate-region", MemfdFlags::CLOEXEC)?;
         ftruncate(&file, length as u64)?;
         let rights = ProtFlags::READ | ProtFlags::WRITE;

@@ -46,7 +46,10 @@ impl Place {
     fn check(self, table: &Table) -> Result<(), Status> {
         let file = table.region(self.key).map(|region| region.file.load(SeqCst));
         // The slot may have been claimed again between the two reads.
-        match file.filter(|_| table.region(self.key).is_some()) {
+        if table.region(self.key).is_none() {
+            return Err(s::IBV_WC_REM_ACCESS_ERR);
+        }
+        match file {
             Some(file) if file == self.file && file != 0 => Ok(()),
             Some(_) => Err(s::IBV_WC_REM_OP_ERR),
             None => Err(s::IBV_WC_REM_ACCESS_ERR),

@@ -270,7 +270,8 @@ impl Writer {
         let mut deadline = None;
         loop {
             let request = self.request.load(SeqCst);
-            let (pair, key) = ((request >> 32) as u32, request as u32);
+            let pair = (request >> 32) as u32;
+            let key = request as u32;
             if !concerns(pair, key) {
                 return None;
             }
@@ -292,8 +293,9 @@ mod tests {
         use std::os::unix::fs::{PermissionsExt, symlink};
         let directory = std::env::temp_dir().join(format!("quorate-shm-{}", std::process::id()));
         fs::create_dir_all(&directory).unwrap();
-        let (private, open, link) =
-            (directory.join("private"), directory.join("open"), directory.join("link"));
+        let private = directory.join("private");
+        let open = directory.join("open");
+        let link = directory.join("link");
         assert!(open_private(&private).is_ok());
         fs::write(&open, "").unwrap();
         fs::set_permissions(&open, fs::Permissions::from_mode(0o666)).unwrap();

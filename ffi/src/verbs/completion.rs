@@ -275,8 +275,10 @@ impl CompletionChannel {
         let verbs = &self.inner.device.library.verbs;
         let mut count = 0;
         loop {
-            let (mut queue, mut unused) = (null_mut(), null_mut());
-            let (get, channel) = (verbs.ibv_get_cq_event, self.inner.channel);
+            let mut queue = null_mut();
+            let mut unused = null_mut();
+            let get = verbs.ibv_get_cq_event;
+            let channel = self.inner.channel;
             // SAFETY: `ibv_get_cq_event` requires a live channel, which `self` keeps, and valid
             // pointers for its results, which are two local variables.
             let code = unsafe { get(channel, &raw mut queue, &raw mut unused) };

@@ -209,7 +209,8 @@ impl Device {
         name: String,
         is_iwarp: bool,
     ) -> Result<Self, VerbsError> {
-        let (inode, removal_timed_out) = (inode(&name), AtomicBool::new(false));
+        let inode = inode(&name);
+        let removal_timed_out = AtomicBool::new(false);
         let inner = DeviceInner { library, context, name, is_iwarp, inode, removal_timed_out };
         let device = Self { inner: Arc::new(inner) };
         // `next_event` polls this descriptor and must not block.
@@ -293,8 +294,10 @@ impl Device {
     pub fn gids(&self) -> Result<Vec<Gid>, VerbsError> {
         let mut entries = vec![sys::ibv_gid_entry::default(); GIDS_MAX];
         let bytes = size_of::<sys::ibv_gid_entry>();
-        let (query, device) = (self.verbs()._ibv_query_gid_table, self.inner.context);
-        let (into, capacity) = (entries.as_mut_ptr(), entries.len());
+        let query = self.verbs()._ibv_query_gid_table;
+        let device = self.inner.context;
+        let into = entries.as_mut_ptr();
+        let capacity = entries.len();
         // SAFETY: `_ibv_query_gid_table` requires an open device, which `self` keeps open, and
         // memory for `capacity` entries of the given size. `entries` has it and outlives the call.
         let found = unsafe { query(device, into, capacity, 0, bytes) };

@@ -219,7 +219,9 @@ impl<'d> Chain<'_, 'd> {
 
     /// The longest inline request, in bytes, and the largest number of pieces of a request.
     pub(super) fn extremes(&self) -> (usize, usize) {
-        let (mut at, mut inline, mut most) = (0, 0, 0);
+        let mut at = 0;
+        let mut inline = 0;
+        let mut most = 0;
         for request in &self.poster.requests {
             let count = request.num_sge as usize;
             let pieces = &self.poster.pieces[at..at + count];

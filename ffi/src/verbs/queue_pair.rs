@@ -195,7 +195,8 @@ impl ProtectionDomain {
         let granted = attributes.cap.max_inline_data;
         let inline_bytes = if depths.inline_bytes == 0 { 0 } else { granted };
         let depths = QueueDepths { inline_bytes, ..depths };
-        let (domain, queue) = (Arc::clone(&self.inner), Arc::clone(&queue.inner));
+        let domain = Arc::clone(&self.inner);
+        let queue = Arc::clone(&queue.inner);
         Ok(NewQueuePair(Core { pair, destroyed: false, depths, domain, _queue: queue }))
     }
 }
@@ -238,7 +239,8 @@ impl InitQueuePair {
     #[must_use]
     pub fn destination(&self, psn: u32) -> Destination {
         let Path { port, gid, .. } = &self.1;
-        let (pair, psn) = (self.0.number(), psn & 0xff_ffff);
+        let pair = self.0.number();
+        let psn = psn & 0xff_ffff;
         Destination { pair, psn, lid: port.lid, gid: gid.bytes, mtu: port.mtu }
     }
 

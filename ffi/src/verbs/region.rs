@@ -102,11 +102,9 @@ impl ProtectionDomain {
         access: Access,
     ) -> Result<MemoryRegion, VerbsError> {
         use sys::ibv_access_flags as a;
-        let (local, write, read) = (
-            a::IBV_ACCESS_LOCAL_WRITE.0,
-            a::IBV_ACCESS_REMOTE_WRITE.0,
-            a::IBV_ACCESS_REMOTE_READ.0,
-        );
+        let local = a::IBV_ACCESS_LOCAL_WRITE.0;
+        let write = a::IBV_ACCESS_REMOTE_WRITE.0;
+        let read = a::IBV_ACCESS_REMOTE_READ.0;
 
         let flags = match access {
             Access::Source => 0,
@@ -129,7 +127,8 @@ impl ProtectionDomain {
         let local_key = unsafe { (*region).lkey };
         // SAFETY: as above.
         let remote_key = unsafe { (*region).rkey };
-        let (memory, domain) = (Arc::clone(memory), Arc::clone(&self.inner));
+        let memory = Arc::clone(memory);
+        let domain = Arc::clone(&self.inner);
         Ok(MemoryRegion { region, local_key, remote_key, memory, domain })
     }
 }

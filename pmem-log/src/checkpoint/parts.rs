@@ -50,7 +50,7 @@ pub(super) fn parse(name: &str) -> Option<Name> {
 fn hexadecimal(text: &str, digits: usize) -> Option<u64> {
     let whole = text.len() == digits
         && text.bytes().all(|byte| byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte));
-    u64::from_str_radix(text, 16).ok().filter(|_| whole)
+    if whole { u64::from_str_radix(text, 16).ok() } else { None }
 }
 
 pub(super) fn certificate_name(slot: Slot) -> String {
@@ -171,7 +171,8 @@ mod tests {
 
     #[test]
     fn consecutive_blocks_fill_parts_in_order() {
-        let (mut part, mut offset) = (0, 0);
+        let mut part = 0;
+        let mut offset = 0;
         for block in 0..20_000 {
             assert_eq!(place(block), (part, offset), "block {block}");
             offset += BLOCK_BYTES as u64;

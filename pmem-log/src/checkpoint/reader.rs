@@ -60,7 +60,8 @@ impl CheckpointReader {
             return Ok(false);
         }
 
-        let (slot, block) = (self.checkpoint.id.slot, self.progress.next);
+        let slot = self.checkpoint.id.slot;
+        let block = self.progress.next;
         let damaged = |what| CheckpointError::Damaged { slot, block, what };
         let mut source = Source { current: self.current.take(), ..Source::new(&self.medium, slot) };
         let read = source.read(block, &mut self.block);
@@ -111,7 +112,8 @@ pub(super) fn blocks(
 ) -> Result<Vec<u8>, CheckpointError> {
     let slot = checkpoint.id.slot;
     let mut source = Source::new(medium, slot);
-    let (mut out, mut block) = (Vec::new(), Vec::new());
+    let mut out = Vec::new();
+    let mut block = Vec::new();
     for index in first..checkpoint.blocks {
         if !out.is_empty() && out.len() + BLOCK_BYTES > bytes_max {
             break;

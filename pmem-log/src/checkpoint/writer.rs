@@ -174,7 +174,8 @@ impl CheckpointReceiver {
             return Err(error);
         }
         if !self.progress.ended {
-            let (slot, block) = (self.progress.id.slot, self.progress.next);
+            let slot = self.progress.id.slot;
+            let block = self.progress.next;
             return Err(CheckpointError::Damaged { slot, block, what: "it has not come yet" });
         }
         self.parts.persist()?;
@@ -198,7 +199,8 @@ fn put(
     }
 
     let mut after = *progress;
-    let (slot, index) = (progress.id.slot, progress.next);
+    let slot = progress.id.slot;
+    let index = progress.next;
     after.take(block).map_err(|what| CheckpointError::Damaged { slot, block: index, what })?;
     let written = parts.write(index, block).and_then(|()| {
         if after.next.is_multiple_of(BLOCKS_PER_SYNC) { parts.persist() } else { Ok(()) }

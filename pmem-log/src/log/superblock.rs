@@ -16,7 +16,8 @@ impl Log {
     /// [`LogError::BootstrapRecordTooLarge`], or as [`Log::append`].
     pub fn set_bootstrap_record(&mut self, record: Bytes) -> Result<(), LogError> {
         self.check()?;
-        let (bytes, bytes_max) = (record.len(), BOOTSTRAP_RECORD_BYTES_MAX);
+        let bytes = record.len();
+        let bytes_max = BOOTSTRAP_RECORD_BYTES_MAX;
         if bytes > bytes_max {
             return Err(LogError::BootstrapRecordTooLarge { bytes, bytes_max });
         }

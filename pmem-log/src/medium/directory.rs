@@ -256,7 +256,8 @@ fn weak_file_system(directory: &File) -> Option<String> {
 /// on a disk.
 fn weak_overlay(directory: &File) -> Option<String> {
     let device = directory.metadata().ok()?.dev();
-    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+    let major = rustix::fs::major(device);
+    let minor = rustix::fs::minor(device);
     let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
     let options = mount_options(&mounts, &format!("{major}:{minor}"))?;
     if options.split(',').any(|option| option == "volatile") {

@@ -178,7 +178,7 @@ impl Medium for MappedMedium {
                 let zeros = self.kind == MediumKind::Dax;
                 let file = directory.create_file(name, bytes, zeros)?;
                 // Prefilling is an optimization: without a second handle it is skipped.
-                let prefill = file.try_clone().ok().filter(|_| !zeros);
+                let prefill = if zeros { None } else { file.try_clone().ok() };
                 self.map(&file, prefill.map(|file| Prefill::new(file, bytes)))
             }
             Location::Memory(areas) => {
@@ -279,8 +279,10 @@ impl Area for MappedArea {
     }
 
     fn write_shared(&self, offset: u64, bytes: &Bytes) -> io::Result<()> {
-        let payloads = self.payloads.as_ref().filter(|_| bytes.len() >= Value::LARGE_BYTES);
-        let Some(payloads) = payloads else { return self.write(offset, bytes) };
+        let payloads = match &self.payloads {
+            Some(payloads) if bytes.len() >= Value::LARGE_BYTES => payloads,
+            _ => return self.write(offset, bytes),
+        };
         self.range(offset, bytes.len())?;
         payloads.insert(offset, bytes.clone());
         Ok(())

@@ -49,7 +49,8 @@ impl Mapping {
     /// Maps private memory of zeros.
     #[allow(unsafe_code)]
     pub(super) fn anonymous(length: usize) -> io::Result<Self> {
-        let (null, protection) = (std::ptr::null_mut(), ProtFlags::READ | ProtFlags::WRITE);
+        let null = std::ptr::null_mut();
+        let protection = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: without `MAP_FIXED` the kernel chooses an unused address range, so no existing
         // memory is affected.
         let start = unsafe { mmap_anonymous(null, length, protection, MapFlags::PRIVATE) }?;
@@ -64,7 +65,8 @@ impl Mapping {
             // The kernel cannot map an empty file.
             return Ok(Self { start: NonNull::dangling(), length });
         }
-        let (null, protection) = (std::ptr::null_mut(), ProtFlags::READ | ProtFlags::WRITE);
+        let null = std::ptr::null_mut();
+        let protection = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: as in `anonymous`: without `MAP_FIXED` no existing memory is affected.
         let start = unsafe { mmap(null, length, protection, flags, file, 0) }?;
         Self::at(start.cast(), length)

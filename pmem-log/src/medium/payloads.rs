@@ -21,7 +21,8 @@ impl Payloads {
 
     /// Removes the bytes of a range. The rest of a payload remains.
     pub(super) fn remove(&self, offset: u64, length: usize) {
-        let (mut held, end) = (self.lock(), offset + length as u64);
+        let mut held = self.lock();
+        let end = offset + length as u64;
         let next =
             |held: &BTreeMap<_, _>| overlapping(held, offset, end).next().map(|(start, _)| start);
         while let Some((start, payload)) = next(&held).and_then(|start| held.remove_entry(&start)) {
@@ -36,7 +37,8 @@ impl Payloads {
 
     /// Reads from `offset`. `read_mapped` fills `into` first, unless one payload covers it.
     pub(super) fn read(&self, offset: u64, into: &mut [u8], read_mapped: impl FnOnce(&mut [u8])) {
-        let (held, end) = (self.lock(), offset + into.len() as u64);
+        let held = self.lock();
+        let end = offset + into.len() as u64;
         let covers = |(start, payload): (u64, &Bytes)| {
             start <= offset && end <= start + payload.len() as u64
         };

@@ -44,7 +44,9 @@ impl Prefill {
         // Poison can be ignored: a panic cannot leave the state half-updated.
         let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
         let mut filled = self.filled.load(Ordering::Acquire);
-        while let Some(file) = file.as_ref().filter(|_| filled < end.min(self.bytes)) {
+        while filled < end.min(self.bytes)
+            && let Some(file) = file.as_ref()
+        {
             let step = STEP_BYTES.min(self.bytes - filled);
             file.write_all_at(&ZEROS[..step as usize], filled)?;
             filled += step;

@@ -133,7 +133,8 @@ impl Worker {
     }
 
     fn write_and_report(&mut self, group: Arc<Group>) -> bool {
-        let (segment_before, bytes) = (self.current.0, group.len());
+        let segment_before = self.current.0;
+        let bytes = group.len();
         let outcome = self.write(&group);
         let fatal = matches!(outcome.result, Err(Failure::Fatal(_)));
 

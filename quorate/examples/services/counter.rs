@@ -42,7 +42,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
 
     let counter = TypedClient::<Counter>::from(replicas[0].handle());
-    let (begin, mut commands) = (Instant::now(), 0u32);
+    let begin = Instant::now();
+    let mut commands = 0u32;
     let mut sum = 0;
     while begin.elapsed() < Duration::from_secs(1) {
         sum = counter.execute(&1).await?;

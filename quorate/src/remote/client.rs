@@ -1,49 +1,17 @@
 //! [`Client`]: access to a cluster from another process.
 
 use super::driver::Driver;
-use bytes::{Bytes, BytesMut};
+use super::request::{ClientOptions, REQUESTS_MAX, Request};
+use bytes::BytesMut;
 use quorate_consensus::batch::put_item;
-use quorate_replica::{Consistency, Failure, Pending, Reason, Responder};
+use quorate_replica::{Consistency, Failure, Pending, Reason};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tokio::sync::mpsc::{Sender, channel, error::TrySendError};
 
-/// Maximum number of requests in the client's thread, and again in the queue to it. Further ones
-/// are rejected with [`Reason::Busy`].
-pub(super) const REQUESTS_MAX: usize = 16_384;
 /// Maximum payload bytes of all requests.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
-
-/// Options of a [`Client`].
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct ClientOptions {
-    /// Client addresses ([`crate::Builder::clients`]) of some or all replicas.
-    pub addresses: Vec<String>,
-    /// Timeout of a request: it fails as rejected if it certainly was not executed, and as unknown
-    /// otherwise. 10 s by default.
-    pub timeout: Duration,
-    /// Switch to the next replica when a reply is due and nothing arrives for this long. 1.5 s by
-    /// default.
-    pub response_timeout: Duration,
-    /// The cluster closes the session after this long without contact; an idle client sends
-    /// keep-alives. A command that is retried later has an unknown outcome. 10 min by default.
-    pub session_idle: Duration,
-}
-
-impl ClientOptions {
-    /// The default options.
-    #[must_use]
-    pub fn new(addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
-        Self {
-            addresses: addresses.into_iter().map(Into::into).collect(),
-            timeout: Duration::from_secs(10),
-            response_timeout: Duration::from_millis(1_500),
-            session_idle: Duration::from_secs(600),
-        }
-    }
-}
 
 /// Why a client could not be created.
 #[derive(Debug, thiserror::Error)]
@@ -55,22 +23,6 @@ pub enum ConnectError {
     /// The system could not create a thread or its event queue.
     #[error("cannot start the client's thread")]
     Thread(#[from] std::io::Error),
-}
-
-/// A request of a caller to the client's thread.
-#[derive(Debug)]
-pub(super) struct Request {
-    pub(super) items: Bytes,
-    /// None for a command.
-    pub(super) query: Option<Consistency>,
-    pub(super) reply: Responder,
-    pub(super) submitted_at: Instant,
-}
-
-impl Request {
-    pub(super) fn fail(self, failure: Failure) {
-        self.reply.send(Err(failure));
-    }
 }
 
 /// A client for a cluster of other processes. Clones share one connection and one session.

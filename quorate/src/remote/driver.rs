@@ -1,6 +1,6 @@
 //! The thread of a [`super::Client`]: one connection at a time, to the leader if it is known.
 
-use super::client::{ClientOptions, REQUESTS_MAX, Request};
+use super::request::{ClientOptions, REQUESTS_MAX, Request};
 use super::stream::Stream;
 use super::wire::{ClientMessage, ReplicaMessage, VERSION, take_replica_message};
 use bytes::{Bytes, BytesMut};
@@ -177,7 +177,8 @@ impl Driver {
 
     async fn serve(&mut self, socket: TcpStream) -> Disconnect {
         let (mut reader, mut writer) = socket.into_split();
-        let (mut incoming, mut out) = (BytesMut::new(), BytesMut::new());
+        let mut incoming = BytesMut::new();
+        let mut out = BytesMut::new();
         let mut tick = interval(TICK);
         let mut received_at = Instant::now();
         loop {
@@ -274,7 +275,8 @@ impl Driver {
 
         if request.items.len() > self.command_bytes_max {
             self.bytes.fetch_sub(request.items.len(), Ordering::Relaxed);
-            let (length, limit) = (request.items.len(), self.command_bytes_max);
+            let length = request.items.len();
+            let limit = self.command_bytes_max;
             request.reply.send(Err(Failure::Rejected(Reason::TooLarge { length, limit })));
             return;
         }
@@ -282,7 +284,8 @@ impl Driver {
         match request.query {
             None => self.stream.submit(request.items, 1, request.reply, deadline),
             Some(consistency) => {
-                let (items, reply) = (request.items, request.reply);
+                let items = request.items;
+                let reply = request.reply;
                 let query = Query { items, consistency, reply, deadline, sent: false };
                 self.queries.insert(self.next_id, query);
                 self.next_id += 1;
@@ -307,7 +310,8 @@ impl Driver {
             }
             room -= 1;
             query.sent = true;
-            let (consistency, items) = (query.consistency, query.items.clone());
+            let consistency = query.consistency;
+            let items = query.items.clone();
             ClientMessage::Query { id, consistency, count: 1, items }.encode(out);
         }
     }

@@ -159,7 +159,8 @@ fn submit(
     answers: &UnboundedSender<Queued>,
     place: OwnedSemaphorePermit,
 ) {
-    let (answers, replica) = (answers.clone(), handle.clone());
+    let answers = answers.clone();
+    let replica = handle.clone();
     let answer = move |id, outcome: Result<GroupOutcome, Failure>| {
         let outcome = ReplicaMessage::Outcome { id, leader: replica.leader(), outcome };
         // The connection may have closed.
@@ -180,7 +181,8 @@ fn submit(
 
 /// Writes replies in batches. Ends with the last sender, or with a write error or timeout.
 async fn write(mut writer: OwnedWriteHalf, mut queue: UnboundedReceiver<Queued>) {
-    let (mut waiting, mut out) = (Vec::new(), BytesMut::new());
+    let mut waiting = Vec::new();
+    let mut out = BytesMut::new();
     while queue.recv_many(&mut waiting, IN_FLIGHT_MAX).await > 0 {
         for (answer, _) in &waiting {
             answer.encode(&mut out);

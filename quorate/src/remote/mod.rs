@@ -26,9 +26,11 @@
 mod client;
 mod driver;
 mod listener;
+mod request;
 mod stream;
 mod wire;
 
-pub use client::{Client, ClientOptions, ConnectError};
+pub use client::{Client, ConnectError};
 pub(crate) use listener::Listener;
 pub use listener::{CLIENTS_MAX, IN_FLIGHT_MAX};
+pub use request::ClientOptions;

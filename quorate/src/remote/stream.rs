@@ -139,7 +139,8 @@ impl Stream {
 
     fn group(&mut self, id: u64) -> Bytes {
         let from = self.sent;
-        let (mut count, mut length) = (0u32, 0usize);
+        let mut count = 0u32;
+        let mut length = 0usize;
         for submission in self.submissions.range_mut(from..) {
             let more = length + submission.commands.len();
             let full = more > GROUP_BYTES || (count + submission.count) as usize > GROUP_COMMANDS;

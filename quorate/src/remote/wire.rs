@@ -256,7 +256,8 @@ mod tests {
             Err(Failure::Rejected(Reason::NoLeader)),
             Err(Failure::Unknown(Reason::Remote("words".into()))),
         ];
-        let (node, leader) = (NodeId(3), Some(NodeId(2)));
+        let node = NodeId(3);
+        let leader = Some(NodeId(2));
         let welcome = ReplicaMessage::Welcome { version: 1, node, leader, command_bytes_max: 77 };
         let outcome = |(id, outcome)| ReplicaMessage::Outcome { id, leader: None, outcome };
         std::iter::once(welcome).chain((1..).zip(outcomes).map(outcome)).collect()

@@ -120,8 +120,10 @@ struct Writer {
 
 impl Writer {
     fn start(handles: Vec<Handle>) -> Self {
-        let (stop, acknowledged) = (Arc::<AtomicBool>::default(), Arc::<AtomicU64>::default());
-        let (stopping, count) = (Arc::clone(&stop), Arc::clone(&acknowledged));
+        let stop = Arc::<AtomicBool>::default();
+        let acknowledged = Arc::<AtomicU64>::default();
+        let stopping = Arc::clone(&stop);
+        let count = Arc::clone(&acknowledged);
         let thread = std::thread::spawn(move || {
             let mut outcomes = Vec::new();
             let mut number = 0u64;
@@ -304,7 +306,8 @@ fn a_readmitted_replica_votes_with_its_new_log() {
         let hosts = hosts.iter().zip(1..);
         hosts.map(|(host, node)| run(host, node, shard, &[1, 2, 3], false)).collect()
     };
-    let (mut shard, other) = (start(0), start(1));
+    let mut shard = start(0);
+    let other = start(1);
     shard.iter().chain(&other).for_each(until_ready);
     shard[0].propose(&[1; 8]).wait().unwrap();
     other[0].propose(&[1; 8]).wait().unwrap();

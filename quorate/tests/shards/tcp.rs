@@ -62,7 +62,8 @@ fn a_shard_finds_a_peer_at_its_configured_address() {
     let (a, address, outdated) = moved();
     let options = TcpOptions { peers: vec![(A, address)], ..options(B) };
     let b = TcpTransport::bind(options).unwrap();
-    let (left, right) = (Multiplexer::new(Box::new(a), 1), Multiplexer::new(Box::new(b), 2));
+    let left = Multiplexer::new(Box::new(a), 1);
+    let right = Multiplexer::new(Box::new(b), 2);
     let mut ends =
         [shard(&left, 1, &[(B, String::new())]), shard(&right, 1, &[(A, outdated.clone())])];
     until("the shard is connected", || {
@@ -88,10 +89,8 @@ fn a_shard_finds_a_peer_at_its_configured_address() {
 #[test]
 fn an_outdated_address_of_one_shard_does_not_affect_the_others() {
     let (listening, address, outdated) = moved();
-    let (left, right) = (
-        Multiplexer::new(Box::new(listening), 1),
-        Multiplexer::new(Box::new(TcpTransport::bind(options(B)).unwrap()), 2),
-    );
+    let left = Multiplexer::new(Box::new(listening), 1);
+    let right = Multiplexer::new(Box::new(TcpTransport::bind(options(B)).unwrap()), 2);
     let mut ends = [
         shard(&left, 1, &[(B, String::new())]),
         // The end with the higher ID dials.

@@ -255,8 +255,10 @@ impl CheckpointSteps {
     }
 
     fn run_if_due(&self, queue: &mut Queue) {
-        let may_start = !queue.running && !queue.stop && queue.is_due();
-        let Some(bytes_per_second) = queue.drive.filter(|_| may_start) else { return };
+        if queue.running || queue.stop || !queue.is_due() {
+            return;
+        }
+        let Some(bytes_per_second) = queue.drive else { return };
 
         let steps = self.clone();
         let thread = std::thread::Builder::new().name("quorate-checkpoint".into());

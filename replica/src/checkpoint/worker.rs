@@ -275,7 +275,8 @@ impl Worker {
                 Ok(bytes) => {
                     let moved = bytes.len() as u64;
                     self.pin(Some(to), slot);
-                    let (digest, blocks) = (checkpoint.id.digest, checkpoint.blocks);
+                    let digest = checkpoint.id.digest;
+                    let blocks = checkpoint.blocks;
                     let bytes = bytes.into();
                     // The replica adds its ballot.
                     let ballot = Ballot::ZERO;
@@ -541,7 +542,9 @@ mod tests {
 
         /// Peer `node` requests the newest checkpoint, if that has reached slot `at_least`.
         fn read(&self, node: u16, at_least: u64, now_ms: u64) {
-            let (to, at_least, now) = (NodeId(node), Slot(at_least), Nanos::from_millis(now_ms));
+            let to = NodeId(node);
+            let at_least = Slot(at_least);
+            let now = Nanos::from_millis(now_ms);
             self.begin(Job::Read { to, cluster: 7, at_least, want: None, bytes_max: 1 << 20, now });
             self.finish();
         }
@@ -583,7 +586,8 @@ mod tests {
         assert!(rig.begin_taking(30, 1_000).is_empty());
         assert_eq!(rig.finish(), [30]);
 
-        let (blocks, now) = (Bytes::new(), Nanos(0));
+        let blocks = Bytes::new();
+        let now = Nanos(0);
         assert!(rig.begin(Job::Write { id: id(40), blocks, replaces_own: false, now }).is_empty());
     }
 

@@ -189,7 +189,8 @@ impl SessionProxy {
     /// A group was rejected, since an earlier one is missing. Later groups of the session are
     /// rejected one by one.
     pub(crate) fn on_gap(&mut self, header: &GroupHeader, expected: u64) {
-        let (session, first) = (header.session, header.first_sequence);
+        let session = header.session;
+        let first = header.first_sequence;
         let range = Key { session, first, arrival: 0 }..=Key { session, first, arrival: u64::MAX };
         let keys: Vec<Key> = self.keys.range(range).map(|(key, ())| *key).collect();
         for key in keys {
@@ -355,7 +356,8 @@ mod tests {
 
     #[test]
     fn a_retry_returns_the_first_outcome() {
-        let (mut proxy, mut table) = (SessionProxy::default(), table(7));
+        let mut proxy = SessionProxy::default();
+        let mut table = table(7);
         let mut one = submit(&mut proxy, 7, 1, &["a", "b"], 0);
         let mut two = submit(&mut proxy, 7, 3, &["c"], 0);
         assert_eq!(proxy.next_due().unwrap().1, 2);
@@ -375,7 +377,8 @@ mod tests {
 
     #[test]
     fn gaps_closed_sessions_and_session_commands_have_their_own_outcomes() {
-        let (mut proxy, table) = (SessionProxy::default(), table(7));
+        let mut proxy = SessionProxy::default();
+        let table = table(7);
         let mut early = submit(&mut proxy, 7, 5, &["e"], 0);
         proxy.on_applied(7, &table);
         assert!(early.try_recv().is_err());

@@ -250,7 +250,8 @@ mod tests {
             }
         }
 
-        let (ballot, slot) = (Ballot { round: 1, node: NodeId(1) }, Slot(1));
+        let ballot = Ballot { round: 1, node: NodeId(1) };
+        let slot = Slot(1);
         let values = [Value::noop()];
         let writer = &mut channels.ring_writer;
         writer.ship(&mut transport, PEER, ballot, slot, slot, &values).unwrap();

@@ -103,8 +103,11 @@ impl Links {
     /// The epoch of a data channel ended, and its grant with it. Reads what was written in it,
     /// before anything of the next epoch can arrive (rule B4).
     pub(crate) fn close_ring(&mut self, core: Option<&mut Paxos>, peer: NodeId, now: Nanos) {
+        if !self.options.passive {
+            return;
+        }
         let at = self.channels.iter().position(|channels| channels.peer == peer);
-        let Some(at) = at.filter(|_| self.options.passive) else { return };
+        let Some(at) = at else { return };
         let grant = std::mem::take(&mut self.channels[at].grant);
         self.channels[at].shipped.clear();
 
@@ -120,8 +123,10 @@ impl Links {
     /// leader. If it leads itself, or follows the same leader again, the next record in the ring
     /// ends the epoch (contract TC4).
     pub(crate) fn renew_fenced(&mut self, core: &Paxos) {
-        let leader = core.leader().filter(|leader| *leader != core.node());
-        let Some(leader) = leader.filter(|_| self.options.passive) else { return };
+        if !self.options.passive {
+            return;
+        }
+        let Some(leader) = core.leader().filter(|leader| *leader != core.node()) else { return };
         for channels in &mut self.channels {
             let is_fenced = channels.grant == RingGrant::Fenced;
             if is_fenced && channels.data_up && channels.peer != leader {

@@ -143,7 +143,8 @@ impl Links {
 
         let shipment = core.next_shipment(peer, limit)?;
         let Shipment { ballot, first, commit_slot, .. } = shipment;
-        let (writer, values) = (&mut channels.ring_writer, shipment.values());
+        let writer = &mut channels.ring_writer;
+        let values = shipment.values();
         let shipped = writer.ship(transport, peer, ballot, first, commit_slot, values);
         Some(shipped.map(|shipped| {
             let last = Slot(first.0 + shipped.count as u64 - 1);

@@ -5,20 +5,20 @@
 //! long, the standby thread runs these turns, and the replica continues to vote and to send
 //! heartbeats.
 
-use super::parts::Executor;
+use super::divergence::{Agreement, Divergence};
+use super::environment::Environment;
+use super::log::ReplicaLog;
 use super::reads::Read;
-use crate::client::outcome::{Failure, Reason};
-use crate::state::digests::Sample;
 use crate::state::replicated_state::{AppliedCommands, Outcomes, Position, ReplicatedState};
 use crate::state::state_machine::{self, StateMachine};
 use crate::status::Problem;
-use crate::status::stages::Stage;
 use bytes::Bytes;
 use quorate_consensus::batch::{GroupHeader, SessionCommand, take_item};
 use quorate_consensus::session::SessionTable;
-use quorate_consensus::{Entry, Nanos, Slot, Value};
+use quorate_consensus::{Entry, Nanos, Paxos, Settings, Slot, Value};
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::Ordering;
 
 /// How long a task may run before the status reports it.
 const SLOW_TASK: Nanos = Nanos::from_millis(1_000);
@@ -26,10 +26,10 @@ const SLOW_TASK: Nanos = Nanos::from_millis(1_000);
 /// The state machine, or what is known while it is away.
 pub(crate) struct Application {
     /// `None` while a task runs, and after a panic.
-    machine: Option<Box<Machine>>,
+    pub(super) machine: Option<Box<Machine>>,
     /// The state after the last task.
     pub(super) summary: Summary,
-    task: Option<Running>,
+    pub(super) task: Option<Running>,
     /// Position of the task in its value.
     position: Position,
     /// Describes a command for the operator.
@@ -43,7 +43,7 @@ pub(crate) struct Application {
     /// Value of the counter `commands_applied` at which this turn applies no more.
     pub(super) commands_end: u64,
     /// Why the state machine executes nothing until the restart of this replica.
-    failure: Option<String>,
+    pub(super) failure: Option<String>,
     /// The next slot activates a protocol version that this replica does not support. It applies
     /// nothing more.
     pub(super) outdated: bool,
@@ -52,10 +52,10 @@ pub(crate) struct Application {
 }
 
 /// The replicated state with the buffers of its tasks.
-struct Machine {
-    state: ReplicatedState<dyn StateMachine>,
-    outcomes: Vec<Outcome>,
-    reads: Vec<Read>,
+pub(super) struct Machine {
+    pub(super) state: ReplicatedState<dyn StateMachine>,
+    pub(super) outcomes: Vec<Outcome>,
+    pub(super) reads: Vec<Read>,
 }
 
 /// The part of the replicated state that turns use.
@@ -72,31 +72,31 @@ pub(super) struct Summary {
 }
 
 impl Summary {
-    fn of(state: &ReplicatedState<dyn StateMachine>) -> Self {
+    pub(super) fn of(state: &ReplicatedState<dyn StateMachine>) -> Self {
         let deadline_ms = state.machine.next_deadline_ms();
         Self { time_ms: state.time_ms, digest: state.digest, entered: state.entered, deadline_ms }
     }
 }
 
 /// The task that runs.
-struct Running {
+pub(super) struct Running {
     /// The value that is applied; `None` for reads.
-    value: Option<(Slot, Value)>,
-    since: Nanos,
+    pub(super) value: Option<(Slot, Value)>,
+    pub(super) since: Nanos,
 }
 
 /// Work for the state machine: a committed value, or reads. It may run on any thread; then
 /// [`crate::Node::complete`] takes it back.
 pub struct Task {
-    machine: Box<Machine>,
-    value: Option<(Slot, Value)>,
+    pub(super) machine: Box<Machine>,
+    pub(super) value: Option<(Slot, Value)>,
     /// Slot and time of the reads.
-    read_at: (Slot, u64),
-    panic: Option<String>,
+    pub(super) read_at: (Slot, u64),
+    pub(super) panic: Option<String>,
 }
 
 /// What clients learn of an applied value.
-enum Outcome {
+pub(super) enum Outcome {
     Applied {
         session: u64,
         first: u64,
@@ -235,7 +235,7 @@ impl Application {
     }
 
     /// What a task works on.
-    fn subject(&self, task: &Running) -> String {
+    pub(super) fn subject(&self, task: &Running) -> String {
         let Some((slot, value)) = &task.value else { return "a query".into() };
         let mut item = &value.bytes[value.bytes.len().saturating_sub(self.position.get())..];
         match take_item(&mut item) {
@@ -245,110 +245,52 @@ impl Application {
     }
 }
 
-impl Executor<'_> {
-    /// The next work for the state machine. `None` while another task runs, or if there is none.
-    pub(super) fn next_task(&mut self) -> Option<Task> {
-        if self.checkpoints.is_restoring() || self.env.role.is_witness() {
-            return None;
-        }
-        let mut machine = self.application.machine.take()?;
-        self.take_ready_reads(&mut machine.reads);
-        let value = if machine.reads.is_empty() { self.next_committed() } else { None };
-        if machine.reads.is_empty() && value.is_none() {
-            self.application.machine = Some(machine);
-            return None;
-        }
+/// Payload bytes applied per turn. This many small commands take about 10 ms.
+const APPLY_BYTES_PER_TURN: usize = 1 << 20;
 
-        self.application.task = Some(Running { value: value.clone(), since: self.env.now() });
-        let read_at = (self.core.applied_slot(), self.time.at(self.env.now()));
-        Some(Task { machine, value, read_at, panic: None })
+/// Commands applied per turn. A command may take 10 µs and more while a checkpoint shares the
+/// state.
+const APPLY_COMMANDS_PER_TURN: u64 = 1024;
+
+impl Application {
+    /// Allows this turn to apply values. `commands_applied` is the counter so far.
+    pub(super) fn renew_budget(&mut self, commands_applied: u64) {
+        self.bytes_left = APPLY_BYTES_PER_TURN;
+        self.commands_end = commands_applied + APPLY_COMMANDS_PER_TURN;
     }
 
-    /// Takes the state machine back after [`Task::run`], and replies to clients.
-    pub(super) fn complete(&mut self, task: Task) {
-        let Task { mut machine, value, panic, .. } = task;
-        let running = self.application.task.take();
-        if let Some(panic) = panic {
-            let subject = running.map(|running| self.application.subject(&running));
-            // Its destructor may panic, too.
-            let _ = catch_unwind(AssertUnwindSafe(|| drop(machine)));
-            return self.fail_application(&subject.unwrap_or_default(), &panic);
-        }
+    /// Whether too many committed values wait for a task that takes long, or for a rebuild. This
+    /// replica then neither proposes nor receives further ones, so that its memory is bounded.
+    pub(super) fn is_backlogged(
+        &self,
+        core: &Paxos,
+        env: &Environment,
+        divergence: &Divergence,
+    ) -> bool {
+        let Settings { cache_bytes_max, window_bytes_max, .. } = env.options.consensus;
+        let is_waiting = !self.is_idle() || divergence.agreement == Agreement::Rebuilding;
+        is_waiting && core.window_bytes() > cache_bytes_max + 2 * window_bytes_max
+    }
 
-        self.application.summary = Summary::of(&machine.state);
-        if let Some((slot, _)) = value {
-            // Must precede the replies, see `Handle::applied_slot`.
-            self.note_applied(slot);
-            self.divergence
-                .digests
-                .push(Sample { slot, digest: machine.state.digest }, self.env.now());
-            self.metrics.sample(&[Stage::Applied], self.core, self.env);
-            for outcome in machine.outcomes.drain(..) {
-                self.deliver(outcome, &machine.state.sessions);
-            }
-        }
-        self.application.machine = Some(machine);
-        if let Some(at_least) = self.checkpoints.take_due_restore() {
-            self.checkpoints.restore(self.application, at_least);
+    /// Passes the application's tag and its decision about leadership to the core.
+    pub(super) fn report_to(
+        &mut self,
+        core: &mut Paxos,
+        env: &Environment,
+        divergence: &Divergence,
+        log: &ReplicaLog,
+    ) {
+        self.check_eligibility(env, divergence);
+        core.set_executing(!self.is_idle());
+        core.set_app_tag(env.shared.app_tag.load(Ordering::Relaxed));
+        // A full log has its own reason to give up the leadership.
+        if !log.is_full() {
+            core.set_leader_eligible(self.leader_eligible);
         }
     }
 
-    /// The state machine panicked. The log and the vote of this replica are intact.
-    fn fail_application(&mut self, subject: &str, panic: &str) {
-        let failure = format!("the state machine panicked on {subject}: {panic}");
-        tracing::error!("{failure}");
-        self.application.failure = Some(failure);
-
-        self.clients.fail_all(&Reason::StateMachineFailed);
-        self.checkpoints.fail_requests(&Failure::Rejected(Reason::StateMachineFailed));
-        self.application.report_to(self.core, self.env, self.divergence, self.log);
-    }
-
-    /// Replies to the clients of this replica.
-    fn deliver(&mut self, outcome: Outcome, sessions: &SessionTable) {
-        let clients = &mut self.clients;
-        let now = self.env.now();
-        let counters = &mut self.metrics.counters;
-        let is_local = |session| session == clients.local.id();
-
-        match outcome {
-            Outcome::Applied { session, first, count, duplicates, replies } => {
-                counters.commands_applied += u64::from(count);
-                counters.commands_deduplicated += u64::from(duplicates);
-                if is_local(session) {
-                    let latencies = &mut self.metrics.histograms.request;
-                    clients.local.on_applied(first, count, &replies, now, |micros| {
-                        latencies.record(micros);
-                    });
-                }
-            }
-            Outcome::Duplicate(count) => counters.commands_deduplicated += u64::from(count),
-            Outcome::Recorded(session, kept) => {
-                if !is_local(session) {
-                    clients.proxy.on_applied(session, kept.as_deref().unwrap_or(sessions));
-                }
-            }
-            Outcome::Gap(group, expected) => {
-                counters.session_gaps += 1;
-                clients.proxy.on_gap(&group, expected);
-                if group.session == clients.local.id() {
-                    clients.local.on_gap(now);
-                }
-            }
-            Outcome::NoSession(session) => {
-                clients.proxy.on_no_session(session);
-                if session == clients.local.id() {
-                    counters.requests_failed += clients.local.reopen();
-                }
-            }
-            Outcome::SessionCommand(command) => {
-                let (SessionCommand::Open { session, .. } | SessionCommand::Close { session }) =
-                    command;
-                clients.proxy.on_session_command(session);
-                if matches!(command, SessionCommand::Open { .. }) && session == clients.local.id() {
-                    clients.local.on_opened();
-                }
-            }
-        }
+    pub(super) fn check_eligibility(&mut self, env: &Environment, divergence: &Divergence) {
+        self.leader_eligible =
+            env.options.leader_eligible.get() && !self.has_failed() && divergence.is_trusted();
     }
 }

@@ -1,21 +1,17 @@
 //! When to take a checkpoint, and how the state is restored.
 
 use super::application::Application;
-use super::divergence::Agreement;
-use super::parts::Checkpointer;
-use super::transfer::{RETRY_DELAY, Transfer};
+use super::transfer::Transfer;
 use super::witness::MembershipSnapshot;
-use crate::checkpoint::{CheckpointSteps, Done, Head, Job, READER_TIMEOUT, Restored, Source};
-use crate::client::outcome::{Failure, Reason};
+use crate::checkpoint::{CheckpointSteps, Head, Job, READER_TIMEOUT, Source};
+use crate::client::outcome::Failure;
 use crate::client::pending::ReplySender;
-use crate::client::request::Notification;
 use crate::options::CheckpointPolicy;
-use crate::state::digests::Sample;
 use crate::state::replicated_state::ReplicatedState;
 use crate::state::state_machine::{Absent, StateMachine};
 use crate::status::{CheckpointStatus, CheckpointTaken, Receiving};
-use quorate_consensus::{Message, Nanos, NodeId, Paxos, PersistNumber, Slot};
-use quorate_pmem_log::{Checkpoint, CheckpointError, CheckpointId, Log};
+use quorate_consensus::{Nanos, NodeId, Paxos, PersistNumber, Slot};
+use quorate_pmem_log::{Checkpoint, CheckpointId, Log};
 use std::sync::Arc;
 
 /// The checkpoints of a replica, and the work in progress on them.
@@ -25,9 +21,9 @@ pub(crate) struct Checkpoints {
     /// Whether the state machine supports checkpoints.
     pub(super) supported: bool,
     /// May overlap with `restoring`.
-    taking: Option<Taking>,
+    pub(super) taking: Option<Taking>,
     /// The state machine is with the worker: no command or query runs.
-    restoring: bool,
+    pub(super) restoring: bool,
     /// A checkpoint to restore at or above this slot, once the state machine has completed its
     /// task.
     due_restore: Option<Slot>,
@@ -37,7 +33,7 @@ pub(crate) struct Checkpoints {
     /// The head of the newest readable checkpoint at the start of the replica.
     pub(super) head: Option<Head>,
     /// Requests for the next checkpoint.
-    requests: Vec<ReplySender<CheckpointTaken>>,
+    pub(super) requests: Vec<ReplySender<CheckpointTaken>>,
     /// A peer needed a checkpoint and there was no valid one that is new enough, or the scrub found
     /// a damaged one.
     pub(super) is_wanted: bool,
@@ -46,8 +42,8 @@ pub(crate) struct Checkpoints {
     /// Peers that fetched a checkpoint from here, and its slot. They need the log after it.
     pub(super) readers: Vec<(NodeId, Slot)>,
     /// When the last checkpoint was begun.
-    started_at: Nanos,
-    retry_at: Nanos,
+    pub(super) started_at: Nanos,
+    pub(super) retry_at: Nanos,
     /// The checkpoint that is being fetched from a peer.
     pub(super) transfer: Option<Transfer>,
     pub(super) retry_transfer_at: Nanos,
@@ -58,12 +54,12 @@ pub(crate) struct Checkpoints {
 
 /// The checkpoint that is being taken.
 #[derive(Default)]
-struct Taking {
-    requests: Vec<ReplySender<CheckpointTaken>>,
+pub(super) struct Taking {
+    pub(super) requests: Vec<ReplySender<CheckpointTaken>>,
     /// Its membership, if a voter sent it to this witness.
-    membership: Option<MembershipSnapshot>,
+    pub(super) membership: Option<MembershipSnapshot>,
     /// The job, until the log is durable up to the slot of the checkpoint.
-    waiting: Option<Waiting>,
+    pub(super) waiting: Option<Waiting>,
 }
 
 /// A checkpoint that waits for the log (rule K9).
@@ -71,21 +67,17 @@ struct Taking {
 /// A value can be applied before its record is durable here. After a crash the log would then
 /// contain an older record of a slot that the checkpoint declares chosen, and peers would receive
 /// that record as the chosen value.
-struct Waiting {
-    barrier: PersistNumber,
-    id: CheckpointId,
-    source: Source,
+pub(super) struct Waiting {
+    pub(super) barrier: PersistNumber,
+    pub(super) id: CheckpointId,
+    pub(super) source: Source,
 }
-
-/// A checkpoint waits this long for a log without space. It then replaces the log, which lets the
-/// log be trimmed.
-const FULL_LOG_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 
 /// Checkpoints since the start of the replica.
 #[derive(Default)]
 pub(super) struct Totals {
-    taken: u64,
-    failed: u64,
+    pub(super) taken: u64,
+    pub(super) failed: u64,
     pub(super) received: u64,
 }
 
@@ -204,7 +196,7 @@ impl Checkpoints {
     }
 
     /// Replies to requests for a checkpoint at `slot`, if the newest one covers it.
-    fn answer_from_newest(&mut self, slot: Slot) {
+    pub(super) fn answer_from_newest(&mut self, slot: Slot) {
         if let Some(newest) = self.newest.filter(|newest| newest.id.slot == slot) {
             for reply in self.requests.drain(..) {
                 let _ = reply.send(Ok(CheckpointTaken { slot, bytes: newest.bytes }));
@@ -214,7 +206,7 @@ impl Checkpoints {
 
     /// Whether a checkpoint at `slot` is due in cluster `cluster`. There are `bytes` of log between
     /// the newest checkpoint and the slot.
-    fn is_due(&self, now: Nanos, slot: Slot, cluster: u64, bytes: u64) -> bool {
+    pub(super) fn is_due(&self, now: Nanos, slot: Slot, cluster: u64, bytes: u64) -> bool {
         if !self.requests.is_empty() {
             return true;
         }
@@ -224,7 +216,7 @@ impl Checkpoints {
 
     /// Whether peers cannot use the newest checkpoint: it precedes a recovery (rule N7), or it is
     /// damaged. The log may be trimmed up to it, so that lagging peers need another one.
-    fn newest_is_useless(&self, cluster: u64) -> bool {
+    pub(super) fn newest_is_useless(&self, cluster: u64) -> bool {
         let Some(newest) = &self.newest else { return false };
         let is_installed =
             || self.steps.summary().installed.iter().any(|found| found.id == newest.id);
@@ -267,7 +259,7 @@ impl Checkpoints {
     }
 
     /// `peer` received blocks of the checkpoint at `slot`.
-    fn note_reader(&mut self, peer: NodeId, slot: Slot) {
+    pub(super) fn note_reader(&mut self, peer: NodeId, slot: Slot) {
         self.readers.retain(|(reader, _)| *reader != peer);
         self.readers.push((peer, slot));
     }
@@ -313,205 +305,5 @@ impl Checkpoints {
             log_disk_bytes,
             error: self.error.clone(),
         }
-    }
-}
-
-impl Checkpointer<'_> {
-    pub(super) fn request_checkpoint(&mut self, reply: ReplySender<CheckpointTaken>) {
-        if self.checkpoints.supported {
-            self.checkpoints.requests.push(reply);
-            self.consider_checkpoint();
-        } else {
-            let _ = reply.send(Err(Failure::Rejected(Reason::NoCheckpoints)));
-        }
-    }
-
-    /// Takes a checkpoint if one is due.
-    pub(super) fn consider_checkpoint(&mut self) {
-        let is_busy = self.checkpoints.is_taking() || self.checkpoints.is_restoring();
-        if is_busy
-            || !self.checkpoints.supported
-            || self.divergence.agreement == Agreement::Rebuilding
-        {
-            return;
-        }
-
-        let slot = self.core.applied_slot();
-        let cluster = self.record.cluster;
-        let newest = self.checkpoints.newest_slot();
-        self.checkpoints.is_wanted |= (newest.next()..=slot).contains(&self.scrub.damaged_slot);
-        // A damaged checkpoint is taken again at the same slot. A peer may need it before the
-        // cluster can commit the next one.
-        let is_ours = self.checkpoints.newest.is_some_and(|newest| newest.id.cluster == cluster);
-        let is_damaged = slot == newest && is_ours && self.checkpoints.newest_is_useless(cluster);
-        if slot <= newest && !is_damaged {
-            return self.checkpoints.answer_from_newest(slot);
-        }
-        // Entries that are applied again after a restart count, too: otherwise a replica that
-        // crashes often would never take a checkpoint, and apply more with each start.
-        let bytes = self.log.log.bytes_between(self.checkpoints.newest_slot(), slot);
-        if self.checkpoints.is_due(self.env.now(), slot, cluster, bytes) {
-            self.take_checkpoint(slot);
-        }
-    }
-
-    /// Hands a view of the state to the worker, which writes the checkpoint.
-    fn take_checkpoint(&mut self, slot: Slot) {
-        // While a task runs, the checkpoint remains due.
-        let Some(state) = self.application.state() else { return };
-        let Some(view) = state.machine.checkpoint() else { return };
-        let id = CheckpointId { slot, digest: state.digest, cluster: self.record.cluster };
-        let head = Head {
-            id,
-            time_ms: state.time_ms,
-            session_times: state.sessions.times(),
-            entered: state.entered,
-            configurations: self.core.configurations().as_of(slot),
-        };
-        let source = Source::new(head, state.sessions.clone(), view);
-
-        let waiting = Some(Waiting { barrier: self.core.checkpoint_barrier(), id, source });
-        let checkpoints = &mut self.checkpoints;
-        let requests = std::mem::take(&mut checkpoints.requests);
-        checkpoints.taking = Some(Taking { requests, membership: None, waiting });
-        checkpoints.started_at = self.env.now();
-        tracing::info!(%slot, "taking a checkpoint");
-        self.submit_waiting_checkpoint();
-    }
-
-    /// Hands the checkpoint that waits for the log to the worker, if it may be written now.
-    fn submit_waiting_checkpoint(&mut self) {
-        let Some(taking) = &mut self.checkpoints.taking else { return };
-        let Some(Waiting { barrier, .. }) = taking.waiting else { return };
-        let now = self.env.now();
-        let is_log_durable = barrier <= self.core.durable_through();
-        // The slots in a checkpoint imply a promise (rule L7), so that must be durable in any case.
-        let replaces_log = !is_log_durable
-            && self.log.is_full()
-            && now.since(self.checkpoints.started_at) >= FULL_LOG_TIMEOUT
-            && self.core.is_promise_durable();
-
-        if let Some(Waiting { id, source, .. }) =
-            taking.waiting.take_if(|_| is_log_durable || replaces_log)
-        {
-            self.checkpoints.steps.submit(Job::Take { id, source, replaces_log, now });
-        } else if self.log.has_failed() {
-            self.on_taken(Err(CheckpointError::Failed { what: "the log failed".into() }));
-        }
-    }
-
-    /// Processes the results of the worker. Returns whether there were any.
-    pub(super) fn poll_checkpoints(&mut self) -> bool {
-        self.submit_waiting_checkpoint();
-        let mut busy = false;
-        while let Some(done) = self.checkpoints.steps.poll() {
-            busy = true;
-            match done {
-                Done::Taken(taken) => self.on_taken(taken),
-                Done::Written { id, next, result } => self.fetcher().on_written(id, next, result),
-                Done::ScrubbedLog(result) => self.scrubber().on_log_scrubbed(result),
-                Done::ScrubbedCheckpoint { next, is_damaged } => {
-                    self.scrubber().on_checkpoint_scrubbed(next, is_damaged);
-                }
-                Done::Blocks { to, mut message } => {
-                    match &mut message {
-                        Message::SnapshotReply { blocks: 0, .. } => {
-                            self.checkpoints.is_wanted = true;
-                        }
-                        Message::SnapshotReply { slot, ballot, .. } => {
-                            self.checkpoints.note_reader(to, *slot);
-                            *ballot = self.core.snapshot_ballot();
-                        }
-                        _ => {}
-                    }
-                    self.links.post(to, &message);
-                }
-                Done::Restored { machine, result } => self.on_restored(machine, result),
-            }
-        }
-        busy
-    }
-
-    fn on_taken(&mut self, taken: Result<Checkpoint, CheckpointError>) {
-        let checkpoints = &mut self.checkpoints;
-        let Taking { requests, membership, .. } = checkpoints.taking.take().unwrap_or_default();
-        checkpoints.is_wanted = false;
-
-        let outcome = match taken {
-            Ok(checkpoint) => {
-                let slot = checkpoint.id.slot;
-                let bytes = checkpoint.bytes;
-                tracing::info!(%slot, bytes, "checkpoint taken");
-                checkpoints.totals.taken += 1;
-                self.trimmer().on_installed(checkpoint);
-                if let Some(membership) = membership {
-                    self.adopt_membership(membership);
-                }
-                self.env.shared.notify(Notification::CheckpointTaken(slot));
-                Ok(CheckpointTaken { slot, bytes })
-            }
-            Err(error) => {
-                tracing::error!(%error, "the checkpoint failed; earlier ones are unchanged");
-                checkpoints.totals.failed += 1;
-                checkpoints.error = error.to_string();
-                checkpoints.retry_at = self.env.now() + RETRY_DELAY;
-                self.env.shared.notify(Notification::CheckpointFailed);
-                Err(Failure::Rejected(Reason::CheckpointFailed(error.to_string())))
-            }
-        };
-        for reply in requests {
-            let _ = reply.send(outcome.clone());
-        }
-    }
-
-    /// The state machine is back from the worker.
-    fn on_restored(
-        &mut self,
-        machine: Box<dyn StateMachine>,
-        result: Result<Option<Restored>, String>,
-    ) {
-        self.application.change(|state| state.machine = machine);
-        match result {
-            Ok(Some(restored)) => self.adopt(restored),
-            // There is no valid checkpoint, and the state machine is unchanged. The log may reach
-            // back to the first slot, or a peer has a checkpoint.
-            Ok(None) => self.checkpoints.restoring = false,
-            Err(error) => {
-                self.log.leave_quorum(
-                    &format!("the state machine could not be restored from {error}"),
-                    self.clients,
-                    self.core,
-                );
-            }
-        }
-    }
-
-    fn adopt(&mut self, restored: Restored) {
-        let Restored { head, sessions } = restored;
-        let slot = head.id.slot;
-        tracing::info!(%slot, sessions = sessions.len(), "state restored from a checkpoint");
-
-        self.checkpoints.restoring = false;
-        self.application.change(|state| state.resume(&head, sessions));
-        self.env.shared.lease_reads.on_applied(slot, head.time_ms);
-        self.core.on_checkpoint(self.env.now(), slot, head.configurations);
-        self.comparer().on_state_replaced(Sample { slot, digest: head.id.digest });
-        if !self.env.role.is_witness() {
-            self.complete_restored_commands();
-        }
-        self.trimmer().trim_log();
-        if !self.env.role.is_witness() {
-            self.env.shared.notify(Notification::Restored(slot));
-        }
-    }
-
-    /// Replies to commands in flight that the restored checkpoint covers: their outcomes are in its
-    /// session table.
-    fn complete_restored_commands(&mut self) {
-        let Some(ReplicatedState { sessions, .. }) = self.application.state() else { return };
-        if !self.clients.local.on_restored(sessions, self.env.now()) {
-            self.metrics.counters.requests_failed += self.clients.local.reopen();
-        }
-        self.clients.proxy.on_restored(sessions);
     }
 }

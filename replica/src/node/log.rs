@@ -2,20 +2,15 @@
 
 use super::clients::Clients;
 use super::environment::Environment;
-use super::parts::Appender;
 use super::peer_reads::PeerReads;
 use crate::client::outcome::Reason;
 use quorate_consensus::buggify::Point;
-use quorate_consensus::{Entry, Nanos, Paxos, Persist, PersistNumber, Repair, Run, Slot};
+use quorate_consensus::{Entry, Nanos, Paxos, Persist, Repair, Run, Slot};
 use quorate_pmem_log::{Damage, Log, LogError, Lsn, Record, Recovered};
 use std::sync::Arc;
 
 /// Payload bytes per read while accepted entries are restored.
-const RESTORE_READ_BYTES: usize = 1 << 20;
-
-/// Payload bytes that are appended per turn. A new leader proposes its whole window at once, and
-/// its heartbeats must not wait for the log.
-const APPENDED_BYTES_PER_TURN: usize = 8 << 20;
+pub(super) const RESTORE_READ_BYTES: usize = 1 << 20;
 
 /// The log and its condition.
 pub(crate) struct ReplicaLog {
@@ -24,7 +19,7 @@ pub(crate) struct ReplicaLog {
     /// Emitted by the core and not appended, since the log was full.
     unappended: Option<Persist>,
     /// Start and cause of the time in which the log cannot grow.
-    full: Option<(Nanos, Arc<str>)>,
+    pub(super) full: Option<(Nanos, Arc<str>)>,
     /// Why this replica no longer votes until its restart.
     pub(super) failure: Option<String>,
     pub(super) peer_reads: PeerReads,
@@ -90,7 +85,7 @@ impl ReplicaLog {
     }
 
     /// Appends the next record that the core emitted. Returns its size; `None` if there is none.
-    fn append_next(&mut self, core: &mut Paxos) -> Result<Option<usize>, LogError> {
+    pub(super) fn append_next(&mut self, core: &mut Paxos) -> Result<Option<usize>, LogError> {
         let Some(persist) = self.unappended.take().or_else(|| core.poll_persist()) else {
             // Staged records may still wait for space.
             if !self.log.full() {
@@ -133,101 +128,6 @@ impl ReplicaLog {
             last: (!recovered.end_lost).then_some(recovered.last_slot),
             commit_slot: recovered.commit_slot,
             lost: recovered.damaged.iter().filter_map(lost).collect(),
-        }
-    }
-}
-
-impl Appender<'_> {
-    /// Passes intact entries behind the damage of the log to the core, for its repair. Returns
-    /// whether it needed any.
-    pub(super) fn salvage(&mut self) -> bool {
-        let Some(first) = self.core.next_to_salvage() else { return false };
-        let mut entries = Vec::new();
-        match self.log.log.read(first, RESTORE_READ_BYTES, &mut entries) {
-            Ok(()) | Err(LogError::Damaged { .. }) => self.core.on_salvaged(entries),
-            Err(error) => self.log.fail(&error, self.clients, self.core),
-        }
-        true
-    }
-
-    /// Appends the records that the core emitted, a large number of them in several turns. Returns
-    /// whether there were any.
-    pub(super) fn append(&mut self) -> bool {
-        if self.log.has_failed() {
-            return false;
-        }
-        let mut busy = false;
-        let mut bytes = 0;
-        while bytes < APPENDED_BYTES_PER_TURN {
-            match self.log.append_next(self.core) {
-                Ok(Some(appended)) => {
-                    busy = true;
-                    bytes += appended;
-                }
-                Ok(None) => {
-                    if !self.log.is_full() {
-                        self.core.set_leader_eligible(self.application.leader_eligible);
-                    }
-                    return busy;
-                }
-                Err(error) => {
-                    self.on_log_error(&error);
-                    return busy;
-                }
-            }
-        }
-        busy
-    }
-
-    /// Starts the fsync of appended records. Returns whether any became durable.
-    pub(super) fn flush(&mut self) -> bool {
-        if self.log.has_failed() || self.env.buggify(Point::LateFlush) {
-            return false;
-        }
-        if let Err(error) = self.log.log.flush() {
-            self.on_log_error(&error);
-        }
-        let is_busy = self.poll_durable();
-        if let Some(what) = self.log.log.shortage() {
-            self.on_log_error(&LogError::Full { what });
-        }
-        is_busy
-    }
-
-    /// Reports durable records to the core. Returns whether there were any.
-    pub(super) fn poll_durable(&mut self) -> bool {
-        let number = match self.log.durable(self.env) {
-            Ok(Some(lsn)) => PersistNumber(lsn.0),
-            Ok(None) => return false,
-            Err(error) => {
-                self.on_log_error(&error);
-                return false;
-            }
-        };
-        if number <= self.core.durable_through() {
-            return false;
-        }
-        self.core.on_persisted(number);
-        let micros = self.log.log.statistics().last_flush_nanos / 1_000;
-        self.metrics.histograms.log_fsync.record(micros);
-        true
-    }
-
-    fn on_log_error(&mut self, error: &LogError) {
-        let LogError::Full { what } = error else {
-            return self.log.fail(error, self.clients, self.core);
-        };
-
-        let now = self.env.now();
-        let full_since = self.log.full.as_ref().map(|(since, _)| *since).unwrap_or_else(|| {
-            tracing::error!(%error, "not voting until the log can grow again");
-            now
-        });
-        self.log.full = Some((full_since, Arc::clone(what)));
-        if now.since(full_since) >= self.env.options.consensus.election_timeout_min {
-            self.trimmer().trim_for_space();
-            // A leader without space transfers leadership to a replica that has some.
-            self.core.set_leader_eligible(false);
         }
     }
 }

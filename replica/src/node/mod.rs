@@ -5,11 +5,10 @@
 //! they are durable, replies once their slot is applied. A turn never blocks and takes time as an
 //! argument, so that the simulator runs the same code. Only a [`Task`] calls the state machine.
 //!
-//! `Node` only coordinates. `turn.rs` has the order of the steps and its reasons, and `parts.rs`
-//! what each step may touch.
+//! `Node` only coordinates. `turn.rs` has the order of the steps and its reasons, and `steps` what
+//! each step may touch. Most other files hold data that the steps borrow: see `parts.rs`.
 
 mod application;
-mod apply;
 mod bootstrap;
 mod checkpoints;
 mod clients;
@@ -27,8 +26,8 @@ mod reads;
 mod report;
 mod scrub;
 mod startup;
+mod steps;
 mod transfer;
-mod trim;
 mod turn;
 mod witness;
 

@@ -3,37 +3,34 @@
 
 use super::clients::Clients;
 use super::inbox::Forwarded;
-use super::parts::Proposer;
 use crate::arena;
 use crate::client::local_session::Taken;
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_consensus::batch::{BATCH_HEADER_BYTES, NewCluster};
-use quorate_consensus::buggify::Point;
-use quorate_consensus::{Ballot, Message, Nanos, NodeId, Slot, Value, ValueKind};
+use quorate_consensus::batch::BATCH_HEADER_BYTES;
+use quorate_consensus::{Ballot, Nanos, NodeId, Slot, Value, ValueKind};
 use std::collections::VecDeque;
-use std::sync::atomic::Ordering;
 
 /// Batches under construction and in flight.
 #[derive(Default)]
 pub(crate) struct Outbox {
     /// The known leader.
-    leader: Option<Ballot>,
+    pub(super) leader: Option<Ballot>,
     /// The replica that receives commands at present (rule R15).
-    target: Option<NodeId>,
-    buffer: BytesMut,
+    pub(super) target: Option<NodeId>,
+    pub(super) buffer: BytesMut,
     /// Newest time stamp that this replica assigned as leader, in milliseconds since 1970.
     pub(super) stamp_ms: u64,
     /// Own proposals that are not applied, for the commit latency.
-    proposed: VecDeque<(Slot, Nanos)>,
+    pub(super) proposed: VecDeque<(Slot, Nanos)>,
 }
 
 /// The next batch to propose.
-struct Batch {
-    value: Value,
+pub(super) struct Batch {
+    pub(super) value: Value,
     /// Commands of the local session.
-    local: Taken,
+    pub(super) local: Taken,
     /// Commands of remote sessions.
-    proxied: u64,
+    pub(super) proxied: u64,
 }
 
 impl Batch {
@@ -43,7 +40,7 @@ impl Batch {
     }
 
     /// The same batch with `group` as its first group.
-    fn preceded_by(self, group: &[u8]) -> Self {
+    pub(super) fn preceded_by(self, group: &[u8]) -> Self {
         let (stamp, groups) = self.value.bytes.split_at(BATCH_HEADER_BYTES);
         Self::new([stamp, group, groups].concat().into(), self.local, self.proxied)
     }
@@ -52,7 +49,7 @@ impl Batch {
 impl Outbox {
     /// Builds a batch of about `bytes_max`: a time stamp, then groups of the local session, of
     /// followers and of remote clients.
-    fn next_batch(
+    pub(super) fn next_batch(
         &mut self,
         clients: &mut Clients,
         forwarded: &mut Forwarded,
@@ -102,163 +99,6 @@ impl Outbox {
     /// Removes the proposals up to `slot`. Returns their times.
     pub(super) fn take_proposed(&mut self, slot: Slot) -> Option<Nanos> {
         self.proposed.pop_front_if(|(proposed, _)| *proposed <= slot).map(|(_, at)| at)
-    }
-}
-
-impl Proposer<'_> {
-    /// Adjusts replicated time by the newest applied time stamp and the wall clocks of all voters.
-    pub(super) fn adjust_time(&mut self) {
-        if !self.time.is_due(self.env.now()) {
-            return;
-        }
-        self.links.compare_clocks(self.env.now());
-        let offset = |node| {
-            let is_own = node == self.env.options.consensus.node;
-            if is_own { Some(self.env.clock.offset()) } else { self.links.clock_offset(node) }
-        };
-        let voters = self.core.configurations().latest().electors();
-        let clocks = voters.map(|member| offset(member.node));
-        self.time.adjust(self.env.now(), self.application.summary.time_ms, clocks);
-    }
-
-    /// Proposes waiting commands, or forwards them to the leader.
-    pub(super) fn send_commands(&mut self) {
-        if self.env.role.is_witness() {
-            return;
-        }
-        let leader = self.core.leader_ballot();
-        let target = self.core.request_target();
-        if leader != self.outbox.leader {
-            self.on_leader_change(leader);
-        } else if target != self.outbox.target {
-            self.clients.resend(self.env.now());
-        }
-        self.outbox.target = target;
-
-        if self.core.is_leader() {
-            self.propose_batches();
-        } else if let Some(target) = target {
-            self.forward(target);
-        }
-    }
-
-    fn on_leader_change(&mut self, leader: Option<Ballot>) {
-        self.outbox.leader = leader;
-        self.env.shared.leader.store(leader.map_or(0, |ballot| ballot.node.0), Ordering::Relaxed);
-        self.metrics.counters.leader_changes += 1;
-
-        // The previous leader may have lost commands. Those that followers forwarded to this
-        // replica are theirs to send again.
-        self.clients.resend(self.env.now());
-        self.inbox.forwarded.clear();
-        self.outbox.proposed.clear();
-        self.metrics.stages.abandon();
-    }
-
-    fn propose_batches(&mut self) {
-        if self.log.is_full()
-            || self.application.is_backlogged(self.core, self.env, self.divergence)
-        {
-            return;
-        }
-        while self.is_batch_due() {
-            let short = self.env.buggify(Point::ShortBatch);
-            let bytes_max = if short { 1 } else { self.env.options.batch_bytes_max };
-            // The turn may have begun long before these commands arrived.
-            let now = self.env.precise_now();
-            let time_ms = self.time.at(now);
-            let received_at = self.clients.local.due_since().unwrap_or(self.env.now());
-            let forwarded = &mut self.inbox.forwarded;
-            let mut batch = self.outbox.next_batch(self.clients, forwarded, time_ms, bytes_max);
-            if let Some(command) = self.new_cluster_command() {
-                batch = batch.preceded_by(&command.to_group());
-            }
-
-            let Some(slot) = self.core.propose(batch.value) else { return };
-            self.metrics.stages.on_proposed(slot, received_at, now);
-            if batch.local.commands > 0 {
-                self.clients.local.on_sent(batch.local, self.env.now());
-            }
-            if self.outbox.proposed.len() < self.env.options.consensus.window_slots_max as usize {
-                self.outbox.proposed.push_back((slot, self.env.now()));
-            }
-
-            let commands = u64::from(batch.local.commands) + batch.proxied;
-            let commands = commands + self.inbox.forwarded.take_command_count();
-            self.metrics.counters.batches_proposed += 1;
-            self.metrics.counters.commands_proposed += commands;
-            self.metrics.histograms.batch.record(commands);
-        }
-    }
-
-    /// The command that must precede all others, if this cluster took over the state of another one
-    /// (rule N9). Every batch begins with it until one is applied: any of them may be lost.
-    fn new_cluster_command(&self) -> Option<NewCluster> {
-        let record = self.record;
-        let has_taken_over = record.origin.is_some() || record.recovered_from.is_some();
-        let is_due = has_taken_over && self.application.summary.entered != record.cluster;
-        is_due.then_some(NewCluster { cluster: record.cluster })
-    }
-
-    /// Whether there is something to propose, and the window has room.
-    fn is_batch_due(&self) -> bool {
-        let is_due = self.clients.local.is_due()
-            || !self.inbox.forwarded.is_empty()
-            || self.clients.proxy.is_due()
-            || self.tick_is_due();
-        is_due
-            && self.core.can_propose()
-            // With the first committed entry, a quorum has sent its clocks.
-            && (self.time.has_majority() || self.core.has_committed_barrier())
-            && self.has_quorum_the_backup()
-            && !self.env.buggify(Point::SmallWindow)
-    }
-
-    /// Whether a quorum has the state from which a restored cluster began (rule N8). Until then the
-    /// loss of one disk could lose it, and with it every acknowledged command.
-    fn has_quorum_the_backup(&self) -> bool {
-        let Some(origin) = self.record.origin else {
-            return true;
-        };
-        if self.new_cluster_command().is_none() {
-            return true;
-        }
-        self.core.configurations().latest().is_quorum(|member| {
-            let applied = match member.node == self.core.node() {
-                true => Some(self.core.applied_slot()),
-                false => self.core.peer_row(member.node).map(|(row, _)| row.applied_slot),
-            };
-            applied >= Some(origin.slot)
-        })
-    }
-
-    /// Whether a deadline of the state machine has passed that no time stamp covers.
-    fn tick_is_due(&self) -> bool {
-        let deadline = self.application.summary.deadline_ms;
-        deadline
-            .is_some_and(|due| self.outbox.stamp_ms < due && due <= self.time.at(self.env.now()))
-    }
-
-    /// Forwards waiting commands to `target`. What cannot be sent now remains due.
-    fn forward(&mut self, target: NodeId) {
-        if !self.links.is_control_up(target) {
-            return;
-        }
-        while self.clients.local.is_due() {
-            let buffer = &mut self.outbox.buffer;
-            let taken = self.clients.local.take_due(buffer, self.env.options.batch_bytes_max);
-            let message = Message::Forward { groups: arena::take(buffer) };
-            if self.links.send(target, &message).is_err() {
-                return;
-            }
-            self.clients.local.on_sent(taken, self.env.now());
-        }
-        while let Some((groups, _)) = self.clients.proxy.next_due() {
-            if self.links.send(target, &Message::Forward { groups }).is_err() {
-                return;
-            }
-            self.clients.proxy.on_sent();
-        }
     }
 }
 

@@ -64,7 +64,7 @@ impl Parts {
         let metrics = Metrics::new();
         let status = report::initial_status(&options, &log, &metrics);
         let leases_enabled = options.consensus.lease > Nanos(0);
-        let lease_reads = LeaseReads::new(machine.reader().filter(|_| leases_enabled));
+        let lease_reads = LeaseReads::new(if leases_enabled { machine.reader() } else { None });
         let shared = Shared::new(waker, status, &options, lease_reads);
 
         let session = options.consensus.seed | 1;

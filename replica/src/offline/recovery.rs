@@ -341,7 +341,8 @@ impl Recovery {
         let Self { first, configuration, values, promised, newest_id, .. } = self;
         let Survivor { directory, log: reader, certain, origin, .. } = first;
         let identity = reader.recovered().identity.clone();
-        let (last_slot, kind) = (reader.recovered().last_slot, reader.kind());
+        let last_slot = reader.recovered().last_slot;
+        let kind = reader.kind();
         let Identity { node, incarnation, .. } = identity.clone();
         drop(reader);
 

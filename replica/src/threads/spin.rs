@@ -67,7 +67,8 @@ mod tests {
     /// Waits `count` times for work that takes `wait` to arrive, with a turn every `step`. Returns
     /// the time spent polling, and the number of times that the thread blocked.
     fn wait(spin: &mut Spin, count: u64, wait: u64, step: u64) -> (u64, u64) {
-        let (mut polled, mut blocked) = (0, 0);
+        let mut polled = 0;
+        let mut blocked = 0;
         for _ in 0..count {
             let mut now = 0;
             while now < wait && spin.continues(Nanos(now)) {

@@ -24,8 +24,8 @@ pub enum Freshness {
 /// Executes encoded commands: a replicated log, or a store in the same process.
 ///
 /// A batch contains `count` consecutive [frame]s, each with an encoded
-/// [`Command`](quorate_store::Command). The result contains as many frames, each with one reply in the
-/// encoding of [`Token`](quorate_store::Token)s.
+/// [`Command`](quorate_store::Command). The result contains as many frames, each with one reply in
+/// the encoding of [`Token`](quorate_store::Token)s.
 ///
 /// Each connection has at most one call in flight.
 ///
@@ -82,8 +82,8 @@ pub trait Backend: Clone + Send + Sync + 'static {
         Err("there is no rebuild without replication".into())
     }
 
-    /// Starts a backup (`QUORATE BACKUP`) and returns its reply in pieces. `server/src/admin/backup.rs`
-    /// describes the format.
+    /// Starts a backup (`QUORATE BACKUP`) and returns its reply in pieces.
+    /// `server/src/admin/backup.rs` describes the format.
     ///
     /// # Errors
     /// The reason, without a prefix.

@@ -1,8 +1,8 @@
 //! The Redis front end: RESP2 and RESP3 over any byte stream, in front of any [`Backend`].
 //!
-//! The [`wire::parser`] splits the input into requests. The table in [`commands`] identifies each one,
-//! and `arguments` turns it into an encoded [`Command`](quorate_store::Command); some commands are
-//! answered locally.
+//! The [`wire::parser`] splits the input into requests. The table in [`commands`] identifies each
+//! one, and `arguments` turns it into an encoded [`Command`](quorate_store::Command); some commands
+//! are answered locally.
 //!
 //! The requests of one socket read form a batch: one backend call and one socket write. If a batch
 //! contains a write, its reads pass through the log as well, in order. A mixed pipeline therefore
@@ -34,10 +34,10 @@ pub use backend::{Backend, Freshness, Memory, SubmitError};
 pub use commands::cluster_protocol::ClusterProtocol;
 pub use connection::Connection;
 pub use connection::event_loop::EventLoop;
-pub use connection::handshake::{TLS_REQUIRED, Tls};
+pub use connection::handshake::TLS_REQUIRED;
 pub use connection::listener::serve;
 pub use quorate::Commands;
 pub use session::Session;
-pub use settings::Settings;
+pub use settings::{Settings, Tls};
 pub use statistics::Statistics;
 pub use wire::errors::ErrorText;

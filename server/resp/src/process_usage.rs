@@ -27,7 +27,8 @@ impl ProcessUsage {
     /// Without `/proc`.
     pub fn now() -> ProcResult<Self> {
         let process = Process::myself()?;
-        let (stat, status) = (process.stat()?, process.status()?);
+        let stat = process.stat()?;
+        let status = process.status()?;
         let seconds = |ticks: u64| ticks as f64 / procfs::ticks_per_second() as f64;
         let bytes = |kilobytes: Option<u64>| kilobytes.unwrap_or(0) * 1024;
         Ok(Self {

@@ -3,10 +3,9 @@
 use crate::backend::Backend;
 use crate::batch::Slot;
 use crate::commands::local;
-use crate::commands::subscriptions::RequestedChanges;
 use crate::commands::transaction::Queued;
 use crate::pubsub::Kind;
-use crate::session::Session;
+use crate::session::{RequestedChanges, Session};
 use crate::wire::owned_args::OwnedArgs;
 use crate::wire::writer::{Protocol, Writer};
 use bytes::{Buf, BytesMut};

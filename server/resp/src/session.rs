@@ -2,9 +2,8 @@
 
 use crate::backend::{Backend, Freshness};
 use crate::batch::{Batch, Slot};
-use crate::commands::subscriptions::{RequestedChanges, check_context};
 use crate::commands::transaction::{Queued, Transaction};
-use crate::commands::{Control, Handler, Local, Spec, resolve};
+use crate::commands::{Control, Form, Handler, Local, Spec, resolve};
 use crate::pubsub::Subscriber;
 use crate::scripts;
 use crate::settings::Settings;
@@ -262,13 +261,14 @@ impl Session {
     }
 
     /// Makes a script the only request of the batch.
-    fn call_script(&mut self, form: scripts::Form, args: Args<'_>, batch: &mut Batch) -> Flow {
+    fn call_script(&mut self, form: Form, args: Args<'_>, batch: &mut Batch) -> Flow {
         let limit = self.settings.max_command_bytes;
         let user = self.login.user.clone().unwrap_or_default();
         match scripts::Call::parse(form, args, &self.settings.scripts, user, limit) {
             Ok(call) => {
                 self.script = Some(call);
-                let (protocol, muted) = (self.protocol, self.take_muted());
+                let protocol = self.protocol;
+                let muted = self.take_muted();
                 batch.push_script(Slot::Store { protocol, muted });
                 Flow::Execute
             }
@@ -460,7 +460,8 @@ impl Session {
             return self.answer(batch, |w| w.error(&text));
         }
 
-        let (protocol, muted) = (self.protocol, self.take_muted());
+        let protocol = self.protocol;
+        let muted = self.take_muted();
         command.encode_framed(&mut batch.commands);
         batch.push_command(Slot::Watch { protocol, muted, keys: OwnedArgs::new(keys) }, &command);
         Flow::Execute
@@ -566,4 +567,47 @@ impl Session {
         Writer::new(&mut batch.locals, self.protocol).error(&format!("ERR Protocol error: {text}"));
         batch.push_local(start);
     }
+}
+
+/// `QUORATE WATCH` after its command was applied.
+#[derive(Debug)]
+pub(crate) struct RequestedChanges {
+    pub(crate) prefix: Bytes,
+    /// The last revision that the client has received.
+    pub(crate) after: Option<u64>,
+    /// The revision of the store.
+    pub(crate) revision: u64,
+}
+
+/// Checks whether the state of the connection permits a command.
+///
+/// # Errors
+/// The error reply.
+pub(crate) fn check_context(session: &Session, spec: &Spec) -> Result<(), ErrorText> {
+    use Control::{Subscribe, Unsubscribe, WatchChanges};
+    let is_subscription =
+        matches!(spec.handler, Handler::Control(Subscribe(_) | Unsubscribe(_) | WatchChanges));
+    if is_subscription && session.queued_len() >= 0 {
+        return Err("ERR Command not allowed inside a transaction".into());
+    }
+
+    let is_allowed = is_subscription
+        || matches!(
+            spec.handler,
+            Handler::Local(Local::Ping) | Handler::Control(Control::Quit | Control::Reset)
+        );
+    if !is_allowed && receives_only_messages(session) {
+        let name = spec.name;
+        return Err(format!(
+            "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / \
+             RESET are allowed in this context"
+        )
+        .into());
+    }
+    Ok(())
+}
+
+/// Whether the client cannot tell replies from messages: a subscriber with RESP2.
+pub(crate) fn receives_only_messages(session: &Session) -> bool {
+    session.subscriber.is_some() && session.protocol == Protocol::Resp2
 }

@@ -1,8 +1,8 @@
 //! Limits of the front end.
 
 use crate::connection::event_loop::EventLoop;
-use crate::connection::handshake::Tls;
 use crate::scripts::Scripts;
+use crate::tls::Certificates;
 use crate::users::Users;
 use crate::wire::parser::ParserLimits;
 use std::sync::Arc;
@@ -66,4 +66,13 @@ impl Settings {
             max_request_bytes: self.max_request_bytes,
         }
     }
+}
+
+/// TLS on the client port.
+#[derive(Clone, Debug)]
+pub struct Tls {
+    /// The certificate of the replica.
+    pub certificates: Certificates,
+    /// Whether plaintext clients are rejected.
+    pub is_required: bool,
 }

@@ -1,7 +1,6 @@
 //! Counters over all connections, for `INFO` and the metrics.
 
-use crate::connection::reply_memory::ReplyMemory;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Instant;
 
 /// Counters over all connections.
@@ -68,3 +67,7 @@ impl Default for Statistics {
         }
     }
 }
+
+/// The size of all replies that wait for clients.
+#[derive(Debug, Default)]
+pub(crate) struct ReplyMemory(pub(crate) AtomicUsize);

@@ -154,7 +154,8 @@ impl<R: BufRead> Blocks<R> {
             self.reply.by_ref().take(4096).read_line(&mut line)?;
             let text = line.trim_end();
             // An empty line ends a bulk string.
-            let Some(kind) = text.chars().next().filter(|_| line.ends_with('\n')) else {
+            let kind = if line.ends_with('\n') { text.chars().next() } else { None };
+            let Some(kind) = kind else {
                 match line.is_empty() {
                     true => return Ok(false),
                     false => continue,

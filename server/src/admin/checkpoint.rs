@@ -16,7 +16,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub fn run(args: &CheckpointArgs) -> Result<ExitCode> {
     let statuses = take(&args.addr, Duration::from_secs(args.timeout))?;
     for (address, status) in args.addr.iter().zip(statuses) {
-        let (slot, bytes) = (status.checkpoints.newest_slot, status.checkpoints.newest_bytes);
+        let slot = status.checkpoints.newest_slot;
+        let bytes = status.checkpoints.newest_bytes;
         println!("{address}: slot {slot}, {bytes} bytes");
     }
     Ok(ExitCode::SUCCESS)

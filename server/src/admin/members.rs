@@ -68,7 +68,8 @@ pub fn run(command: &MemberCommand) -> Result<ExitCode> {
         }
         MemberCommand::Replace { old, new, peer, client, args } => {
             let mut cluster = Client::new(args)?;
-            let (old, new) = (NodeId(*old), NodeId(*new));
+            let old = NodeId(*old);
+            let new = NodeId(*new);
             cluster.add_learner(new, peer.as_deref(), client.as_deref())?;
             let members = cluster.change(|members| promote(members, Some(old), new))?;
             println!("replica {new} replaced replica {old}");

@@ -118,7 +118,8 @@ impl ClusterProcesses {
     /// See [`ClusterProcesses::start`].
     pub fn restart(&mut self, node: u16, log_filter: &str) -> Result<()> {
         let replica = &mut self.replicas[usize::from(node) - 1];
-        let (config, log) = (replica.config.clone(), replica.log.clone());
+        let config = replica.config.clone();
+        let log = replica.log.clone();
         *replica = ReplicaProcess::spawn(node, config, log, log_filter)?;
         Ok(())
     }

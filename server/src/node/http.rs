@@ -73,7 +73,8 @@ async fn answer(mut stream: TcpStream, server: Option<&Monitored>) -> io::Result
 
     let request = String::from_utf8_lossy(&request);
     let mut words = request.split_ascii_whitespace();
-    let (method, target) = (words.next().unwrap_or(""), words.next().unwrap_or(""));
+    let method = words.next().unwrap_or("");
+    let target = words.next().unwrap_or("");
     let path = target.split('?').next().unwrap_or("");
     let (status, text) = match method {
         "GET" | "HEAD" => reply(path, server).await,

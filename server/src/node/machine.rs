@@ -93,7 +93,8 @@ impl KvMachine {
     }
 
     fn change<T>(&mut self, with: impl FnOnce(&mut Store) -> T) -> T {
-        let (keyspace, publisher) = (&self.keyspace, &self.publisher);
+        let keyspace = &self.keyspace;
+        let publisher = &self.publisher;
         let change = |store: &mut Store| {
             let result = match publisher {
                 Some(publisher) => publisher.observe(store, with),

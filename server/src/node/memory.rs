@@ -42,7 +42,8 @@ mod tests {
 
     #[test]
     fn default_is_shared_by_the_replicas_of_a_machine() {
-        let (one, three) = (default_limit(1), default_limit(3));
+        let one = default_limit(1);
+        let three = default_limit(3);
         assert!(one > 0 && three > 0 && three <= one, "{one} {three}");
         assert!(machine_bytes().is_none_or(|bytes| one <= bytes / 2));
     }

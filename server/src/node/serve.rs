@@ -299,7 +299,8 @@ pub fn check_files(config: &Config) -> Result<()> {
     if let Some(file) = &config.replica.secret_file {
         read_secret(file)?;
     }
-    let (replica, client) = (&config.replica, &config.client);
+    let replica = &config.replica;
+    let client = &config.client;
     let replica = ("replica", &replica.tls_certificate, &replica.tls_key, &replica.tls_ca);
     let client = ("client", &client.tls_certificate, &client.tls_key, &client.tls_ca);
     for (section, certificate, key, ca) in [replica, client] {
@@ -317,7 +318,8 @@ fn certificate_files(
     key: &Option<PathBuf>,
     ca: &Option<PathBuf>,
 ) -> Option<CertificateFiles> {
-    let (certificate, key) = (certificate.clone()?, key.clone()?);
+    let certificate = certificate.clone()?;
+    let key = key.clone()?;
     Some(CertificateFiles { section, certificate, key, ca: ca.clone() })
 }
 

@@ -35,7 +35,8 @@ pub fn run(command: &LogCommand) -> Result<ExitCode> {
 }
 
 fn skip(args: &SkipArgs) -> Result<ExitCode> {
-    let (directory, slot) = (&args.directory, args.slot);
+    let directory = &args.directory;
+    let slot = args.slot;
     let plan = Skip::plan(directory, Slot(slot))?;
     println!(
         "Slot {slot} of replica {} contains {} bytes of commands. Clients may have no reply to \
@@ -137,7 +138,8 @@ fn report_json(report: &Report) -> serde_json::Value {
 fn truncation_text(truncation: &Truncation) -> String {
     let report = &truncation.report;
     let at = |position: u64| {
-        let (segment, offset) = (position / report.segment_bytes, position % report.segment_bytes);
+        let segment = position / report.segment_bytes;
+        let offset = position % report.segment_bytes;
         format!("segment {segment}, byte {offset}")
     };
     let mut text = format!(

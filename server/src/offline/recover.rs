@@ -96,7 +96,8 @@ fn text(plan: &Recovery, directory: &str, cluster: &str) -> String {
         |nodes: &[NodeId]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let configuration = plan.configuration();
     let electors: Vec<NodeId> = configuration.electors().map(|member| member.node).collect();
-    let (certain, last) = (plan.certain(), plan.last());
+    let certain = plan.certain();
+    let last = plan.last();
     let mut text = String::new();
 
     // Writing to a string cannot fail.

@@ -25,7 +25,9 @@ pub fn run(args: &ReplayArgs) -> Result<ExitCode> {
     replay.run(&mut |step| {
         if args.slots && write_error.is_none() {
             let kind = value_kind_name(step.kind);
-            let (slot, commands, digest) = (step.slot.0, step.commands, step.digest);
+            let slot = step.slot.0;
+            let commands = step.commands;
+            let digest = step.digest;
             write_error = writeln!(out, "{slot:>12} {digest:016x} {kind:<13} {commands}").err();
         }
     })?;
@@ -54,7 +56,8 @@ fn summary(replay: &Replay<KvMachine>) -> String {
         Slot::ZERO => "the beginning of the log".to_owned(),
         slot => format!("the checkpoint at slot {slot}"),
     };
-    let (chosen, accepted) = (replay.chosen(), replay.accepted());
+    let chosen = replay.chosen();
+    let accepted = replay.accepted();
     let above = match accepted > chosen {
         true => {
             format!("; slots {} to {accepted} are accepted, possibly not committed", chosen.next())

@@ -12,7 +12,6 @@
 //! copied at each change outside of the limit, because watches are not replicated state.
 
 use crate::command::Command;
-use crate::store::Limits;
 
 /// Work of one request, in units of about a nanosecond. The same on all replicas.
 pub const WORK_MAX: u64 = 40_000_000;
@@ -39,6 +38,22 @@ const BYTE_WORK: u64 = 1;
 /// The reply to a request that would cost too much.
 pub(crate) const TOO_MUCH_WORK: &str =
     "ERR the command takes too long for one step: split it, or use SCAN with a shorter pattern";
+
+/// Limits of values and replies. They must be **equal on all replicas**, or the replicas diverge.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Limits {
+    /// Longest value that `APPEND` and `SETRANGE` may build, in bytes.
+    pub max_value_bytes: usize,
+    /// Longest reply of one command, in bytes. `KEYS`, `MGET` and transactions beyond it return an
+    /// error.
+    pub max_reply_bytes: usize,
+}
+
+impl Default for Limits {
+    fn default() -> Self {
+        Limits { max_value_bytes: 8 << 20, max_reply_bytes: 64 << 20 }
+    }
+}
 
 /// What a request may still cost.
 #[derive(Debug)]

@@ -3,17 +3,13 @@
 //! Events are not part of the state. Each replica records those that its own clients subscribed to,
 //! and its caller takes them after each command.
 
-use crate::store::Store;
 use bytes::Bytes;
 use std::collections::VecDeque;
 
 /// Maximum size of the events of one command.
-const EVENT_BYTES_MAX: usize = 64 << 20;
+pub(crate) const EVENT_BYTES_MAX: usize = 64 << 20;
 /// What an event counts for besides its data.
 const EVENT_OVERHEAD_BYTES: usize = 128;
-/// Maximum number of prefixes with recorded changes. Each write compares its key with them.
-const PREFIXES_MAX: usize = 256;
-
 /// What a command did, for subscribers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "named in the description of each variant")]
@@ -80,19 +76,19 @@ pub struct TooManyEvents;
 /// Events since the last call of [`Store::take_events`].
 #[derive(Debug, Default)]
 pub(crate) struct Events {
-    recorded: Recorded,
+    pub(crate) recorded: Recorded,
     /// Whether a change of a key may have to be recorded.
-    has_observers: bool,
+    pub(crate) has_observers: bool,
     /// Watched prefixes, the latest last.
-    prefixes: VecDeque<Bytes>,
+    pub(crate) prefixes: VecDeque<Bytes>,
     /// The revision of the last recorded change of a key.
-    revision: u64,
-    list: Vec<Event>,
-    bytes: usize,
+    pub(crate) revision: u64,
+    pub(crate) list: Vec<Event>,
+    pub(crate) bytes: usize,
 }
 
 impl Events {
-    fn push(&mut self, event: Event) {
+    pub(crate) fn push(&mut self, event: Event) {
         self.bytes += event.bytes();
         if self.bytes <= EVENT_BYTES_MAX {
             self.list.push(event);
@@ -103,141 +99,12 @@ impl Events {
         }
     }
 
-    fn update_observers(&mut self) {
+    pub(crate) fn update_observers(&mut self) {
         let Recorded { keys, changes, .. } = self.recorded;
         self.has_observers = keys || (changes && !self.prefixes.is_empty());
     }
 
-    fn is_watched(&self, key: &[u8]) -> bool {
+    pub(crate) fn is_watched(&self, key: &[u8]) -> bool {
         self.recorded.changes && self.prefixes.iter().any(|prefix| key.starts_with(prefix))
-    }
-}
-
-impl Store {
-    /// Selects what the next commands record. A new store records nothing.
-    pub fn record(&mut self, kinds: Recorded) {
-        if self.events.recorded != kinds {
-            self.events.recorded = kinds;
-            self.events.update_observers();
-        }
-    }
-
-    /// Whether there are events for [`Store::take_events`].
-    pub fn has_events(&self) -> bool {
-        self.events.bytes > 0
-    }
-
-    /// Takes the recorded events, oldest first.
-    ///
-    /// # Errors
-    /// If there were too many.
-    pub fn take_events(&mut self) -> Result<Vec<Event>, TooManyEvents> {
-        let list = std::mem::take(&mut self.events.list);
-        match std::mem::take(&mut self.events.bytes) > EVENT_BYTES_MAX {
-            true => Err(TooManyEvents),
-            false => Ok(list),
-        }
-    }
-
-    /// Records a change of a key, after it was made.
-    #[inline]
-    pub(crate) fn notify(&mut self, name: &'static str, key: &[u8]) {
-        if self.events.has_observers {
-            self.push_key_event(name, key);
-        }
-    }
-
-    /// Records the change of a deadline (0 for none). One in the past has removed the key.
-    #[inline]
-    pub(crate) fn notify_deadline(&mut self, key: &[u8], deadline_ms: u64) {
-        if self.events.has_observers {
-            self.push_deadline(key, deadline_ms);
-        }
-    }
-
-    /// Records that a write has replaced an entry with this deadline (0 for none), if the entry had
-    /// expired.
-    #[inline]
-    pub(crate) fn notify_replaced(&mut self, key: &[u8], deadline_ms: u64) {
-        if self.events.has_observers {
-            self.push_replaced(key, deadline_ms);
-        }
-    }
-
-    #[cold]
-    fn push_key_event(&mut self, name: &'static str, key: &[u8]) {
-        if self.events.recorded.keys {
-            self.events.push(Event::Key { name, key: Bytes::copy_from_slice(key) });
-        }
-        let changes_value = !matches!(name, "expire" | "persist");
-        if changes_value && self.events.is_watched(key) {
-            // One modification can have two names: `set` and `del` for a deadline in the past.
-            let revision = self.modifications;
-            if std::mem::replace(&mut self.events.revision, revision) == revision {
-                return;
-            }
-            let value = self.value(key).map(Bytes::copy_from_slice);
-            let key = Some(Bytes::copy_from_slice(key));
-            self.events.push(Event::Change(Change { revision, key, value }));
-        }
-    }
-
-    #[cold]
-    fn push_deadline(&mut self, key: &[u8], deadline_ms: u64) {
-        let name = match deadline_ms {
-            0 => "persist",
-            _ if self.is_past(deadline_ms) => "del",
-            _ => "expire",
-        };
-        self.push_key_event(name, key);
-    }
-
-    #[cold]
-    fn push_replaced(&mut self, key: &[u8], deadline_ms: u64) {
-        if self.events.recorded.keys && self.is_past(deadline_ms) {
-            self.events.push(Event::Key { name: "expired", key: Bytes::copy_from_slice(key) });
-        }
-    }
-
-    /// Records that all keys were removed.
-    pub(crate) fn notify_flush(&mut self) {
-        if self.events.recorded.changes && !self.events.prefixes.is_empty() {
-            let change = Change { revision: self.modifications, key: None, value: None };
-            self.events.push(Event::Change(change));
-        }
-    }
-
-    /// Ends the changes below all watched prefixes.
-    pub(crate) fn end_watches(&mut self) {
-        for prefix in std::mem::take(&mut self.events.prefixes) {
-            self.events.push(Event::Unwatch { prefix });
-        }
-        self.events.update_observers();
-    }
-
-    /// `PUBLISH`.
-    pub(crate) fn publish(&mut self, channel: &[u8], message: &[u8]) {
-        if self.events.recorded.messages {
-            let (channel, message) =
-                (Bytes::copy_from_slice(channel), Bytes::copy_from_slice(message));
-            self.events.push(Event::Message { channel, message });
-        }
-    }
-
-    /// `QUORATE WATCH`: records the changes below a prefix from now on.
-    pub(crate) fn watch_prefix(&mut self, prefix: &[u8]) {
-        if !self.events.recorded.changes {
-            return;
-        }
-        let prefix = Bytes::copy_from_slice(prefix);
-        self.events.prefixes.retain(|known| *known != prefix);
-        self.events.prefixes.push_back(prefix.clone());
-        if self.events.prefixes.len() > PREFIXES_MAX
-            && let Some(prefix) = self.events.prefixes.pop_front()
-        {
-            self.events.push(Event::Unwatch { prefix });
-        }
-        self.events.push(Event::Watch { prefix, revision: self.modifications });
-        self.events.update_observers();
     }
 }

@@ -49,7 +49,8 @@ pub(crate) fn put_framed_at_least(
     bytes_min: usize,
     write: impl FnOnce(&mut BytesMut),
 ) {
-    let (start, reserved) = (out.len(), varint_width(bytes_min as u64));
+    let start = out.len();
+    let reserved = varint_width(bytes_min as u64);
     out.reserve(bytes_min + SLACK_BYTES);
     out.put_bytes(0, reserved);
     write(out);

@@ -14,7 +14,8 @@ pub fn matches(pattern: &[u8], text: &[u8], ignore_case: bool) -> bool {
 /// As [`matches()`], with a limit. `steps` decreases by the number of bytes of the pattern that
 /// were compared. At 0 the result is `false`, and means nothing.
 pub fn matches_within(pattern: &[u8], text: &[u8], ignore_case: bool, steps: &mut u64) -> bool {
-    let (mut p, mut t) = (0, 0);
+    let mut p = 0;
+    let mut t = 0;
     // Offsets behind the latest star in the pattern, and of the text that it was last tried on.
     let mut retry: Option<(usize, usize)> = None;
 
@@ -81,7 +82,8 @@ fn match_class(pattern: &[u8], mut p: usize, byte: u8, ignore_case: bool) -> (bo
             hit |= pattern[p] == byte;
             p += 1;
         } else if p + 2 < pattern.len() && pattern[p + 1] == b'-' {
-            let (a, b) = (fold(pattern[p]), fold(pattern[p + 2]));
+            let a = fold(pattern[p]);
+            let b = fold(pattern[p + 2]);
             hit |= (a.min(b)..=a.max(b)).contains(&fold(byte));
             p += 3;
         } else {

@@ -50,7 +50,8 @@ pub enum FloatError {
 /// numbers below 10^20 are added exactly, in fixed point with 17 decimals, and larger ones as
 /// `f64`. Hexadecimal floats, which Redis accepts, are rejected.
 pub fn add_decimals(a: &[u8], b: &[u8]) -> Result<String, FloatError> {
-    let (a, b) = (Decimal::parse(a)?, Decimal::parse(b)?);
+    let a = Decimal::parse(a)?;
+    let b = Decimal::parse(b)?;
     if let (Some(x), Some(y)) = (a.fixed, b.fixed) {
         return Ok(format_fixed(x + y));
     }
@@ -122,8 +123,8 @@ fn parse_fixed(text: &str) -> Option<i128> {
 }
 
 fn format_fixed(value: i128) -> String {
-    let (whole, fraction) =
-        (value.unsigned_abs() / ONE as u128, value.unsigned_abs() % ONE as u128);
+    let whole = value.unsigned_abs() / ONE as u128;
+    let fraction = value.unsigned_abs() % ONE as u128;
 
     let mut text = String::new();
     let sign = if value < 0 { "-" } else { "" };

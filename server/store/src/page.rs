@@ -271,7 +271,8 @@ impl Page {
         if self.has_small(key, &value) {
             self.append(hash, Entry { key, value: value.bytes(), deadline_ms, version });
         } else {
-            let (key, value) = (Arc::from(key), value.into_shared());
+            let key = Arc::from(key);
+            let value = value.into_shared();
             let entry = LargeEntry { hash, key, value, deadline_ms, version };
             self.large_entries_mut().push(entry);
         }
@@ -386,7 +387,8 @@ impl Page {
         let (count, used) = self.small_size();
         let slot = self.slots()[index];
         let Entry { key, value, .. } = self.small_entry(slot);
-        let (start, gap) = (offset(slot), ENTRY_HEADER_BYTES + key.len() + value.len());
+        let start = offset(slot);
+        let gap = ENTRY_HEADER_BYTES + key.len() + value.len();
         let data = self.data_start();
 
         let small = Arc::make_mut(&mut self.small);

@@ -4,12 +4,10 @@ use crate::budget::{Budget, TOO_MUCH_WORK};
 use crate::command::{Command, TtlForm};
 use crate::glob;
 use crate::page::Entry;
-use crate::reply::Token;
+use crate::reply::{REPLY_TOO_LONG, Token};
 use crate::store::{NOT_IMPLEMENTED, Store, put_error};
-use crate::strings::range;
 use bytes::BytesMut;
 
-pub(crate) const REPLY_TOO_LONG: &str = "ERR the reply exceeds the limit of the server";
 /// Total length of the visited keys after which a step of `SCAN` ends, whatever its `COUNT`.
 const SCAN_BYTES_MAX: usize = 1 << 20;
 /// A step of `SCAN` covers at most the range of hashes that has this number of keys on average.
@@ -119,7 +117,8 @@ impl Store {
     /// The first key at or behind a position that the seed chooses.
     fn random_key(&self, seed: u64, budget: &mut Budget) -> Option<&[u8]> {
         [seed, 0].into_iter().find_map(|first| {
-            let (mut found, mut tries) = (None, 0);
+            let mut found = None;
+            let mut tries = 0;
             self.visit(first, u64::MAX, budget, |_, entry, _| {
                 found = (!self.is_past(entry.deadline_ms)).then_some(entry.key);
                 tries += 1;
@@ -161,7 +160,9 @@ impl Store {
         let last = first.saturating_add(width) | (HASHES_PER_CURSOR - 1);
 
         let work_left = budget.work / 2;
-        let (mut keys, mut visited, mut bytes) = (Vec::new(), 0, 0);
+        let mut keys = Vec::new();
+        let mut visited = 0;
+        let mut bytes = 0;
         let mut last_cursor = u64::MAX;
         let stopped_at = self.visit(first, last, budget, |hash, entry, budget| {
             if hash / HASHES_PER_CURSOR > last_cursor {
@@ -234,4 +235,19 @@ fn put_value(value: Option<&[u8]>, max_bytes: usize, reply: &mut BytesMut) {
         Some(value) if value.len() > max_bytes => put_error(reply, REPLY_TOO_LONG),
         value => value.map_or(Token::Nil, Token::Bulk).encode(reply),
     }
+}
+
+/// `GETRANGE`: the part of `value` between two inclusive offsets. Negative offsets count from the
+/// end.
+pub(crate) fn range(value: &[u8], start: i64, end: i64) -> &[u8] {
+    // Values are far shorter than 2^63 bytes.
+    let length = value.len() as i64;
+    if length == 0 || (start < 0 && end < 0 && start > end) {
+        return &[];
+    }
+
+    let from_start = |offset: i64| if offset < 0 { (length + offset).max(0) } else { offset };
+    let start = from_start(start);
+    let end = from_start(end).min(length - 1);
+    if start > end { &[] } else { &value[start as usize..=end as usize] }
 }

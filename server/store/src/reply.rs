@@ -17,6 +17,8 @@ const ERROR: u8 = 5;
 const ARRAY: u8 = 6;
 const NIL_ARRAY: u8 = 7;
 
+pub(crate) const REPLY_TOO_LONG: &str = "ERR the reply exceeds the limit of the server";
+
 /// One token of a reply: a tag byte and its data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Token<'a> {

@@ -7,10 +7,11 @@
 //! an error or another valid state, and never panics.
 
 use self::CheckpointError::Damaged;
+use crate::budget::Limits;
 use crate::checkpoint::MAGIC;
 use crate::frame::{take_bytes, take_varint};
 use crate::page::{Entry, Page};
-use crate::store::{Limits, Store, entry_bytes};
+use crate::store::{MODIFICATIONS_MAX, Store, entry_bytes};
 use crate::table::HashKey;
 use std::io::Read;
 use std::thread;
@@ -22,8 +23,6 @@ const MAGIC_1: &[u8; 8] = b"QKVIMG01";
 const PART_BYTES: usize = 1 << 20;
 /// Most threads that decode.
 const THREADS_MAX: usize = 8;
-/// Upper bound of the modification count. Versions are sent to clients as `i64`.
-pub(crate) const MODIFICATIONS_MAX: u64 = 1 << 62;
 const TWICE: CheckpointError = Damaged("a key occurs twice");
 /// The longest varint.
 const VARINT_BYTES_MAX: usize = 10;
@@ -67,7 +66,9 @@ impl Store {
         }
 
         let mut number = || read_varint(input)?.ok_or(Damaged("the header ends early"));
-        let (time_ms, modifications, len) = (number()?, number()?, number()?);
+        let time_ms = number()?;
+        let modifications = number()?;
+        let len = number()?;
         if modifications > MODIFICATIONS_MAX {
             return Err(Damaged("the number of modifications is out of range"));
         }

@@ -3,15 +3,13 @@
 //! The commands are in the sibling modules `queries` (reads), `strings` (values), `keys` (key
 //! space) and `transaction`.
 
-use crate::budget::Budget;
+use crate::budget::{Budget, Limits};
 use crate::command::Command;
 use crate::deadlines::Deadlines;
 use crate::events::Events;
 use crate::frame::take_bytes;
 use crate::page::{Entry, NewValue};
-use crate::queries::REPLY_TOO_LONG;
-use crate::reply::Token;
-use crate::restore::MODIFICATIONS_MAX;
+use crate::reply::{REPLY_TOO_LONG, Token};
 use crate::table::{HashKey, Table};
 use bytes::{Bytes, BytesMut};
 use siphasher::sip::SipHasher13;
@@ -35,21 +33,8 @@ const LARGE_TABLE: usize = 10_000;
 /// The reply to a command that has a code but no implementation.
 pub(crate) const NOT_IMPLEMENTED: &str = "ERR the store does not implement this command";
 
-/// Limits of values and replies. They must be **equal on all replicas**, or the replicas diverge.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Limits {
-    /// Longest value that `APPEND` and `SETRANGE` may build, in bytes.
-    pub max_value_bytes: usize,
-    /// Longest reply of one command, in bytes. `KEYS`, `MGET` and transactions beyond it return an
-    /// error.
-    pub max_reply_bytes: usize,
-}
-
-impl Default for Limits {
-    fn default() -> Self {
-        Limits { max_value_bytes: 8 << 20, max_reply_bytes: 64 << 20 }
-    }
-}
+/// Upper bound of the modification count. Versions are sent to clients as `i64`.
+pub(crate) const MODIFICATIONS_MAX: u64 = 1 << 62;
 
 /// The key-value state machine. Equal sequences of [`Store::apply`] and [`Store::advance`] produce
 /// equal states on every machine.
@@ -207,7 +192,8 @@ impl Store {
         }
         self.time_ms = now_ms;
 
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         while count < EXPIRED_PER_STEP && bytes < EXPIRED_BYTES_PER_STEP {
             let Some((deadline, hash)) = self.deadlines.first().filter(|(due, _)| *due <= now_ms)
             else {
@@ -408,7 +394,8 @@ impl Store {
     /// Removes a key, and returns its deadline. The value is there if `keep` is set, or if it is
     /// large.
     fn remove_entry(&mut self, key: &[u8], keep: bool) -> (Option<Bytes>, Option<u64>) {
-        let (deadlines, memory_bytes) = (&mut self.deadlines, &mut self.memory_bytes);
+        let deadlines = &mut self.deadlines;
+        let memory_bytes = &mut self.memory_bytes;
         let mut deadline_ms = None;
         let value = self.table.remove(key, keep, |hash, entry| {
             deadline_ms = Some(entry.deadline_ms);
@@ -421,7 +408,8 @@ impl Store {
     #[inline]
     fn insert(&mut self, key: &[u8], value: NewValue<'_>, deadline_ms: u64, version: u64) {
         let value = self.share(value.bytes()).map_or(value, NewValue::Moved);
-        let (deadlines, memory_bytes) = (&mut self.deadlines, &mut self.memory_bytes);
+        let deadlines = &mut self.deadlines;
+        let memory_bytes = &mut self.memory_bytes;
         *memory_bytes += entry_bytes(key, value.bytes());
         let mut old_ms = 0;
         let old = self.table.put(key, value, deadline_ms, version, |hash, old| {

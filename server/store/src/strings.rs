@@ -5,8 +5,7 @@ use crate::command::{Command, Condition, Expiry, SetForm};
 use crate::items::Items;
 use crate::number::{FloatError, add_decimals, parse_integer};
 use crate::page::NewValue;
-use crate::queries::REPLY_TOO_LONG;
-use crate::reply::Token;
+use crate::reply::{REPLY_TOO_LONG, Token};
 use crate::store::{Store, put_error};
 use bytes::BytesMut;
 use std::io::Write as _;
@@ -250,25 +249,14 @@ impl Store {
             Expiry::At(deadline) => Some(u64::try_from(deadline).ok().filter(|d| *d > 0)?),
             Expiry::In(duration) => {
                 let now = i64::try_from(self.time_ms()).ok()?;
-                let deadline = now.checked_add(duration).filter(|_| duration > 0)?;
+                if duration <= 0 {
+                    return None;
+                }
+                let deadline = now.checked_add(duration)?;
                 Some(u64::try_from(deadline).ok()?)
             }
         })
     }
-}
-
-/// `GETRANGE`: the part of `value` between two inclusive offsets. Negative offsets count from the
-/// end.
-pub(crate) fn range(value: &[u8], start: i64, end: i64) -> &[u8] {
-    // Values are far shorter than 2^63 bytes.
-    let length = value.len() as i64;
-    if length == 0 || (start < 0 && end < 0 && start > end) {
-        return &[];
-    }
-
-    let from_start = |offset: i64| if offset < 0 { (length + offset).max(0) } else { offset };
-    let (start, end) = (from_start(start), from_start(end).min(length - 1));
-    if start > end { &[] } else { &value[start as usize..=end as usize] }
 }
 
 pub(crate) fn put_invalid_expiry(reply: &mut BytesMut, command: &str) {

@@ -297,7 +297,8 @@ impl Table {
         }
 
         self.split -= 1;
-        let (second, first) = (self.halves.pop(), self.halves.pop());
+        let second = self.halves.pop();
+        let first = self.halves.pop();
         let mut merged = [first];
         second.move_into(&mut merged, |key| self.hasher.hash(key), |_| 0);
         let [merged] = merged;
@@ -424,7 +425,8 @@ mod tests {
 
     #[test]
     fn order_depends_on_the_keys_and_not_on_the_history() {
-        let (mut one, mut two) = (Table::new([3, 4]), Table::new([3, 4]));
+        let mut one = Table::new([3, 4]);
+        let mut two = Table::new([3, 4]);
         let put = |table: &mut Table, number| {
             table.put(&key(number), NewValue::Copied(b"v"), 0, 1, |_, _| {});
         };

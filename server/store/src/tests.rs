@@ -137,7 +137,8 @@ fn expiry_that_overflows_is_rejected() {
 }
 
 fn exec(watches: &[(u64, &str)], commands: &[Command<'_>]) -> BytesMut {
-    let (mut keys, mut bodies) = (BytesMut::new(), BytesMut::new());
+    let mut keys = BytesMut::new();
+    let mut bodies = BytesMut::new();
     for (version, key) in watches {
         let mut item = BytesMut::new();
         put_varint(&mut item, *version);
@@ -254,7 +255,8 @@ fn scan_step_is_limited_in_bytes_whatever_its_count() {
         apply(&mut store, 1, &set(&key, "v", Expiry::None));
     }
 
-    let (mut cursor, mut found) = (0, 0);
+    let mut cursor = 0;
+    let mut found = 0;
     loop {
         let scan = Command::Scan { cursor, count: u64::MAX, pattern: b"*", strings: true };
         let mut reply = BytesMut::new();
@@ -281,7 +283,9 @@ fn scan_returns_every_lasting_key_exactly_once() {
         apply(&mut store, 1, &set(&format!("stay:{i}"), "v", Expiry::None));
     }
 
-    let (mut cursor, mut found, mut rounds) = (0, Vec::new(), 0);
+    let mut cursor = 0;
+    let mut found = Vec::new();
+    let mut rounds = 0;
     loop {
         let scan = Command::Scan { cursor, count: 7, pattern: b"stay:*", strings: true };
         let mut reply = BytesMut::new();
@@ -311,7 +315,8 @@ fn scan_returns_every_lasting_key_exactly_once() {
 }
 
 fn image(store: &FrozenStore) -> Vec<u8> {
-    let (mut view, mut image) = (store.clone().into_view(), BytesMut::new());
+    let mut view = store.clone().into_view();
+    let mut image = BytesMut::new();
     while view.next_piece(&mut image) {}
     image.to_vec()
 }
@@ -324,7 +329,8 @@ fn checkpoint_is_not_affected_by_later_writes() {
         apply(&mut store, 10, &set(&key, "old", Expiry::At(1_000 + i)));
     }
 
-    let (frozen, digest) = (store.freeze(), store.digest());
+    let frozen = store.freeze();
+    let digest = store.digest();
     for i in 0..500 {
         apply(&mut store, 10, &set(&format!("k{i}"), "new", Expiry::None));
     }
@@ -481,7 +487,8 @@ fn restored_store_with_other_pages_has_the_same_replies_and_work() {
     for key in &keys[1_100..] {
         apply(&mut store, 1, &Command::GetDel { key: key.as_bytes() });
     }
-    let (mut view, mut image) = (store.freeze().into_view(), BytesMut::new());
+    let mut view = store.freeze().into_view();
+    let mut image = BytesMut::new();
     while view.next_piece(&mut image) {}
     let mut restored = Store::restore(store.limits(), &image).expect("own image");
 
@@ -544,7 +551,8 @@ fn mass_expiry_is_removed_in_steps_and_invisible_at_once() {
         apply(&mut store, 1, &set(&format!("k{number}"), "v", Expiry::At(10)));
     }
 
-    let (mut time, mut steps) = (store.next_deadline_ms(), 0);
+    let mut time = store.next_deadline_ms();
+    let mut steps = 0;
     while let Some(now) = time {
         store.advance(now);
         assert_eq!(query(&store, now, &get("k3499")), "nil");
@@ -608,7 +616,8 @@ fn arbitrary_command() -> impl Strategy<Value = BytesMut> {
             encode(&Command::SetRange { key: k.as_bytes(), offset, value: v.as_bytes() })
         }),
         (key(), key()).prop_map(|(a, b)| {
-            let (from, to) = (a.as_bytes(), b.as_bytes());
+            let from = a.as_bytes();
+            let to = b.as_bytes();
             encode(&Command::Rename { from, to, only_if_absent: false })
         }),
         (key(), expiry()).prop_map(|(k, expiry)| {
@@ -635,7 +644,8 @@ proptest! {
         steps in proptest::collection::vec((0u64..8, arbitrary_command()), 1..120),
         restart in 0usize..120,
     ) {
-        let (mut one, mut two) = (Store::default(), Store::default());
+        let mut one = Store::default();
+        let mut two = Store::default();
         let mut now = 0;
 
         for (index, (pause, command)) in steps.iter().enumerate() {
@@ -644,7 +654,8 @@ proptest! {
                 two = Store::restore(Limits::default(), &image(&two.freeze())).expect("own image");
             }
 
-            let (mut a, mut b) = (BytesMut::new(), BytesMut::new());
+            let mut a = BytesMut::new();
+            let mut b = BytesMut::new();
             one.apply(now, command, &mut a);
             two.apply(now, command, &mut b);
             prop_assert_eq!(show(&a), show(&b));
@@ -668,7 +679,8 @@ proptest! {
 #[test]
 fn value_shares_its_command_only_if_it_is_most_of_it() {
     let mut store = Store::default();
-    let (value, long_key) = ("v".repeat(8_000), "k".repeat(2_000));
+    let value = "v".repeat(8_000);
+    let long_key = "k".repeat(2_000);
     for (key, is_shared) in [("k", true), (&long_key, false)] {
         let encoded = encode(&set(key, &value, Expiry::None));
         let command = bytes::Bytes::copy_from_slice(&encoded);

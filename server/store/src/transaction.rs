@@ -16,8 +16,7 @@ use crate::budget::{Budget, TOO_MUCH_WORK};
 use crate::command::Command;
 use crate::frame::take_varint;
 use crate::items::Items;
-use crate::queries::REPLY_TOO_LONG;
-use crate::reply::Token;
+use crate::reply::{REPLY_TOO_LONG, Token};
 use crate::store::{Store, put_error};
 use crate::strings::OUT_OF_MEMORY;
 use bytes::BytesMut;
@@ -40,7 +39,8 @@ impl Store {
             return;
         }
 
-        let (start, max_bytes) = (reply.len(), budget.reply_bytes);
+        let start = reply.len();
+        let max_bytes = budget.reply_bytes;
         Token::Array(commands.len() as u64).encode(reply);
         for command in commands.iter() {
             let before = reply.len();
@@ -82,7 +82,8 @@ impl Store {
         }
 
         let length = |key| self.value(key).map_or(0, <[u8]>::len);
-        let (mut changed, mut renamed) = (Vec::new(), Vec::new());
+        let mut changed = Vec::new();
+        let mut renamed = Vec::new();
         for write in decoded().filter(Command::is_write) {
             if self.is_full() && write.adds_data() {
                 return Err(OUT_OF_MEMORY);
@@ -121,7 +122,8 @@ impl Store {
             return;
         }
 
-        let (start, max_bytes) = (reply.len(), budget.reply_bytes);
+        let start = reply.len();
+        let max_bytes = budget.reply_bytes;
         Token::Array(commands.len() as u64).encode(reply);
         for command in commands.iter() {
             let before = reply.len();

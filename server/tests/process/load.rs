@@ -47,7 +47,8 @@ impl Load {
         let acknowledged = Arc::new(AtomicU64::new(0));
         let threads = (0..addresses.len() * each).map(|index| {
             let address = addresses[index % addresses.len()].clone();
-            let (stop, acknowledged) = (Arc::clone(&stop), Arc::clone(&acknowledged));
+            let stop = Arc::clone(&stop);
+            let acknowledged = Arc::clone(&acknowledged);
             std::thread::spawn(move || run(&address, round, index, &stop, &acknowledged))
         });
         let threads = threads.collect();

@@ -310,7 +310,8 @@ impl Cluster {
         let mut config = config(&self.ports, &home, node, &durability);
         config.replica.join = true;
         config.replica.secret_file = Some(self.root.path().join(SECRET));
-        let (peer, client) = (self.ports.peer(node), self.ports.client(node));
+        let peer = self.ports.peer(node);
+        let client = self.ports.client(node);
         config.members.push(MemberConfig { node, peer, client });
         adjust(&mut config);
         self.replicas.push(Replica::new(config, &home, &self.ports));

@@ -48,13 +48,15 @@ impl Stream {
     pub fn start(address: &str, connections: usize, rate: u64) -> Self {
         let stop = Arc::new(AtomicBool::new(false));
         let acknowledged = Arc::new(AtomicU64::new(0));
-        let (mut senders, mut readers) = (Vec::new(), Vec::new());
+        let mut senders = Vec::new();
+        let mut readers = Vec::new();
         for index in 0..connections {
             let stream = TcpStream::connect(address).expect("a connection");
             stream.set_nodelay(true).expect("an option of the socket");
             let open = Open::default();
             let reader = stream.try_clone().expect("a second handle");
-            let (waits, acknowledged) = (Arc::clone(&open), Arc::clone(&acknowledged));
+            let waits = Arc::clone(&open);
+            let acknowledged = Arc::clone(&acknowledged);
             readers.push(std::thread::spawn(move || take(reader, &waits, &acknowledged)));
             let stop = Arc::clone(&stop);
             let each = rate / connections as u64;
@@ -105,8 +107,10 @@ fn send(
         if count > 0 {
             bytes.clear();
             for number in sent..sent + count {
-                let (key, value) = (key(connection, number), number.to_string());
-                let (k, v) = (key.len(), value.len());
+                let key = key(connection, number);
+                let value = number.to_string();
+                let k = key.len();
+                let v = value.len();
                 write!(bytes, "*3\r\n$3\r\nSET\r\n${k}\r\n{key}\r\n${v}\r\n{value}\r\n")
                     .expect("memory takes all");
             }

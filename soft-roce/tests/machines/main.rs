@@ -192,7 +192,8 @@ fn shortened(message: &str) -> String {
     if line.len() <= 2 * SHOWN {
         return line.into_iter().collect();
     }
-    let (head, tail) = (&line[..SHOWN], &line[line.len() - SHOWN..]);
+    let head = &line[..SHOWN];
+    let tail = &line[line.len() - SHOWN..];
     format!("{} … {}", head.iter().collect::<String>(), tail.iter().collect::<String>())
 }
 

@@ -43,7 +43,8 @@ fn perftest(lab: &Lab, program: &str, bytes: u32) -> Result<Duration> {
     const FEW: u32 = 100;
     const MANY: u32 = 1_100;
     let time = |count: u32| -> Result<Duration> {
-        let (count, bytes) = (count.to_string(), bytes.to_string());
+        let count = count.to_string();
+        let bytes = bytes.to_string();
         let options = ["-d", agent::DEVICE, "-x", "1", "-F", "-n", &count, "-s", &bytes];
         let server = lab.host(1).spawn(&Program::new(program).args(options))?;
         lab.host(1).shell(&listening(18_515), STEP_TIMEOUT)?;

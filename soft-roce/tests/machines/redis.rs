@@ -28,7 +28,8 @@ pub(crate) fn under_one_leader<T>(
     act: impl Fn(u16) -> Result<T>,
 ) -> Result<T> {
     for attempt in 1.. {
-        let (leader, before) = (cluster.leader(), cluster.changes()?);
+        let leader = cluster.leader();
+        let before = cluster.changes()?;
         let result = act(leader);
         // `redis-benchmark` stops at the first error, which an election may cause.
         if cluster.changes()? == before || attempt == ATTEMPTS_MAX {
@@ -162,7 +163,8 @@ pub(crate) fn pair_fails(lab: &Lab) -> Result<()> {
         let leader = cluster.leader();
         let follower = cluster.follower();
         let naks = || lab.network().count(follower, leader).naks;
-        let (naks_before, changes_before) = (naks(), cluster.changes()?);
+        let naks_before = naks();
+        let changes_before = cluster.changes()?;
 
         lab.network().fail_pair(follower, leader);
         // The queue pair fails at its next write. A client's write ensures that there is one soon.

@@ -101,7 +101,8 @@ fn compare(
 fn load(cluster: &Cluster<'_>, clients: u32, writes: u32) -> Result<Figures> {
     let leader = cluster.leader();
     let port = crate::client_port(leader).to_string();
-    let (clients, writes) = (clients.to_string(), writes.to_string());
+    let clients = clients.to_string();
+    let writes = writes.to_string();
     let program = Program::new("redis-benchmark").args(["-h", "127.0.0.1", "-p", &port]);
     let program = program.args(["-t", "set", "-n", &writes, "-c", &clients, "-d", "100", "--csv"]);
 
@@ -116,7 +117,10 @@ fn load(cluster: &Cluster<'_>, clients: u32, writes: u32) -> Result<Figures> {
         word.trim_matches('"').parse().with_context(|| line.to_owned())
     };
     // Columns: rate; mean, minimum, median, p95, p99 and maximum latency.
-    let (rate, median, p99, longest) = (number(1)?, number(4)?, number(6)?, number(7)?);
+    let rate = number(1)?;
+    let median = number(4)?;
+    let p99 = number(6)?;
+    let longest = number(7)?;
     Ok(Figures { rate, median, p99, longest, frames })
 }
 
@@ -159,7 +163,9 @@ fn print(hosts: usize, names: [&str; 2], [first, second]: &[Vec<Vec<Figures>>; 2
                 side.iter().map(|loads| pick(&loads[index])).collect()
             };
             let ratios = of(second).iter().zip(of(first)).map(|(b, a)| b / a).collect();
-            let (a, b, ratio) = (median(of(first)), median(of(second)), median(ratios));
+            let a = median(of(first));
+            let b = median(of(second));
+            let ratio = median(ratios);
             println!("{hosts:>8} {clients:>8} {name:>12} {a:>9.1} {b:>9.1} {ratio:>9.2}");
         }
     }

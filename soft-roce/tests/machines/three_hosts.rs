@@ -28,7 +28,8 @@ fn connect_verbs(lab: &Lab) -> Result<(Running, Running)> {
     let client = Program::new("stdbuf").args(["-oL", "ibv_rc_pingpong"]).args(options);
     let client = lab.host(2).spawn(&client.arg(lab.host(1).address().to_string()))?;
 
-    let (deadline, mut said) = (Instant::now() + STEP_TIMEOUT, String::new());
+    let deadline = Instant::now() + STEP_TIMEOUT;
+    let mut said = String::new();
     while !said.contains("remote address:") {
         let left = deadline.saturating_duration_since(Instant::now());
         match client.next(left)?.with_context(|| format!("no TCP connection: {said}"))? {

@@ -103,7 +103,8 @@ impl Process {
         fields.ops.post_send = Some(post_send);
         fields.ops.poll_cq = Some(poll_cq);
 
-        let (address, descriptor) = (context.addr(), fields.async_fd);
+        let address = context.addr();
+        let descriptor = fields.async_fd;
         self.contexts().insert(address, opened);
         let context = context.expose_provenance();
         std::thread::spawn(move || {
@@ -217,7 +218,8 @@ impl Process {
 
     /// Checks the demands of a new queue pair. Returns an error number.
     pub(crate) fn check_pair(&self, attributes: &sys::ibv_qp_init_attr) -> Result<(), c_int> {
-        let (cap, profile) = (&attributes.cap, self.profile);
+        let cap = &attributes.cap;
+        let profile = self.profile;
         if !profile.reliable_connections {
             return Err(libc::EOPNOTSUPP);
         }

@@ -1,8 +1,8 @@
 //! Simulated RDMA cards: [`fake`] within a process, and [`Cards`] for unchanged processes.
 //!
-//! For the latter, this crate is also a C library that replaces `libibverbs.so.1`. Its devices have the limits and
-//! behaviors of a card from [`crate::profiles`]; their bytes travel between the processes of
-//! this machine (`quorate_ffi::shm`). A test starts each process with the variables of
+//! For the latter, this crate is also a C library that replaces `libibverbs.so.1`. Its devices have
+//! the limits and behaviors of a card from [`crate::profiles`]; their bytes travel between the
+//! processes of this machine (`quorate_ffi::shm`). A test starts each process with the variables of
 //! [`Cards::environment`], and causes faults at its card with [`Cards::card`].
 
 mod card;

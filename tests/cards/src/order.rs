@@ -84,13 +84,15 @@ impl Halves {
             return None;
         }
 
-        let (mut first, mut rest) = (Vec::new(), Vec::new());
+        let mut first = Vec::new();
+        let mut rest = Vec::new();
         for piece in pieces {
             let cut = (total / 2 - first.len() as u32).min(piece.length);
             let start = with_exposed_provenance(piece.addr as usize);
             // SAFETY: the request may read its pieces until it completes.
             first.extend(unsafe { std::slice::from_raw_parts::<u8>(start, cut as usize) });
-            let (addr, length) = (piece.addr + u64::from(cut), piece.length - cut);
+            let addr = piece.addr + u64::from(cut);
+            let length = piece.length - cut;
             rest.push(sys::ibv_sge { addr, length, lkey: piece.lkey });
         }
         let mut second = *whole;
@@ -166,7 +168,8 @@ impl LateHalves {
                 PROCESS.card.count_late_write();
                 // SAFETY: with writes the union holds this variant.
                 let key = unsafe { single.wr.rdma.rkey };
-                let (pair, due) = (pair.expose_provenance(), Instant::now() + late);
+                let pair = pair.expose_provenance();
+                let due = Instant::now() + late;
                 let half = LateHalf { post, pair, data: first, to: place.start, key, due };
                 self.halves.lock().unwrap_or_else(PoisonError::into_inner).push(half);
             }

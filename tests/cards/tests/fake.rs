@@ -134,7 +134,8 @@ fn a_write_concatenates_pieces_and_a_read_returns_them() {
     let mut wire = wire(Fabric::new(1));
     wire.ends[0].memory.copy_in(100, b"one-sided");
     let remote = wire.remote(5);
-    let (tail, head) = (wire.source.source(103, 6), wire.source.source(100, 3));
+    let tail = wire.source.source(103, 6);
+    let head = wire.source.source(100, 3);
     let back = wire.source.source(200, 9);
 
     let mut chain = wire.ends[0].poster.begin();
@@ -155,7 +156,8 @@ fn a_write_in_progress_is_observed_in_part() {
     let mut wire = wire(fabric);
     fabric.set_pace(0);
     wire.ends[0].memory.copy_in(0, &[7; 12_288]);
-    let (remote, whole) = (wire.remote(0), wire.source.source(0, 12_288));
+    let remote = wire.remote(0);
+    let whole = wire.source.source(0, 12_288);
 
     let mut chain = wire.ends[0].poster.begin();
     chain.write(1, remote, &[whole], None);
@@ -377,7 +379,8 @@ fn fault_deregistration_and_destruction_fail() {
         let own = pair.destination(1);
         pair.ready_to_receive(&own).unwrap().ready_to_send(1).unwrap()
     };
-    let (stuck, destroyed) = (ready(made()), ready(made()));
+    let stuck = ready(made());
+    let destroyed = ready(made());
 
     fabric.fail_destruction(true);
     let refused = stuck.destroy().unwrap_err();
@@ -417,7 +420,8 @@ fn the_same_seed_gives_the_same_schedule() {
 
         for (mark, wire) in (1u8..).zip(&mut wires) {
             wire.ends[0].memory.copy_in(0, &[mark; 20_000]);
-            let (remote, whole) = (wire.remote(0), wire.source.source(0, 20_000));
+            let remote = wire.remote(0);
+            let whole = wire.source.source(0, 20_000);
             let mut chain = wire.ends[0].poster.begin();
             chain.write(1, remote, &[whole], None);
             wire.pairs[0].post(chain).unwrap();
@@ -446,7 +450,8 @@ fn a_profile_limits_the_device() {
             let depths = QueueDepths { pieces, inline_bytes, ..DEPTHS };
             end.domain.queue_pair(&end.queue, depths)
         };
-        let (pieces, inline) = (profile.pieces_max, profile.inline_bytes_max);
+        let pieces = profile.pieces_max;
+        let inline = profile.inline_bytes_max;
         let usable = profile.reliable_connections && profile.connects_without_manager;
         assert_eq!(create(pieces, inline).is_ok(), usable, "{profile:?}");
         assert!(create(pieces + 1, inline).is_err() && create(pieces, inline + 1).is_err());

@@ -62,7 +62,8 @@ fn main() -> ExitCode {
 /// Explores crashes of the checkpoint store.
 fn run_store(arguments: &Arguments, name: &str, subject: &StoreSubject) -> Result<(), ()> {
     let begin = Instant::now();
-    let (seed, jobs) = (arguments.seed, arguments.jobs.max(1));
+    let seed = arguments.seed;
+    let jobs = arguments.jobs.max(1);
     let budget = Budget { samples: arguments.samples, seed, ..Budget::default() };
 
     let events =
@@ -84,7 +85,8 @@ fn run_store(arguments: &Arguments, name: &str, subject: &StoreSubject) -> Resul
 
 /// Prints the result of each mutant. Fails if one that matters was missed, or a harmless one found.
 fn print_verdicts(name: &str, verdicts: &[Verdict], seconds: f64) -> Result<(), ()> {
-    let (mut found, mut wrong) = (0, 0);
+    let mut found = 0;
+    let mut wrong = 0;
 
     for verdict in verdicts {
         let result = match (&verdict.found, verdict.harmless) {

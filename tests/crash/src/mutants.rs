@@ -63,7 +63,8 @@ fn labels<S: Subject>(
     let label = |event: &Event<S::Mark>| {
         let label = match event {
             Event::Write { area, offset, bytes } => {
-                let (name, bytes) = (disk.name_of(*area), bytes.len() as u64);
+                let name = disk.name_of(*area);
+                let bytes = bytes.len() as u64;
                 let durable = Durable::Persist { name, offset: *offset, bytes };
                 subject.site(&model, &durable).map(|site| format!("write {site}"))
             }

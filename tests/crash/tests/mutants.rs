@@ -90,7 +90,8 @@ fn long_no_crash_recovers_to_a_wrong_log_and_every_mutant_does() {
         met.extend(statistics.sites.keys().cloned());
 
         for verdict in try_mutants(&subject, &events, budget, &statistics, 2) {
-            let (found, harmless) = (verdict.found.is_some(), verdict.harmless.is_some());
+            let found = verdict.found.is_some();
+            let harmless = verdict.harmless.is_some();
             if found == harmless {
                 wrong.push(verdict);
             }

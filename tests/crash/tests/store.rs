@@ -82,7 +82,8 @@ fn long_no_crash_loses_an_installed_checkpoint_and_every_mutant_does() {
         assert!(unmet.is_empty(), "sites that no run reached: {unmet:?}");
 
         for verdict in try_mutants(&subject, &events, budget, &statistics, 2) {
-            let (found, harmless) = (verdict.found.is_some(), verdict.harmless.is_some());
+            let found = verdict.found.is_some();
+            let harmless = verdict.harmless.is_some();
             assert!(found != harmless, "{subject:?}: {verdict:?}");
         }
     }

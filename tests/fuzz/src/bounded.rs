@@ -187,10 +187,12 @@ struct Watchdog {
 
 impl Watchdog {
     fn start() -> Self {
-        let (since, start) = (Arc::new(AtomicU64::new(0)), Instant::now());
+        let since = Arc::new(AtomicU64::new(0));
+        let start = Instant::now();
 
         let current = Arc::new(Mutex::new(("", Vec::new())));
-        let (watched, shown) = (Arc::clone(&since), Arc::clone(&current));
+        let watched = Arc::clone(&since);
+        let shown = Arc::clone(&current);
         std::thread::spawn(move || {
             loop {
                 std::thread::sleep(EXECUTION_MAX / 10);
@@ -239,7 +241,8 @@ impl Watchdog {
             return Some(format!("panic at {location}: {}", text.unwrap_or("of an unknown kind")));
         }
 
-        let (used, max) = (memory.bytes_max, target.allocation_max);
+        let used = memory.bytes_max;
+        let max = target.allocation_max;
         (used > max).then(|| format!("{used} bytes allocated, limit {max}"))
     }
 }

@@ -16,7 +16,8 @@ pub fn batch_groups(data: &[u8]) {
     let whole = groups_are_whole(&bytes);
     let mut table = SessionTable::new();
     let mut rest = bytes.clone();
-    let (mut slot, mut taken) = (Slot::ZERO, 0);
+    let mut slot = Slot::ZERO;
+    let mut taken = 0;
 
     while let Some(group) = take_group(&mut rest) {
         slot = slot.next();

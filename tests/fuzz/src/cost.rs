@@ -122,7 +122,8 @@ impl Search {
 
         let large = vec![b'7'; 8 << 20];
         let mut put = |key: &[u8], value: &[u8], expiry| {
-            let (condition, form) = (Condition::Always, SetForm::Set);
+            let condition = Condition::Always;
+            let form = SetForm::Set;
             apply(Command::Set { key, value, condition, expiry, get: false, form });
         };
         for number in 0..SMALL_KEYS {
@@ -156,7 +157,8 @@ impl Search {
         }
 
         let same = |other: &Measured| {
-            let (one, two) = (other.recipe, recipe);
+            let one = other.recipe;
+            let two = recipe;
             (one.kind, one.in_transaction, one.keys) == (two.kind, two.in_transaction, two.keys)
         };
         match self.kept.iter().position(same) {
@@ -174,7 +176,8 @@ impl Search {
 
     fn measure(&mut self, recipe: Recipe) -> Measured {
         let command = recipe.command();
-        let (mut reply, before) = (BytesMut::new(), cpu_time());
+        let mut reply = BytesMut::new();
+        let before = cpu_time();
         match recipe.kind {
             // A step of expiry.
             0 => {
@@ -247,7 +250,8 @@ impl Recipe {
             return out;
         }
 
-        let (mut commands, mut count) = (BytesMut::new(), 0);
+        let mut commands = BytesMut::new();
+        let mut count = 0;
         let long_keys = self.keys == 2;
         let commands_max = if long_keys { LONG_KEYS_MAX } else { self.count };
         let bytes_max = COMMAND_BYTES_MAX / commands_max.min(self.count) as usize + 100;
@@ -275,7 +279,8 @@ impl Recipe {
         let value = &vec![b'1'; length.saturating_sub(key.len())][..];
         let pattern = &self.pattern(length)[..];
 
-        let (mut packed, mut packed_count) = (BytesMut::new(), 0);
+        let mut packed = BytesMut::new();
+        let mut packed_count = 0;
         if (1..=5).contains(&self.kind) {
             for offset in 0..count {
                 let key = self::key(self.keys, number.wrapping_add(offset));

@@ -27,7 +27,8 @@ pub fn kv_store(data: &[u8]) {
     let mut other = Store::new(LIMITS);
     let mut input = Input::new(data);
     let mut now = 1_700_000_000_000;
-    let (mut reply, mut other_reply) = (BytesMut::new(), BytesMut::new());
+    let mut reply = BytesMut::new();
+    let mut other_reply = BytesMut::new();
 
     while !input.is_empty() {
         reply.clear();
@@ -82,7 +83,8 @@ fn check(store: &Store) {
 }
 
 fn image(store: &Store) -> BytesMut {
-    let (mut view, mut image) = (store.freeze().into_view(), BytesMut::new());
+    let mut view = store.freeze().into_view();
+    let mut image = BytesMut::new();
     while view.next_piece(&mut image) {}
     image
 }
@@ -118,7 +120,8 @@ pub fn kv_restore(data: &[u8]) {
 
 /// Every command, encoded.
 fn commands() -> Vec<Vec<u8>> {
-    let (key, other) = (&b"a"[..], &b"b"[..]);
+    let key = &b"a"[..];
+    let other = &b"b"[..];
     let mut packed = BytesMut::new();
     put_bytes(&mut packed, key);
     put_bytes(&mut packed, other);
@@ -184,7 +187,8 @@ fn encoded(command: &Command<'_>) -> Vec<u8> {
 
 /// The commands as one `EXEC` with a satisfied watch.
 fn transaction(commands: &[Vec<u8>]) -> Vec<u8> {
-    let (mut watches, mut packed) = (BytesMut::new(), BytesMut::new());
+    let mut watches = BytesMut::new();
+    let mut packed = BytesMut::new();
     put_bytes(&mut watches, b"\0absent");
     commands.iter().for_each(|command| put_bytes(&mut packed, command));
     encoded(&Command::Transaction {

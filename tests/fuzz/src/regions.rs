@@ -183,7 +183,8 @@ impl Ring {
             2 => self.transport.deliver(usize::MAX),
             3 => self.transport.deliver(1 + input.below(256)),
             4 => {
-                let (offset, length) = (input.below(RING_BYTES), 1 + input.below(63));
+                let offset = input.below(RING_BYTES);
+                let length = 1 + input.below(63);
                 let bytes = input.bytes(length);
                 self.transport.write_now(self.region, offset, bytes);
             }
@@ -212,7 +213,8 @@ impl Ring {
             .collect();
 
         let ballot = Ballot { round: 3, node: WRITER };
-        let (first, commit) = (self.next_slot, self.next_slot.previous());
+        let first = self.next_slot;
+        let commit = self.next_slot.previous();
         let shipped = self.writer.ship(&mut self.transport, WRITER, ballot, first, commit, &values);
         if let Ok(shipped) = shipped {
             let values = values[..shipped.count].to_vec();
@@ -305,7 +307,8 @@ impl Ring {
 pub fn row_reader(data: &[u8]) {
     let region = RegionId::row(WRITER);
     let mut transport = DelayedTransport::with(region, ROW_BYTES);
-    let (mut writer, mut reader) = (RowWriter::new(WRITER), RowReader::new(WRITER));
+    let mut writer = RowWriter::new(WRITER);
+    let mut reader = RowReader::new(WRITER);
     let mut epoch = Incarnation(1);
 
     writer.reset(epoch);
@@ -325,7 +328,8 @@ pub fn row_reader(data: &[u8]) {
             2 => transport.deliver(ROW_BYTES),
             3 => transport.deliver(1 + input.below(ROW_BYTES)),
             4 => {
-                let (offset, length) = (input.below(ROW_BYTES), 1 + input.below(63));
+                let offset = input.below(ROW_BYTES);
+                let length = 1 + input.below(63);
                 let bytes = input.bytes(length);
                 transport.write_now(region, offset, bytes);
             }
@@ -389,7 +393,8 @@ fn forge_row(
 
 pub(crate) fn ring_seeds() -> Vec<Vec<u8>> {
     let ship = [0u8, 1, 0, 100, 0, 50, 0];
-    let (deliver, poll) = ([2u8], [7u8]);
+    let deliver = [2u8];
+    let poll = [7u8];
     let round = [&ship[..], &deliver, &poll].concat();
     let torn =
         [&ship[..], &[3, 70, 0], &poll, &[4, 10, 0, 3, 1, 2, 3, 4], &deliver, &poll].concat();

@@ -23,7 +23,8 @@ const PIPE_BYTES: usize = 1 << 20;
 /// the same error. The first two bytes select the lengths of the pieces.
 pub fn resp_parser(data: &[u8]) {
     let mut input = Input::new(data);
-    let (first, second) = (1 + usize::from(input.u8()), 1 + usize::from(input.u8() % 16));
+    let first = 1 + usize::from(input.u8());
+    let second = 1 + usize::from(input.u8() % 16);
     let bytes = input.rest();
     let whole = parse(bytes, &[usize::MAX]);
     assert_eq!(whole, parse(bytes, &[first, second]), "the result depends on packet boundaries");
@@ -33,7 +34,9 @@ type Requests = Vec<Vec<Vec<u8>>>;
 
 fn parse(bytes: &[u8], lengths: &[usize]) -> (Requests, Option<String>) {
     let mut parser = Parser::new(LIMITS);
-    let (mut start, mut end, mut requests) = (0, 0, Vec::new());
+    let mut start = 0;
+    let mut end = 0;
+    let mut requests = Vec::new();
     let mut lengths = lengths.iter().cycle();
     loop {
         match parser.next(&bytes[start..end]) {
@@ -70,7 +73,9 @@ impl Single {
     ) -> Result<Bytes, SubmitError> {
         let mut store: MutexGuard<'_, Store> =
             self.store.lock().unwrap_or_else(PoisonError::into_inner);
-        let (mut rest, mut replies, mut found) = (commands, BytesMut::new(), 0);
+        let mut rest = commands;
+        let mut replies = BytesMut::new();
+        let mut found = 0;
         while let Some(command) = frame::take_bytes(&mut rest) {
             frame::put_framed(&mut replies, |out| run(&mut store, command, out));
             found += 1;
@@ -192,7 +197,8 @@ async fn run_connection(bytes: &[u8], piece_bytes: usize) -> Vec<u8> {
 fn take_reply(input: &mut &[u8], depth: u32) -> Option<()> {
     let (&kind, rest) = input.split_first()?;
     let end = rest.windows(2).position(|pair| pair == b"\r\n")?;
-    let (line, rest) = (&rest[..end], &rest[end + 2..]);
+    let line = &rest[..end];
+    let rest = &rest[end + 2..];
     *input = rest;
 
     let number = || std::str::from_utf8(line).ok()?.parse::<i64>().ok();

@@ -67,7 +67,8 @@ fn receive(channel: Channel, bytes: &[u8], lengths: &[usize]) -> Received {
         regions.copy_out(region, 0, &mut bytes);
         bytes
     };
-    let (granted, private) = (content(GRANTED), content(PRIVATE));
+    let granted = content(GRANTED);
+    let private = content(PRIVATE);
     Received { outcome, messages, granted, private }
 }
 
@@ -77,7 +78,8 @@ fn forged_frames(input: &mut Input<'_>) -> Vec<u8> {
     let mut number = 0u64;
     while !input.is_empty() {
         let mut header = [0; FRAME_HEADER_BYTES];
-        let (kind, choice) = (input.u8(), input.u8());
+        let kind = input.u8();
+        let choice = input.u8();
         let payload = input.piece();
         number += u64::from(kind == 1 || kind == 2);
 

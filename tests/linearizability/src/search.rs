@@ -372,7 +372,8 @@ impl Events {
 
     fn unlink(&mut self, index: usize) {
         for node in [self.call[index], self.ret[index]] {
-            let (before, after) = (self.previous[node as usize], self.next[node as usize]);
+            let before = self.previous[node as usize];
+            let after = self.next[node as usize];
             self.next[before as usize] = after;
             self.previous[after as usize] = before;
         }
@@ -380,7 +381,8 @@ impl Events {
 
     fn relink(&mut self, index: usize) {
         for node in [self.ret[index], self.call[index]] {
-            let (before, after) = (self.previous[node as usize], self.next[node as usize]);
+            let before = self.previous[node as usize];
+            let after = self.next[node as usize];
             self.next[before as usize] = node;
             self.previous[after as usize] = node;
         }

@@ -336,7 +336,8 @@ fn threads_record_a_real_store_and_a_broken_one() {
         let store = Mutex::new(None);
         let logs: Vec<_> = std::thread::scope(|scope| {
             let client = |number: u32| {
-                let (store, clock) = (&store, clock.clone());
+                let store = &store;
+                let clock = clock.clone();
                 scope.spawn(move || {
                     let mut log = ClientLog::new(number, clock);
                     for _ in 0..500 {

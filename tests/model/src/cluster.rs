@@ -121,7 +121,8 @@ impl fmt::Debug for State {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for node in &self.nodes {
             let paxos = &node.paxos;
-            let (vote, commit) = (paxos.vote(), paxos.commit_slot());
+            let vote = paxos.vote();
+            let commit = paxos.commit_slot();
             let role = paxos.role();
             let log: Vec<String> =
                 node.disk.log.iter().map(|entry| format!("{:?}", entry.ballot)).collect();
@@ -219,7 +220,8 @@ impl State {
     }
 
     fn matters(&self, packet: &Packet) -> bool {
-        let (sender, receiver) = (self.node(packet.from), self.node(packet.to));
+        let sender = self.node(packet.from);
+        let receiver = self.node(packet.to);
         let promised = receiver.disk.promised;
         match &packet.load {
             // A promise matters to a candidate, and a Nack to the owner of the ballot.
@@ -531,7 +533,8 @@ impl Cluster {
     /// Whether the row of `from` can affect `to`: a vote or a promise can affect a leader, and a
     /// commit slot a replica that accepted values of the leader.
     fn has_news(state: &State, from: u16, to: u16) -> bool {
-        let (sender, receiver) = (&state.node(from).paxos, &state.node(to).paxos);
+        let sender = &state.node(from).paxos;
+        let receiver = &state.node(to).paxos;
         if receiver.is_leader() {
             let ballot = receiver.promised();
             let commit = receiver.commit_slot();

@@ -41,7 +41,8 @@ pub fn run(bounds: &Bounds, threads: usize, limit: Option<Duration>) -> Outcome 
     }
     let checker = builder.spawn_dfs().join();
     let took = start.elapsed();
-    let (mut broken, mut absent) = (Vec::new(), Vec::new());
+    let mut broken = Vec::new();
+    let mut absent = Vec::new();
     for property in (Cluster { bounds: bounds.clone() }).properties() {
         let found = checker.discovery(property.name);
         match property.expectation {

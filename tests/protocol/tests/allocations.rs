@@ -80,7 +80,8 @@ fn commands_allocate_nothing_in_the_steady_state() {
             let mut total = |count| -> u64 {
                 (0..ROUNDS).map(|_| cluster.count_allocations(node, count)).sum()
             };
-            let (small, large) = (total(SMALL), total(LARGE));
+            let small = total(SMALL);
+            let large = total(LARGE);
             let more_commands = (ROUNDS * (LARGE - SMALL)) as f64;
             let per_command = (large as f64 - small as f64).max(0.0) / more_commands;
             println!(

@@ -224,7 +224,8 @@ impl Driven {
             Event::Record { round, node, first, count, commit } => {
                 let ballot = ballot_of(round, node);
                 let values = (first..first + count).map(|slot| value_of(ballot, slot)).collect();
-                let (first, commit_slot) = (Slot(first), Slot(commit));
+                let first = Slot(first);
+                let commit_slot = Slot(commit);
                 let mut record = Accept { ballot, first, commit_slot, values };
                 let due = self.core.commit_slot();
                 let gap = self.core.on_accept(self.now, NodeId(node), &mut record);
@@ -309,7 +310,8 @@ fn groups_are_applied_once(groups: &[(u64, u64, u32)], stamps: &[u64]) {
     let mut table = SessionTable::new();
     let mut next = std::collections::BTreeMap::new();
     for (index, (session, first, count)) in groups.iter().enumerate() {
-        let (session, first) = (session % 3 + 1, first % 8);
+        let session = session % 3 + 1;
+        let first = first % 8;
         let slot = Slot(index as u64 + 1);
         if let Some(stamp) = stamps.get(index) {
             table.advance(*stamp);
@@ -394,7 +396,8 @@ fn candidate(lease: Nanos, runs: Vec<Run>) -> (Paxos, Ballot, Nanos) {
     let granted = Message::PreVoteReply { ballot, granted: true, promised, incarnation };
     core.on_message(now, NodeId(2), granted);
     persist_all(&mut core);
-    let (from, commit_slot) = (Slot(1), Slot::ZERO);
+    let from = Slot(1);
+    let commit_slot = Slot::ZERO;
     let promise = Message::Promise { ballot, from, commit_slot, runs, incarnation };
     core.on_message(now, NodeId(2), promise);
     (core, ballot, now)

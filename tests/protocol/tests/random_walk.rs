@@ -66,7 +66,9 @@ fn walk_many(walk: impl Fn(u64, bool, Trace) -> Walked + Copy) {
     let first = variable("WALK_FIRST").unwrap_or(0);
     let count = variable("WALK_SEEDS").unwrap_or(SEEDS);
     let mut delivered: BTreeMap<&str, u64> = BTreeMap::new();
-    let (mut chosen, mut changes, mut configurations) = (0, 0, 0);
+    let mut chosen = 0;
+    let mut changes = 0;
+    let mut configurations = 0;
     let mut stuck = 0;
     let mut failed = Vec::new();
     for seed in first..first + count {

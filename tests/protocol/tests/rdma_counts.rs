@@ -246,9 +246,11 @@ fn counted(fabric: &'static Fabric, passive: bool) -> (Cluster, usize) {
         let command = command.freeze();
         // All buffers grow to their final size, and all peers become active.
         cluster.commit(leader, &command, 400);
-        let (before, device_before) = (cluster.seen(), fabric.counts());
+        let before = cluster.seen();
+        let device_before = fabric.counts();
         cluster.commit(leader, &command, BATCHES);
-        let (after, device_after) = (cluster.seen(), fabric.counts());
+        let after = cluster.seen();
+        let device_after = fabric.counts();
         let mut total = 0;
         for (node, (before, after)) in before.iter().zip(&after).enumerate() {
             let per_batch =

@@ -366,7 +366,8 @@ fn cpu_seconds() -> f64 {
 }
 
 fn report(sum: &Sum, elapsed: Duration, cpu: f64) {
-    let (seconds, cpu) = (elapsed.as_secs_f64().max(0.001), cpu.max(0.001));
+    let seconds = elapsed.as_secs_f64().max(0.001);
+    let cpu = cpu.max(0.001);
     println!("\n{:<70} {:>10} {:>10}", "fault", "injected", "observed");
 
     let simulated = Row::ALL.iter().filter(|row| row.covered_by() == CoveredBy::Simulated);

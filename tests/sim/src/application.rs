@@ -93,7 +93,8 @@ impl Instance {
         let first = ledger.effects.entry(at).or_insert(effect);
 
         if first.reply != reply {
-            let (here, there) = (reply.escape_ascii(), first.reply.escape_ascii());
+            let here = reply.escape_ascii();
+            let there = first.reply.escape_ascii();
             let text = format!(
                 "{}: not deterministic: one replica replies \"{there}\", another one \"{here}\"",
                 name()

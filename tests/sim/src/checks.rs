@@ -101,8 +101,9 @@ impl Checks {
         shape: &Shape,
     ) -> Result<(), String> {
         let core = subject.core;
-        let (promised, commit, applied) =
-            (core.promised(), core.commit_slot(), core.applied_slot());
+        let promised = core.promised();
+        let commit = core.commit_slot();
+        let applied = core.applied_slot();
         if promised < seen.promised {
             return Err(format!("I3: promised {promised} after {}", seen.promised));
         }

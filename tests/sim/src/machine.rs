@@ -263,7 +263,8 @@ impl SimMachine {
         ledger.applications += 1;
 
         let number = command.number;
-        let (word, bit) = (number as usize / 64, 1u64 << (number % 64));
+        let word = number as usize / 64;
+        let bit = 1u64 << (number % 64);
         if self.seen.len() <= word {
             self.seen.resize(word + 1, 0);
         }

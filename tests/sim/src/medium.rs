@@ -467,7 +467,8 @@ impl Contents {
 
     /// Makes `range`, widened to whole units, durable.
     fn sync(&mut self, range: &Range<u64>, unit: u64) {
-        let (start, end) = (range.start / unit * unit, range.end.div_ceil(unit) * unit);
+        let start = range.start / unit * unit;
+        let end = range.end.div_ceil(unit) * unit;
         let before = std::mem::take(&mut self.unsynced);
         for Replaced { offset, mut old } in before {
             let old_end = offset + old.len() as u64;

@@ -164,7 +164,8 @@ impl Members {
     /// at this replica before the turn must name it as a voter (rule C8).
     pub(crate) fn elected(&self, subject: &Subject<'_>, before: Slot) -> Result<(), String> {
         let core = subject.core;
-        let (ballot, commit) = (core.ballot(), core.commit_slot());
+        let ballot = core.ballot();
+        let commit = core.commit_slot();
         let open = core.configurations().iter().filter(|(slot, _)| *slot > commit);
         let open = open.map(|(_, configuration)| configuration);
         let deciding: Vec<_> = self.deciding(commit.next()).into_iter().chain(open).collect();

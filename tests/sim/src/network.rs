@@ -363,7 +363,8 @@ impl Net {
     /// Fails one channel now.
     pub(crate) fn fail(&mut self, a: usize, b: usize, channel: usize) {
         let (a, b) = (a.min(b), a.max(b));
-        let (late_writes, notice_mean) = (self.shape.late_writes, self.shape.notice_mean);
+        let late_writes = self.shape.late_writes;
+        let notice_mean = self.shape.notice_mean;
         let back_off_mean = self.shape.back_off_mean;
         if !self.channel(a, b, channel).up {
             return;
@@ -413,7 +414,9 @@ impl Net {
         let epoch = state.epoch;
         for (side, peer) in [(a, b), (b, a)] {
             let wait = self.random.exponential(notice_mean);
-            let (side, peer, channel) = (side as Node, peer as Node, channel as u8);
+            let side = side as Node;
+            let peer = peer as Node;
+            let channel = channel as u8;
             self.due.push((self.now + wait, NetEvent::Down { side, peer, channel, epoch }));
         }
 
@@ -452,14 +455,17 @@ impl Net {
         match event {
             NetEvent::Arrive { from, to, channel } => self.pump(id(from), id(to), id(channel)),
             NetEvent::Land { from, to, epoch } => {
-                let (from, to) = (id(from), id(to));
+                let from = id(from);
+                let to = id(to);
                 if self.channel(from, to, 1).epoch == epoch && self.channel(from, to, 1).up {
                     self.land_piece(from, to);
                     self.pump(from, to, 1);
                 }
             }
             NetEvent::Break { a, b, channel, epoch, row } => {
-                let (a, b, channel) = (id(a), id(b), id(channel));
+                let a = id(a);
+                let b = id(b);
+                let channel = id(channel);
                 let blocked = self.is_blocked(a, b) || self.is_blocked(b, a);
                 let blocked = blocked || self.is_silent(a, b, channel);
                 let lost = matches!(row, Row::F06 | Row::F07);
@@ -469,7 +475,9 @@ impl Net {
                 }
             }
             NetEvent::Down { side, peer, channel, epoch } => {
-                let (side, peer, channel) = (id(side), id(peer), id(channel));
+                let side = id(side);
+                let peer = id(peer);
+                let channel = id(channel);
                 if self.channel(side, peer, channel).epoch == epoch {
                     self.notify_down(side, peer, channel);
                 }
@@ -483,7 +491,8 @@ impl Net {
             NetEvent::LateWrite(late_write) => self.on_late_write(&late_write),
             NetEvent::Duplicate(duplicate) => self.on_duplicate(*duplicate),
             NetEvent::Completed { from, to, epoch, through, level } => {
-                let (from, to) = (id(from), id(to));
+                let from = id(from);
+                let to = id(to);
                 if self.channel(from, to, 1).epoch == epoch {
                     self.notify_writer(from, to, through, level);
                 }
@@ -557,7 +566,9 @@ impl Net {
 
         for (side, peer) in [(a, b), (b, a)] {
             let wait = self.latency(peer, side, 0);
-            let (side, peer, channel) = (side as Node, peer as Node, channel as u8);
+            let side = side as Node;
+            let peer = peer as Node;
+            let channel = channel as u8;
             self.due.push((self.now + wait, NetEvent::Up { side, peer, channel, epoch }));
         }
     }
@@ -661,7 +672,8 @@ impl Net {
 
         let limit = self.shape.queue_operations;
         let state = self.channel(from, to, channel);
-        let (epoch, up) = (state.epoch, state.up);
+        let epoch = state.epoch;
+        let up = state.up;
         let Some(believed) = state.believed[side] else { return Err(PostError::Down(id(to))) };
         if believed != epoch || !up {
             // The sender has not detected the failure: the operation is lost and never completes.
@@ -706,7 +718,9 @@ impl Net {
             self.break_at(arrival, from, to, channel, epoch, row);
         }
 
-        let (from, to, channel) = (from as Node, to as Node, channel as u8);
+        let from = from as Node;
+        let to = to as Node;
+        let channel = channel as u8;
         self.due.push((arrival, NetEvent::Arrive { from, to, channel }));
         Ok(number)
     }

@@ -281,7 +281,8 @@ impl World {
         let nodes = |members: &[Member]| -> Vec<NodeId> {
             members.iter().map(|member| member.node).collect()
         };
-        let (voters, learners) = (nodes(&current.voters), nodes(&current.learners));
+        let voters = nodes(&current.voters);
+        let learners = nodes(&current.learners);
 
         let full = self.shape.nodes - self.shape.witnesses;
         if full < self.shape.nodes && self.operator.random.chance(350_000) {

@@ -556,7 +556,8 @@ mod tests {
     #[test]
     fn every_kind_of_fault_is_below_the_number_of_kinds() {
         for seed in 0..100 {
-            let (shape, random) = (Shape::draw(seed), &mut Random::split(seed, 2));
+            let shape = Shape::draw(seed);
+            let random = &mut Random::split(seed, 2);
             let mut items = Vec::new();
             (KINDS..KINDS + 10).for_each(|kind| draw_kind(random, &shape, kind, 0, 1, &mut items));
             assert_eq!(items, [], "raise KINDS, or runs never have this fault");

@@ -76,7 +76,8 @@ impl World {
         }
 
         self.note_recovery(node, &recovered);
-        let (first, last) = (recovered.first_slot, recovered.last_slot);
+        let first = recovered.first_slot;
+        let last = recovered.last_slot;
         self.start(node, log, recovered, steps, first, last);
     }
 
@@ -179,7 +180,8 @@ impl World {
             Err(error) => return self.fail(format!("replica {} cannot start: {error}", node + 1)),
         };
 
-        let (handle, started_at) = (product.handle(), self.now);
+        let handle = product.handle();
+        let started_at = self.now;
         let seen = checks::Seen::default();
         let checkpoints = product.checkpoint_steps();
         let process = Process {

@@ -164,7 +164,8 @@ impl Clients {
         bytes.extend_from_slice(&items);
 
         let pending = handle.propose_group(bytes.freeze());
-        let (number, first) = (session.number, group.first);
+        let number = session.number;
+        let first = group.first;
         session.attempt = Some(Attempt { pending, of: Some((number, first)) });
 
         if cuts && !session.closed {

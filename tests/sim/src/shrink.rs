@@ -14,7 +14,8 @@ pub fn shrink(seed: u64, run_kind: RunKind, violation: &str) -> (Vec<String>, us
     let (shape, items) = run_kind.draw(seed);
     let all = items.len();
     let lines = smallest(seed, shape, items, violation).into_iter().map(|item| {
-        let (at, until) = (item.at as f64 / 1e6, item.until as f64 / 1e6);
+        let at = item.at as f64 / 1e6;
+        let until = item.until as f64 / 1e6;
         format!("{at:>10.3} ms to {until:>10.3} ms  {:?}", item.fault)
     });
     (lines.collect(), all)

@@ -1,8 +1,8 @@
 //! Tasks of the state machine that last across turns.
 //!
 //! In production a slow task keeps the main thread, and the standby thread runs the turns meanwhile
-//! (`replica/src/threads/driver.rs`). The replica then votes, leads and loses its leadership without
-//! its state machine. The calls here are those of the two threads, in the same order.
+//! (`replica/src/threads/driver.rs`). The replica then votes, leads and loses its leadership
+//! without its state machine. The calls here are those of the two threads, in the same order.
 
 use crate::random::Random;
 use crate::shape::Shape;

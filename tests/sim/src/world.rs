@@ -424,8 +424,10 @@ impl World {
 
         let epoch = subject.epoch;
         let led = self.checks.leaderships();
-        let (role, leads) = (core.role(), core.is_leader());
-        let (promised, commit) = (core.promised().pack(), core.commit_slot());
+        let role = core.role();
+        let leads = core.is_leader();
+        let promised = core.promised().pack();
+        let commit = core.commit_slot();
         let leading = if leads { core.ballot().pack() } else { 0 };
         let unnamed = self.shape.members.is_some() && core.votes() && !is_named(&subject);
 

@@ -28,7 +28,8 @@ fn known_mutations(root: &Path) -> Vec<String> {
 fn tests_and_mutations_of_the_catalogue_exist() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let known = known_mutations(&root);
-    let (mut named, mut files) = (0, 0);
+    let mut named = 0;
+    let mut files = 0;
     for row in Row::ALL {
         let CoveredBy::Elsewhere(text) = row.covered_by() else { continue };
         for mutation in mutations(text) {

@@ -15,7 +15,8 @@ const KEPT: &str = include_str!("../regressions.txt");
 #[ignore = "a search, or slow: `.ci/run long`"]
 fn long_same_seed_gives_the_same_trace() {
     for seed in 300..320 {
-        let (first, second) = (run(seed, true), run(seed, true));
+        let first = run(seed, true);
+        let second = run(seed, true);
         assert_eq!(first.hash, second.hash, "seed {seed}");
         let differs = first.trace.iter().zip(&second.trace).find(|(a, b)| a != b);
         assert_eq!(differs, None, "seed {seed}");
@@ -48,7 +49,8 @@ fn same_seed_gives_the_same_trace_with_an_application() {
     let mut commands = 0;
     for seed in 0..10 {
         let run = || run_application(Arc::new(Counting), seed, true);
-        let (first, second) = (run(), run());
+        let first = run();
+        let second = run();
         assert_eq!(first.violation, None, "seed {seed}");
         assert_eq!((first.hash, &first.trace), (second.hash, &second.trace), "seed {seed}");
         commands += first.application_commands;

@@ -317,7 +317,9 @@ impl RdmaTransport {
                 state
             }
             Err(reason) => {
-                if let Some(open) = self.hardware.get().filter(|_| negotiation.inline_failed()) {
+                if negotiation.inline_failed()
+                    && let Some(open) = self.hardware.get()
+                {
                     open.adapter.avoid_inline_data();
                 }
                 self.fail_negotiation(index, &reason, now, events);

@@ -188,7 +188,8 @@ fn take<'b>(bytes: &mut &'b [u8], length: usize) -> Result<&'b [u8], DecodeError
 fn take_attempt(bytes: &mut &[u8]) -> Result<Attempt, DecodeError> {
     let mut fields = take(bytes, 16)?;
     // The sender's own nonce comes first, and is the peer's nonce here.
-    let (yours, mine) = (fields.get_u64_le(), fields.get_u64_le());
+    let yours = fields.get_u64_le();
+    let mine = fields.get_u64_le();
     Ok(Attempt { mine, yours })
 }
 
@@ -200,7 +201,8 @@ fn take_text(bytes: &mut &[u8]) -> Result<String, DecodeError> {
 
 fn take_grant(bytes: &mut &[u8]) -> Result<Grant, DecodeError> {
     let mut fields = take(bytes, GRANT_BYTES)?;
-    let (region, key) = (RegionId(fields.get_u32_le()), fields.get_u32_le());
+    let region = RegionId(fields.get_u32_le());
+    let key = fields.get_u32_le();
     Ok(Grant { region, key, address: fields.get_u64_le(), length: fields.get_u64_le() })
 }
 
@@ -208,7 +210,9 @@ fn take_offer(bytes: &mut &[u8]) -> Result<Offer, DecodeError> {
     let mut fields = take(bytes, 53)?;
     let nonce = fields.get_u64_le();
     let purpose = if fields.get_u8() == 0 { Purpose::NewChannel } else { Purpose::Upgrade };
-    let (pair, psn, lid) = (fields.get_u32_le(), fields.get_u32_le(), fields.get_u16_le());
+    let pair = fields.get_u32_le();
+    let psn = fields.get_u32_le();
+    let lid = fields.get_u16_le();
     let mut gid = [0; 16];
     fields.copy_to_slice(&mut gid);
     let mtu = fields.get_u32_le();

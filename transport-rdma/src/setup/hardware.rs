@@ -108,7 +108,8 @@ impl Hardware {
     pub(crate) fn reopen(&mut self, tasks: &Tasks, now: Instant) -> bool {
         let failure = match &self.state {
             State::Lost { retry_at } if *retry_at <= now => {
-                let (library, options) = (self.library.clone(), self.options.clone());
+                let library = self.library.clone();
+                let options = self.options.clone();
                 match tasks.start(move || Open::new(&library, &options)) {
                     Ok(task) => {
                         self.state = State::Opening(task);

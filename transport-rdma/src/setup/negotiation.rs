@@ -165,7 +165,8 @@ impl Negotiation {
             Stage::Offered(end) => match &self.offer {
                 None => self.stage = Stage::Offered(end),
                 Some(offer) => {
-                    let (to, psn) = (offer.destination, self.psn);
+                    let to = offer.destination;
+                    let psn = self.psn;
                     let connect = move || {
                         let End { pair, queue, mailbox, port, message_bytes } = end;
                         let pair = pair.ready_to_receive(&to)?.ready_to_send(psn)?;
@@ -193,7 +194,9 @@ impl Negotiation {
 
     /// Sends the probe when the peer is ready, and checks for its completion.
     fn probe(&mut self, end: &mut End<QueuePair>) -> Result<Option<Message>, String> {
-        if let Some(offer) = self.offer.as_ref().filter(|_| self.peer_ready && !self.probe_pending)
+        if self.peer_ready
+            && !self.probe_pending
+            && let Some(offer) = &self.offer
         {
             post_probe(end, offer.mailbox)?;
             self.probe_pending = true;
@@ -271,7 +274,8 @@ fn create(adapter: &Adapter) -> Result<End<InitQueuePair>, VerbsError> {
             .map_err(|source| VerbsError::Create { what: "receive request", source })?;
     }
 
-    let (port, message_bytes) = (path.port.number, path.port.message_bytes as usize);
+    let port = path.port.number;
+    let message_bytes = path.port.message_bytes as usize;
     Ok(End { pair, queue, mailbox, port, message_bytes })
 }
 
@@ -310,12 +314,14 @@ pub(crate) fn self_test(adapter: &Arc<Adapter>) -> Result<(), String> {
         fn wake(&self) {}
     }
 
-    let (tasks, now) = (Tasks::new(Arc::new(NoWake)), Instant::now());
+    let tasks = Tasks::new(Arc::new(NoWake));
+    let now = Instant::now();
     let start = |nonce: u64| {
         let numbers = (nonce, nonce as u32);
         Negotiation::start(Arc::clone(adapter), &tasks, numbers, Purpose::NewChannel, now)
     };
-    let (mut one, mut other) = (start(1)?, start(2)?);
+    let mut one = start(1)?;
+    let mut other = start(2)?;
 
     while !(one.is_complete() && other.is_complete()) {
         if now.elapsed() >= NEGOTIATION_TIMEOUT {

@@ -42,7 +42,8 @@ impl Tasks {
         }
 
         let (sender, receiver) = sync_channel(1);
-        let (waker, running) = (Arc::clone(&self.waker), Arc::clone(&self.running));
+        let waker = Arc::clone(&self.waker);
+        let running = Arc::clone(&self.running);
         let run = move || {
             // The receiver is gone if the result is no longer needed.
             let _ = sender.send(work());

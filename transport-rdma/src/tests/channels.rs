@@ -423,7 +423,8 @@ fn a_slow_connection_does_not_delay_the_transport() {
     let fabric = Fabric::new(1);
     fabric.delay_connections(Duration::from_secs(3));
     let mut pair = Pair::new(fabric);
-    let (start, mut longest) = (Instant::now(), Duration::ZERO);
+    let start = Instant::now();
+    let mut longest = Duration::ZERO;
     while !(pair.a.carrier(B) == "tcp" && pair.b.carrier(A) == "tcp") {
         let before = Instant::now();
         pair.turn();

@@ -29,7 +29,8 @@ fn the_fence_test_tells_a_broken_fence_from_one_that_holds() {
 #[ignore = "a search, or slow: `.ci/run long`"]
 fn long_a_diagnosis_lists_devices_and_problems() {
     let fabric = Fabric::new(1);
-    let (library, only) = (Fabric::library(), Some(fabric.name()));
+    let library = Fabric::library();
+    let only = Some(fabric.name());
     let found = diagnose_with(&library, only, true);
     assert!(found.lines.iter().all(|line| line.good), "{found:#?}");
     assert_eq!(

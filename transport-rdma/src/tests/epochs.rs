@@ -93,7 +93,8 @@ fn a_new_epoch_starts_without_a_grant_and_gets_a_new_key() {
                 && pair.b.carrier(A) == "rdma"
         });
 
-        let (downs_a, downs_b) = (downs(&pair.a), downs(&pair.b));
+        let downs_a = downs(&pair.a);
+        let downs_b = downs(&pair.b);
         write(&mut pair, number);
         settle(&mut pair, |pair| pair.b.transport.load(RING, 0) == number - 1);
         pair.b.transport.grant_for_epoch(RING, A).unwrap();
@@ -306,7 +307,8 @@ fn grants_for_an_epoch_exist_over_rdma_only() {
 
     // This write is queued before the owner has granted the epoch. It must not use the lasting
     // grant.
-    let (downs_before, lasting) = (downs(&pair.a), known_grant(&pair));
+    let downs_before = downs(&pair.a);
+    let lasting = known_grant(&pair);
     write(&mut pair, 2);
     pair.b.transport.grant_for_epoch(RING, A).unwrap();
     pair.until("it arrived over RDMA", |pair| pair.b.transport.load(RING, 0) == 2);

@@ -62,7 +62,8 @@ impl Pair {
             transport.grant(REGION, peer).unwrap();
             Running { transport, events: Vec::new() }
         });
-        let (a, b) = (ends.next().unwrap(), ends.next().unwrap());
+        let a = ends.next().unwrap();
+        let b = ends.next().unwrap();
         Self { fabric, a, b }
     }
 

@@ -26,7 +26,8 @@ const ALL: u32 = PROOF_ROUNDS * PROOF_BYTES.len() as u32;
 #[ignore = "a search, or slow: `.ci/run long`"]
 fn long_a_proof_is_valid_for_one_boot_device_and_address() {
     let home = tempfile::tempdir().unwrap();
-    let (home, fabric) = (home.path().join("log"), Fabric::new(1));
+    let home = home.path().join("log");
+    let fabric = Fabric::new(1);
 
     assert_eq!(rounds(fabric, &home, "first").unwrap(), ALL);
     assert_eq!(rounds(fabric, &home, "first").unwrap(), 0, "the stored proof is valid");
@@ -37,8 +38,8 @@ fn long_a_proof_is_valid_for_one_boot_device_and_address() {
 
     let file = home.join(PROOF_FILE);
     let kept = std::fs::read_to_string(&file).unwrap();
-    let (address, reset) =
-        (kept.replace("127.0.0.1", "127.0.0.2"), kept.replace("instance 0", "instance 1"));
+    let address = kept.replace("127.0.0.1", "127.0.0.2");
+    let reset = kept.replace("instance 0", "instance 1");
     for damaged in [&kept[..kept.len() - 3], &address, &reset, ""] {
         assert_ne!(damaged, kept);
         std::fs::write(&file, damaged).unwrap();

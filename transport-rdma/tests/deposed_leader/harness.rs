@@ -138,7 +138,8 @@ fn endpoints(
         let tcp = TcpOptions::new(local, listen, peers, 7);
         RdmaTransport::bind(library, RdmaOptions { tcp, adapter: options.clone() })
     };
-    let (mut owner, mut writer) = (bind(OWNER, WRITER)?, bind(WRITER, OWNER)?);
+    let mut owner = bind(OWNER, WRITER)?;
+    let mut writer = bind(WRITER, OWNER)?;
     owner.set_peer_address(WRITER, &writer.local_addr().to_string())?;
     writer.set_peer_address(OWNER, &owner.local_addr().to_string())?;
     owner.register(RegionId::inbox(WRITER), RING_BYTES)?;

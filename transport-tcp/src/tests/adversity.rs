@@ -217,11 +217,13 @@ fn the_writer_receives_the_reason_of_a_rejected_write() {
 
 fn connected() -> (Running, Running) {
     let mut ends = endpoints(2).into_iter().map(Running::new);
-    let (mut a, mut b) = (ends.next().unwrap(), ends.next().unwrap());
+    let mut a = ends.next().unwrap();
+    let mut b = ends.next().unwrap();
     until("both channels are up", || {
         a.turn();
         b.turn();
-        let (a, b) = (a.transport.status(B), b.transport.status(A));
+        let a = a.transport.status(B);
+        let b = b.transport.status(A);
         a.data_up && a.control_up && b.data_up && b.control_up
     });
     (a, b)
@@ -283,7 +285,8 @@ fn connections_without_a_greeting_are_limited_and_time_out() {
 fn a_restarted_replica_is_reconnected_with_new_incarnations() {
     for restarted in [A, B] {
         let (mut a, mut b) = connected();
-        let (address_a, address_b) = (a.transport.local_addr(), b.transport.local_addr());
+        let address_a = a.transport.local_addr();
+        let address_b = b.transport.local_addr();
         let (epochs, local) = if restarted == A { (a.epochs(), A) } else { (b.epochs(), B) };
         let peer = if local == A { B } else { A };
         let address = if local == A { address_a } else { address_b };
@@ -411,7 +414,8 @@ fn records_do_not_allocate_in_the_steady_state() {
     b.transport.grant(REGION, A).unwrap();
     let epoch = a.epoch(Channel::Data).unwrap();
 
-    let (mut writer, mut reader) = (RingWriter::new(REGION, RING), RingReader::new(REGION, RING));
+    let mut writer = RingWriter::new(REGION, RING);
+    let mut reader = RingReader::new(REGION, RING);
     writer.reset(epoch);
     reader.reset(epoch);
 
@@ -423,7 +427,8 @@ fn records_do_not_allocate_in_the_steady_state() {
     let mut pass = |records: u64| {
         for _ in 0..records {
             slot += 1;
-            let (ballot, slot) = (Ballot::ZERO, Slot(slot));
+            let ballot = Ballot::ZERO;
+            let slot = Slot(slot);
             writer.ship(&mut a.transport, B, ballot, slot, slot, [&value, &value]).unwrap();
             while !reader.poll(&b.transport, Nanos(0), &mut accept).unwrap() {
                 a.turn();

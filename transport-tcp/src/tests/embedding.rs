@@ -42,7 +42,8 @@ impl LentMemory for ExternalMemory {
 
 fn pair() -> (Running, Running) {
     let mut ends = endpoints(2).into_iter().map(Running::new);
-    let (mut a, mut b) = (ends.next().unwrap(), ends.next().unwrap());
+    let mut a = ends.next().unwrap();
+    let mut b = ends.next().unwrap();
 
     // Side messages are kept from the first call on.
     for end in [&mut a, &mut b] {

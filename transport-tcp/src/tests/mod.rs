@@ -113,8 +113,12 @@ impl RawPeer {
     fn greet_in_pieces(running: &mut Running, channel: Channel, length: usize) -> Self {
         let mut stream = TcpStream::connect(running.transport.local_addr()).unwrap();
         stream.set_nodelay(true).unwrap();
-        let (from, to, cluster) = (B, A, 7);
-        let (nonce, process, proof) = (5, 0, NO_PROOF);
+        let from = B;
+        let to = A;
+        let cluster = 7;
+        let nonce = 5;
+        let process = 0;
+        let proof = NO_PROOF;
         let hello = Hello { channel, from, to, cluster, nonce, process, proof, rejection: None };
         for piece in hello.encode().chunks(length) {
             stream.write_all(piece).unwrap();

@@ -31,7 +31,8 @@ fn a_peer_that_moved_is_found_at_its_configured_address() {
 
     // The membership in the log still contains the old address.
     b.add_peer(A, &outdated).unwrap();
-    let (mut a, mut b) = (Running::new(a), Running::new(b));
+    let mut a = Running::new(a);
+    let mut b = Running::new(b);
     until("both channels are up", || {
         a.turn();
         b.turn();
@@ -128,7 +129,8 @@ fn greeting_without_a_proof_has_no_effect() {
     // The process number of the member, as if an attacker had recorded it, and any proof.
     let process = b.transport.process;
     for proof in [NO_PROOF, [9; PROOF_BYTES]] {
-        let (channel, nonce) = (Channel::Control, 5);
+        let channel = Channel::Control;
+        let nonce = 5;
         let hello =
             Hello { channel, from: B, to: A, cluster: 7, nonce, process, proof, rejection: None };
         let mut stream = TcpStream::connect(a.transport.local_addr()).unwrap();

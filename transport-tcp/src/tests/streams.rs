@@ -69,7 +69,8 @@ fn receive(
 ) -> (Result<u64, ReceiveError>, Vec<Event>) {
     let mut stream = Pieces { bytes, lengths: lengths.iter().cycle(), pause: false };
     let mut receiver = Receiver::new(B, channel, EPOCH);
-    let (mut events, mut statistics) = (Vec::new(), Statistics::default());
+    let mut events = Vec::new();
+    let mut statistics = Statistics::default();
     while !stream.bytes.is_empty() {
         let mut context = ReceiveContext {
             regions,

@@ -115,7 +115,8 @@ impl Cursor {
                 Message::PreVote { ballot: self.ballot()?, commit_slot: self.slot()? }
             }
             kind::PRE_VOTE_REPLY => {
-                let (ballot, promised) = (self.ballot()?, self.ballot()?);
+                let ballot = self.ballot()?;
+                let promised = self.ballot()?;
                 let incarnation = Incarnation(self.u64()?);
                 Message::PreVoteReply { ballot, promised, incarnation, granted: self.flag()? }
             }
@@ -154,7 +155,9 @@ impl Cursor {
             kind::FORWARD => Message::Forward { groups: self.rest() },
             kind::READ_INDEX => Message::ReadIndex { id: self.u64()? },
             kind::READ_INDEX_REPLY => {
-                let (id, some, slot) = (self.u64()?, self.flag()?, self.slot()?);
+                let id = self.u64()?;
+                let some = self.flag()?;
+                let slot = self.slot()?;
                 let newest = self.slot()?;
                 Message::ReadIndexReply { id, slot: some.then_some(slot), newest }
             }
@@ -260,7 +263,8 @@ impl Cursor {
         let count = self.count(ENTRY_OVERHEAD_BYTES)?;
         let mut entries = Vec::with_capacity(count);
         for _ in 0..count {
-            let (slot, ballot) = (self.slot()?, self.ballot()?);
+            let slot = self.slot()?;
+            let ballot = self.ballot()?;
             let kind = u8::try_from(self.u32()?).ok().and_then(ValueKind::from_u8);
             let kind = kind.ok_or(DecodeError::Malformed("a value of an unknown kind"))?;
             let length = self.u32()? as usize;

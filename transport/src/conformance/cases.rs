@@ -1,7 +1,7 @@
 //! The scenarios.
 
 use super::Build;
-use super::rig::{A, B, Outcome, REGION, Rig, check, pattern};
+use super::rig::{A, B, Outcome, REGION, Rig, check, pattern, posted, reset_and_rebuild, text};
 use super::{epochs, streams};
 use crate::{Channel, Event, PeerError, PostError, RegionError, RegionId};
 use bytes::Bytes;
@@ -53,16 +53,8 @@ pub(super) const FOR_EPOCH: &[(&str, Scenario)] = &[
     ("for epoch: it replaces a lasting grant", epochs::replaces_a_lasting_grant),
 ];
 
-pub(super) fn text(number: u64) -> Bytes {
-    Bytes::from(number.to_le_bytes().to_vec())
-}
-
 fn number(bytes: &[u8]) -> u64 {
     bytes.try_into().map_or(u64::MAX, u64::from_le_bytes)
-}
-
-pub(super) fn posted<T>(result: Result<T, PostError>) -> Result<T, String> {
-    result.map_err(|error| error.to_string())
 }
 
 /// Posts until it succeeds. Polls all endpoints in between.
@@ -231,19 +223,6 @@ fn incarnations_agree(build: &mut Build<'_>) -> Outcome {
     Ok(())
 }
 
-/// Resets the channels from the first end, and waits until both ends have rebuilt them.
-pub(super) fn reset_and_rebuild(rig: &mut Rig) -> Outcome {
-    let before: Vec<_> =
-        [Channel::Control, Channel::Data].map(|channel| rig.ends[0].epoch(B, channel)).into();
-    rig.a().transport.reset(B, "the test starts a new epoch");
-    rig.until("both channels are rebuilt at both ends", |rig| {
-        [Channel::Control, Channel::Data].iter().zip(&before).all(|(channel, before)| {
-            let epochs = (rig.ends[0].epoch(B, *channel), rig.ends[1].epoch(A, *channel));
-            epochs.0.is_some() && epochs.0 == epochs.1 && epochs.0 != *before
-        })
-    })
-}
-
 fn nothing_old_after_reset(build: &mut Build<'_>) -> Outcome {
     const LENGTH: usize = 1 << 20;
     let mut rig = Rig::connected(build, 2, LENGTH)?;
@@ -402,7 +381,8 @@ fn back_pressure(build: &mut Build<'_>) -> Outcome {
 
     // The other end does not poll.
     let message = pattern(LENGTH, 1);
-    let (mut messages, mut writes) = (0usize, 0u64);
+    let mut messages = 0usize;
+    let mut writes = 0u64;
     for channel in [Channel::Control, Channel::Data] {
         let mut full = false;
         for _ in 0..2000 {

@@ -2,8 +2,7 @@
 //! as such, if the transport answers [`RegionError::Lasting`].
 
 use super::Build;
-use super::cases::{posted, text};
-use super::rig::{A, B, DEADLINE, End, Outcome, REGION, Rig, check, pattern};
+use super::rig::{A, B, DEADLINE, End, Outcome, REGION, Rig, check, pattern, posted, text};
 use super::streams::{FENCED_BYTES, promised_in_first_epoch, turn_for, under_a_stream};
 use crate::{Channel, Event, RegionError, RegionId};
 use bytes::Bytes;

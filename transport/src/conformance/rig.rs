@@ -164,3 +164,24 @@ pub(super) fn pattern(length: usize, salt: u64) -> Bytes {
     let byte = |at: usize| (at as u64).wrapping_mul(0x9e37_79b9).rotate_left(13) as u8 ^ salt as u8;
     (0..length).map(byte).collect::<Vec<u8>>().into()
 }
+
+pub(super) fn text(number: u64) -> Bytes {
+    Bytes::from(number.to_le_bytes().to_vec())
+}
+
+pub(super) fn posted<T>(result: Result<T, PostError>) -> Result<T, String> {
+    result.map_err(|error| error.to_string())
+}
+
+/// Resets the channels from the first end, and waits until both ends have rebuilt them.
+pub(super) fn reset_and_rebuild(rig: &mut Rig) -> Outcome {
+    let before: Vec<_> =
+        [Channel::Control, Channel::Data].map(|channel| rig.ends[0].epoch(B, channel)).into();
+    rig.a().transport.reset(B, "the test starts a new epoch");
+    rig.until("both channels are rebuilt at both ends", |rig| {
+        [Channel::Control, Channel::Data].iter().zip(&before).all(|(channel, before)| {
+            let epochs = (rig.ends[0].epoch(B, *channel), rig.ends[1].epoch(A, *channel));
+            epochs.0.is_some() && epochs.0 == epochs.1 && epochs.0 != *before
+        })
+    })
+}

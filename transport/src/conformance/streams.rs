@@ -1,8 +1,9 @@
 //! Scenarios for fences during a stream of writes, and for rings and rows.
 
 use super::Build;
-use super::cases::{posted, reset_and_rebuild, text};
-use super::rig::{A, B, End, Outcome, REGION, Rig, check, pattern};
+use super::rig::{
+    A, B, End, Outcome, REGION, Rig, check, pattern, posted, reset_and_rebuild, text,
+};
 use crate::ring::{RingReader, RingWriter, ShipError};
 use crate::row::{RowReader, RowWriter};
 use crate::{Channel, Event, RegionId};
@@ -25,7 +26,8 @@ pub(super) fn under_a_stream(
         return Err("two endpoints were asked for".into());
     };
     let large = [1, 2, 3].map(|salt| pattern(60_000, salt));
-    let (stop, acknowledged) = (AtomicBool::new(false), AtomicBool::new(false));
+    let stop = AtomicBool::new(false);
+    let acknowledged = AtomicBool::new(false);
     let mut sent = Sent::new();
     let outcome = std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -135,7 +137,8 @@ pub(super) fn fence_keeps_promises(build: &mut Build<'_>) -> Outcome {
 pub(super) fn ring_under_resets(build: &mut Build<'_>) -> Outcome {
     const RING: usize = 16 << 10;
     let mut rig = Rig::connected(build, 2, RING)?;
-    let (mut writer, mut reader) = (RingWriter::new(REGION, RING), RingReader::new(REGION, RING));
+    let mut writer = RingWriter::new(REGION, RING);
+    let mut reader = RingReader::new(REGION, RING);
     let mut accept = Accept::default();
     for round in 0..6u64 {
         let (Some(at_a), Some(at_b)) =
@@ -147,7 +150,8 @@ pub(super) fn ring_under_resets(build: &mut Build<'_>) -> Outcome {
         reader.reset(at_b);
         // Slots restart in each epoch. Records of earlier epochs must not appear.
         let base = round * 1_000_000;
-        let (mut shipped, mut taken) = (0u64, 0u64);
+        let mut shipped = 0u64;
+        let mut taken = 0u64;
         let deadline = Instant::now() + super::rig::DEADLINE;
         while taken < 2000 {
             check(Instant::now() < deadline, || format!("stuck at {taken} in epoch {round}"))?;
@@ -155,7 +159,8 @@ pub(super) fn ring_under_resets(build: &mut Build<'_>) -> Outcome {
             let checksum = crc32c::crc32c(&bytes);
             let value = Value { kind: ValueKind::Commands, checksum, bytes };
             let slot = Slot(base + shipped);
-            let (peer, ballot) = (B, Ballot { round, node: A });
+            let peer = B;
+            let ballot = Ballot { round, node: A };
             let transport = &mut *rig.ends[0].transport;
             match writer.ship(transport, peer, ballot, slot, slot, [&value]) {
                 Ok(_) => shipped += 1,
@@ -187,7 +192,8 @@ pub(super) fn rows(build: &mut Build<'_>) -> Outcome {
     let region = RegionId::row(A);
     let ready = rig.b().transport.register(region, crate::row::ROW_BYTES);
     check(ready.is_ok() && rig.b().transport.grant(region, A).is_ok(), || format!("{ready:?}"))?;
-    let (mut writer, mut reader) = (RowWriter::new(A), RowReader::new(A));
+    let mut writer = RowWriter::new(A);
+    let mut reader = RowReader::new(A);
     for epoch in 0..3 {
         writer.reset(rig.ends[0].epoch(B, Channel::Data).unwrap_or_default());
         reader.reset(rig.ends[1].epoch(A, Channel::Data).unwrap_or_default());

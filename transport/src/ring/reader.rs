@@ -215,7 +215,8 @@ impl RingReader {
     /// Checks the table, whose checksum is valid. Errors are those of the writer.
     fn check_table(&self, payload: usize) -> Result<(), RingError> {
         let malformed = |what| {
-            let (sequence, position) = (self.sequence, self.position);
+            let sequence = self.sequence;
+            let position = self.position;
             Err(RingError::Malformed { sequence, position, what })
         };
 
@@ -268,7 +269,8 @@ impl RingReader {
         for at in (0..self.table.len()).step_by(TABLE_ENTRY_BYTES) {
             let entry = &self.table[at..];
             let kind = ValueKind::from_u8(entry[0]).expect("the table was checked");
-            let (length, checksum) = (word32(entry, 4) as usize, word32(entry, 8));
+            let length = word32(entry, 4) as usize;
+            let checksum = word32(entry, 8);
             let bytes = self.copy_payload(transport, offset, length);
             if crc32c::crc32c(&bytes) != checksum {
                 return false;

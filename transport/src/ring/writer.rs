@@ -166,7 +166,8 @@ impl RingWriter {
         self.reserve_arena();
         let start = self.arena.len();
         self.arena.put_bytes(0, HEADER_BYTES);
-        let (mut count, mut payload) = (0, 0);
+        let mut count = 0;
+        let mut payload = 0;
 
         // The header is the first piece, and is completed last.
         self.pieces.push(Bytes::new());

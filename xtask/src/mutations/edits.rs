@@ -15,9 +15,11 @@ pub(super) struct Change {
 impl Change {
     /// The change that replaces the only occurrence of `find` in `source`.
     pub(super) fn of(source: &str, find: &str, replace: &str) -> Result<Self, &'static str> {
-        let (there, new) = (tokens(source), tokens(replace));
+        let there = tokens(source);
+        let new = tokens(replace);
         let source_words = words(source, &there);
-        let (old_words, new_words) = (words(find, &tokens(find)), words(replace, &new));
+        let old_words = words(find, &tokens(find));
+        let new_words = words(replace, &new);
         if old_words.is_empty() {
             return Err("`find` is empty");
         }

@@ -107,7 +107,8 @@ fn mutated(catalogue: &[Mutation]) -> Result<BTreeMap<&str, String>, Vec<String>
             by_file.entry(&edit.file).or_default().push((&mutation.name, edit));
         }
     }
-    let (mut texts, mut faults) = (BTreeMap::new(), Vec::new());
+    let mut texts = BTreeMap::new();
+    let mut faults = Vec::new();
     for (file, edits) in by_file {
         let source = match fs::read_to_string(root().join(file)) {
             Ok(source) => source,

@@ -13,68 +13,18 @@
 //! ```
 //! Older versions ignore these messages. Then the memory remains until the links drop the peer.
 
+use super::detachments::Detachment;
 use super::multiplexer::{
     Inner, MESSAGE, MESSAGE_HEADER_BYTES, MULTIPLEXER, SHARDS_PER_MESSAGE_MAX, Shard,
 };
-use super::{ShardId, region_of, shard_of};
+use super::{ShardId, region_of};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_consensus::NodeId;
-use quorate_transport::{OpNumber, RegionError, RegionId};
+use quorate_transport::{RegionError, RegionId};
 use std::collections::{BTreeMap, BTreeSet};
 
 const DETACH: u8 = 0;
 const CLEAR: u8 = 1;
-
-/// Detached peers that may still write, and the memory that waits for them. Region IDs are those of
-/// the underlying transport.
-#[derive(Default)]
-pub(super) struct Detachments {
-    pending: BTreeMap<(ShardId, NodeId), Detachment>,
-    /// Regions that their shard has unregistered, with their lengths. The memory remains until no
-    /// detachment holds the region.
-    unregistered: BTreeMap<RegionId, usize>,
-}
-
-struct Detachment {
-    token: u64,
-    /// Regions that the peer can still write to.
-    held: BTreeSet<RegionId>,
-}
-
-/// Messages about detachments that are still to be sent in this epoch of the control channel.
-#[derive(Default)]
-pub(super) struct DetachMessages {
-    /// Detachments of this process.
-    requests: BTreeSet<ShardId>,
-    /// Answers to the peer: the token, and the write that must complete first.
-    answers: BTreeMap<ShardId, (u64, OpNumber)>,
-}
-
-impl Detachments {
-    #[cfg(test)]
-    pub(super) fn is_empty(&self) -> bool {
-        self.pending.is_empty() && self.unregistered.is_empty()
-    }
-
-    /// The shards that are being detached from `peer`.
-    pub(super) fn with(&self, peer: NodeId) -> impl Iterator<Item = ShardId> + '_ {
-        self.pending.keys().filter(move |(_, from)| *from == peer).map(|(id, _)| *id)
-    }
-
-    /// Whether a detached peer can still write to the region.
-    fn hold(&self, region: RegionId) -> bool {
-        let id = shard_of(region).0;
-        let of_shard = (id, NodeId(0))..=(id, NodeId(u16::MAX));
-        self.pending.range(of_shard).any(|(_, detachment)| detachment.held.contains(&region))
-    }
-}
-
-impl DetachMessages {
-    /// Repeats all requests in a new epoch of the control channel.
-    pub(super) fn restart(&mut self, detached: impl Iterator<Item = ShardId>) {
-        *self = Self { requests: detached.collect(), answers: BTreeMap::new() };
-    }
-}
 
 impl Inner {
     /// Detaches a shard from a peer. `announced` is whether the peer may know of the shard.
@@ -88,7 +38,10 @@ impl Inner {
             return;
         }
 
-        let Some(link) = self.links.get_mut(&peer).filter(|_| announced) else { return };
+        if !announced {
+            return;
+        }
+        let Some(link) = self.links.get_mut(&peer) else { return };
         link.drop_writes_of(id);
         link.announcements.insert(id, None);
         link.detach_messages.requests.insert(id);
@@ -222,7 +175,8 @@ impl Inner {
         let shard = self.shards.get(&id);
         let is_peer = shard.is_some_and(|shard| shard.attachments.contains_key(&peer));
 
-        match self.detachments.pending.get_mut(&(id, peer)).filter(|_| !is_peer) {
+        let pending = if is_peer { None } else { self.detachments.pending.get_mut(&(id, peer)) };
+        match pending {
             Some(detachment) if had_grant => {
                 detachment.held.insert(name);
                 Ok(())
@@ -264,7 +218,8 @@ impl Inner {
                 let answers = &mut link.detach_messages.answers;
 
                 // Writes of an ended epoch of the data channel have arrived or never will.
-                let (accepted, up) = (link.last_accepted, link.data.is_some());
+                let accepted = link.last_accepted;
+                let up = link.data.is_some();
                 let due = answers.iter().filter(|(_, (_, write))| *write <= accepted || !up);
                 let due: Vec<(ShardId, u64)> = due
                     .map(|(id, (token, _))| (*id, *token))
@@ -298,7 +253,8 @@ impl Inner {
         }
 
         while !message.is_empty() {
-            let (id, token) = (ShardId(message.get_u16_le()), message.get_u64_le());
+            let id = ShardId(message.get_u16_le());
+            let token = message.get_u64_le();
             if kind == DETACH {
                 self.on_epoch(peer, id, None);
                 if let Some(link) = self.links.get_mut(&peer) {

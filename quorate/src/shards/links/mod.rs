@@ -5,9 +5,10 @@
 //!
 //! Each end chooses a random *epoch* for each shard and peer, and sends it in a `hello`. The
 //! incarnation of a shard's channel is a hash of the link's incarnation and both epochs. So one
-//! shard can reset its channels to a peer ([`Transport::reset`](quorate_transport::Transport::reset)) without
-//! an effect on the link and other shards. Contract TC5 holds, since ring records and rows contain
-//! the incarnation, and control messages a part of it.
+//! shard can reset its channels to a peer
+//! ([`Transport::reset`](quorate_transport::Transport::reset)) without an effect on the link and
+//! other shards. Contract TC5 holds, since ring records and rows contain the incarnation, and
+//! control messages a part of it.
 //!
 //! ```text
 //! control message = kind u8, body
@@ -18,10 +19,11 @@
 //! ```
 //!
 //! Shards are not isolated in one case: if a peer writes to a region after
-//! [`Transport::revoke`](quorate_transport::Transport::revoke), the data channel fails for all shards. Replicas
-//! do not revoke grants of current members.
+//! [`Transport::revoke`](quorate_transport::Transport::revoke), the data channel fails for all
+//! shards. Replicas do not revoke grants of current members.
 
 mod detach;
+mod detachments;
 mod endpoint;
 mod multiplexer;
 mod peers;

@@ -1,6 +1,6 @@
 //! [`Multiplexer`]: the links of one process, shared by its shards.
 
-use super::detach::{DetachMessages, Detachments};
+use super::detachments::{DetachMessages, Detachments};
 use super::{SHARDS_MAX, ShardError, ShardId, ShardTransport, shard_of};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_consensus::{Incarnation, NodeId};
@@ -388,7 +388,8 @@ impl Inner {
 
         match message.get_u8() {
             MESSAGE if message.len() + 1 >= MESSAGE_HEADER_BYTES => {
-                let (id, tag) = (ShardId(message.get_u16_le()), message.get_u32_le());
+                let id = ShardId(message.get_u16_le());
+                let tag = message.get_u32_le();
                 if id == MULTIPLEXER {
                     return self.on_detach_message(peer, message);
                 }
@@ -402,7 +403,8 @@ impl Inner {
             }
             HELLO if message.len().is_multiple_of(10) => {
                 while !message.is_empty() {
-                    let (id, epoch) = (ShardId(message.get_u16_le()), message.get_u64_le());
+                    let id = ShardId(message.get_u16_le());
+                    let epoch = message.get_u64_le();
                     self.on_epoch(peer, id, Some(epoch));
                 }
             }
@@ -538,14 +540,16 @@ impl Inner {
 
         // The peer must have our epoch before it receives anything else of this epoch.
         let can_be_up = shard.open && attachment.is_active() && attachment.announced;
-        let remote = attachment.remote_epoch.filter(|_| can_be_up);
+        let remote = if can_be_up { attachment.remote_epoch } else { None };
         let link_epoch = |link: Option<Incarnation>| {
-            let (own, remote) = (attachment.local_epoch, remote?);
+            let own = attachment.local_epoch;
+            let remote = remote?;
             let (low, high) = if local < peer { (own, remote) } else { (remote, own) };
             Some(Incarnation(mix(mix(link?.0, u64::from(id.0), low), high, 0).max(1)))
         };
 
-        let (control, data) = (link_epoch(link.control), link_epoch(link.data));
+        let control = link_epoch(link.control);
+        let data = link_epoch(link.data);
         let ended = attachment.data.is_some() && attachment.data != data;
         for (channel, now) in [(Channel::Data, data), (Channel::Control, control)] {
             let was = match channel {

@@ -175,7 +175,8 @@ fn a_reset_affects_only_one_shard() {
     let [a3, a4] = &mut a;
     let [b3, b4] = &mut b;
     until(&mut [a3, a4, b3, b4], "all are up", all_up);
-    let (from, to) = (b3.peer(), a3.peer());
+    let from = b3.peer();
+    let to = a3.peer();
 
     // Sent in the epoch that ends now: it must not arrive in the next one.
     b3.shard.send(from, Bytes::from_static(b"old")).unwrap();
@@ -200,7 +201,8 @@ fn a_reset_affects_only_one_shard() {
 #[test]
 fn the_channels_of_a_shard_come_up_when_the_peer_opens_it() {
     let [left, right] = multiplexers(11);
-    let (mut here, mut other) = (End::new(&left, 1), End::new(&right, 2));
+    let mut here = End::new(&left, 1);
+    let mut other = End::new(&right, 2);
     for _ in 0..200 {
         for end in [&mut here, &mut other] {
             end.shard.flush();

@@ -28,7 +28,8 @@ pub(crate) fn strlen(args: Args<'_>) -> Parsed<'_> {
 }
 
 pub(crate) fn getrange(args: Args<'_>) -> Parsed<'_> {
-    let (start, end) = (integer(args.at(2))?, integer(args.at(3))?);
+    let start = integer(args.at(2))?;
+    let end = integer(args.at(3))?;
     Ok(Command::GetRange { key: args.at(1), start, end })
 }
 
@@ -81,7 +82,9 @@ pub(crate) fn scan(args: Args<'_>) -> Parsed<'_> {
     let cursor = std::str::from_utf8(args.at(1)).ok().and_then(|text| text.parse::<u64>().ok());
     let cursor = cursor.ok_or(Cow::Borrowed("ERR invalid cursor"))?;
 
-    let (mut count, mut pattern, mut strings) = (DEFAULT_SCAN_COUNT, &b"*"[..], true);
+    let mut count = DEFAULT_SCAN_COUNT;
+    let mut pattern = &b"*"[..];
+    let mut strings = true;
     let mut at = 2;
     while let Some(option) = args.get(at) {
         let value = args.get(at + 1).ok_or(SYNTAX_ERROR)?;
@@ -107,8 +110,10 @@ pub(crate) fn scan(args: Args<'_>) -> Parsed<'_> {
 fn positive(text: &[u8], seconds: bool, name: &str) -> Result<i64, ErrorText> {
     let amount = integer(text)?;
     let unit = if seconds { 1_000 } else { 1 };
-    let milliseconds = amount.checked_mul(unit).filter(|_| amount > 0);
-    milliseconds.ok_or_else(|| invalid_expiry(name))
+    if amount <= 0 {
+        return Err(invalid_expiry(name));
+    }
+    amount.checked_mul(unit).ok_or_else(|| invalid_expiry(name))
 }
 
 /// The expiry option of `SET` and `GETEX`. Its value is parsed after all options, as in Redis.
@@ -151,7 +156,9 @@ impl<'a> ExpiryOption<'a> {
 
 pub(crate) fn set(args: Args<'_>) -> Parsed<'_> {
     let mut condition = Condition::Always;
-    let (mut expiry, mut keep, mut get) = (None, false, false);
+    let mut expiry = None;
+    let mut keep = false;
+    let mut get = false;
     let mut at = 3;
     while let Some(option) = args.get(at) {
         let permits = |new: Condition<'_>| condition == Condition::Always || condition == new;
@@ -169,7 +176,10 @@ pub(crate) fn set(args: Args<'_>) -> Parsed<'_> {
             keep = true;
         } else {
             at += 1;
-            let read = ExpiryOption::read(option, args.get(at), expiry).filter(|_| !keep);
+            if keep {
+                return Err(SYNTAX_ERROR.into());
+            }
+            let read = ExpiryOption::read(option, args.get(at), expiry);
             expiry = Some(read.ok_or(SYNTAX_ERROR)?);
         }
         at += 1;
@@ -181,21 +191,24 @@ pub(crate) fn set(args: Args<'_>) -> Parsed<'_> {
         None => Expiry::None,
     };
 
-    let (key, value) = (args.at(1), args.at(2));
+    let key = args.at(1);
+    let value = args.at(2);
     Ok(Command::Set { key, value, condition, expiry, get, form: SetForm::Set })
 }
 
 pub(crate) fn getset(args: Args<'_>) -> Parsed<'_> {
     let expiry = Expiry::None;
     let condition = Condition::Always;
-    let (key, value) = (args.at(1), args.at(2));
+    let key = args.at(1);
+    let value = args.at(2);
     Ok(Command::Set { key, value, condition, expiry, get: true, form: SetForm::Set })
 }
 
 pub(crate) fn setnx(args: Args<'_>) -> Parsed<'_> {
     let expiry = Expiry::None;
     let condition = Condition::Absent;
-    let (key, value) = (args.at(1), args.at(2));
+    let key = args.at(1);
+    let value = args.at(2);
     Ok(Command::Set { key, value, condition, expiry, get: false, form: SetForm::SetNx })
 }
 
@@ -211,19 +224,24 @@ fn set_for(args: Args<'_>, form: SetForm) -> Parsed<'_> {
     let duration = positive(args.at(2), form == SetForm::SetEx, form.name())?;
     let condition = Condition::Always;
     let expiry = Expiry::In(duration);
-    let (key, value) = (args.at(1), args.at(3));
+    let key = args.at(1);
+    let value = args.at(3);
     Ok(Command::Set { key, value, condition, expiry, get: false, form })
 }
 
 pub(crate) fn getex(args: Args<'_>) -> Parsed<'_> {
-    let (mut expiry, mut persist) = (None, false);
+    let mut expiry = None;
+    let mut persist = false;
     let mut at = 2;
     while let Some(option) = args.get(at) {
         if is(option, "persist") && expiry.is_none() {
             persist = true;
         } else {
             at += 1;
-            let read = ExpiryOption::read(option, args.get(at), expiry).filter(|_| !persist);
+            if persist {
+                return Err(SYNTAX_ERROR.into());
+            }
+            let read = ExpiryOption::read(option, args.get(at), expiry);
             expiry = Some(read.ok_or(SYNTAX_ERROR)?);
         }
         at += 1;
@@ -345,7 +363,8 @@ fn expire_as<'a>(
         });
     }
 
-    let (gt, lt) = (options.has(ExpireOptions::GT), options.has(ExpireOptions::LT));
+    let gt = options.has(ExpireOptions::GT);
+    let lt = options.has(ExpireOptions::LT);
     if options.has(ExpireOptions::NX) && (options.has(ExpireOptions::XX) || gt || lt) {
         let text = "ERR NX and XX, GT or LT options at the same time are not compatible";
         return Err(text.into());

@@ -1,7 +1,6 @@
 //! The text of `INFO`. Tools parse it, such as `redis-cli --stat` and exporters for Prometheus.
 
 use crate::backend::{Backend, Memory};
-use crate::commands::local::REDIS_VERSION;
 use crate::process_usage::ProcessUsage;
 use crate::pubsub::{Broker, Kind};
 use crate::session::Session;
@@ -9,6 +8,9 @@ use crate::wire::keyword::is;
 use quorate_store::Args;
 use std::fmt::Write;
 use std::sync::atomic::Ordering;
+
+/// The version of Redis that this front end matches. Clients enable features by it.
+pub(crate) const REDIS_VERSION: &str = "7.0.15";
 
 /// The requested sections: those of the front end, then those of the backend.
 pub(crate) fn text<B: Backend>(session: &Session, wanted: Args<'_>, backend: &B) -> String {

@@ -1,5 +1,6 @@
 //! Commands that the front end answers without the store.
 
+use super::info::REDIS_VERSION;
 use crate::backend::{Backend, Freshness, Memory};
 use crate::commands::info;
 use crate::commands::quorate_command;
@@ -13,9 +14,6 @@ use crate::wire::writer::{Protocol, Writer};
 use bytes::BytesMut;
 use quorate_store::{Args, glob, parse_integer};
 use std::time::{SystemTime, UNIX_EPOCH};
-
-/// The version of Redis that this front end matches. Clients enable features by it.
-pub(crate) const REDIS_VERSION: &str = "7.0.15";
 
 /// Executes a command and appends its reply. `CLIENT REPLY OFF` and `SKIP` have none.
 pub(crate) fn run<B: Backend>(

@@ -9,7 +9,6 @@ pub(crate) mod subscriptions;
 pub(crate) mod transaction;
 
 use crate::pubsub::Kind;
-use crate::scripts;
 use crate::users::Access;
 use crate::wire::errors::{ErrorText, wrong_arity};
 use crate::wire::keyword::is;
@@ -77,7 +76,7 @@ pub enum Handler {
     /// The front end, immediately even inside `MULTI`.
     Control(Control),
     /// The interpreter of scripts.
-    Script(scripts::Form),
+    Script(Form),
 }
 
 /// One row of the command table.
@@ -307,7 +306,7 @@ const fn control(name: &'static str, arity: i32, keys: [i64; 3], control: Contro
 
 const fn script(name: &'static str, by_sha: bool, is_read_only: bool) -> Spec {
     let class = (Access::Scripting, &["noscript", "movablekeys"] as &[_]);
-    spec(name, -3, class, NO_KEY, Handler::Script(scripts::Form { by_sha, is_read_only }))
+    spec(name, -3, class, NO_KEY, Handler::Script(Form { by_sha, is_read_only }))
 }
 
 const fn subscription(name: &'static str, arity: i32, control: Control) -> Spec {
@@ -404,6 +403,15 @@ static TABLE: &[Spec] = &[
     local("wait", 3, Local::Wait),
     spec("watch", -2, (Access::Read, LOCAL.1), ALL_KEYS, Handler::Control(Control::Watch)),
 ];
+
+/// How a client calls a script.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Form {
+    /// By its SHA-1 (`EVALSHA`).
+    pub by_sha: bool,
+    /// Without writes (`EVAL_RO`).
+    pub is_read_only: bool,
+}
 
 #[cfg(test)]
 mod tests {

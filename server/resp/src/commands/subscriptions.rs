@@ -5,14 +5,12 @@
 
 use crate::backend::Backend;
 use crate::batch::{Batch, Slot};
-use crate::commands::{Control, Handler, Local, Spec};
 use crate::pubsub::{Broker, Compacted, Delivery, Kind, Subscriber};
-use crate::session::{Flow, Session};
+use crate::session::{Flow, RequestedChanges, Session, receives_only_messages};
 use crate::users::Access;
-use crate::wire::errors::ErrorText;
 use crate::wire::keyword::is;
 use crate::wire::owned_args::OwnedArgs;
-use crate::wire::writer::{Protocol, Writer};
+use crate::wire::writer::Writer;
 use bytes::{Bytes, BytesMut};
 use quorate_store::{Args, Change, Command, glob, parse_integer};
 use std::io;
@@ -23,55 +21,12 @@ const PREFIX_BYTES_MAX: usize = 1024;
 /// Maximum number of steps to match all channels against a pattern, about 50 ms.
 const MATCH_STEPS_MAX: u64 = 10_000_000;
 
-/// `QUORATE WATCH` after its command was applied.
-#[derive(Debug)]
-pub(crate) struct RequestedChanges {
-    pub(crate) prefix: Bytes,
-    /// The last revision that the client has received.
-    pub(crate) after: Option<u64>,
-    /// The revision of the store.
-    pub(crate) revision: u64,
-}
-
 /// What precedes the name of a command about patterns, and of their messages.
 fn prefix(kind: Kind) -> &'static str {
     match kind {
         Kind::Channel => "",
         Kind::Pattern => "p",
     }
-}
-
-/// Checks whether the state of the connection permits a command.
-///
-/// # Errors
-/// The error reply.
-pub(crate) fn check_context(session: &Session, spec: &Spec) -> Result<(), ErrorText> {
-    use Control::{Subscribe, Unsubscribe, WatchChanges};
-    let is_subscription =
-        matches!(spec.handler, Handler::Control(Subscribe(_) | Unsubscribe(_) | WatchChanges));
-    if is_subscription && session.queued_len() >= 0 {
-        return Err("ERR Command not allowed inside a transaction".into());
-    }
-
-    let is_allowed = is_subscription
-        || matches!(
-            spec.handler,
-            Handler::Local(Local::Ping) | Handler::Control(Control::Quit | Control::Reset)
-        );
-    if !is_allowed && receives_only_messages(session) {
-        let name = spec.name;
-        return Err(format!(
-            "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / \
-             RESET are allowed in this context"
-        )
-        .into());
-    }
-    Ok(())
-}
-
-/// Whether the client cannot tell replies from messages: a subscriber with RESP2.
-fn receives_only_messages(session: &Session) -> bool {
-    session.subscriber.is_some() && session.protocol == Protocol::Resp2
 }
 
 /// `PING [text]`. In RESP2 the reply to a subscriber has the form of a message.
@@ -168,7 +123,8 @@ impl Session {
             5 => is(args.at(3), "from") && after.is_some(),
             _ => false,
         };
-        let (prefix, protocol) = (args.at(2), self.protocol);
+        let prefix = args.at(2);
+        let protocol = self.protocol;
         let command = Command::WatchPrefix { prefix };
         let checked = match is_valid && prefix.len() <= PREFIX_BYTES_MAX {
             true => self.check_protocol("quorate watch", &command, backend),
@@ -340,7 +296,8 @@ pub(crate) fn run<B: Backend>(args: Args<'_>, backend: &B, writer: &mut Writer<'
             ));
         }
         _ => {
-            let (pattern, mut steps) = (args.get(2).unwrap_or(b"*"), MATCH_STEPS_MAX);
+            let pattern = args.get(2).unwrap_or(b"*");
+            let mut steps = MATCH_STEPS_MAX;
             let mut channels = broker.names(Kind::Channel);
             channels.retain(|name| glob::matches_within(pattern, name, false, &mut steps));
             if steps == 0 {

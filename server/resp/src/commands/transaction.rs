@@ -61,7 +61,8 @@ impl Transaction {
 
         let fits = self.bytes <= max_bytes && self.count <= MAX_QUEUED_COMMANDS;
         if !fits {
-            let (bytes, count) = (self.bytes, self.count);
+            let bytes = self.bytes;
+            let count = self.count;
             *self = Transaction { aborted: true, bytes, count, ..Self::new(self.users_version) };
         }
         fits

@@ -76,7 +76,8 @@ impl EventLoop {
     /// # Errors
     /// If the process has no descriptors left.
     pub fn new(runtime: Handle) -> io::Result<Arc<Self>> {
-        let (poll, events) = (mio::Poll::new()?, Events::with_capacity(EVENTS_MAX));
+        let poll = mio::Poll::new()?;
+        let events = Events::with_capacity(EVENTS_MAX);
         Ok(Arc::new(Self {
             registry: poll.registry().try_clone()?,
             waker: mio::Waker::new(poll.registry(), WAKER)?,

@@ -1,9 +1,8 @@
 //! The first bytes of a connection: TLS or a plaintext request.
 
 use crate::connection::close;
-use crate::settings::Settings;
+use crate::settings::{Settings, Tls};
 use crate::statistics::Statistics;
-use crate::tls::Certificates;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
@@ -20,15 +19,6 @@ const DISCARDED_BYTES_MAX: usize = 1 << 20;
 
 /// The reply to a plaintext client of a port that requires TLS.
 pub const TLS_REQUIRED: &str = "-ERR this port requires TLS";
-
-/// TLS on the client port.
-#[derive(Clone, Debug)]
-pub struct Tls {
-    /// The certificate of the replica.
-    pub certificates: Certificates,
-    /// Whether plaintext clients are rejected.
-    pub is_required: bool,
-}
 
 /// A connection that can serve requests.
 pub(crate) enum Accepted {

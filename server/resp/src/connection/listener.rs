@@ -58,7 +58,8 @@ pub async fn serve<B: Backend>(
             statistics.rejected.fetch_add(1, Ordering::Relaxed);
             match Arc::clone(&rejections).try_acquire_owned() {
                 Ok(permit) if settings.tls.is_some() && !is_reserved => {
-                    let (settings, statistics) = (Arc::clone(&settings), Arc::clone(&statistics));
+                    let settings = Arc::clone(&settings);
+                    let statistics = Arc::clone(&statistics);
                     tokio::spawn(reject_with_tls(stream, settings, statistics, permit));
                 }
                 _ => reject(stream),

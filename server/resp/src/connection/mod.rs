@@ -237,7 +237,9 @@ where
         };
 
         // `first` is the first command of the last call, `next` the next one to answer.
-        let (mut first, mut next, mut offset) = (0, 0, 0);
+        let mut first = 0;
+        let mut next = 0;
+        let mut offset = 0;
         let mut errors = self.batch.errors;
         let mut slots = std::mem::take(&mut self.batch.slots);
         for slot in slots.drain(..) {

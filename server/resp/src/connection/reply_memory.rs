@@ -1,17 +1,13 @@
 //! The memory of replies that wait for their clients, limited over all connections.
 
-use crate::statistics::Statistics;
+use crate::statistics::{ReplyMemory, Statistics};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::Ordering;
 
 /// Maximum size of all replies that wait for clients.
 const LIMIT_BYTES: usize = 256 << 20;
 /// The replies to a batch are not counted up to this size.
 const UNCOUNTED_BYTES: usize = 64 << 10;
-
-/// The size of all replies that wait for clients.
-#[derive(Debug, Default)]
-pub(crate) struct ReplyMemory(AtomicUsize);
 
 impl ReplyMemory {
     /// Whether the replies to a batch can be kept. They may take half of what is free, so that a

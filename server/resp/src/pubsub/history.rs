@@ -135,7 +135,8 @@ mod tests {
 
     #[test]
     fn history_is_complete_or_reports_that_it_is_not() {
-        let (mut history, bytes) = (History::default(), AtomicUsize::new(0));
+        let mut history = History::default();
+        let bytes = AtomicUsize::new(0);
         history.begin("a/".into(), 10);
         history.begin("b/".into(), 10);
         history.push(change(11, "a/x", 5), &bytes);

@@ -143,7 +143,8 @@ mod tests {
 
     #[test]
     fn subscriber_that_reads_nothing_is_disconnected_and_its_memory_is_free() {
-        let (mailbox, all_bytes) = (Mailbox::default(), AtomicUsize::new(0));
+        let mailbox = Mailbox::default();
+        let all_bytes = AtomicUsize::new(0);
         let mut count = 0;
         mailbox.push(delivery(1 << 20), &all_bytes);
         assert_eq!(mailbox.take(&all_bytes).map(|taken| taken.len()), Ok(1));

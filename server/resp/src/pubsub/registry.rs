@@ -147,7 +147,8 @@ impl Registry {
     ) {
         let push = |subscriptions: &Subscriptions, pattern: Option<&Bytes>| {
             for subscription in subscriptions.values().filter(|it| it.since <= group) {
-                let (pattern, channel) = (pattern.cloned(), channel.clone());
+                let pattern = pattern.cloned();
+                let channel = channel.clone();
                 let delivery = Delivery::Message { pattern, channel, message: message.clone() };
                 subscription.mailbox.push(delivery, mailbox_bytes);
             }

@@ -38,7 +38,8 @@ impl Subscriber {
             registry.subscribers += 1;
             registry.subscribers
         };
-        let (channels, patterns) = (BTreeSet::new(), BTreeSet::new());
+        let channels = BTreeSet::new();
+        let patterns = BTreeSet::new();
         Self { broker, number, mailbox: Arc::default(), channels, patterns, is_watching: false }
     }
 

@@ -108,7 +108,8 @@ impl Interpreter {
             }
             Ok::<_, Error>(table)
         };
-        let (keys, arguments) = (list(keys)?, list(arguments)?);
+        let keys = list(keys)?;
+        let arguments = list(arguments)?;
 
         let mut buffer = BytesMut::new();
         let result: Value = self.lua.scope(|scope| {

@@ -10,6 +10,7 @@ mod interpreter;
 mod workspace;
 
 use crate::backend::{Backend, Freshness, SubmitError};
+use crate::commands::Form;
 use crate::hex;
 use crate::users::User;
 use crate::wire::errors::{ErrorText, NOT_AN_INTEGER};
@@ -142,15 +143,6 @@ impl Scripts {
     }
 }
 
-/// How a client calls a script.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Form {
-    /// By its SHA-1 (`EVALSHA`).
-    pub by_sha: bool,
-    /// Without writes (`EVAL_RO`).
-    pub is_read_only: bool,
-}
-
 /// A request to run a script.
 #[derive(Clone, Debug)]
 pub(super) struct Call {
@@ -222,7 +214,8 @@ impl Call {
 
     /// Runs the script once.
     async fn run<B: Backend>(self: &Arc<Self>, backend: &B) -> Result<Run, SubmitError> {
-        let (call, backend) = (Arc::clone(self), backend.clone());
+        let call = Arc::clone(self);
+        let backend = backend.clone();
         let run = tokio::task::spawn_blocking(move || call.run_here(&backend)).await;
         run.map_err(|error| SubmitError::Rejected(error.to_string()))?
     }

@@ -247,7 +247,8 @@ impl<'a, B: Backend> Workspace<'a, B> {
     fn put(&mut self, key: &[u8], value: &[u8], remaining_ms: i64) {
         // A key whose time has run out exists until the replicated time reaches its deadline.
         let expiry = if remaining_ms < 0 { Expiry::None } else { Expiry::In(remaining_ms.max(1)) };
-        let (condition, form) = (Condition::Always, SetForm::Set);
+        let condition = Condition::Always;
+        let form = SetForm::Set;
         let mut command = BytesMut::new();
         Command::Set { key, value, condition, expiry, get: false, form }.encode(&mut command);
         self.store.apply(self.time_ms, &command, &mut BytesMut::new());

@@ -113,7 +113,8 @@ async fn transaction_with_an_unknown_command_is_aborted() {
 #[tokio::test]
 async fn modified_watched_key_cancels_the_transaction() {
     let backend = Single::new(1);
-    let (mut a, mut b) = (Client::connect(&backend), Client::connect(&backend));
+    let mut a = Client::connect(&backend);
+    let mut b = Client::connect(&backend);
     a.check("WATCH k l", "+OK\r\n").await;
     b.check("SET k theirs", "+OK\r\n").await;
     a.send(b"MULTI\r\nSET k mine\r\nEXEC\r\n").await;

@@ -366,12 +366,14 @@ async fn long_replies_to_generated_requests_match_redis() {
 
         let absolute = seed % 2 == 0;
         let random = Random(Prng::new(seed));
-        let (floating, scripted) = (seed % 8 == 7, seed % 8 == 5);
+        let floating = seed % 8 == 7;
+        let scripted = seed % 8 == 5;
         let mut generator = Generator { random, absolute, watching: false, floating, scripted };
         let commands: Vec<Vec<String>> =
             (0..COMMANDS_PER_SEQUENCE).map(|_| generator.command()).collect();
         let requests: Vec<u8> = commands.iter().flat_map(|command| encode(command)).collect();
-        let (expected, got) = (ask(&mut theirs, &requests).await, ask(&mut ours, &requests).await);
+        let expected = ask(&mut theirs, &requests).await;
+        let got = ask(&mut ours, &requests).await;
         assert_eq!(
             String::from_utf8_lossy(&got),
             String::from_utf8_lossy(&expected),

@@ -100,7 +100,8 @@ impl Single {
             return Err(failure);
         }
         let mut replies = BytesMut::new();
-        let (mut rest, mut found) = (commands, 0);
+        let mut rest = commands;
+        let mut found = 0;
         while let Some(command) = frame::take_bytes(&mut rest) {
             let now = self.0.now_ms.load(Ordering::SeqCst);
             let is_answered = found < self.0.replies_max.load(Ordering::SeqCst);

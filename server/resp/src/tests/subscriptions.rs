@@ -127,7 +127,8 @@ async fn notifications_about_keys_match_redis() {
 #[tokio::test]
 async fn expiry_is_notified_once() {
     let backend = Single::new(1_000);
-    let (mut c, mut subscriber) = (Client::connect(&backend), Client::connect(&backend));
+    let mut c = Client::connect(&backend);
+    let mut subscriber = Client::connect(&backend);
     subscriber.send(b"PSUBSCRIBE __keyevent*:expired\r\n").await;
     subscriber.expect("*3\r\n$10\r\npsubscribe\r\n$19\r\n__keyevent*:expired\r\n:1\r\n").await;
 
@@ -159,7 +160,8 @@ async fn resp3_client_receives_messages_between_replies() {
 #[tokio::test]
 async fn pattern_for_messages_does_not_match_notifications() {
     let backend = Single::new(1);
-    let (mut c, mut subscriber) = (Client::connect(&backend), Client::connect(&backend));
+    let mut c = Client::connect(&backend);
+    let mut subscriber = Client::connect(&backend);
     subscriber.send(b"PSUBSCRIBE *\r\n").await;
     subscriber.expect("*3\r\n$10\r\npsubscribe\r\n$1\r\n*\r\n:1\r\n").await;
     c.check("SET a 1", "+OK\r\n").await;
@@ -170,7 +172,8 @@ async fn pattern_for_messages_does_not_match_notifications() {
 #[tokio::test]
 async fn subscriber_that_does_not_read_is_disconnected() {
     let backend = Single::new(1);
-    let (mut c, mut slow) = (Client::connect(&backend), Client::connect(&backend));
+    let mut c = Client::connect(&backend);
+    let mut slow = Client::connect(&backend);
     slow.send(b"SUBSCRIBE a\r\n").await;
     slow.expect("*3\r\n$9\r\nsubscribe\r\n$1\r\na\r\n:1\r\n").await;
 
@@ -220,7 +223,8 @@ fn change(revision: u64, key: &str, value: Option<&str>) -> String {
 #[tokio::test]
 async fn changes_below_a_prefix_are_complete_after_a_reconnect() {
     let backend = Single::new(1_000);
-    let (mut c, mut watcher) = (Client::connect(&backend), Client::connect(&backend));
+    let mut c = Client::connect(&backend);
+    let mut watcher = Client::connect(&backend);
     c.check("MSET cfg/a 1 other 1", "+OK\r\n").await;
     watcher.send(b"QUORATE WATCH cfg/\r\n").await;
     watcher.expect(":2\r\n").await;
@@ -254,7 +258,8 @@ async fn a_removal_by_a_past_deadline_has_its_own_revision() {
         [("EXPIRE a 0", ":1\r\n"), ("GETEX a PXAT 1", "$1\r\n1\r\n"), ("SET a 2 PXAT 1", "+OK\r\n")]
     {
         let backend = Single::new(1_000);
-        let (mut c, mut watcher) = (Client::connect(&backend), Client::connect(&backend));
+        let mut c = Client::connect(&backend);
+        let mut watcher = Client::connect(&backend);
         watcher.send(b"QUORATE WATCH a\r\n").await;
         watcher.expect(":0\r\n").await;
         c.check("SET a 1", "+OK\r\n").await;

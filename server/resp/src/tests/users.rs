@@ -86,7 +86,8 @@ async fn transaction_with_a_forbidden_command_is_aborted() {
 #[tokio::test]
 async fn messages_need_a_permission_as_long_as_they_arrive() {
     let server = Server::new(FILE);
-    let (mut ops, mut c) = (server.connect(), server.connect());
+    let mut ops = server.connect();
+    let mut c = server.connect();
     only(&mut ops, "AUTH ops operations", "+OK\r\n").await;
     only(&mut c, "AUTH app secret", "+OK\r\n").await;
     let text = "-NOPERM User app has no permissions to run the 'subscribe' command\r\n";
@@ -121,7 +122,8 @@ async fn hello_authenticates() {
 #[tokio::test]
 async fn changes_apply_to_open_connections_and_are_saved() {
     let server = Server::new(FILE);
-    let (mut ops, mut app) = (server.connect(), server.connect());
+    let mut ops = server.connect();
+    let mut app = server.connect();
     only(&mut ops, "AUTH ops operations", "+OK\r\n").await;
     only(&mut app, "AUTH app secret", "+OK\r\n").await;
 

@@ -357,7 +357,9 @@ mod tests {
     /// All requests in `input`, passed to the parser in pieces of `step` bytes.
     fn parse(input: &[u8], step: usize) -> Result<Vec<Vec<Vec<u8>>>, ProtocolError> {
         let mut parser = Parser::new(LIMITS);
-        let (mut start, mut end, mut requests) = (0, 0, Vec::new());
+        let mut start = 0;
+        let mut end = 0;
+        let mut requests = Vec::new();
         loop {
             match parser.next(&input[start..end])? {
                 Some(length) => {

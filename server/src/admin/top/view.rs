@@ -119,7 +119,8 @@ impl View {
 
     /// The previous status of the same process, and the seconds since then.
     fn earlier(&self, status: &Status) -> Option<(&Status, f64)> {
-        let (latest, previous) = (self.latest.as_ref()?, self.previous.as_ref()?);
+        let latest = self.latest.as_ref()?;
+        let previous = self.previous.as_ref()?;
         let mut replies = previous.polls.iter().filter_map(Poll::reachable);
         let is_same = |at: &&Status| (at.node, at.process) == (status.node, status.process);
         Some((replies.find(is_same)?, (latest.at - previous.at).as_secs_f64()))

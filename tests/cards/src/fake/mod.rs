@@ -1,7 +1,7 @@
 //! An in-process RDMA device: a provider over a simulated fabric.
 //!
-//! Code on top of [`quorate_ffi::verbs`] runs on it unchanged, so that it can be tested without hardware.
-//! The fake follows the rules of reliable connections:
+//! Code on top of [`quorate_ffi::verbs`] runs on it unchanged, so that it can be tested without
+//! hardware. The fake follows the rules of reliable connections:
 //!
 //! * Queue pairs have states, and process requests in order.
 //! * Packets carry one MTU, so that a write can be observed half done.

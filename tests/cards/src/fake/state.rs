@@ -347,7 +347,8 @@ impl State {
 
     fn deliver(&mut self, number: u32, request: &mut Queued) -> Outcome {
         let Some(sender) = self.pairs.get(&number) else { return Outcome::Silence };
-        let (peer, psn) = (sender.peer, sender.send_psn);
+        let peer = sender.peer;
+        let psn = sender.send_psn;
 
         let cut = self.faults.partition != Partition::None || !self.port_up;
         let connected = self.pairs.get(&peer).filter(|pair| {
@@ -358,7 +359,8 @@ impl State {
         });
         let Some(receiver) = connected.filter(|_| !cut) else { return Outcome::Silence };
 
-        let (receiver_domain, has_receive) = (receiver.domain, !receiver.receives.is_empty());
+        let receiver_domain = receiver.domain;
+        let has_receive = !receiver.receives.is_empty();
 
         let write = request.opcode != sys::ibv_wr_opcode::IBV_WR_RDMA_READ;
         if !self.pass_flags(peer, write) {
@@ -431,7 +433,9 @@ impl State {
             return true;
         }
 
-        let (mut skip, mut at, mut left) = (request.done, remote, length);
+        let mut skip = request.done;
+        let mut at = remote;
+        let mut left = length;
         for piece in &request.pieces {
             let whole = piece.length as usize;
             if skip >= whole {

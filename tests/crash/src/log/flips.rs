@@ -44,7 +44,9 @@ pub fn flip_every_byte(subject: &LogSubject, records: u64, jobs: usize) -> Resul
         let share = |job: usize| positions.iter().skip(job).step_by(jobs);
         let threads: Vec<_> = (0..jobs)
             .map(|job| {
-                let (image, entries, sum) = (&image, &entries, &sum);
+                let image = &image;
+                let entries = &entries;
+                let sum = &sum;
                 scope.spawn(move || {
                     let mut flips = Flips::default();
                     for &(area, offset) in share(job) {

@@ -189,7 +189,8 @@ impl Model {
             return Err(format!("the inspection reports a crash as damage: {:?}", report.damaged));
         }
         if report.durable < self.sealed {
-            let (durable, sealed) = (report.durable, self.sealed);
+            let durable = report.durable;
+            let sealed = self.sealed;
             return Err(format!("the superblock records {durable} as durable, not {sealed}"));
         }
         Ok(())

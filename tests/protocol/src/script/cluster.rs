@@ -452,7 +452,8 @@ impl Cluster {
 
     /// Restarts a replica from its disk, with a commit slot of at most `commit_max`.
     pub fn restart(&mut self, node: NodeId, commit_max: Slot) {
-        let (now, configurations) = (self.now, self.configurations.clone());
+        let now = self.now;
+        let configurations = self.configurations.clone();
         let Some(replica) = self.replicas.get_mut(&node) else { return };
         if replica.epoch.is_some() || replica.log_failed {
             return;

@@ -268,7 +268,8 @@ impl Interpreter {
                 ("readmit", value) => change.readmit = list(value)?,
                 ("quorums", value) => {
                     let (one, two) = value.split_once('/').ok_or("quorums are 3/2")?;
-                    let (phase_one, phase_two) = (number(one)?, number(two)?);
+                    let phase_one = number(one)?;
+                    let phase_two = number(two)?;
                     change.quorums = Some(QuorumSizes { phase_one, phase_two });
                 }
                 (name, _) => return Err(format!("no setting is named {name}")),
@@ -368,7 +369,8 @@ impl Interpreter {
             "heal" => vec![nodes.clone()],
             _ => {
                 let [a, b] = arguments else { return Err("which pair?".to_owned()) };
-                let (a, b) = (node(a)?, node(b)?);
+                let a = node(a)?;
+                let b = node(b)?;
                 match command {
                     "reset" => self.cluster.reset_link(a, b),
                     _ => self.cluster.set_link(a, b, command == "connect"),
@@ -403,7 +405,8 @@ impl Interpreter {
 
     fn meddle(&mut self, command: &str, arguments: &[&str]) -> Outcome {
         let [from, to, kinds @ ..] = arguments else { return Err("which pair?".to_owned()) };
-        let (from, to) = (node(from)?, node(to)?);
+        let from = node(from)?;
+        let to = node(to)?;
         if command == "ghost" {
             let count = self.cluster.network_mut().raise_ghosts(from, to);
             return if count > 0 { Ok(()) } else { Err("nothing was lost there".to_owned()) };
@@ -428,7 +431,8 @@ impl Interpreter {
         let [from, to, kind, rest @ ..] = arguments else {
             return Err("from, to, and what?".to_owned());
         };
-        let (from, to) = (node(from)?, node(to)?);
+        let from = node(from)?;
+        let to = node(to)?;
         if *kind == "row" {
             let row = Row { incarnation: self.incarnation(from), ..manual_row(rest)? };
             let news = show::row_news(&Row::default(), &row).unwrap_or_default();

@@ -80,7 +80,8 @@ pub fn render(blocks: &[Block], tail: &[String]) -> String {
 #[must_use]
 pub fn difference(expected: &[String], found: &[String]) -> String {
     let rows = longest_common(expected, found);
-    let (mut left, mut right) = (0, 0);
+    let mut left = 0;
+    let mut right = 0;
     let mut lines: Vec<(char, &str)> = Vec::new();
     while left < expected.len() || right < found.len() {
         if left < expected.len() && right < found.len() && expected[left] == found[right] {

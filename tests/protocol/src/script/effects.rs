@@ -94,14 +94,16 @@ impl Cluster {
 
     fn take_persists(&mut self, node: NodeId) -> bool {
         let Some(replica) = self.replicas.get_mut(&node) else { return false };
-        let (state_intact, holds) = (replica.disk.state_intact, replica.holds_persists);
+        let state_intact = replica.disk.state_intact;
+        let holds = replica.holds_persists;
         let Some(epoch) = replica.epoch.as_mut() else { return false };
         let mut busy = false;
         while let Some(persist) = epoch.core.poll_persist() {
             busy = true;
             epoch.emitted += 1;
             if let Persist::Entry(entry) = &persist {
-                let (promised, commit) = (epoch.core.promised(), epoch.core.commit_slot());
+                let promised = epoch.core.promised();
+                let commit = epoch.core.commit_slot();
                 self.ledger.one_value_per_ballot(entry.slot, entry.ballot, &entry.value);
                 if state_intact {
                     self.ledger.i4_no_acceptance_below_promise(node, entry, promised, commit);
@@ -185,7 +187,8 @@ impl Cluster {
                 }
                 epoch.reads.pop_front();
                 self.ledger.read_is_fresh(node, read.floor, ready.slot);
-                let (ticket, slot) = (read.ticket, ready.slot);
+                let ticket = read.ticket;
+                let slot = ready.slot;
                 answered.push(format!("{node:?} answers ticket {ticket} at {slot:?}"));
             }
         }
@@ -274,7 +277,8 @@ impl Cluster {
     fn check(&mut self, node: NodeId) {
         let Some(replica) = self.replicas.get_mut(&node) else { return };
         let Some(epoch) = replica.epoch.as_mut() else { return };
-        let (commit, applied) = (epoch.core.commit_slot(), epoch.core.applied_slot());
+        let commit = epoch.core.commit_slot();
+        let applied = epoch.core.applied_slot();
         let before = std::mem::replace(&mut epoch.checked_commit, commit);
         self.ledger.i3_promise_monotone(node, replica.disk.promised, epoch.core.promised());
         self.ledger.i5_commit_only_chosen(node, before, commit);

@@ -65,7 +65,8 @@ fn values<'a>(list: impl IntoIterator<Item = &'a Value>) -> String {
 #[must_use]
 pub fn accept(accept: &Accept) -> String {
     let slots = span(accept.first, accept.last());
-    let (ballot, commit) = (accept.ballot, accept.commit_slot);
+    let ballot = accept.ballot;
+    let commit = accept.commit_slot;
     format!("Accept {ballot:?} {slots} [{}] commit {commit:?}", values(&accept.values))
 }
 
@@ -290,7 +291,8 @@ pub fn configurations(replica: &Replica) -> String {
 #[must_use]
 pub fn log(replica: &Replica) -> String {
     let list: Vec<Entry> = replica.disk.log.values().cloned().collect();
-    let (node, commit) = (replica.node, replica.disk.commit_slot);
+    let node = replica.node;
+    let commit = replica.disk.commit_slot;
     format!("{node:?} {} commit {commit:?} on disk", entries(&list))
 }
 

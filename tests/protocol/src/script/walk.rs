@@ -184,7 +184,8 @@ impl Walk {
             }
         }
         let cluster = Cluster::new(&options);
-        let (lost, damaged) = (Vec::new(), Vec::new());
+        let lost = Vec::new();
+        let damaged = Vec::new();
         Self { cluster, chance, weights, proposals: 0, changes: 0, lost, damaged }
     }
 

@@ -24,7 +24,8 @@ impl Net {
     pub(crate) fn describe(&self) -> Vec<String> {
         let mut lines = Vec::new();
         for (index, channels) in self.channels.iter().enumerate() {
-            let (a, b) = (index / self.nodes(), index % self.nodes());
+            let a = index / self.nodes();
+            let b = index % self.nodes();
             if a >= b {
                 continue;
             }

@@ -115,7 +115,8 @@ impl Net {
         let state = self.channel(from, to, 1);
         let epoch = state.epoch;
         state.directions[side].landing = Some(Landing { write, pieces, reported });
-        let (from, to) = (from as Node, to as Node);
+        let from = from as Node;
+        let to = to as Node;
         self.due.push((self.now + wait, NetEvent::Land { from, to, epoch }));
     }
 
@@ -125,11 +126,13 @@ impl Net {
             return false;
         }
         let state = self.channel(from, to, 1);
-        let (epoch, taken) = (state.epoch, state.directions[usize::from(from > to)].taken);
+        let epoch = state.epoch;
+        let taken = state.directions[usize::from(from > to)].taken;
         if self.shape.for_epoch && self.random.chance(300_000) {
             // A late completion may arrive after a newer row of the reader.
             let wait = self.random.exponential(self.shape.late_completion_mean);
-            let (from, to) = (from as Node, to as Node);
+            let from = from as Node;
+            let to = to as Node;
             self.due.push((
                 self.now + wait,
                 NetEvent::Completed { from, to, epoch, through: taken, level },
@@ -165,9 +168,12 @@ impl Net {
             word.map_or(0, u64::from_le_bytes)
         };
         // See `quorate_transport::ring`. A padding record has no entries.
-        let (ballot, first, count) = (word(16), word(24), word(40) & 0xffff_ffff);
+        let ballot = word(16);
+        let first = word(24);
+        let count = word(40) & 0xffff_ffff;
         if count > 0 {
-            let (ballot, slot) = (Ballot::unpack(ballot), Slot(first + count - 1));
+            let ballot = Ballot::unpack(ballot);
+            let slot = Slot(first + count - 1);
             self.written.push(Written { from, to, ballot, slot });
         }
     }

@@ -22,7 +22,8 @@ fn nanos(duration: Duration) -> u64 {
 
 /// The time of the first retransmission after `now` of data that was lost at `lost_at`.
 fn next_retransmission(lost_at: u64, now: u64) -> u64 {
-    let (mut at, mut wait) = (lost_at, RETRANSMISSION_MIN);
+    let mut at = lost_at;
+    let mut wait = RETRANSMISSION_MIN;
     while at <= now {
         at += wait;
         wait = (wait * 2).min(RETRANSMISSION_MAX);
@@ -77,7 +78,9 @@ impl Net {
             {
                 let at = next_retransmission(lost_at, now);
                 self.channel(from, to, channel).directions[side].silent_until = at;
-                let (from, to, channel) = (from as Node, to as Node, channel as u8);
+                let from = from as Node;
+                let to = to as Node;
+                let channel = channel as u8;
                 self.due.push((at, NetEvent::Arrive { from, to, channel }));
             }
             self.pump(from, to, channel);

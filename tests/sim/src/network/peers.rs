@@ -36,7 +36,8 @@ impl Net {
     pub(super) fn try_channels(&mut self, a: usize, b: usize) {
         for channel in 0..2 {
             let state = self.channel(a, b, channel);
-            let (epoch, up) = (state.epoch, state.up);
+            let epoch = state.epoch;
+            let up = state.up;
             if !up {
                 let wait = self.random.exponential(self.shape.latency_mean);
                 self.connect_after(wait, a, b, channel, epoch);

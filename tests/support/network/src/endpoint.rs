@@ -264,7 +264,8 @@ impl MemoryTransport {
         let visible = peer.completed.visible;
         let accepted = taken.filter(|_| landing.complete_early).unwrap_or(visible);
         peer.completed.accepted = peer.completed.accepted.max(accepted);
-        let (id, completed) = (peer.id, peer.completed);
+        let id = peer.id;
+        let completed = peer.completed;
         if peer.reported == completed {
             return;
         }
@@ -399,8 +400,8 @@ impl Transport for MemoryTransport {
     }
 
     fn send(&mut self, peer: NodeId, message: Bytes) -> Result<(), PostError> {
-        let (length, limit) =
-            (message.len(), quorate_transport::codec::MESSAGE_BYTES_MAX.min(QUEUE_BYTES_MAX));
+        let length = message.len();
+        let limit = quorate_transport::codec::MESSAGE_BYTES_MAX.min(QUEUE_BYTES_MAX);
         if length > limit {
             return Err(PostError::TooLarge { length, limit });
         }
@@ -471,7 +472,8 @@ fn land_some(
     random: &mut Randomness,
 ) -> bool {
     let bytes = land.write.pieces.concat();
-    let (region, offset) = (land.write.region, land.write.offset);
+    let region = land.write.region;
+    let offset = land.write.offset;
     let Some(grain) = landing.tear_bytes.map(|grain| grain.max(1)) else {
         scribble(regions, region, offset, &bytes);
         return true;

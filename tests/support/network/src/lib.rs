@@ -18,7 +18,8 @@ pub use network::MemoryNetwork;
 
 use quorate_consensus::NodeId;
 
-/// The largest number of queued bytes per direction of a channel. Then [`quorate_transport::PostError::Full`].
+/// The largest number of queued bytes per direction of a channel. Then
+/// [`quorate_transport::PostError::Full`].
 pub const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// The largest number of queued operations per direction of a channel. Then
 /// [`quorate_transport::PostError::Full`].
@@ -34,8 +35,8 @@ pub struct Landing {
     pub tear_bytes: Option<usize>,
     /// The number of polls before a received write becomes visible.
     pub late_polls: u32,
-    /// Whether completions with [`quorate_transport::Level::Accepted`] precede visibility, as for a verbs
-    /// WRITE. Completions with `Visible` never do.
+    /// Whether completions with [`quorate_transport::Level::Accepted`] precede visibility, as for a
+    /// verbs WRITE. Completions with `Visible` never do.
     pub complete_early: bool,
     /// Whether writes in flight at a failed channel can still arrive, and overwrite bytes of the
     /// next epoch. This violates TC1. None of these bytes may be valid.

@@ -362,7 +362,8 @@ impl State {
         let fresh = Incarnation(self.random.word());
         let side = Pair::of(node, peer).side(node);
         let link = self.link(node, peer);
-        let (stalled, cut) = (link.stalled, link.cut);
+        let stalled = link.stalled;
+        let cut = link.cut;
         let state = &mut link.channels[index(channel)];
         let mut inbound = Inbound::default();
         let comes_back = match &mut state.phase {

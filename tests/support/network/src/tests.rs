@@ -9,7 +9,8 @@ const A: NodeId = NodeId(1);
 const B: NodeId = NodeId(2);
 
 fn pair(network: &MemoryNetwork) -> (MemoryTransport, MemoryTransport) {
-    let (mut a, mut b) = (network.endpoint(A, &[B]), network.endpoint(B, &[A]));
+    let mut a = network.endpoint(A, &[B]);
+    let mut b = network.endpoint(B, &[A]);
     turn_until_up(&mut a, &mut b);
     (a, b)
 }
@@ -171,10 +172,12 @@ fn torn_rows_are_never_accepted() {
 
         // The epoch for the checksums. Replicas get it from `LinkUp`.
         let epoch = quorate_consensus::Incarnation(77);
-        let (mut writer, mut reader) = (RowWriter::new(A), RowReader::new(A));
+        let mut writer = RowWriter::new(A);
+        let mut reader = RowReader::new(A);
         writer.reset(epoch);
         reader.reset(epoch);
-        let (mut newest, mut seen) = (0, 0);
+        let mut newest = 0;
+        let mut seen = 0;
         for step in 1..2000 {
             // Every field of the row has the same value, so that a mixture is detected.
             let row = uniform_row(step);

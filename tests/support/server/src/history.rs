@@ -55,7 +55,8 @@ impl Clients {
     pub fn start(addresses: &[String], count: usize, pace: Duration, seed: u64) -> Self {
         let shared = Arc::new(Shared::default());
         let threads = (0..count).map(|index| {
-            let (shared, addresses) = (Arc::clone(&shared), addresses.to_vec());
+            let shared = Arc::clone(&shared);
+            let addresses = addresses.to_vec();
             let random = Random::new(seed.wrapping_mul(1_000).wrapping_add(index as u64));
             std::thread::spawn(move || Worker::new(&shared, addresses, index, random, pace).run())
         });
@@ -107,7 +108,9 @@ impl<'a> Worker<'a> {
     ) -> Self {
         let at = index % addresses.len();
         let client = Client::new(&addresses[at]).timeout(TIMEOUT);
-        let (log, logs, seen) = (new_log(shared), Vec::new(), BTreeMap::new());
+        let log = new_log(shared);
+        let logs = Vec::new();
+        let seen = BTreeMap::new();
         Self { shared, addresses, at, client, random, pace, log, logs, seen, writes: 0 }
     }
 

@@ -22,16 +22,29 @@
 //! written during the transfer. With 400 MiB of state, the default log and two cores, a peer caught
 //! up at a write rate of 50 MiB/s, and not at 100 MiB/s. A larger `log_bytes` raises that rate.
 
-use super::checkpoints::Checkpoints;
-use super::parts::Trimmer;
 use crate::checkpoint::READER_TIMEOUT;
-use quorate_consensus::Slot;
+use crate::links::Links;
+use crate::node::checkpoints::Checkpoints;
+use crate::node::clients::Clients;
+use crate::node::environment::Environment;
+use crate::node::log::ReplicaLog;
+use quorate_consensus::{Paxos, Slot};
 use quorate_pmem_log::{Checkpoint, LogError};
+
+/// Removes the part of the log that checkpoints have replaced.
+pub(crate) struct Trimmer<'a> {
+    pub(crate) env: &'a Environment,
+    pub(crate) core: &'a mut Paxos,
+    pub(crate) links: &'a mut Links,
+    pub(crate) log: &'a mut ReplicaLog,
+    pub(crate) checkpoints: &'a mut Checkpoints,
+    pub(crate) clients: &'a mut Clients,
+}
 
 impl Trimmer<'_> {
     /// Records in the log below which slot checkpoints have replaced it (rule K4). The certificate
     /// of the checkpoint states this too, but may be lost with it.
-    pub(super) fn record_log_start(&mut self) {
+    pub(crate) fn record_log_start(&mut self) {
         let first = self.checkpoints.log_from;
         if first <= self.log.recovered.valid_from || self.log.has_failed() {
             return;
@@ -45,7 +58,7 @@ impl Trimmer<'_> {
     }
 
     /// A checkpoint is valid and durable, taken here or fetched.
-    pub(super) fn on_installed(&mut self, checkpoint: Checkpoint) {
+    pub(crate) fn on_installed(&mut self, checkpoint: Checkpoint) {
         let checkpoints = &mut self.checkpoints;
         checkpoints.error.clear();
         checkpoints.log_from = checkpoints.log_from.max(checkpoint.log_from);
@@ -57,7 +70,7 @@ impl Trimmer<'_> {
     }
 
     /// The log has no space: removes the part that is kept for peers.
-    pub(super) fn trim_for_space(&mut self) {
+    pub(crate) fn trim_for_space(&mut self) {
         if !self.checkpoints.readers.is_empty() {
             self.checkpoints.readers.clear();
             self.trim_log();
@@ -66,7 +79,7 @@ impl Trimmer<'_> {
 
     /// Removes the part of the log that neither a checkpoint needs nor, within limits, a peer that
     /// is fetching one.
-    pub(super) fn trim_log(&mut self) {
+    pub(crate) fn trim_log(&mut self) {
         let Some(mut below) = self.checkpoints.trim_slot() else { return };
         if self.checkpoints.policy.on_demand {
             return self.report_log_start();
@@ -86,7 +99,7 @@ impl Trimmer<'_> {
 
     /// Removes the applied part of a volatile log, except for what lagging peers need, within a
     /// limit (rule K8).
-    pub(super) fn trim_volatile_log(&mut self) {
+    pub(crate) fn trim_volatile_log(&mut self) {
         let Checkpoints { policy, supported, .. } = *self.checkpoints;
         if !policy.on_demand || !supported {
             // Without a checkpoint on demand, a peer could never replace the trimmed entries.

@@ -1,0 +1,55 @@
+//! What a [`Client`](super::client::Client) passes to its thread.
+
+use bytes::Bytes;
+use quorate_replica::{Consistency, Failure, Responder};
+use std::time::{Duration, Instant};
+
+/// Maximum number of requests in the client's thread, and again in the queue to it. Further ones
+/// are rejected with [`Reason::Busy`].
+pub(super) const REQUESTS_MAX: usize = 16_384;
+
+/// Options of a [`Client`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ClientOptions {
+    /// Client addresses ([`crate::Builder::clients`]) of some or all replicas.
+    pub addresses: Vec<String>,
+    /// Timeout of a request: it fails as rejected if it certainly was not executed, and as unknown
+    /// otherwise. 10 s by default.
+    pub timeout: Duration,
+    /// Switch to the next replica when a reply is due and nothing arrives for this long. 1.5 s by
+    /// default.
+    pub response_timeout: Duration,
+    /// The cluster closes the session after this long without contact; an idle client sends
+    /// keep-alives. A command that is retried later has an unknown outcome. 10 min by default.
+    pub session_idle: Duration,
+}
+
+impl ClientOptions {
+    /// The default options.
+    #[must_use]
+    pub fn new(addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        Self {
+            addresses: addresses.into_iter().map(Into::into).collect(),
+            timeout: Duration::from_secs(10),
+            response_timeout: Duration::from_millis(1_500),
+            session_idle: Duration::from_secs(600),
+        }
+    }
+}
+
+/// A request of a caller to the client's thread.
+#[derive(Debug)]
+pub(super) struct Request {
+    pub(super) items: Bytes,
+    /// None for a command.
+    pub(super) query: Option<Consistency>,
+    pub(super) reply: Responder,
+    pub(super) submitted_at: Instant,
+}
+
+impl Request {
+    pub(super) fn fail(self, failure: Failure) {
+        self.reply.send(Err(failure));
+    }
+}

@@ -1,0 +1,235 @@
+//! [`Admission`] admits or rejects the requests of clients, and the commands of followers.
+
+use super::checkpointer::Checkpointer;
+use super::comparer::Comparer;
+use crate::checkpoint::Job;
+use crate::client::outcome::{Failure, Reason};
+use crate::client::pending::ReplySender;
+use crate::client::request::{Consistency, Request};
+use crate::client::session_proxy;
+use crate::links::Links;
+use crate::node::application::Application;
+use crate::node::checkpoints::Checkpoints;
+use crate::node::clients::Clients;
+use crate::node::divergence::Divergence;
+use crate::node::environment::Environment;
+use crate::node::inbox::Inbox;
+use crate::node::log::ReplicaLog;
+use crate::node::reads::Read;
+use crate::node::report::Metrics;
+use crate::node::scrub::Scrub;
+use bytes::Bytes;
+use quorate_consensus::batch::{CONTROL_SESSION, groups_are_whole, take_group, take_item};
+use quorate_consensus::{Address, BootstrapRecord, Change, Message, Nanos, NodeId, Paxos, Slot};
+
+/// Admits or rejects the requests of clients, and the commands of followers.
+pub(crate) struct Admission<'a> {
+    pub(crate) env: &'a Environment,
+    pub(crate) record: &'a BootstrapRecord,
+    pub(crate) core: &'a mut Paxos,
+    pub(crate) links: &'a mut Links,
+    pub(crate) log: &'a mut ReplicaLog,
+    pub(crate) application: &'a mut Application,
+    pub(crate) checkpoints: &'a mut Checkpoints,
+    pub(crate) scrub: &'a mut Scrub,
+    pub(crate) divergence: &'a mut Divergence,
+    pub(crate) inbox: &'a mut Inbox,
+    pub(crate) clients: &'a mut Clients,
+    pub(crate) metrics: &'a mut Metrics,
+}
+
+impl Admission<'_> {
+    pub(crate) fn checkpointer(&mut self) -> Checkpointer<'_> {
+        Checkpointer {
+            env: self.env,
+            record: self.record,
+            core: self.core,
+            links: self.links,
+            log: self.log,
+            application: self.application,
+            checkpoints: self.checkpoints,
+            scrub: self.scrub,
+            divergence: self.divergence,
+            clients: self.clients,
+            metrics: self.metrics,
+        }
+    }
+
+    pub(crate) fn comparer(&mut self) -> Comparer<'_> {
+        Comparer {
+            env: self.env,
+            core: self.core,
+            links: self.links,
+            log: self.log,
+            application: self.application,
+            checkpoints: self.checkpoints,
+            divergence: self.divergence,
+            clients: self.clients,
+        }
+    }
+}
+
+impl Admission<'_> {
+    /// Processes the waiting requests, as many as there is room for.
+    pub(crate) fn admit_requests(&mut self) {
+        while let Some((request, arrived)) = self.next_request() {
+            self.process_request(request, arrived);
+        }
+        // Once for all reads of this turn, so that they share a confirmation.
+        self.core.start_reads();
+    }
+
+    /// Removes the oldest request, if there is room for it.
+    fn next_request(&mut self) -> Option<(Request, Nanos)> {
+        self.inbox.pop_if(&self.env.shared, |request, _| {
+            let has_room = match request {
+                Request::Propose { .. } => self.clients.local.has_room(),
+                Request::Group { .. } => self.clients.proxy.has_room(),
+                Request::Read { .. } => self.clients.reads.has_room(),
+                Request::Checkpoint { .. }
+                | Request::Blocks { .. }
+                | Request::Rebuild { .. }
+                | Request::Transfer { .. }
+                | Request::Change { .. } => true,
+            };
+            // After a failure, every request fails at once.
+            has_room || self.log.has_failed() || self.application.has_failed()
+        })
+    }
+
+    fn process_request(&mut self, request: Request, arrived_at: Nanos) {
+        if !request.is_well_formed() {
+            return self.reject(request, Reason::Malformed);
+        }
+        if self.log.has_failed() {
+            return self.reject(request, Reason::LogFailed);
+        }
+        if self.application.has_failed() && !request.is_for_leader() {
+            return self.reject(request, Reason::StateMachineFailed);
+        }
+        let is_rebuild = matches!(request, Request::Rebuild { .. });
+        if !self.divergence.is_trusted() && !request.is_for_leader() && !is_rebuild {
+            return self.reject(request, Reason::Diverged);
+        }
+        if !matches!(request, Request::Read { .. }) {
+            // The quiescent leader may have failed.
+            self.core.wake_up(self.env.now());
+        }
+
+        match request {
+            Request::Propose { .. } | Request::Group { .. }
+                if let Some(cause) = self.log.shortage() =>
+            {
+                let reason = Reason::LogFull(cause.to_owned());
+                self.reject(request, reason);
+            }
+            Request::Propose { count, commands, reply } => {
+                self.clients.local.submit(count, commands, reply, arrived_at);
+            }
+            Request::Group { ref bytes, .. } if self.has_privileged_command(bytes) => {
+                self.reject(request, Reason::Privileged);
+            }
+            Request::Group { bytes, reply } => {
+                if let Some(group) = session_proxy::parse(&bytes) {
+                    self.clients.proxy.submit(&group, bytes, reply, arrived_at);
+                }
+            }
+            Request::Read { count, queries, consistency, reply } => {
+                self.read(consistency, Read { count, queries, reply, arrived_at });
+            }
+            Request::Checkpoint { reply } => self.checkpointer().request_checkpoint(reply),
+            Request::Rebuild { reply } => self.comparer().rebuild(reply),
+            Request::Blocks { slot, first, reply } => {
+                let now = self.env.now();
+                self.checkpoints.steps.submit(Job::Export { slot, first, reply, now });
+            }
+            Request::Transfer { to, reply } => self.transfer_leadership(to, reply),
+            Request::Change { change, reply } => self.change_members(change, reply),
+        }
+    }
+
+    fn has_privileged_command(&self, group: &Bytes) -> bool {
+        let Some(group) = session_proxy::parse(group) else { return false };
+        let mut rest = &group.commands[..];
+        let mut commands = std::iter::from_fn(|| take_item(&mut rest));
+        group.header.session != CONTROL_SESSION && commands.any(self.application.is_privileged)
+    }
+
+    fn reject(&mut self, request: Request, reason: Reason) {
+        self.metrics.counters.requests_failed += 1;
+        request.fail(Failure::Rejected(reason));
+    }
+
+    fn read(&mut self, consistency: Consistency, read: Read) {
+        match consistency {
+            Consistency::Stale if self.checkpoints.is_restoring() => {
+                self.metrics.counters.requests_failed += 1;
+                let _ = read.reply.send(Err(Failure::Rejected(Reason::Restoring)));
+            }
+            Consistency::Stale => self.clients.reads.push_bounded(Slot::ZERO, read),
+            Consistency::AtLeast(slot) => self.clients.reads.push_bounded(slot, read),
+            Consistency::Linearizable => {
+                let ticket = self.core.read_index(self.env.now());
+                self.clients.reads.push_linearizable(ticket, read);
+            }
+        }
+    }
+
+    fn transfer_leadership(&mut self, to: Option<NodeId>, reply: ReplySender<NodeId>) {
+        match self.core.transfer(self.env.now(), to) {
+            Ok(_) => self.clients.transfer = Some(reply),
+            Err(error) => {
+                tracing::warn!(%error, "leadership transfer rejected");
+                let reason = Reason::NotTransferred(error.to_string());
+                let _ = reply.send(Err(Failure::Rejected(reason)));
+            }
+        }
+    }
+
+    fn change_members(&mut self, mut change: Change, reply: ReplySender<Slot>) {
+        // The configuration publishes the addresses of all members, not only of new ones.
+        let has = |addresses: &[Address], node| addresses.iter().any(|at| at.node == node);
+        let latest = self.core.configurations().latest();
+        for address in &self.env.options.addresses {
+            if !has(&change.addresses, address.node) && !has(&latest.addresses, address.node) {
+                change.addresses.push(address.clone());
+            }
+        }
+
+        let outcome = match self.core.propose_configuration(&change) {
+            Ok(slot) => {
+                tracing::info!(%slot, ?change, "membership change proposed");
+                Ok(slot)
+            }
+            Err(error) => {
+                tracing::warn!(%error, ?change, "membership change rejected");
+                Err(Failure::Rejected(Reason::Members(error)))
+            }
+        };
+        let _ = reply.send(outcome);
+    }
+
+    /// A follower forwarded commands. It sends them again if they do not arrive.
+    pub(crate) fn on_forward(&mut self, from: NodeId, groups: Bytes) {
+        if !groups_are_whole(&groups) {
+            self.links.transport.reset(from, "it forwarded an incomplete command group");
+            return;
+        }
+        if !self.core.is_leader() {
+            // Rule R15. Ballots grow along the way, so that no command runs in a circle.
+            if let Some(leader) = self.core.other_leader().filter(|leader| *leader != from) {
+                self.links.post(leader, &Message::Forward { groups });
+            }
+            return;
+        }
+        if !self.inbox.forwarded.has_room(groups.len()) {
+            return;
+        }
+
+        let mut rest = groups.clone();
+        let counts = std::iter::from_fn(|| Some(u64::from(take_group(&mut rest)?.header.count)));
+        let commands = counts.sum();
+        self.inbox.forwarded.push(groups, commands);
+        self.core.on_forwarded(from);
+    }
+}

@@ -1,0 +1,307 @@
+//! [`Checkpointer`] takes checkpoints, and restores the state from them.
+
+use super::comparer::Comparer;
+use super::fetcher::Fetcher;
+use super::scrubber::Scrubber;
+use super::trimmer::Trimmer;
+use crate::checkpoint::{Done, Head, Job, Restored, Source};
+use crate::client::outcome::{Failure, Reason};
+use crate::client::pending::ReplySender;
+use crate::client::request::Notification;
+use crate::links::Links;
+use crate::node::application::Application;
+use crate::node::checkpoints::{Checkpoints, Taking, Waiting};
+use crate::node::clients::Clients;
+use crate::node::divergence::{Agreement, Divergence};
+use crate::node::environment::Environment;
+use crate::node::log::ReplicaLog;
+use crate::node::report::Metrics;
+use crate::node::scrub::Scrub;
+use crate::node::transfer::RETRY_DELAY;
+use crate::node::witness::MembershipSnapshot;
+use crate::state::digests::Sample;
+use crate::state::replicated_state::ReplicatedState;
+use crate::state::state_machine::StateMachine;
+use crate::status::CheckpointTaken;
+use quorate_consensus::{BootstrapRecord, Message, Nanos, Paxos, Slot};
+use quorate_pmem_log::{Checkpoint, CheckpointError, CheckpointId};
+
+/// Takes checkpoints, and restores the state from them.
+pub(crate) struct Checkpointer<'a> {
+    pub(crate) env: &'a Environment,
+    pub(crate) record: &'a BootstrapRecord,
+    pub(crate) core: &'a mut Paxos,
+    pub(crate) links: &'a mut Links,
+    pub(crate) log: &'a mut ReplicaLog,
+    pub(crate) application: &'a mut Application,
+    pub(crate) checkpoints: &'a mut Checkpoints,
+    pub(crate) scrub: &'a mut Scrub,
+    pub(crate) divergence: &'a mut Divergence,
+    pub(crate) clients: &'a mut Clients,
+    pub(crate) metrics: &'a mut Metrics,
+}
+
+impl Checkpointer<'_> {
+    pub(crate) fn comparer(&mut self) -> Comparer<'_> {
+        Comparer {
+            env: self.env,
+            core: self.core,
+            links: self.links,
+            log: self.log,
+            application: self.application,
+            checkpoints: self.checkpoints,
+            divergence: self.divergence,
+            clients: self.clients,
+        }
+    }
+
+    pub(crate) fn fetcher(&mut self) -> Fetcher<'_> {
+        Fetcher {
+            env: self.env,
+            record: self.record,
+            core: self.core,
+            links: self.links,
+            log: self.log,
+            application: self.application,
+            checkpoints: self.checkpoints,
+            divergence: self.divergence,
+            clients: self.clients,
+        }
+    }
+
+    pub(crate) fn scrubber(&mut self) -> Scrubber<'_> {
+        Scrubber {
+            env: self.env,
+            core: self.core,
+            log: self.log,
+            checkpoints: self.checkpoints,
+            scrub: self.scrub,
+            metrics: self.metrics,
+        }
+    }
+
+    pub(crate) fn trimmer(&mut self) -> Trimmer<'_> {
+        Trimmer {
+            env: self.env,
+            core: self.core,
+            links: self.links,
+            log: self.log,
+            checkpoints: self.checkpoints,
+            clients: self.clients,
+        }
+    }
+}
+
+/// A checkpoint waits this long for a log without space. It then replaces the log, which lets the
+/// log be trimmed.
+const FULL_LOG_TIMEOUT: Nanos = Nanos::from_millis(1_000);
+
+impl Checkpointer<'_> {
+    pub(crate) fn request_checkpoint(&mut self, reply: ReplySender<CheckpointTaken>) {
+        if self.checkpoints.supported {
+            self.checkpoints.requests.push(reply);
+            self.consider_checkpoint();
+        } else {
+            let _ = reply.send(Err(Failure::Rejected(Reason::NoCheckpoints)));
+        }
+    }
+
+    /// Takes a checkpoint if one is due.
+    pub(crate) fn consider_checkpoint(&mut self) {
+        let is_busy = self.checkpoints.is_taking() || self.checkpoints.is_restoring();
+        if is_busy
+            || !self.checkpoints.supported
+            || self.divergence.agreement == Agreement::Rebuilding
+        {
+            return;
+        }
+
+        let slot = self.core.applied_slot();
+        let cluster = self.record.cluster;
+        let newest = self.checkpoints.newest_slot();
+        self.checkpoints.is_wanted |= (newest.next()..=slot).contains(&self.scrub.damaged_slot);
+        // A damaged checkpoint is taken again at the same slot. A peer may need it before the
+        // cluster can commit the next one.
+        let is_ours = self.checkpoints.newest.is_some_and(|newest| newest.id.cluster == cluster);
+        let is_damaged = slot == newest && is_ours && self.checkpoints.newest_is_useless(cluster);
+        if slot <= newest && !is_damaged {
+            return self.checkpoints.answer_from_newest(slot);
+        }
+        // Entries that are applied again after a restart count, too: otherwise a replica that
+        // crashes often would never take a checkpoint, and apply more with each start.
+        let bytes = self.log.log.bytes_between(self.checkpoints.newest_slot(), slot);
+        if self.checkpoints.is_due(self.env.now(), slot, cluster, bytes) {
+            self.take_checkpoint(slot);
+        }
+    }
+
+    /// Hands a view of the state to the worker, which writes the checkpoint.
+    fn take_checkpoint(&mut self, slot: Slot) {
+        // While a task runs, the checkpoint remains due.
+        let Some(state) = self.application.state() else { return };
+        let Some(view) = state.machine.checkpoint() else { return };
+        let id = CheckpointId { slot, digest: state.digest, cluster: self.record.cluster };
+        let head = Head {
+            id,
+            time_ms: state.time_ms,
+            session_times: state.sessions.times(),
+            entered: state.entered,
+            configurations: self.core.configurations().as_of(slot),
+        };
+        let source = Source::new(head, state.sessions.clone(), view);
+
+        let waiting = Some(Waiting { barrier: self.core.checkpoint_barrier(), id, source });
+        let checkpoints = &mut self.checkpoints;
+        let requests = std::mem::take(&mut checkpoints.requests);
+        checkpoints.taking = Some(Taking { requests, membership: None, waiting });
+        checkpoints.started_at = self.env.now();
+        tracing::info!(%slot, "taking a checkpoint");
+        self.submit_waiting_checkpoint();
+    }
+
+    /// Hands the checkpoint that waits for the log to the worker, if it may be written now.
+    fn submit_waiting_checkpoint(&mut self) {
+        let Some(taking) = &mut self.checkpoints.taking else { return };
+        let Some(Waiting { barrier, .. }) = taking.waiting else { return };
+        let now = self.env.now();
+        let is_log_durable = barrier <= self.core.durable_through();
+        // The slots in a checkpoint imply a promise (rule L7), so that must be durable in any case.
+        let replaces_log = !is_log_durable
+            && self.log.is_full()
+            && now.since(self.checkpoints.started_at) >= FULL_LOG_TIMEOUT
+            && self.core.is_promise_durable();
+
+        if let Some(Waiting { id, source, .. }) =
+            taking.waiting.take_if(|_| is_log_durable || replaces_log)
+        {
+            self.checkpoints.steps.submit(Job::Take { id, source, replaces_log, now });
+        } else if self.log.has_failed() {
+            self.on_taken(Err(CheckpointError::Failed { what: "the log failed".into() }));
+        }
+    }
+
+    /// Processes the results of the worker. Returns whether there were any.
+    pub(crate) fn poll_checkpoints(&mut self) -> bool {
+        self.submit_waiting_checkpoint();
+        let mut busy = false;
+        while let Some(done) = self.checkpoints.steps.poll() {
+            busy = true;
+            match done {
+                Done::Taken(taken) => self.on_taken(taken),
+                Done::Written { id, next, result } => self.fetcher().on_written(id, next, result),
+                Done::ScrubbedLog(result) => self.scrubber().on_log_scrubbed(result),
+                Done::ScrubbedCheckpoint { next, is_damaged } => {
+                    self.scrubber().on_checkpoint_scrubbed(next, is_damaged);
+                }
+                Done::Blocks { to, mut message } => {
+                    match &mut message {
+                        Message::SnapshotReply { blocks: 0, .. } => {
+                            self.checkpoints.is_wanted = true;
+                        }
+                        Message::SnapshotReply { slot, ballot, .. } => {
+                            self.checkpoints.note_reader(to, *slot);
+                            *ballot = self.core.snapshot_ballot();
+                        }
+                        _ => {}
+                    }
+                    self.links.post(to, &message);
+                }
+                Done::Restored { machine, result } => self.on_restored(machine, result),
+            }
+        }
+        busy
+    }
+
+    fn on_taken(&mut self, taken: Result<Checkpoint, CheckpointError>) {
+        let checkpoints = &mut self.checkpoints;
+        let Taking { requests, membership, .. } = checkpoints.taking.take().unwrap_or_default();
+        checkpoints.is_wanted = false;
+
+        let outcome = match taken {
+            Ok(checkpoint) => {
+                let slot = checkpoint.id.slot;
+                let bytes = checkpoint.bytes;
+                tracing::info!(%slot, bytes, "checkpoint taken");
+                checkpoints.totals.taken += 1;
+                self.trimmer().on_installed(checkpoint);
+                if let Some(membership) = membership {
+                    self.adopt_membership(membership);
+                }
+                self.env.shared.notify(Notification::CheckpointTaken(slot));
+                Ok(CheckpointTaken { slot, bytes })
+            }
+            Err(error) => {
+                tracing::error!(%error, "the checkpoint failed; earlier ones are unchanged");
+                checkpoints.totals.failed += 1;
+                checkpoints.error = error.to_string();
+                checkpoints.retry_at = self.env.now() + RETRY_DELAY;
+                self.env.shared.notify(Notification::CheckpointFailed);
+                Err(Failure::Rejected(Reason::CheckpointFailed(error.to_string())))
+            }
+        };
+        for reply in requests {
+            let _ = reply.send(outcome.clone());
+        }
+    }
+
+    /// The state machine is back from the worker.
+    fn on_restored(
+        &mut self,
+        machine: Box<dyn StateMachine>,
+        result: Result<Option<Restored>, String>,
+    ) {
+        self.application.change(|state| state.machine = machine);
+        match result {
+            Ok(Some(restored)) => self.adopt(restored),
+            // There is no valid checkpoint, and the state machine is unchanged. The log may reach
+            // back to the first slot, or a peer has a checkpoint.
+            Ok(None) => self.checkpoints.restoring = false,
+            Err(error) => {
+                self.log.leave_quorum(
+                    &format!("the state machine could not be restored from {error}"),
+                    self.clients,
+                    self.core,
+                );
+            }
+        }
+    }
+
+    fn adopt(&mut self, restored: Restored) {
+        let Restored { head, sessions } = restored;
+        let slot = head.id.slot;
+        tracing::info!(%slot, sessions = sessions.len(), "state restored from a checkpoint");
+
+        self.checkpoints.restoring = false;
+        self.application.change(|state| state.resume(&head, sessions));
+        self.env.shared.lease_reads.on_applied(slot, head.time_ms);
+        self.core.on_checkpoint(self.env.now(), slot, head.configurations);
+        self.comparer().on_state_replaced(Sample { slot, digest: head.id.digest });
+        if !self.env.role.is_witness() {
+            self.complete_restored_commands();
+        }
+        self.trimmer().trim_log();
+        if !self.env.role.is_witness() {
+            self.env.shared.notify(Notification::Restored(slot));
+        }
+    }
+
+    /// Replies to commands in flight that the restored checkpoint covers: their outcomes are in its
+    /// session table.
+    fn complete_restored_commands(&mut self) {
+        let Some(ReplicatedState { sessions, .. }) = self.application.state() else { return };
+        if !self.clients.local.on_restored(sessions, self.env.now()) {
+            self.metrics.counters.requests_failed += self.clients.local.reopen();
+        }
+        self.clients.proxy.on_restored(sessions);
+    }
+}
+
+impl Checkpointer<'_> {
+    /// The membership that a voter sent is durable.
+    pub(crate) fn adopt_membership(&mut self, membership: MembershipSnapshot) {
+        let MembershipSnapshot { slot, configurations } = membership;
+        if slot > self.core.applied_slot() {
+            self.core.on_checkpoint(self.env.now(), slot, configurations);
+        }
+    }
+}

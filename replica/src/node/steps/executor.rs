@@ -1,0 +1,278 @@
+//! [`Executor`] gives the state machine its tasks, and replies with their results.
+//!
+//! Selects the next work for the state machine: committed values, from memory or from the log, and
+//! reads whose slot has been applied.
+
+use crate::client::outcome::{Failure, Reason};
+use crate::node::application::{Application, Outcome, Running, Summary, Task};
+use crate::node::checkpoints::Checkpoints;
+use crate::node::clients::Clients;
+use crate::node::divergence::{Agreement, Divergence};
+use crate::node::environment::Environment;
+use crate::node::error::NodeError;
+use crate::node::log::ReplicaLog;
+use crate::node::outbox::Outbox;
+use crate::node::reads::Read;
+use crate::node::report::Metrics;
+use crate::state::digests::Sample;
+use crate::state::replicated_state::is_supported;
+use crate::state::replicated_time::ReplicatedTime;
+use crate::status::stages::Stage;
+use quorate_consensus::batch::SessionCommand;
+use quorate_consensus::buggify::Point;
+use quorate_consensus::session::SessionTable;
+use quorate_consensus::{Entry, Paxos, Slot, Value};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::Ordering;
+
+/// Gives the state machine its tasks, and replies with their results.
+pub(crate) struct Executor<'a> {
+    pub(crate) env: &'a Environment,
+    pub(crate) core: &'a mut Paxos,
+    pub(crate) log: &'a mut ReplicaLog,
+    pub(crate) application: &'a mut Application,
+    pub(crate) time: &'a mut ReplicatedTime,
+    pub(crate) checkpoints: &'a mut Checkpoints,
+    pub(crate) divergence: &'a mut Divergence,
+    pub(crate) outbox: &'a mut Outbox,
+    pub(crate) clients: &'a mut Clients,
+    pub(crate) metrics: &'a mut Metrics,
+}
+
+impl Executor<'_> {
+    /// The next work for the state machine. `None` while another task runs, or if there is none.
+    pub(crate) fn next_task(&mut self) -> Option<Task> {
+        if self.checkpoints.is_restoring() || self.env.role.is_witness() {
+            return None;
+        }
+        let mut machine = self.application.machine.take()?;
+        self.take_ready_reads(&mut machine.reads);
+        let value = if machine.reads.is_empty() { self.next_committed() } else { None };
+        if machine.reads.is_empty() && value.is_none() {
+            self.application.machine = Some(machine);
+            return None;
+        }
+
+        self.application.task = Some(Running { value: value.clone(), since: self.env.now() });
+        let read_at = (self.core.applied_slot(), self.time.at(self.env.now()));
+        Some(Task { machine, value, read_at, panic: None })
+    }
+
+    /// Takes the state machine back after [`Task::run`], and replies to clients.
+    pub(crate) fn complete(&mut self, task: Task) {
+        let Task { mut machine, value, panic, .. } = task;
+        let running = self.application.task.take();
+        if let Some(panic) = panic {
+            let subject = running.map(|running| self.application.subject(&running));
+            // Its destructor may panic, too.
+            let _ = catch_unwind(AssertUnwindSafe(|| drop(machine)));
+            return self.fail_application(&subject.unwrap_or_default(), &panic);
+        }
+
+        self.application.summary = Summary::of(&machine.state);
+        if let Some((slot, _)) = value {
+            // Must precede the replies, see `Handle::applied_slot`.
+            self.note_applied(slot);
+            self.divergence
+                .digests
+                .push(Sample { slot, digest: machine.state.digest }, self.env.now());
+            self.metrics.sample(&[Stage::Applied], self.core, self.env);
+            for outcome in machine.outcomes.drain(..) {
+                self.deliver(outcome, &machine.state.sessions);
+            }
+        }
+        self.application.machine = Some(machine);
+        if let Some(at_least) = self.checkpoints.take_due_restore() {
+            self.checkpoints.restore(self.application, at_least);
+        }
+    }
+
+    /// The state machine panicked. The log and the vote of this replica are intact.
+    fn fail_application(&mut self, subject: &str, panic: &str) {
+        let failure = format!("the state machine panicked on {subject}: {panic}");
+        tracing::error!("{failure}");
+        self.application.failure = Some(failure);
+
+        self.clients.fail_all(&Reason::StateMachineFailed);
+        self.checkpoints.fail_requests(&Failure::Rejected(Reason::StateMachineFailed));
+        self.application.report_to(self.core, self.env, self.divergence, self.log);
+    }
+
+    /// Replies to the clients of this replica.
+    fn deliver(&mut self, outcome: Outcome, sessions: &SessionTable) {
+        let clients = &mut self.clients;
+        let now = self.env.now();
+        let counters = &mut self.metrics.counters;
+        let is_local = |session| session == clients.local.id();
+
+        match outcome {
+            Outcome::Applied { session, first, count, duplicates, replies } => {
+                counters.commands_applied += u64::from(count);
+                counters.commands_deduplicated += u64::from(duplicates);
+                if is_local(session) {
+                    let latencies = &mut self.metrics.histograms.request;
+                    clients.local.on_applied(first, count, &replies, now, |micros| {
+                        latencies.record(micros);
+                    });
+                }
+            }
+            Outcome::Duplicate(count) => counters.commands_deduplicated += u64::from(count),
+            Outcome::Recorded(session, kept) => {
+                if !is_local(session) {
+                    clients.proxy.on_applied(session, kept.as_deref().unwrap_or(sessions));
+                }
+            }
+            Outcome::Gap(group, expected) => {
+                counters.session_gaps += 1;
+                clients.proxy.on_gap(&group, expected);
+                if group.session == clients.local.id() {
+                    clients.local.on_gap(now);
+                }
+            }
+            Outcome::NoSession(session) => {
+                clients.proxy.on_no_session(session);
+                if session == clients.local.id() {
+                    counters.requests_failed += clients.local.reopen();
+                }
+            }
+            Outcome::SessionCommand(command) => {
+                let (SessionCommand::Open { session, .. } | SessionCommand::Close { session }) =
+                    command;
+                clients.proxy.on_session_command(session);
+                if matches!(command, SessionCommand::Open { .. }) && session == clients.local.id() {
+                    clients.local.on_opened();
+                }
+            }
+        }
+    }
+}
+
+/// Minimum number of bytes that a value counts for.
+const VALUE_BYTES_MIN: usize = 64;
+
+/// Payload bytes per read of the log, if committed entries are not in memory.
+const REPLAY_BYTES: usize = 4 << 20;
+
+impl Executor<'_> {
+    /// The next committed value to apply, if this turn may still apply one.
+    pub(crate) fn next_committed(&mut self) -> Option<(Slot, Value)> {
+        let application = &mut self.application;
+        let budget_is_spent = application.bytes_left == 0
+            || self.metrics.counters.commands_applied >= application.commands_end;
+        if application.outdated
+            || self.divergence.agreement == Agreement::Rebuilding
+            || budget_is_spent
+        {
+            return None;
+        }
+
+        let next = self.core.next_to_apply();
+        let (slot, value) = match next.map(|(slot, value)| (slot, value.clone())) {
+            Some(next) => next,
+            // After a restart, committed entries are in the log and not in memory.
+            None => self.next_in_log()?,
+        };
+        if !is_supported(&value, self.env.options.consensus.protocol) {
+            self.stop_applying(slot);
+            return None;
+        }
+
+        let short = self.env.buggify(Point::ShortApply);
+        let bytes = if short { usize::MAX } else { value.bytes.len().max(VALUE_BYTES_MIN) };
+        self.application.bytes_left = self.application.bytes_left.saturating_sub(bytes);
+        while let Some(proposed_at) = self.outbox.take_proposed(slot) {
+            let micros = self.env.now().since(proposed_at).0 / 1_000;
+            self.metrics.histograms.commit.record(micros);
+        }
+        Some((slot, value))
+    }
+
+    /// The next committed value, from the log.
+    fn next_in_log(&mut self) -> Option<(Slot, Value)> {
+        let next = self.core.applied_slot().next();
+        let commit = self.core.commit_slot();
+        if next > commit {
+            return None;
+        }
+        if self.application.replay.front().is_none_or(|entry| entry.slot != next) {
+            self.read_committed(next, commit);
+        }
+
+        let Entry { slot, value, .. } = self.application.replay.pop_front()?;
+        if value.is_digest_only() && !self.env.role.is_witness() {
+            self.log.leave_quorum(
+                &NodeError::Role { witness: false }.to_string(),
+                self.clients,
+                self.core,
+            );
+            return None;
+        }
+        Some((slot, value))
+    }
+
+    /// Reads committed entries from slot `first` of the log, if it has them.
+    fn read_committed(&mut self, first: Slot, commit: Slot) {
+        self.application.replay.clear();
+        if first < self.checkpoints.log_from || self.log.has_failed() {
+            // A fetched checkpoint replaced this part of the log; the next one is on its way.
+            return;
+        }
+
+        let mut entries = Vec::new();
+        let short = self.env.buggify(Point::ShortReplay);
+        let bytes_max = if short { 1 } else { REPLAY_BYTES };
+        if let Err(error) = self.log.log.read(first, bytes_max, &mut entries) {
+            tracing::error!(slot = %first, %error, "a committed entry is unreadable");
+            return self.log.fail(&error, self.clients, self.core);
+        }
+        // If the first entry was trimmed, this replica needs the checkpoint of a peer.
+        if entries.first().is_some_and(|entry| entry.slot == first) {
+            let committed = entries.into_iter().take_while(|entry| entry.slot <= commit);
+            self.application.replay.extend(committed);
+        }
+    }
+
+    /// The configuration in `slot` activates a protocol version that this replica does not support.
+    fn stop_applying(&mut self, slot: Slot) {
+        self.application.outdated = true;
+        self.log.leave_quorum(&format!(
+            "slot {slot} activates a protocol version that this replica does not support: start a \
+             newer program"
+        ), self.clients, self.core);
+    }
+
+    /// All values up to `slot` are applied.
+    pub(crate) fn note_applied(&mut self, slot: Slot) {
+        self.env.shared.applied.store(slot.0, Ordering::Release);
+        self.env.shared.lease_reads.on_applied(slot, self.application.summary.time_ms);
+        self.core.on_applied(slot);
+    }
+
+    /// A witness has no state machine: skips committed values. Returns whether there were any.
+    pub(crate) fn skip_committed(&mut self) -> bool {
+        let mut busy = false;
+        let is_due = self.env.role.is_witness() && !self.checkpoints.is_restoring();
+        while is_due && let Some((slot, _)) = self.next_committed() {
+            self.note_applied(slot);
+            busy = true;
+        }
+        busy
+    }
+
+    /// Moves the reads whose slot is applied to `ready`.
+    pub(crate) fn take_ready_reads(&mut self, ready: &mut Vec<Read>) {
+        let applied = self.core.applied_slot();
+        while let Some(read) = self.clients.reads.pop_bounded(applied) {
+            self.metrics.counters.stale_reads += u64::from(read.count);
+            ready.push(read);
+        }
+
+        while let Some(confirmed) = self.core.poll_read() {
+            self.clients.reads.confirm(confirmed);
+        }
+        while let Some(read) = self.clients.reads.pop_linearizable(applied) {
+            self.metrics.counters.reads += u64::from(read.count);
+            ready.push(read);
+        }
+    }
+}

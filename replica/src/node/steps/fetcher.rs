@@ -1,0 +1,295 @@
+//! [`Fetcher`] fetches the checkpoint of a peer, and serves those of this replica.
+
+use super::trimmer::Trimmer;
+use crate::checkpoint::{Head, Job, Source};
+use crate::client::request::Notification;
+use crate::links::Links;
+use crate::node::application::Application;
+use crate::node::checkpoints::Checkpoints;
+use crate::node::clients::Clients;
+use crate::node::divergence::{Agreement, Divergence};
+use crate::node::environment::Environment;
+use crate::node::log::ReplicaLog;
+use crate::node::transfer::{RETRY_DELAY, Transfer};
+use crate::node::witness::MembershipSnapshot;
+use crate::state::state_machine::StateMachine;
+use crate::state::witness_machine::WitnessMachine;
+use bytes::Bytes;
+use quorate_consensus::session::SessionTable;
+use quorate_consensus::{
+    Ballot, BootstrapRecord, Configurations, Message, Nanos, NodeId, Paxos, Slot,
+};
+use quorate_pmem_log::{BLOCK_BYTES, Checkpoint, CheckpointError, CheckpointId};
+
+/// Fetches the checkpoint of a peer, and serves those of this replica.
+pub(crate) struct Fetcher<'a> {
+    pub(crate) env: &'a Environment,
+    pub(crate) record: &'a BootstrapRecord,
+    pub(crate) core: &'a mut Paxos,
+    pub(crate) links: &'a mut Links,
+    pub(crate) log: &'a mut ReplicaLog,
+    pub(crate) application: &'a mut Application,
+    pub(crate) checkpoints: &'a mut Checkpoints,
+    pub(crate) divergence: &'a mut Divergence,
+    pub(crate) clients: &'a mut Clients,
+}
+
+impl Fetcher<'_> {
+    pub(crate) fn trimmer(&mut self) -> Trimmer<'_> {
+        Trimmer {
+            env: self.env,
+            core: self.core,
+            links: self.links,
+            log: self.log,
+            checkpoints: self.checkpoints,
+            clients: self.clients,
+        }
+    }
+}
+
+/// Size of a request. Only one is in flight, and its blocks are written before the next one, so
+/// this is all that a transfer needs in memory at either end.
+const REQUEST_BYTES: usize = 16 * BLOCK_BYTES;
+
+/// Maximum size of a reply, whatever the peer requests.
+const REPLY_BYTES_MAX: usize = 64 * BLOCK_BYTES;
+
+/// Delay before the next source, if one has no usable checkpoint.
+const NEXT_SOURCE_DELAY: Nanos = Nanos::from_millis(50);
+
+impl Fetcher<'_> {
+    /// The minimum slot of the checkpoint that this replica needs from a peer, if it needs one.
+    fn snapshot_needed(&self) -> Option<Slot> {
+        if self.divergence.agreement != Agreement::Rebuilding {
+            return self.core.snapshot_needed();
+        }
+        // A task that still runs moves the applied slot.
+        let is_ready = self.application.is_idle() && !self.core.is_leader();
+        is_ready.then(|| self.core.applied_slot())
+    }
+
+    /// Promises the ballot in a reply of `from`. Returns whether that promise is durable, so that
+    /// the blocks of the reply may be written (rule L7). If not, they are requested again.
+    pub(crate) fn promise_for_snapshot(&mut self, from: NodeId, ballot: Ballot) -> bool {
+        let now = self.env.now();
+        let Some(transfer) = &mut self.checkpoints.transfer else {
+            return false;
+        };
+        if transfer.source != from {
+            return false;
+        }
+        let is_durable = self.core.on_snapshot_ballot(now, ballot);
+        self.links.serve_fences(self.core, now);
+        if !is_durable {
+            transfer.timeout_at = transfer.timeout_at.min(now + NEXT_SOURCE_DELAY);
+        }
+        is_durable
+    }
+
+    /// Starts, continues or ends the transfer of a checkpoint to this replica.
+    pub(crate) fn fetch_snapshot(&mut self) {
+        let writing = self.checkpoints.transfer.as_ref().is_some_and(|transfer| transfer.writing);
+        let witness_is_busy = self.env.role.is_witness() && self.checkpoints.is_taking();
+        let cannot_restore = self.checkpoints.will_restore() || self.application.has_failed();
+        if writing || witness_is_busy || cannot_restore || self.log.has_failed() {
+            return;
+        }
+        let Some(at_least) = self.snapshot_needed() else {
+            // The log of a peer suffices now, or the peers are gone. Received blocks remain on
+            // disk.
+            self.checkpoints.transfer = None;
+            return;
+        };
+
+        let now = self.env.now();
+        let transfer = self.checkpoints.transfer.as_ref();
+        if now < self.checkpoints.retry_transfer_at
+            || transfer.is_some_and(|transfer| now < transfer.timeout_at)
+        {
+            return;
+        }
+        let previous = transfer.map(|transfer| transfer.source);
+        let Some(source) = self.core.snapshot_source(at_least, previous) else { return };
+        if previous.is_none() {
+            tracing::info!(%source, %at_least, "no peer's log reaches back; fetching a checkpoint");
+        }
+        let progress = transfer.and_then(|transfer| transfer.progress);
+        let transfer = Transfer { source, progress, timeout_at: now, writing: false };
+        self.checkpoints.transfer = Some(transfer);
+        self.request_blocks(at_least);
+    }
+
+    /// Requests the next blocks, of the checkpoint that was begun if it is still usable.
+    fn request_blocks(&mut self, at_least: Slot) {
+        let cluster = self.record.cluster;
+        let partial = self.checkpoints.steps.summary().partial;
+        let Some(transfer) = &mut self.checkpoints.transfer else { return };
+        let election_timeout = self.env.options.consensus.election_timeout_max;
+        transfer.timeout_at = self.env.now() + election_timeout + election_timeout;
+
+        let begun = transfer.progress.map(|(id, next, _)| (id, next)).or(partial);
+        let begun = begun.filter(|(id, _)| id.slot >= at_least && id.cluster == cluster);
+        let (slot, digest, first) =
+            begun.map_or((Slot::ZERO, 0, 0), |(id, next)| (id.slot, id.digest, next));
+        let bytes_max = REQUEST_BYTES as u32;
+        let request = Message::SnapshotRequest { at_least, slot, digest, first, bytes_max };
+        let source = transfer.source;
+        self.links.post(source, &request);
+    }
+
+    /// A peer requests blocks of a checkpoint.
+    pub(crate) fn on_snapshot_request(
+        &mut self,
+        from: NodeId,
+        at_least: Slot,
+        (slot, digest): (Slot, u64),
+        first: u64,
+        bytes_max: u32,
+    ) {
+        if self.env.role.is_witness() || self.send_membership(from, at_least) {
+            return;
+        }
+        let cluster = self.record.cluster;
+        let id = CheckpointId { slot, digest, cluster };
+        let log_first = self.core.log_first();
+        let at_least = at_least.max(self.checkpoints.on_peer_request(log_first, self.env.now()));
+        // If the worker is busy it drops the request, and the peer repeats it.
+        self.checkpoints.steps.submit(Job::Read {
+            to: from,
+            cluster,
+            at_least,
+            want: (slot > Slot::ZERO).then_some((id, first)),
+            bytes_max: (bytes_max as usize).clamp(BLOCK_BYTES, REPLY_BYTES_MAX),
+            now: self.env.now(),
+        });
+    }
+
+    /// A peer sent blocks, or nothing if it has no usable checkpoint.
+    pub(crate) fn on_snapshot_reply(
+        &mut self,
+        from: NodeId,
+        (slot, digest): (Slot, u64),
+        blocks: u64,
+        first: u64,
+        bytes: Bytes,
+    ) {
+        let now = self.env.now();
+        let Some(at_least) = self.snapshot_needed() else { return };
+        let Some(transfer) = &mut self.checkpoints.transfer else { return };
+        if transfer.source != from || transfer.writing {
+            return;
+        }
+        if slot < at_least || bytes.is_empty() {
+            transfer.timeout_at = transfer.timeout_at.min(now + NEXT_SOURCE_DELAY);
+            return;
+        }
+        if self.env.role.is_witness() {
+            self.checkpoints.transfer = None;
+            if blocks == 0 {
+                self.on_membership(slot, &bytes);
+            }
+            return;
+        }
+
+        let id = CheckpointId { slot, digest, cluster: self.record.cluster };
+        transfer.progress = Some((id, first, blocks));
+        transfer.writing = true;
+        let replaces_own = self.divergence.agreement == Agreement::Rebuilding;
+        self.checkpoints.steps.submit(Job::Write { id, blocks: bytes, replaces_own, now });
+    }
+
+    /// The worker wrote blocks, or failed. `next` is the next block.
+    pub(crate) fn on_written(
+        &mut self,
+        id: CheckpointId,
+        next: u64,
+        result: Result<Option<Checkpoint>, CheckpointError>,
+    ) {
+        let now = self.env.now();
+        if let Some(transfer) = &mut self.checkpoints.transfer {
+            transfer.writing = false;
+            transfer.timeout_at = now;
+            if let Some(progress) = transfer.progress.as_mut().filter(|(of, ..)| *of == id) {
+                progress.1 = next;
+            }
+        }
+
+        match result {
+            Ok(None) => {
+                if let Some(at_least) = self.snapshot_needed() {
+                    self.request_blocks(at_least);
+                }
+            }
+            Ok(Some(checkpoint)) => self.on_received(checkpoint),
+            // The next source gets a request for the same block.
+            Err(error @ CheckpointError::Damaged { .. }) => {
+                tracing::warn!(%error, "invalid block of a checkpoint");
+            }
+            Err(error) => {
+                tracing::error!(%error, "a fetched checkpoint could not be written");
+                self.checkpoints.error = error.to_string();
+                self.checkpoints.transfer = None;
+                self.checkpoints.retry_transfer_at = now + RETRY_DELAY;
+            }
+        }
+    }
+
+    /// All blocks of a checkpoint are written.
+    fn on_received(&mut self, checkpoint: Checkpoint) {
+        let slot = checkpoint.id.slot;
+        tracing::info!(%slot, bytes = checkpoint.bytes, "checkpoint received");
+        self.checkpoints.transfer = None;
+        self.checkpoints.totals.received += 1;
+        self.trimmer().on_installed(checkpoint);
+        self.env.shared.notify(Notification::CheckpointReceived(slot));
+
+        // The log of a peer may have sufficed meanwhile.
+        let is_behind = self.core.applied_slot() < slot;
+        if (is_behind || self.divergence.agreement == Agreement::Rebuilding)
+            && !self.checkpoints.will_restore()
+        {
+            self.checkpoints.restore(self.application, slot);
+        }
+    }
+}
+
+impl Fetcher<'_> {
+    /// Sends the current membership to `peer`, if it is a witness. Returns whether it is one.
+    pub(crate) fn send_membership(&mut self, peer: NodeId, at_least: Slot) -> bool {
+        if !self.core.is_witness_peer(peer) {
+            return false;
+        }
+        let slot = self.core.commit_slot();
+        if slot >= at_least {
+            let bytes = self.core.configurations().as_of(slot).encode();
+            let ballot = self.core.snapshot_ballot();
+            let reply =
+                Message::SnapshotReply { slot, digest: 0, blocks: 0, first: 0, ballot, bytes };
+            self.links.post(peer, &reply);
+        }
+        true
+    }
+
+    /// A voter sent this witness the membership as of `slot`. It takes effect once it is durable
+    /// (rule K3).
+    pub(crate) fn on_membership(&mut self, slot: Slot, bytes: &Bytes) {
+        let Some(configurations) = Configurations::decode(bytes) else { return };
+        if slot <= self.core.commit_slot() || self.checkpoints.is_taking() {
+            return;
+        }
+
+        let id = CheckpointId { slot, digest: 0, cluster: self.record.cluster };
+        let head = Head {
+            id,
+            time_ms: 0,
+            session_times: SessionTable::new().times(),
+            entered: 0,
+            configurations: configurations.clone(),
+        };
+        let Some(view) = WitnessMachine.checkpoint() else { return };
+        let source = Source::new(head, SessionTable::new(), view);
+        tracing::info!(%slot, "received the membership from a voter");
+        let membership = MembershipSnapshot { slot, configurations };
+        self.checkpoints.take_membership(membership, id, source, self.env.now());
+    }
+}
