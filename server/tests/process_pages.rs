@@ -4,7 +4,8 @@
 //! - `console` blocks must print what they show; `…` stands for any text.
 //! - `toml` and `text` blocks that begin with a path are files on each machine.
 //! - Blocks with `no_run` need what this test does not have. The book marks them.
-//! - `rust` blocks belong to the library's tutorial, which `.ci/tutorial` executes.
+//! - `rust` blocks belong to the library's tutorial, which `.ci/tutorial` executes. That of the
+//!   front page is a doc test of `quorate`.
 //!
 //! `QUORATE_PAGE=backup` selects the pages with this word in their path.
 
@@ -18,7 +19,7 @@ use std::process::Command;
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// Programs whose commands cannot run here.
-const MISSING: [&str; 5] = ["apt ", "cargo install ", "kubectl ", "ndctl ", "rdma"];
+const MISSING: [&str; 6] = ["soft-roce ", "apt ", "cargo install ", "kubectl ", "ndctl ", "rdma"];
 
 /// The page with the configuration of the cluster that other pages use.
 const CLUSTER: &str = "docs/tutorials/server.md";
@@ -103,6 +104,7 @@ fn steps(blocks: &[Block]) -> String {
             }
             // `process_clients.rs` runs the scripts.
             "lua" => {}
+            "rust,no_run" if place.starts_with("README.md") => {}
             "rust" => assert!(place.starts_with(RUST), "{place}: no test compiles this"),
             _ => panic!("{place}: unknown kind `{kind}`"),
         }
