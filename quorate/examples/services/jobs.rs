@@ -117,8 +117,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 }
 
 #[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
-fn long_jobs_survive_faults() {
+fn jobs_survive_faults() {
     let command = |random: &mut quorate_test::Rng| match random.u8(..3) {
         0 => Command::Add("a task".into()),
         1 => Command::Take,
