@@ -2,8 +2,8 @@
 //!
 //! Each turn takes what arrived (from the transport, the log, time, clients), steps the consensus
 //! core and sends the results: records to the followers and to the log at the same time, votes once
-//! they are durable, replies once their slot is applied. A turn never blocks and takes time as an
-//! argument, so that the simulator runs the same code. Only a [`Task`] calls the state machine.
+//! they are durable, replies once their slot is applied. A turn waits for no peer and takes time as
+//! an argument, so that the simulator runs the same code. Only a [`Task`] calls the state machine.
 //!
 //! `Node` only coordinates. `turn.rs` has the order of the steps and its reasons, and `steps` what
 //! each step may touch. Most other files hold data that the steps borrow: see `parts.rs`.

@@ -27,9 +27,10 @@ pub const REPLY_BYTES_MAX: usize = 64 << 20;
 /// must be deterministic: no clocks, no randomness, no iteration in hash order that affects a
 /// reply.
 ///
-/// While a method runs, the replica continues to vote and to send heartbeats, but it answers no
-/// other command or query. Methods must not wait for a replica: [`crate::Pending::wait`] fails at
-/// once here. After a panic the replica executes nothing more until its restart, and
+/// While `apply`, `advance`, `query` or `restore` runs, the replica continues to vote and to send
+/// heartbeats, but it answers no other command or query. The other methods delay those, too, and
+/// must be quick. Methods must not wait for a replica: [`crate::Pending::wait`] fails at once here.
+/// After a panic the replica executes nothing more until its restart, and
 /// [`crate::Status::problem`] names the command.
 pub trait StateMachine: Send + 'static {
     /// Applies a committed command and appends the reply. Called exactly once per command. An
