@@ -13,6 +13,7 @@ use alloc::collections::VecDeque;
 const PINGS_MAX: usize = 256;
 /// Duration for which a leader requests no lease after a clock anomaly.
 const SUSPENSION: Nanos = Nanos::from_millis(10_000);
+
 /// The lease that this replica granted as an acceptor, and the lease that it holds as a leader.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Lease {

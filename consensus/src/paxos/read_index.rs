@@ -31,6 +31,15 @@ struct Batch {
     peers: Vec<(NodeId, u64)>,
 }
 
+/// Reads that wait until a quorum has answered a ping of the leader.
+#[derive(Clone, Debug)]
+struct Confirming {
+    ping: u64,
+    /// The commit slot when the ping was sent.
+    slot: Slot,
+    batch: Batch,
+}
+
 /// The request of a follower to its leader.
 #[derive(Clone, Debug)]
 struct Forwarded {
@@ -49,8 +58,8 @@ pub(super) struct Reads {
     /// Leader: reads that arrived before the last clock reading. A lease that is valid now covers
     /// them.
     aged: Batch,
-    /// Leader: the ping in progress, the commit slot when it was sent, and its reads.
-    confirming: Option<(u64, Slot, Batch)>,
+    /// Leader: the ping in progress.
+    confirming: Option<Confirming>,
     /// Follower: the request in progress.
     forwarded: Option<Forwarded>,
     /// The newest request ID.
@@ -90,7 +99,7 @@ impl Reads {
     pub(super) fn forget_peer(&mut self, peer: NodeId) {
         self.waiting.peers.retain(|(node, _)| *node != peer);
         self.aged.peers.retain(|(node, _)| *node != peer);
-        if let Some((_, _, batch)) = &mut self.confirming {
+        if let Some(Confirming { batch, .. }) = &mut self.confirming {
             batch.peers.retain(|(node, _)| *node != peer);
         }
         if let Some(Forwarded { batch, .. }) = &mut self.forwarded {
@@ -178,7 +187,7 @@ impl Reads {
         if !all {
             self.waiting.peers = core::mem::take(&mut batch.peers);
         }
-        self.confirming = Some((ping, state.commit_slot, batch));
+        self.confirming = Some(Confirming { ping, slot: state.commit_slot, batch });
         state.peers.mark_rows_due();
         self.confirm_reads(state);
     }
@@ -233,14 +242,12 @@ impl Reads {
     /// Releases the reads of the leader's ping if a quorum has answered it.
     pub(super) fn confirm_reads(&mut self, state: &mut State) {
         let Role::Leader(leader) = &state.role else { return };
-        let Some((ping, slot, _)) = &self.confirming else {
+        let Some(Confirming { ping, slot, .. }) = self.confirming else {
             if state.commit_slot >= state.readable_from(leader.barrier) {
                 self.start_reads(state);
             }
             return;
         };
-        let ping = *ping;
-        let slot = *slot;
 
         // Every quorum that elects a later leader intersects one that commits.
         let confirmed = state.configurations.is_commit_quorum_from(slot.next(), |member| {
@@ -251,7 +258,7 @@ impl Reads {
         if !confirmed || state.acceptor.promised() != leader.ballot {
             return;
         }
-        let Some((_, _, batch)) = self.confirming.take() else { return };
+        let Some(Confirming { batch, .. }) = self.confirming.take() else { return };
         self.release_reads(state, batch, slot);
         self.start_reads(state);
     }
@@ -316,7 +323,7 @@ impl Reads {
     /// This replica no longer leads: its local reads wait for the next leader, and peers are
     /// notified.
     pub(super) fn drop_leader_reads(&mut self, state: &mut State) {
-        let confirming = self.confirming.take().map(|(_, _, batch)| batch);
+        let confirming = self.confirming.take().map(|confirming| confirming.batch);
         let aged = core::mem::take(&mut self.aged);
         let waiting = core::mem::take(&mut self.waiting);
         for batch in confirming.into_iter().chain([aged, waiting]) {

@@ -79,8 +79,17 @@ pub(super) struct Channels {
     pub(super) clock_offset: Option<i128>,
     /// Write access of the peer, if this replica is a passive follower.
     pub(super) grant: RingGrant,
-    /// Writes of this epoch that have not completed: ballot and last slot of their records.
-    pub(super) shipped: VecDeque<(OpNumber, Ballot, Slot)>,
+    /// Writes of this epoch that have not completed.
+    pub(super) shipped: VecDeque<ShippedRecord>,
+}
+
+/// A record whose write may count as a vote when it completes (rule B1).
+#[derive(Debug)]
+pub(super) struct ShippedRecord {
+    op: OpNumber,
+    ballot: Ballot,
+    /// Its last slot.
+    slot: Slot,
 }
 
 impl Channels {
@@ -150,14 +159,16 @@ impl Channels {
     /// The write `op` carries a record whose last slot is `slot`.
     pub(super) fn note_shipped(&mut self, op: OpNumber, ballot: Ballot, slot: Slot) {
         if self.shipped.len() < SHIPPED_MAX {
-            self.shipped.push_back((op, ballot, slot));
+            self.shipped.push_back(ShippedRecord { op, ballot, slot });
         }
     }
 
     /// All writes up to `last` completed. Returns the ballot and slot of the newest record.
     pub(super) fn on_completed(&mut self, last: OpNumber) -> Option<(Ballot, Slot)> {
         let mut newest = None;
-        while let Some((_, ballot, slot)) = self.shipped.pop_front_if(|(op, ..)| *op <= last) {
+        while let Some(ShippedRecord { ballot, slot, .. }) =
+            self.shipped.pop_front_if(|record| record.op <= last)
+        {
             newest = Some((ballot, slot));
         }
         newest

@@ -105,8 +105,8 @@ pub trait Backend: Clone + Send + Sync + 'static {
     ///
     /// # Errors
     /// The text of an error reply.
-    fn change_members(&self, _change: &str) -> Result<u64, String> {
-        Err("ERR there are no members to change".into())
+    fn change_members(&self, _change: &str) -> impl Future<Output = Result<u64, String>> + Send {
+        async { Err("ERR there are no members to change".into()) }
     }
 
     /// The backend's sections of `INFO`: `# Section` and `key:value` lines, each ended by `\r\n`.

@@ -10,6 +10,7 @@ use crate::settings::Settings;
 use crate::statistics::Statistics;
 use crate::users::{Access, User};
 use crate::wire::errors::ErrorText;
+use crate::wire::keyword::is;
 use crate::wire::owned_args::OwnedArgs;
 use crate::wire::writer::{Protocol, Writer};
 use bytes::{Bytes, BytesMut};
@@ -63,6 +64,11 @@ struct Login {
     users_version: u64,
 }
 
+/// Whether a subcommand of `QUORATE` replies after its batch. No transaction can contain such a reply.
+fn replies_later(args: Args<'_>) -> bool {
+    is(args.at(1), "members") || is(args.at(1), "backup")
+}
+
 /// The state of one connection.
 #[derive(Debug)]
 pub struct Session {
@@ -88,6 +94,8 @@ pub struct Session {
     pub(crate) closing: bool,
     /// A long reply, sent after those of the current batch. The connection closes after it.
     pub(crate) stream: Option<mpsc::Receiver<Bytes>>,
+    /// The argument of a `QUORATE MEMBERS` that is executed after the current batch.
+    pub(crate) members_change: Option<String>,
     /// Present while there are subscriptions.
     pub(crate) subscriber: Option<Subscriber>,
     pub(crate) requested_changes: Option<RequestedChanges>,
@@ -122,6 +130,7 @@ impl Session {
             cluster_protocol: PROTOCOL_FIRST,
             closing: false,
             stream: None,
+            members_change: None,
             subscriber: None,
             requested_changes: None,
             transaction: None,
@@ -537,6 +546,9 @@ impl Session {
     ) -> Result<(), ErrorText> {
         let queued = match spec.handler {
             Handler::Control(_) => return Ok(()),
+            Handler::Local(Local::Quorate) if replies_later(args) => {
+                return Err("ERR Command not allowed inside a transaction".into());
+            }
             Handler::Script(_) => {
                 return Err("ERR a script cannot run inside MULTI: it is a transaction".into());
             }

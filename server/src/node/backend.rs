@@ -207,15 +207,11 @@ impl Backend for ReplicaBackend {
             .unwrap_or_else(|error| format!("{{\"error\":\"{error}\"}}"))
     }
 
-    fn change_members(&self, what: &str) -> Result<u64, String> {
+    async fn change_members(&self, what: &str) -> Result<u64, String> {
         let change = crate::admin::members::request::parse(what)
             .map_err(|error| format!("{} {error}", code::ERROR))?;
         let pending = self.handle.change_members(change);
-
-        // `Pending::wait` has no timeout, and this thread belongs to the runtime.
-        let (sender, receiver) = std::sync::mpsc::channel();
-        std::thread::spawn(move || sender.send(pending.wait()));
-        let failure = match receiver.recv_timeout(CHANGE_TIMEOUT) {
+        let failure = match tokio::time::timeout(CHANGE_TIMEOUT, pending).await {
             Ok(Ok(slot)) => return Ok(slot.0),
             Ok(Err(failure)) => failure,
             Err(_) => return Err(format!("{} the replica did not reply in time", code::UNKNOWN)),

@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 pub(crate) const EVENT_BYTES_MAX: usize = 64 << 20;
 /// What an event counts for besides its data.
 const EVENT_OVERHEAD_BYTES: usize = 128;
+
 /// What a command did, for subscribers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "named in the description of each variant")]

@@ -10,7 +10,7 @@ use crate::node::clients::Clients;
 use crate::node::divergence::{Agreement, Divergence};
 use crate::node::environment::Environment;
 use crate::node::log::ReplicaLog;
-use crate::node::transfer::{RETRY_DELAY, Transfer};
+use crate::node::transfer::{Progress, RETRY_DELAY, Transfer};
 use crate::node::witness::MembershipSnapshot;
 use crate::state::state_machine::StateMachine;
 use crate::state::witness_machine::WitnessMachine;
@@ -127,7 +127,7 @@ impl Fetcher<'_> {
         let election_timeout = self.env.options.consensus.election_timeout_max;
         transfer.timeout_at = self.env.now() + election_timeout + election_timeout;
 
-        let begun = transfer.progress.map(|(id, next, _)| (id, next)).or(partial);
+        let begun = transfer.progress.map(|progress| (progress.id, progress.next)).or(partial);
         let begun = begun.filter(|(id, _)| id.slot >= at_least && id.cluster == cluster);
         let (slot, digest, first) =
             begun.map_or((Slot::ZERO, 0, 0), |(id, next)| (id.slot, id.digest, next));
@@ -192,7 +192,7 @@ impl Fetcher<'_> {
         }
 
         let id = CheckpointId { slot, digest, cluster: self.record.cluster };
-        transfer.progress = Some((id, first, blocks));
+        transfer.progress = Some(Progress { id, next: first, blocks });
         transfer.writing = true;
         let replaces_own = self.divergence.agreement == Agreement::Rebuilding;
         self.checkpoints.steps.submit(Job::Write { id, blocks: bytes, replaces_own, now });
@@ -209,8 +209,9 @@ impl Fetcher<'_> {
         if let Some(transfer) = &mut self.checkpoints.transfer {
             transfer.writing = false;
             transfer.timeout_at = now;
-            if let Some(progress) = transfer.progress.as_mut().filter(|(of, ..)| *of == id) {
-                progress.1 = next;
+            if let Some(progress) = transfer.progress.as_mut().filter(|progress| progress.id == id)
+            {
+                progress.next = next;
             }
         }
 

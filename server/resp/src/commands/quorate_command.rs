@@ -4,6 +4,7 @@ use crate::backend::{Backend, Freshness};
 use crate::session::Session;
 use crate::wire::keyword::is;
 use crate::wire::writer::Writer;
+use bytes::BytesMut;
 use quorate_store::{Args, parse_integer};
 
 /// Executes a subcommand. The command table has checked its name and the number of arguments.
@@ -26,13 +27,27 @@ pub(crate) fn run<B: Backend>(
         word if is(word, "read") => read(session, args.at(2), writer),
         word if is(word, "transfer") => transfer(args, backend, writer),
         word if is(word, "members") => {
-            let change = String::from_utf8_lossy(args.at(2));
-            match backend.change_members(&change) {
-                Ok(slot) => writer.int(i64::try_from(slot).unwrap_or(i64::MAX)),
-                Err(error) => writer.error(&error),
-            }
+            session.members_change = Some(String::from_utf8_lossy(args.at(2)).into_owned());
         }
         _ => writer.bulk(backend.status_json().as_bytes()),
+    }
+}
+
+/// Completes `QUORATE MEMBERS`, which is the last request of its batch.
+pub(crate) async fn change_members<B: Backend>(
+    session: &mut Session,
+    backend: &B,
+    out: &mut BytesMut,
+) {
+    let Some(change) = session.members_change.take() else { return };
+    let result = backend.change_members(&change).await;
+    if session.muted {
+        return;
+    }
+    let mut writer = Writer::new(out, session.protocol);
+    match result {
+        Ok(slot) => writer.int(i64::try_from(slot).unwrap_or(i64::MAX)),
+        Err(error) => writer.error(&error),
     }
 }
 

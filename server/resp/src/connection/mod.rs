@@ -11,7 +11,7 @@ pub(crate) mod reply_memory;
 
 use crate::backend::{Backend, Freshness, SubmitError};
 use crate::batch::Batch;
-use crate::commands::local;
+use crate::commands::{local, quorate_command};
 use crate::connection::event_loop::Socket;
 use crate::connection::reply_memory::Reserved;
 use crate::renderer::Renderer;
@@ -129,6 +129,8 @@ where
                 self.batch.extend_streak();
             }
             self.execute_batch().await?;
+            quorate_command::change_members(&mut self.session, &self.backend, &mut self.output)
+                .await;
             self.session.watch_changes(self.backend.broker(), &mut self.output).await;
             self.session.put_messages(&mut self.output)?;
             self.write_output().await?;

@@ -53,6 +53,18 @@ async fn large_set_is_a_batch_of_its_own() {
 }
 
 #[tokio::test]
+async fn a_membership_change_replies_in_order_and_is_no_part_of_a_transaction() {
+    let backend = Single::new(1);
+    let mut c = Client::connect(&backend);
+    c.send(b"SET k 1\r\nQUORATE MEMBERS x\r\nGET k\r\n").await;
+    c.expect("+OK\r\n-ERR there are no members to change\r\n$1\r\n1\r\n").await;
+
+    c.send(b"MULTI\r\nQUORATE MEMBERS x\r\nEXEC\r\n").await;
+    c.expect("+OK\r\n-ERR Command not allowed inside a transaction\r\n").await;
+    c.expect("-EXECABORT Transaction discarded because of previous errors.\r\n").await;
+}
+
+#[tokio::test]
 async fn transaction_is_one_command_with_local_replies_inside() {
     let backend = Single::new(1);
     let mut c = Client::connect(&backend);
