@@ -236,7 +236,8 @@ fn new_commands_wait_until_every_replica_is_upgraded() {
 }
 
 #[test]
-fn a_remote_client_cannot_activate_a_version() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_a_remote_client_cannot_activate_a_version() {
     let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let replica = start::<1>(1, &loopback_addresses(1), directory.path());
     let client = Client::connect([replica.clients_address().unwrap().to_string()]).unwrap();

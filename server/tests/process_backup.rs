@@ -40,7 +40,8 @@ fn write(address: &str, acknowledged: &Arc<AtomicU64>, stop: &Arc<AtomicBool>) -
 type Writer = std::thread::JoinHandle<()>;
 
 #[test]
-fn backup_contains_all_earlier_writes_and_becomes_a_new_cluster() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_backup_contains_all_earlier_writes_and_becomes_a_new_cluster() {
     let mut cluster = Cluster::start("backup", "file");
     let leader = cluster.leader();
     let follower = cluster.follower(&[]);

@@ -256,7 +256,8 @@ fn resident_kib(process: u32) -> u64 {
 }
 
 #[test]
-fn server_replies_with_ten_thousand_idle_connections() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_server_replies_with_ten_thousand_idle_connections() {
     // Replicas inherit this limit. Both ends of a connection need a descriptor.
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };

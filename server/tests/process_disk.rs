@@ -187,7 +187,8 @@ fn write_times(name: &str, slow: &[u16]) -> Vec<Duration> {
 }
 
 #[test]
-fn slow_fsyncs_at_both_followers_delay_every_write() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_slow_fsyncs_at_both_followers_delay_every_write() {
     if strace_works() {
         let times = write_times("disk-two-slow", &[2, 3]);
         assert!(times.iter().all(|time| *time >= DELAY), "{times:?}");
@@ -195,7 +196,8 @@ fn slow_fsyncs_at_both_followers_delay_every_write() {
 }
 
 #[test]
-fn slow_fsyncs_at_one_follower_do_not_delay_writes() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_slow_fsyncs_at_one_follower_do_not_delay_writes() {
     if strace_works() {
         let mut times = write_times("disk-one-slow", &[3]);
         times.sort();
@@ -253,17 +255,20 @@ fn disk_fills(name: &str, leads: bool) {
 }
 
 #[test]
-fn full_disk_at_a_follower_is_reported_until_there_is_space() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_full_disk_at_a_follower_is_reported_until_there_is_space() {
     disk_fills("disk-follower-full", false);
 }
 
 #[test]
-fn full_disk_at_the_leader_rejects_writes_or_transfers_leadership() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_full_disk_at_the_leader_rejects_writes_or_transfers_leadership() {
     disk_fills("disk-leader-full", true);
 }
 
 #[test]
-fn fsync_errors_at_all_replicas_stop_writes_and_lose_nothing() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_fsync_errors_at_all_replicas_stop_writes_and_lose_nothing() {
     if !strace_works() {
         return;
     }
@@ -387,7 +392,8 @@ fn lagging_peer_is_served_without_a_read_that_waits_for_the_disk() {
 }
 
 #[test]
-fn read_errors_while_serving_a_peer_are_reported_and_send_no_wrong_data() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_read_errors_while_serving_a_peer_are_reported_and_send_no_wrong_data() {
     if !strace_works() {
         return;
     }

@@ -71,12 +71,14 @@ fn killed_leader_is_replaced_within_a_second_and_nothing_is_lost_or_doubled() {
 }
 
 #[test]
-fn replicas_killed_in_turn_under_load_lose_and_double_nothing() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_replicas_killed_in_turn_under_load_lose_and_double_nothing() {
     killed_in_turn(Cluster::start("kill-any", "file"));
 }
 
 #[test]
-fn replicas_killed_while_they_write_shared_memory_lose_and_double_nothing() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_replicas_killed_while_they_write_shared_memory_lose_and_double_nothing() {
     let cluster = killed_in_turn(Cluster::start_over_shared_memory("kill-shm", "file"));
     cluster.carried_by("shm");
 }

@@ -197,7 +197,8 @@ impl Changes {
 }
 
 #[test]
-fn membership_changes_under_load_lose_and_double_nothing() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_membership_changes_under_load_lose_and_double_nothing() {
     let mut cluster = Cluster::start("members", "file");
     let first = cluster.leader();
     let stays = cluster.follower(&[]);

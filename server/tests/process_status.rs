@@ -71,7 +71,8 @@ fn killed_replica_is_reported_and_the_others_continue() {
 }
 
 #[test]
-fn paused_replica_is_unreachable_and_catches_up_after_it_resumes() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_paused_replica_is_unreachable_and_catches_up_after_it_resumes() {
     let mut cluster = Cluster::start("status-lagging", "file");
     let victim = cluster.follower(&[]);
     let leader = cluster.leader();

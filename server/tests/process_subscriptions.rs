@@ -158,7 +158,8 @@ fn changes_of_keys_are_notified_at_every_replica() {
 }
 
 #[test]
-fn subscriber_is_disconnected_when_its_replica_skips_messages() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_subscriber_is_disconnected_when_its_replica_skips_messages() {
     let mut cluster = Cluster::prepare("skipped-messages", "file", frequent_checkpoints);
     cluster.start_all();
     let lagging = cluster.follower(&[]);

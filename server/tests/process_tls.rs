@@ -115,7 +115,8 @@ fn start_one(certificates: &Certificates, adjust: impl Fn(&mut Config)) -> Clust
 }
 
 #[test]
-fn one_port_serves_clients_with_and_without_tls() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_one_port_serves_clients_with_and_without_tls() {
     let certificates = Certificates::create();
     let mut cluster = Cluster::prepare("tls", "file", |config| {
         certificates.configure(config);
@@ -212,7 +213,8 @@ fn administrative_commands_use_tls() {
 }
 
 #[test]
-fn plaintext_and_silent_clients_are_rejected_without_delay_for_others() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_plaintext_and_silent_clients_are_rejected_without_delay_for_others() {
     let certificates = Certificates::create();
     let cluster = start_one(&certificates, |config| config.client.connections_max = 40);
     let address = cluster.address(1);
@@ -273,7 +275,8 @@ fn client_certificate_is_required() {
 }
 
 #[test]
-fn changed_certificate_is_used_without_a_restart() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_changed_certificate_is_used_without_a_restart() {
     let certificates = Certificates::create();
     let cluster = start_one(&certificates, |_| {});
     let address = cluster.address(1);

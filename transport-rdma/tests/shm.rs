@@ -20,7 +20,8 @@ fn endpoints(count: u16) -> Vec<Box<dyn Transport>> {
 }
 
 #[test]
-fn conformance_over_shared_memory() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_conformance_over_shared_memory() {
     conformance::run(&mut endpoints).assert_passed();
 }
 

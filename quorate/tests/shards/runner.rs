@@ -20,7 +20,8 @@ fn run(host: &HostRunner, node: u16, shard: u16) -> Handle {
 }
 
 #[test]
-fn shards_are_independent() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_shards_are_independent() {
     let network = MemoryNetwork::new(21);
     let hosts = hosts(&network);
     let shards = 40u16;

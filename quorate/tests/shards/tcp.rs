@@ -40,7 +40,8 @@ fn shard(multiplexer: &Multiplexer, id: u16, peers: &[(NodeId, String)]) -> Shar
 }
 
 #[test]
-fn conformance_of_a_shard_beside_another() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_conformance_of_a_shard_beside_another() {
     let mut others = Vec::new();
     let mut build = |count| {
         let mut ends = Vec::new();

@@ -200,7 +200,7 @@ rows! {
     ) "a fence fails: bytes arrive after it",
     FP4 Elsewhere(
         "`transport-rdma/src/tests/epochs.rs::\
-        fault_failed_deregistration_disables_rdma_to_the_peer`, \
+        long_fault_failed_deregistration_disables_rdma_to_the_peer`, \
         `fault_failed_queue_pair_destruction_is_covered_by_deregistration`"
     ) "a device does not revoke a grant",
     FP5 Elsewhere(

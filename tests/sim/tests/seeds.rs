@@ -45,7 +45,8 @@ impl Application for Counting {
 }
 
 #[test]
-fn same_seed_gives_the_same_trace_with_an_application() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_same_seed_gives_the_same_trace_with_an_application() {
     let mut commands = 0;
     for seed in 0..10 {
         let run = || run_application(Arc::new(Counting), seed, true);
@@ -92,7 +93,8 @@ fn long_partition_heals_and_service_returns_within_two_seconds() {
 }
 
 #[test]
-fn regression_seeds_pass() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_regression_seeds_pass() {
     let seeds = KEPT.lines().filter_map(|line| line.split_whitespace().next()?.parse().ok());
     let seeds: Vec<u64> = seeds.collect();
     assert!(!seeds.is_empty());

@@ -117,7 +117,8 @@ fn a_device_without_queue_pairs_falls_back_to_tcp_until_it_has_some() {
 }
 
 #[test]
-fn a_retry_that_the_peer_rejects_is_repeated() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_a_retry_that_the_peer_rejects_is_repeated() {
     let fabric = Fabric::new(1);
     fabric.refuse_queue_pairs(true);
     let mut pair = Pair::carried_by(fabric, "tcp");
@@ -326,7 +327,8 @@ fn until_up_over(pair: &mut Pair, carrier: &str) {
 }
 
 #[test]
-fn every_completion_error_leads_to_tcp_in_time() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_every_completion_error_leads_to_tcp_in_time() {
     /// `IBV_WC_WR_FLUSH_ERR` is the consequence of another error.
     const FLUSHED: u32 = 5;
     /// Requests of a probe.
@@ -459,7 +461,8 @@ fn connections_have_the_configured_service() {
 }
 
 #[test]
-fn both_ends_return_to_rdma_although_one_learns_late_that_it_works() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_both_ends_return_to_rdma_although_one_learns_late_that_it_works() {
     // The order of the last messages varies.
     for seed in 0..4 {
         let fabric = Fabric::new(seed);

@@ -44,7 +44,8 @@ fn tls([certificate, key]: [&'static [u8]; 2]) -> Tls {
 }
 
 #[test]
-fn conformance_of_encrypted_connections() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_conformance_of_encrypted_connections() {
     let mut build = |count: u16| {
         let ids: Vec<NodeId> = (1..=count).map(NodeId).collect();
         let mut ends: Vec<TcpTransport> = Vec::new();

@@ -135,12 +135,14 @@ fn a_shard_passes_the_conformance_suite() {
 }
 
 #[test]
-fn a_shard_with_peers_of_its_own_passes_the_conformance_suite() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_a_shard_with_peers_of_its_own_passes_the_conformance_suite() {
     run_conformance_suite(Peers::Named);
 }
 
 #[test]
-fn a_shard_beside_another_passes_the_conformance_suite() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_a_shard_beside_another_passes_the_conformance_suite() {
     run_conformance_suite(Peers::Shared);
 }
 

@@ -225,7 +225,8 @@ async fn a_script_that_could_not_read_a_key_does_not_find_it_absent() {
 }
 
 #[tokio::test]
-async fn endless_scripts_are_stopped() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+async fn long_endless_scripts_are_stopped() {
     let backend = Single::new(1);
     let scripts = [
         "while true do end",

@@ -241,7 +241,8 @@ fn the_memory_transport_conforms() {
 }
 
 #[test]
-fn the_memory_transport_conforms_when_writes_land_late_and_torn() {
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_the_memory_transport_conforms_when_writes_land_late_and_torn() {
     let landing = Landing {
         tear_bytes: Some(4096),
         late_polls: 2,
