@@ -13,6 +13,8 @@
 
 mod channel;
 mod connection;
+#[cfg(feature = "tls")]
+mod encrypted;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod greeting;

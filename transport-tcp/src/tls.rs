@@ -1,6 +1,7 @@
 //! TLS between replicas, with rustls.
 
-use crate::stream::{Encrypted, Stream};
+use crate::encrypted::Encrypted;
+use crate::stream::Stream;
 use mio::net::TcpStream;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};
@@ -36,12 +37,14 @@ impl Tls {
     pub(crate) fn connect(&self, socket: TcpStream, host: &str) -> Result<Stream, String> {
         let name = ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;
         let connection = ClientConnection::new((self.0)().client, name);
-        Ok(Encrypted::stream(socket, connection.map_err(|error| error.to_string())?.into()))
+        let connection = connection.map_err(|error| error.to_string())?;
+        Ok(Stream::Encrypted(Box::new(Encrypted::new(socket, connection.into()))))
     }
 
     /// The listening end.
     pub(crate) fn accept(&self, socket: TcpStream) -> Result<Stream, String> {
         let connection = ServerConnection::new((self.0)().server);
-        Ok(Encrypted::stream(socket, connection.map_err(|error| error.to_string())?.into()))
+        let connection = connection.map_err(|error| error.to_string())?;
+        Ok(Stream::Encrypted(Box::new(Encrypted::new(socket, connection.into()))))
     }
 }

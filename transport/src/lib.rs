@@ -1,9 +1,8 @@
 //! The transport interface of Quorate, and the parts that all transports share.
 //!
 //! [`Transport`] defines the contract of a link (TC1 to TC5). The data structures of log shipping,
-//! [`ring`] and [`row`], and the [`codec`] of the control channel only use this contract. The
-//! [`memory`] transport runs a cluster inside one process and injects every fault that the contract
-//! allows. [`conformance`] is the test suite for implementations.
+//! [`ring`] and [`row`], and the [`codec`] of the control channel only use this contract.
+//! [`conformance`] is the test suite for implementations.
 //!
 //! This crate uses neither sockets nor verbs. Of the consensus protocol it only uses the message
 //! types.

@@ -26,7 +26,8 @@ impl Paxos {
     }
 
     /// Proposes a value for the next slot. It is persisted here and sent to the followers at the
-    /// same time. None if [`Paxos::can_propose`] is false; then nothing happened.
+    /// same time. None if [`State::can_propose`](super::State::can_propose) is false; then nothing
+    /// happened.
     pub fn propose(&mut self, value: Value) -> Option<Slot> {
         self.replication().propose(value)
     }
@@ -83,8 +84,9 @@ impl Paxos {
         self.catch_up.on_log_read(&mut self.state, read, entries);
     }
 
-    /// A peer sends a snapshot with its [`Paxos::snapshot_ballot`]. Promises that ballot, and
-    /// returns whether the promise is durable. Only then may the snapshot be written (rule L7).
+    /// A peer sends a snapshot with its [`State::snapshot_ballot`](super::State::snapshot_ballot).
+    /// Promises that ballot, and returns whether the promise is durable. Only then may the snapshot
+    /// be written (rule L7).
     pub fn on_snapshot_ballot(&mut self, now: Nanos, ballot: Ballot) -> bool {
         self.advance_clock(now);
         self.learner().on_snapshot_ballot(ballot)
@@ -131,13 +133,14 @@ impl Paxos {
 
     /// Reports, right after [`Paxos::new`], that the state of this replica was lost by damage of
     /// its log, and not with its disk. The vote returns after the repair, for which the caller
-    /// serves [`Paxos::next_to_salvage`].
+    /// serves [`State::next_to_salvage`](super::State::next_to_salvage).
     pub fn repair(&mut self, log: Repair) {
         self.repairer().repair(log);
     }
 
-    /// The log contains these consecutive entries from [`Paxos::next_to_salvage`] on; none if that
-    /// slot is lost or behind the end.
+    /// The log contains these consecutive entries from
+    /// [`State::next_to_salvage`](super::State::next_to_salvage) on; none if that slot is lost or
+    /// behind the end.
     pub fn on_salvaged(&mut self, entries: Vec<Entry>) {
         self.repairer().on_salvaged(entries);
     }
@@ -172,7 +175,8 @@ impl Paxos {
 
     /// Transfers leadership to `to`, or to the best successor: the one with the highest priority,
     /// then with the most complete log. Returns the successor. The outcome follows as
-    /// [`Notice::SteppedDown`] or [`Notice::TransferFailed`].
+    /// [`Notice::SteppedDown`](super::Notice::SteppedDown) or
+    /// [`Notice::TransferFailed`](super::Notice::TransferFailed).
     ///
     /// # Errors
     /// [`TransferError`]. This replica then remains what it was.

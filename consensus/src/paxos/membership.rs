@@ -175,12 +175,12 @@ impl State {
     }
 
     /// The peers that this replica should connect to, in order of their IDs. They change with
-    /// [`Paxos::members_version`].
+    /// [`State::members_version`].
     pub fn peer_nodes(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.peers.iter().map(|peer| peer.node)
     }
 
-    /// Grows when [`Paxos::peer_nodes`] or a known address changes.
+    /// Grows when [`State::peer_nodes`] or a known address changes.
     #[must_use]
     pub fn members_version(&self) -> u64 {
         self.peers.version

@@ -89,7 +89,7 @@ use timers::{ElectionTimer, OwnRow, Quiescence, StallMonitor, Timers};
 /// * *Durability rule*: make persists durable in the order in which they are polled, and report
 ///   them with [`Paxos::on_persisted`] only then. Messages that depend on a persist are held back
 ///   until it is reported. All polled effects may be sent at once. A log record carries
-///   [`Paxos::log_commit_slot`], and no higher commit slot.
+///   [`State::log_commit_slot`], and no higher commit slot.
 ///
 /// Queries that change nothing, such as [`State::commit_slot`], are those of [`State`].
 #[derive(Clone, Debug)]
@@ -445,7 +445,7 @@ impl Paxos {
         self.state.outbox.poll_message()
     }
 
-    /// The next record for the log. Append it together with [`Paxos::log_commit_slot`].
+    /// The next record for the log. Append it together with [`State::log_commit_slot`].
     pub fn poll_persist(&mut self) -> Option<Persist> {
         self.state.acceptor.poll_persist(self.state.commit_slot)
     }

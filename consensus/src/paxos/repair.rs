@@ -188,7 +188,7 @@ impl State {
     }
 
     /// The slot from which a repair needs the entries of this replica's own log. Answer with
-    /// [`Paxos::on_salvaged`] before any other event.
+    /// [`Paxos::on_salvaged`](super::Paxos::on_salvaged) before any other event.
     #[must_use]
     pub fn next_to_salvage(&self) -> Option<Slot> {
         let repair = self.eligibility.repair.as_ref()?;

@@ -336,8 +336,9 @@ impl Replication<'_> {
 }
 
 impl State {
-    /// Whether [`Paxos::propose`] accepts a value now. If this replica leads and does not, its
-    /// window is full or it transfers leadership: try again after the next commit.
+    /// Whether [`Paxos::propose`](super::Paxos::propose) accepts a value now. If this replica leads
+    /// and does not, its window is full or it transfers leadership: try again after the next
+    /// commit.
     #[must_use]
     pub fn can_propose(&self) -> bool {
         self.role.leader().is_some_and(|leader| {
@@ -350,7 +351,8 @@ impl State {
     }
 
     /// The next record for `peer`, with payloads of about `bytes_max` in total but at least one
-    /// value. None if nothing is due. Report a sent record with [`Paxos::shipped`].
+    /// value. None if nothing is due. Report a sent record with
+    /// [`Paxos::shipped`](super::Paxos::shipped).
     #[must_use]
     pub fn next_shipment(&self, peer: NodeId, bytes_max: usize) -> Option<Shipment<'_>> {
         let leader = self.role.leader()?;

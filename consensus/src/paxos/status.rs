@@ -70,7 +70,7 @@ impl State {
         self.acceptor.promised()
     }
 
-    /// Whether [`Paxos::promised`] is durable.
+    /// Whether [`State::promised`] is durable.
     #[must_use]
     pub fn is_promise_durable(&self) -> bool {
         self.acceptor.is_promise_durable()
@@ -121,7 +121,7 @@ impl State {
         peer.last_contact.map(|at| (peer.row, self.now.since(at)))
     }
 
-    /// Whether the row in [`Paxos::peer_row`] belongs to the current epoch of the data channel. If
+    /// Whether the row in [`State::peer_row`] belongs to the current epoch of the data channel. If
     /// not, the peer may have been restarted since, and may have lost state.
     #[must_use]
     pub fn row_is_current(&self, peer: NodeId) -> bool {
@@ -143,7 +143,7 @@ impl State {
     /// The commit slot for the log record that is being appended: every slot up to it is in earlier
     /// records.
     ///
-    /// [`Paxos::commit_slot`] may cover records that are still queued. After a crash the log would
+    /// [`State::commit_slot`] may cover records that are still queued. After a crash the log would
     /// then report older values in their slots as chosen.
     #[must_use]
     pub fn log_commit_slot(&self) -> Slot {

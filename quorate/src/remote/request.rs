@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 /// are rejected with [`Reason::Busy`].
 pub(super) const REQUESTS_MAX: usize = 16_384;
 
-/// Options of a [`Client`].
+/// Options of a [`Client`](crate::Client).
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ClientOptions {

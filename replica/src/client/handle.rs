@@ -118,7 +118,7 @@ impl Handle {
 
     /// Reads encoded blocks of the checkpoint at `slot`, from block number `first` on: up to 1 MiB,
     /// and nothing after the last one. All blocks together are a backup, which
-    /// [`crate::offline::restore`] turns into a new cluster.
+    /// [`crate::restore`] turns into a new cluster.
     #[must_use]
     pub fn checkpoint_blocks(&self, slot: Slot, first: u64) -> Pending {
         let (reply, receiver) = oneshot::channel();

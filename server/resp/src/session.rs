@@ -64,7 +64,8 @@ struct Login {
     users_version: u64,
 }
 
-/// Whether a subcommand of `QUORATE` replies after its batch. No transaction can contain such a reply.
+/// Whether a subcommand of `QUORATE` replies after its batch. No transaction can contain such a
+/// reply.
 fn replies_later(args: Args<'_>) -> bool {
     is(args.at(1), "members") || is(args.at(1), "backup")
 }

@@ -440,6 +440,7 @@ fn command_beyond_the_limit_of_work_fails() {
     let mut store = Store::default();
     apply(&mut store, 1, &set(&"a".repeat(96 << 10), "v", Expiry::None));
     let pattern = [b"*", &[b'a'; 12 << 10][..], b"b"].concat();
+    #[expect(clippy::disallowed_methods, reason = "only the test reads the clock")]
     let started = std::time::Instant::now();
     let keys = Command::Keys { pattern: &pattern };
     assert!(apply(&mut store, 1, &keys).starts_with(TOO_MUCH));

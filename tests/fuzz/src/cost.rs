@@ -326,7 +326,7 @@ impl Recipe {
             14 => Command::Rename { from: key, to: other, only_if_absent: false },
             15 => Command::GetRange { key, start: 0, end: -1 },
             16 => Command::RandomKey { seed: number.into() },
-            _ if self.seed % 50 == 0 => Command::FlushAll,
+            _ if self.seed.is_multiple_of(50) => Command::FlushAll,
             _ => Command::GetDel { key },
         };
         command.encode(out);

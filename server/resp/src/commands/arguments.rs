@@ -177,7 +177,7 @@ pub(crate) fn set(args: Args<'_>) -> Parsed<'_> {
         } else {
             at += 1;
             if keep {
-                return Err(SYNTAX_ERROR.into());
+                return Err(SYNTAX_ERROR);
             }
             let read = ExpiryOption::read(option, args.get(at), expiry);
             expiry = Some(read.ok_or(SYNTAX_ERROR)?);
@@ -239,7 +239,7 @@ pub(crate) fn getex(args: Args<'_>) -> Parsed<'_> {
         } else {
             at += 1;
             if persist {
-                return Err(SYNTAX_ERROR.into());
+                return Err(SYNTAX_ERROR);
             }
             let read = ExpiryOption::read(option, args.get(at), expiry);
             expiry = Some(read.ok_or(SYNTAX_ERROR)?);

@@ -1,0 +1,106 @@
+//! A socket with TLS, as a non-blocking stream.
+
+use mio::net::TcpStream;
+use rustls::Connection;
+use std::io;
+use std::io::{IoSlice, IoSliceMut, Read, Write};
+
+/// Maximum number of bytes that a connection encrypts before the socket accepts them.
+const UNSENT_BYTES_MAX: usize = 256 << 10;
+
+/// A socket whose data is encrypted. The handshake runs with the first reads and writes.
+#[derive(Debug)]
+pub(crate) struct Encrypted {
+    pub(crate) socket: TcpStream,
+    tls: Connection,
+}
+
+impl Encrypted {
+    pub(crate) fn new(socket: TcpStream, mut tls: Connection) -> Self {
+        tls.set_buffer_limit(Some(UNSENT_BYTES_MAX));
+        Self { socket, tls }
+    }
+
+    /// Receives and decrypts data. Returns `false` at the end of the stream.
+    fn receive(&mut self) -> io::Result<bool> {
+        let length = self.tls.read_tls(&mut self.socket)?;
+        let processed = self.tls.process_new_packets();
+        // The handshake has an answer, and an error an alert.
+        let sent = self.flush();
+        processed.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+        match sent {
+            Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
+            _ => Ok(length > 0),
+        }
+    }
+}
+
+impl Read for Encrypted {
+    /// Fills the buffer as far as there is data, so that a short read means an empty socket.
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let mut filled = 0;
+        while filled < buffer.len() {
+            match self.tls.reader().read(&mut buffer[filled..]) {
+                Ok(0) => break,
+                Ok(length) => {
+                    filled += length;
+                    continue;
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
+                // The peer's process ended without a farewell.
+                Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
+                Err(error) => return Err(error),
+            }
+            match self.receive() {
+                Ok(true) => {}
+                Ok(false) => break,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock && filled > 0 => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(filled)
+    }
+
+    fn read_vectored(&mut self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
+        let mut filled = 0;
+        for buffer in buffers.iter_mut().filter(|buffer| !buffer.is_empty()) {
+            match self.read(buffer) {
+                Ok(length) => {
+                    filled += length;
+                    if length < buffer.len() {
+                        break;
+                    }
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock && filled > 0 => break,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(filled)
+    }
+}
+
+impl Write for Encrypted {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.write_vectored(&[IoSlice::new(bytes)])
+    }
+
+    /// Accepts data only when the socket has accepted all earlier data.
+    fn write_vectored(&mut self, buffers: &[IoSlice<'_>]) -> io::Result<usize> {
+        self.flush()?;
+        let length = self.tls.writer().write_vectored(buffers)?;
+        match self.flush() {
+            Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
+            _ if length == 0 => Err(io::ErrorKind::WouldBlock.into()),
+            _ => Ok(length),
+        }
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        while self.tls.wants_write() {
+            if self.tls.write_tls(&mut self.socket)? == 0 {
+                return Err(io::ErrorKind::WriteZero.into());
+            }
+        }
+        Ok(())
+    }
+}
