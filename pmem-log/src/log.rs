@@ -405,6 +405,10 @@ impl Log {
 /// Placement of records.
 impl Log {
     /// Ensures space for a record of `bytes`, in a new segment if necessary.
+    ///
+    /// On `file` a full disk shows only later, in the sync thread. Records are therefore accepted
+    /// until `STAGED_BYTES_MAX` of them wait, and the error then names the cause that this thread
+    /// has met, if any.
     fn make_room(&mut self, bytes: u64) -> Result<(), LogError> {
         if let Writer::Grouped(grouped) = &self.writer {
             let what = grouped.thread.full();

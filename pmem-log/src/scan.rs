@@ -168,6 +168,12 @@ enum Found {
 }
 
 impl Scanner<'_> {
+    /// Reads one segment, and reports its records and its damage.
+    ///
+    /// A missing header has two readings. If the superblock, a record of this segment or a later
+    /// segment proves that the header was once durable, it is damaged, and the scan reports that
+    /// and continues. Without such a proof the crash came while the file was being created, and the
+    /// log ends before it.
     fn scan_segment(&mut self, index: usize) -> io::Result<()> {
         let number = self.segments[index].number;
         let segment = &self.segments[index];

@@ -192,6 +192,11 @@ impl Adopter<'_> {
     }
 
     /// All values are held: leads, unless more promises are needed.
+    ///
+    /// This is the last moment at which a candidate can still wait or give up. The adopted values
+    /// may contain a configuration whose members have not been asked yet, or one in which this
+    /// replica does not vote. After these checks the plan is final, and the contracts compare it
+    /// with the promises once more.
     fn finish_adoption(&mut self) {
         let Role::Adopting(adopting) = &self.state.role else { return };
         if adopting.awaits_data_copy {

@@ -37,6 +37,11 @@ pub(super) struct Follower<'a> {
 
 impl Follower<'_> {
     /// See [`Paxos::on_accept`](super::Paxos::on_accept).
+    ///
+    /// The ballot is settled before any value is looked at: a lower one is refused, and a higher
+    /// one is promised. Values are then accepted only without a gap, since a vote covers all slots
+    /// up to its own. The commit slot of the record comes last, because it may refer to the values
+    /// that the same record has just brought.
     pub(super) fn on_accept(&mut self, from: NodeId, accept: &mut Accept) -> Result<(), Gap> {
         self.timers.leave_quiescence(self.state);
         let ballot = accept.ballot;
@@ -105,6 +110,11 @@ impl Follower<'_> {
         Ok(())
     }
 
+    /// A row of a leader arrived: its heartbeat.
+    ///
+    /// Rows of a ballot below the own promise are ignored. Otherwise this replica follows the
+    /// sender, answers its ping, and learns its commit slot. A row has no values, so it leads to a
+    /// promise only in the one case in which no record will.
     pub(super) fn on_leader_row(&mut self, from: NodeId, row: Row) {
         let ballot = row.promised;
         let own_ballot = self.state.role.leader().map_or(Ballot::ZERO, |leader| leader.ballot);

@@ -29,6 +29,12 @@ pub(super) struct Learner<'a> {
 }
 
 impl Learner<'_> {
+    /// A peer has sent chosen entries from its log, which begins at `log_first`.
+    ///
+    /// Their highest ballot is promised before they are learned (rule L7). The rest is about whom
+    /// to ask next: a peer that was asked for the next slot and brought nothing is noted as lacking
+    /// it. A candidate that fetches chosen values before it leads restarts its election timer as
+    /// long as they arrive.
     pub(super) fn on_catch_up_reply(
         &mut self,
         from: NodeId,

@@ -256,6 +256,11 @@ impl Replication<'_> {
 
     /// Commits every slot that a quorum of its configuration has durably accepted under the
     /// leader's ballot (rule C2).
+    ///
+    /// A vote covers all slots up to its own, so the question is only how far each member has
+    /// voted. The leader's own vote is no exception: it counts once its log is durable. A vote from
+    /// another disk than the one that the configuration names counts as none. Waiting reads are
+    /// checked in every case, since the answer to a ping arrives in the same row as a vote.
     pub(super) fn advance_commit(&mut self) {
         let Role::Leader(leader) = &self.state.role else { return };
         if leader.newest_slot() == self.state.commit_slot {

@@ -97,6 +97,12 @@ impl Admission<'_> {
         })
     }
 
+    /// Rejects a request that this replica cannot serve now, or passes it to the part that does.
+    ///
+    /// A replica whose state machine has failed or diverged answers nothing from its state. It
+    /// still takes the requests that only need the protocol, so that an operator can move the
+    /// leadership away from it or remove it. A full log rejects new commands before they get a
+    /// sequence number, and continues to serve reads.
     fn process_request(&mut self, request: Request, arrived_at: Nanos) {
         if !request.is_well_formed() {
             return self.reject(request, Reason::Malformed);

@@ -87,6 +87,10 @@ impl Fetcher<'_> {
     }
 
     /// Starts, continues or ends the transfer of a checkpoint to this replica.
+    ///
+    /// Replies drive a transfer that works, so this only acts when there is none, or when its
+    /// request has timed out. It then asks for another source, and keeps the progress: equal states
+    /// have equal checkpoints, so another peer can continue with the next block.
     pub(crate) fn fetch_snapshot(&mut self) {
         let writing = self.checkpoints.transfer.as_ref().is_some_and(|transfer| transfer.writing);
         let witness_is_busy = self.env.role.is_witness() && self.checkpoints.is_taking();
