@@ -89,12 +89,19 @@ fn write_all(queue: &Receiver<Message>, dropped: &AtomicU64, mut output: impl Wr
     }
 }
 
+/// Parses directives that are separated by commas. [`Targets`] itself would take an empty one as the
+/// level `error`, and a space as a part of a module's name.
+fn parse_filter(filter: &str) -> Result<Targets> {
+    let directives: Vec<_> = filter.split(',').map(str::trim).filter(|it| !it.is_empty()).collect();
+    directives.join(",").parse().map_err(|error| anyhow!("--log {filter}: {error}"))
+}
+
 /// Starts logging to standard error.
 ///
 /// # Errors
 /// When the filter is malformed, or the system cannot create a thread.
 pub fn start(filter: &str, format: LogFormat) -> Result<()> {
-    let targets: Targets = filter.parse().map_err(|error| anyhow!("--log {filter}: {error}"))?;
+    let targets = parse_filter(filter)?;
     let queue = Queue::start(io::stderr()).context("cannot start the thread for the log")?;
     let queue = QUEUE.get_or_init(|| queue).clone();
     std::panic::set_hook(Box::new(report_panic));
@@ -175,5 +182,13 @@ mod tests {
         let written = output.0.lock().expect("not poisoned");
         let written = String::from_utf8_lossy(&written);
         assert!(written.starts_with("line\n") && written.contains("log lines were dropped"));
+    }
+
+    #[test]
+    fn spaces_and_empty_directives_hide_no_lines() {
+        let targets = parse_filter("warn, quorate_replica=info,").unwrap();
+        assert!(targets.would_enable("quorate_server", &tracing::Level::WARN));
+        assert!(targets.would_enable("quorate_replica", &tracing::Level::INFO));
+        assert!(!targets.would_enable("quorate_server", &tracing::Level::INFO));
     }
 }

@@ -154,8 +154,7 @@ fn catalogue() {
     }
 }
 
-/// Prints the rows and fault injection points that were not covered. Returns whether there are
-/// none.
+/// Prints what the runs have not covered. Returns whether there is nothing.
 fn is_covered(sum: &Sum) -> bool {
     let rows = sum.coverage.missed();
     for row in &rows {
@@ -166,7 +165,10 @@ fn is_covered(sum: &Sum) -> bool {
     for point in &points {
         println!("MISSED: {point:?}");
     }
-    rows.is_empty() && points.is_empty()
+    if sum.store_commands == 0 {
+        println!("MISSED: commands of the key-value store");
+    }
+    rows.is_empty() && points.is_empty() && sum.store_commands > 0
 }
 
 fn clock_seed() -> u64 {

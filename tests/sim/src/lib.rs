@@ -20,7 +20,7 @@
 //! (`sessions.rs`).
 //!
 //! [`run_application`] runs an application's state machine beside the simulator's own
-//! (`application.rs`). In a tenth of the plain runs, that is the server's key-value store
+//! (`application.rs`). In a tenth of the runs, that is the server's key-value store
 //! (`store.rs`). In a fifth of all runs some tasks of the state machine last across turns, as they
 //! do when the standby thread takes over (`tasks.rs`).
 //!

@@ -157,9 +157,7 @@ impl Shape {
     /// Draws the shape of `seed`.
     #[must_use]
     pub(crate) fn draw(seed: u64) -> Self {
-        let mut shape = Self::draw_towards(seed, Focus::default());
-        shape.with_store = Random::split(seed, STORE_STREAM).chance(100_000);
-        shape
+        Self::draw_towards(seed, Focus::default())
     }
 
     /// Draws the shape of `seed` and applies `focus`.
@@ -358,7 +356,7 @@ impl Shape {
             witnesses: 0,
             slow_tasks_ppm: if has_slow_tasks { tasks.pick(&[2_000, 10_000, 50_000]) } else { 0 },
             slow_tasks_seed: tasks.word(),
-            with_store: false,
+            with_store: Random::split(seed, STORE_STREAM).chance(100_000),
             passive: 0,
             members: None,
             sessions: None,

@@ -1,4 +1,5 @@
 //! Each test and mutation named in the fault catalogue exists.
+#![allow(clippy::disallowed_methods, reason = "reads the sources, outside of any run")]
 
 use quorate_sim::{CoveredBy, Row};
 use std::path::Path;

@@ -63,15 +63,14 @@ impl Build {
         };
         let target = Path::new("target/tune").join(name);
         let status = Command::new("cargo")
-            .args(["build", "--release", "--locked", "-p", "quorate-server", "--target-dir"])
+            .args(["build", "--profile=dist", "--locked", "-p", "quorate-server", "--target-dir"])
             .arg(&target)
-            .env("CARGO_PROFILE_RELEASE_LTO", "fat")
-            .env("CARGO_PROFILE_RELEASE_CODEGEN_UNITS", "1")
+            .env("CARGO_PROFILE_DIST_LTO", "fat")
             .env("RUSTFLAGS", flags)
             .status()
             .context("cannot start cargo")?;
         ensure!(status.success(), "the build `{name}` failed: {status}");
-        Ok(target.join("release/quorate"))
+        Ok(target.join("dist/quorate"))
     }
 }
 

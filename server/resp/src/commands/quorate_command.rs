@@ -6,6 +6,7 @@ use crate::wire::keyword::is;
 use crate::wire::writer::Writer;
 use bytes::BytesMut;
 use quorate_store::{Args, parse_integer};
+use std::sync::atomic::Ordering;
 
 /// Executes a subcommand. The command table has checked its name and the number of arguments.
 pub(crate) fn run<B: Backend>(
@@ -47,7 +48,10 @@ pub(crate) async fn change_members<B: Backend>(
     let mut writer = Writer::new(out, session.protocol);
     match result {
         Ok(slot) => writer.int(i64::try_from(slot).unwrap_or(i64::MAX)),
-        Err(error) => writer.error(&error),
+        Err(error) => {
+            session.statistics.errors.fetch_add(1, Ordering::Relaxed);
+            writer.error(&error);
+        }
     }
 }
 
