@@ -89,8 +89,8 @@ fn write_all(queue: &Receiver<Message>, dropped: &AtomicU64, mut output: impl Wr
     }
 }
 
-/// Parses directives that are separated by commas. [`Targets`] itself would take an empty one as the
-/// level `error`, and a space as a part of a module's name.
+/// Parses directives that are separated by commas. [`Targets`] itself would take an empty one as
+/// the level `error`, and a space as a part of a module's name.
 fn parse_filter(filter: &str) -> Result<Targets> {
     let directives: Vec<_> = filter.split(',').map(str::trim).filter(|it| !it.is_empty()).collect();
     directives.join(",").parse().map_err(|error| anyhow!("--log {filter}: {error}"))
