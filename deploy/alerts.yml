@@ -86,3 +86,18 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} rejects clients at its connection limit."
           action: Find clients that leak connections, or raise `connections_max`.
+
+      - alert: QuorateCertificateExpires
+        expr: quorate_certificate_expiry_time_seconds - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate in {{ $labels.key }} of {{ $labels.instance }} expires within 14 days."
+          action: Renew it. The replica loads the new files without a restart.
+
+      - alert: QuorateUsersDiffer
+        expr: max by (job) (quorate_users_digest) != min by (job) (quorate_users_digest)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The replicas have different users.
+          action: Give all the same file, and send each `ACL LOAD`.

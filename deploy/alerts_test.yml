@@ -49,3 +49,17 @@ tests:
             exp_annotations:
               summary: The data takes 95% of maxmemory.
               action: Delete keys, or raise the limit with `CONFIG SET maxmemory`.
+
+  - name: a certificate with less than 14 days left
+    interval: 1m
+    input_series:
+      - {series: 'quorate_certificate_expiry_time_seconds{instance="a", key="k"}', values: 1209720x5}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: QuorateCertificateExpires}
+      - eval_time: 3m
+        alertname: QuorateCertificateExpires
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, key: k}
+            exp_annotations:
+              summary: The certificate in k of a expires within 14 days.
+              action: Renew it. The replica loads the new files without a restart.

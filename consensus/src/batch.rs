@@ -8,7 +8,9 @@
 //! command = length varint (LEB128), bytes
 //! ```
 //! All integers are little endian. A group contains consecutive commands of one session. Its
-//! overhead is a header of 32 bytes, and one or two bytes per command.
+//! overhead is a header of 32 bytes, and one or two bytes per command. The highest bit of `count`
+//! is [`GroupHeader::is_one_request`]. A group without commands is a *probe*: it is rejected as a
+//! gap if a command before it was lost, and has no effect otherwise.
 //!
 //! # Why a slot holds a batch
 //!
@@ -44,7 +46,13 @@ pub struct GroupHeader {
     pub count: u32,
     /// Total length of the commands in bytes.
     pub length: u32,
+    /// The commands come from one caller, and share a budget for their replies. Otherwise each of
+    /// them is a request of its own.
+    pub is_one_request: bool,
 }
+
+/// [`GroupHeader::is_one_request`] in the encoded count.
+const ONE_REQUEST: u32 = 1 << 31;
 
 impl GroupHeader {
     /// Appends the header.
@@ -52,7 +60,7 @@ impl GroupHeader {
         out.put_u64_le(self.session);
         out.put_u64_le(self.first_sequence);
         out.put_u64_le(self.acknowledged_below);
-        out.put_u32_le(self.count);
+        out.put_u32_le(if self.is_one_request { self.count | ONE_REQUEST } else { self.count });
         out.put_u32_le(self.length);
     }
 }
@@ -71,15 +79,20 @@ pub fn take_group(bytes: &mut Bytes) -> Option<Group> {
     if bytes.len() < GROUP_HEADER_BYTES {
         return None;
     }
+    let session = bytes.get_u64_le();
+    let first_sequence = bytes.get_u64_le();
+    let acknowledged_below = bytes.get_u64_le();
+    let count = bytes.get_u32_le();
     let header = GroupHeader {
-        session: bytes.get_u64_le(),
-        first_sequence: bytes.get_u64_le(),
-        acknowledged_below: bytes.get_u64_le(),
-        count: bytes.get_u32_le(),
+        session,
+        first_sequence,
+        acknowledged_below,
+        count: count & !ONE_REQUEST,
         length: bytes.get_u32_le(),
+        is_one_request: count & ONE_REQUEST != 0,
     };
 
-    if header.length as usize > bytes.len() || header.count == 0 {
+    if header.length as usize > bytes.len() || (header.count == 0 && session == CONTROL_SESSION) {
         return None;
     }
     let commands = bytes.split_to(header.length as usize);
@@ -206,6 +219,7 @@ fn control_group(item: &[u8]) -> Bytes {
         acknowledged_below: 0,
         count: 1,
         length: item.len() as u32,
+        is_one_request: false,
     };
     let mut out = BytesMut::with_capacity(64);
     header.encode(&mut out);
@@ -288,6 +302,7 @@ mod tests {
                 acknowledged_below: 2,
                 count: 2,
                 length: commands.len() as u32,
+                is_one_request: false,
             };
             header.encode(&mut out);
             out.put_slice(&commands);

@@ -69,6 +69,7 @@ mod checksum;
 mod configuration;
 pub mod contract;
 mod fence;
+pub mod flow;
 mod message;
 mod paxos;
 pub mod prng;

@@ -106,6 +106,8 @@ impl RowFlags {
     /// The sender is in contact with a leader other than itself, and passes requests on to it (rule
     /// R15).
     pub const FOLLOWING: u64 = 1 << 26;
+    /// The sender is catching up from a log or a checkpoint, and has recently made progress.
+    pub const CATCHING_UP: u64 = 1 << 27;
 
     pub(crate) const PRIORITY_SHIFT: u32 = 8;
     pub(crate) const PROTOCOL_SHIFT: u32 = 16;
@@ -380,4 +382,20 @@ pub enum Message {
         /// The reason.
         reason: Bytes,
     },
+}
+
+impl Message {
+    /// The highest round that the core could promise, or campaign above, because of this message.
+    pub(crate) fn round(&self) -> u64 {
+        match self {
+            Self::Prepare { ballot, .. } => ballot.round,
+            Self::PreVoteReply { promised, .. } | Self::Nack { promised, .. } => promised.round,
+            Self::CatchUpReply { entries, .. }
+            | Self::Values { entries, .. }
+            | Self::Copies { entries } => {
+                entries.iter().map(|entry| entry.ballot.round).max().unwrap_or(0)
+            }
+            _ => 0,
+        }
+    }
 }

@@ -28,7 +28,7 @@
 mod image;
 
 use crate::batch::{GroupHeader, SessionCommand, put_item, take_item};
-use crate::{Slot, ensures, old, requires};
+use crate::{Slot, Value, ensures, old, requires};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::{Bytes, BytesMut};
 
@@ -37,9 +37,14 @@ pub const SESSIONS_MAX: usize = 4096;
 /// Maximum number of closed sessions in the table. They prevent a delayed copy of the opening
 /// command from opening the session again. The least recently used are dropped first.
 pub const CLOSED_MAX: usize = 16_384;
-/// Replies kept per session. A client with more commands in flight cannot retrieve the oldest
-/// replies by a retry.
-pub const OUTCOMES_MAX: u64 = 1 << 17;
+/// Size of the replies that a session has not acknowledged, from which on its commands are
+/// deferred.
+pub const SESSION_BYTES_MAX: usize = 16 << 20;
+/// Size of all replies in the table between two slots. Beyond it the session with the most loses
+/// them: its retries find that the commands were applied, but not their replies.
+pub const TABLE_BYTES_MAX: usize = 64 << 20;
+/// What the replies to a group count for besides their length.
+const OUTCOMES_OVERHEAD_BYTES: usize = 128;
 
 /// The decision about a group of commands.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -67,7 +72,7 @@ struct Outcomes {
     /// The sequence number of the first command.
     first: u64,
     count: u32,
-    /// Length-prefixed replies, one for each command.
+    /// Length-prefixed replies, one for each command that was executed.
     replies: Bytes,
 }
 
@@ -81,6 +86,8 @@ struct Session {
     /// 0 for a session that does not expire.
     idle_ms: u64,
     outcomes: VecDeque<Outcomes>,
+    /// The sum of [`Outcomes::bytes`].
+    bytes: usize,
 }
 
 /// The sessions of the cluster.
@@ -94,6 +101,8 @@ pub struct SessionTable {
     now_ms: u64,
     /// The time of the next expiry; 0 for never.
     expires_ms: u64,
+    /// The sum of [`Session::bytes`].
+    bytes: usize,
 }
 
 impl SessionTable {
@@ -136,8 +145,8 @@ impl SessionTable {
     fn close(&mut self, number: u64) {
         let Some(session) = self.get_mut(number) else { return };
         session.next_sequence = 0;
-        session.outcomes = VecDeque::new();
         let last_used = session.last_used;
+        self.bytes -= session.drop_below(u64::MAX);
         self.closed.insert((last_used, number));
         if self.closed.len() > CLOSED_MAX
             && let Some((_, forgotten)) = self.closed.pop_first()
@@ -153,6 +162,28 @@ impl SessionTable {
         let ending: alloc::vec::Vec<u64> = ending.collect();
         ending.iter().for_each(|number| self.close(*number));
         ending.len()
+    }
+
+    /// The size of the replies in the table.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// How many bytes of replies `session` may add before its commands are deferred (rule S7).
+    #[must_use]
+    pub fn room(&self, session: u64) -> usize {
+        self.get(session).map_or(0, |session| SESSION_BYTES_MAX.saturating_sub(session.bytes))
+    }
+
+    /// Drops replies until the table is within [`TABLE_BYTES_MAX`]. Called before each batch, so
+    /// that the replies of a batch remain until they are delivered.
+    pub fn shrink(&mut self) {
+        while self.bytes > TABLE_BYTES_MAX
+            && let Some(largest) = self.sessions.values_mut().max_by_key(|session| session.bytes)
+        {
+            self.bytes -= largest.drop_below(u64::MAX);
+        }
     }
 
     /// The next sequence number of `session`. None if it is not open.
@@ -224,6 +255,7 @@ impl SessionTable {
             last_used_ms: self.now_ms,
             idle_ms,
             outcomes: VecDeque::new(),
+            bytes: 0,
         };
         if let Some(at) = session.expires_ms() {
             self.expires_ms = if self.expires_ms == 0 { at } else { self.expires_ms.min(at) };
@@ -245,16 +277,17 @@ impl SessionTable {
         );
         session.last_used = slot;
         session.last_used_ms = now_ms;
-        session.drop_below(group.acknowledged_below);
+        let next_sequence = session.next_sequence;
+        self.bytes -= session.drop_below(group.acknowledged_below);
 
         // Saturates: such a sequence number is invalid, and is reported as a gap.
         let end = group.first_sequence.saturating_add(u64::from(group.count));
-        if group.first_sequence > session.next_sequence {
-            Admission::Gap { expected: session.next_sequence }
-        } else if end <= session.next_sequence {
+        if group.first_sequence > next_sequence {
+            Admission::Gap { expected: next_sequence }
+        } else if end <= next_sequence {
             Admission::Duplicate
         } else {
-            let known = session.next_sequence.saturating_sub(group.first_sequence) as u32;
+            let known = next_sequence.saturating_sub(group.first_sequence) as u32;
             Admission::Apply { known }
         }
     }
@@ -279,9 +312,11 @@ impl SessionTable {
             "the next sequence number follows the applied ones"
         );
 
-        session.outcomes.push_back(Outcomes { first, count, replies });
-        let floor = session.next_sequence.saturating_sub(OUTCOMES_MAX);
-        session.drop_below(floor);
+        // Short replies share a large buffer. A replica soon acknowledges them, but another client
+        // could keep many such buffers alive.
+        let is_shared = session.owner == 0 && replies.len() < Value::LARGE_BYTES;
+        let replies = if is_shared { Bytes::copy_from_slice(&replies) } else { replies };
+        self.bytes += session.push(Outcomes { first, count, replies });
     }
 
     /// The first reply to an applied command, unless it was dropped.
@@ -330,13 +365,31 @@ impl Session {
         (self.idle_ms > 0).then(|| self.last_used_ms.saturating_add(self.idle_ms))
     }
 
-    fn drop_below(&mut self, sequence: u64) {
-        while let Some(front) = self.outcomes.front() {
-            if front.first + u64::from(front.count) > sequence {
-                break;
-            }
-            self.outcomes.pop_front();
+    /// Keeps replies. Returns their size.
+    fn push(&mut self, outcomes: Outcomes) -> usize {
+        let bytes = outcomes.bytes();
+        self.outcomes.push_back(outcomes);
+        self.bytes += bytes;
+        bytes
+    }
+
+    /// Drops the replies of the groups that end before `sequence`. Returns their size.
+    fn drop_below(&mut self, sequence: u64) -> usize {
+        let before = self.bytes;
+        let is_below = |front: &mut Outcomes| front.first + u64::from(front.count) <= sequence;
+        while let Some(dropped) = self.outcomes.pop_front_if(is_below) {
+            self.bytes -= dropped.bytes();
         }
+        if self.outcomes.capacity() > 4 * self.outcomes.len() + 64 {
+            self.outcomes.shrink_to(2 * self.outcomes.len());
+        }
+        before - self.bytes
+    }
+}
+
+impl Outcomes {
+    fn bytes(&self) -> usize {
+        OUTCOMES_OVERHEAD_BYTES + self.replies.len()
     }
 }
 
@@ -345,7 +398,14 @@ mod tests {
     use super::*;
 
     fn group(session: u64, first_sequence: u64, count: u32) -> GroupHeader {
-        GroupHeader { session, first_sequence, acknowledged_below: 0, count, length: 0 }
+        GroupHeader {
+            session,
+            first_sequence,
+            acknowledged_below: 0,
+            count,
+            length: 0,
+            is_one_request: false,
+        }
     }
 
     fn replies(texts: &[&str]) -> Bytes {

@@ -54,7 +54,7 @@ pub struct Settings {
     pub window_bytes_max: usize,
     /// Payload bytes of applied entries kept in memory for lagging followers.
     pub cache_bytes_max: usize,
-    /// Payload bytes per catch-up request.
+    /// Maximum number of payload bytes per catch-up request. A slow link gets smaller ones.
     pub catch_up_bytes: u32,
     /// Seed of the election timeouts, the only randomness in the core.
     pub seed: u64,
@@ -85,7 +85,7 @@ impl Settings {
             window_slots_max: 8192,
             window_bytes_max: 64 << 20,
             cache_bytes_max: 64 << 20,
-            catch_up_bytes: 1 << 20,
+            catch_up_bytes: 4 << 20,
             seed: incarnation.0 ^ u64::from(node.0).rotate_left(32),
             buggify: Buggify::default(),
             trace: Trace::default(),

@@ -14,8 +14,8 @@
 //! # Why stores bypass the cache
 //!
 //! Both ways to durability need one fence at the end, and non-temporal stores are faster. On
-//! x86-64, `store_through` therefore uses them, and a sync is a single fence. Write-back remains
-//! for data that another process may have left in the cache, and for AArch64.
+//! x86-64, `store_through` therefore uses them, and a sync has nothing left to write. Write-back
+//! remains for data that another process may have left in the cache, and for AArch64.
 //!
 //! The table shows nanoseconds per commit including the fence, on two cores of an AMD EPYC with a
 //! memory-mapped tmpfs, as the best of nine interleaved rounds.
@@ -86,7 +86,7 @@ impl fmt::Display for Instruction {
 /// Counters of the calling thread, for tests that assert the number of flushes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Counts {
-    /// Store fences.
+    /// Calls of [`fence`].
     pub fences: u64,
     /// Cache lines written back.
     pub lines_written_back: u64,
@@ -126,10 +126,8 @@ pub fn instruction() -> Instruction {
 /// write-back. They are durable after the next [`fence`].
 ///
 /// On x86-64 these are non-temporal stores: they need no write-back and do not fetch the line that
-/// they replace. Elsewhere they are ordinary stores followed by a write-back.
-///
-/// Other threads may read the bytes only after a [`fence`] on this thread: a release store does not
-/// order non-temporal stores.
+/// they replace. A release store would not order them, so they end with a store fence of their own.
+/// Elsewhere they are ordinary stores followed by a write-back.
 ///
 /// # Panics
 /// If `memory` is shorter than `bytes`.
@@ -238,14 +236,16 @@ mod machine {
         if let (false, Some(at)) = (rest.is_empty(), memory.last()) {
             stream_word(at, padded(rest));
         }
+        // Nothing above can panic or call foreign code, so every path leads here.
+        fence();
     }
 
     fn stream_word(at: &AtomicU64, word: u64) {
         let at = at.as_ptr();
         // SAFETY: `movnti` requires 8 writable bytes, which the borrowed atomic guarantees; the
         // aligned store is atomic. It is part of SSE2, which every x86-64 processor has, and
-        // changes no register or flag. `store_through` documents that later release stores do not
-        // order it.
+        // changes no register or flag. Later release stores do not order it, so `store_through`
+        // ends with a fence.
         unsafe {
             asm!("movnti [{}], {}", in(reg) at, in(reg) word, options(nostack, preserves_flags))
         }
@@ -439,6 +439,30 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn a_release_store_publishes_what_was_stored_through() {
+        use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+        const ROUNDS: u64 = 200_000;
+        #[repr(align(128))]
+        #[derive(Default)]
+        struct Line([AtomicU64; 1]);
+        let [data, flag] = <[Line; 2]>::default();
+
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                for number in 1..=ROUNDS {
+                    store_through(&data.0, &number.to_ne_bytes());
+                    flag.0[0].store(number, Release);
+                }
+            });
+            let mut published = 0;
+            while published < ROUNDS {
+                published = flag.0[0].load(Acquire);
+                assert!(data.0[0].load(Relaxed) >= published);
+            }
+        });
     }
 
     #[test]

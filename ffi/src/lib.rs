@@ -8,6 +8,7 @@
 //! * `shm` (feature `shm`): such a device, between processes of one machine.
 //!
 //! This crate holds no policy. Each `unsafe` block states its obligation and why it holds.
+//! `AUDIT.md` lists the obligations, with the tests that would notice a breach.
 
 pub mod cache;
 #[cfg(feature = "rdma")]

@@ -7,7 +7,7 @@
 use core::sync::atomic::{AtomicU64, Ordering};
 use memmap2::{MmapOptions, MmapRaw};
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, RwLock};
 
 /// Zeroed pages of this process, mapped until the last handle is dropped.
 #[derive(Debug)]
@@ -54,6 +54,9 @@ impl SharedMemory {
     /// If the range is out of bounds.
     pub fn copy_out(&self, offset: usize, into: &mut [u8]) {
         self.check(offset, into.len());
+        if !cfg!(target_arch = "x86_64") {
+            return self.copy_words_out(offset, into);
+        }
         let from = self.map.as_ptr().wrapping_add(offset);
         // SAFETY: `copy_racing` requires both ranges mapped, and `into` unshared. The source was
         // checked to be within the mapping, which `self` keeps; `into` is an exclusive reference.
@@ -66,6 +69,10 @@ impl SharedMemory {
     /// If the range is out of bounds.
     pub fn copy_in(&self, offset: usize, from: &[u8]) {
         self.check(offset, from.len());
+        let _unmoved = writers(self.address()).read();
+        if !cfg!(target_arch = "x86_64") {
+            return self.copy_words_in(offset, from);
+        }
         let to = self.map.as_mut_ptr().wrapping_add(offset);
         // SAFETY: `copy_racing` requires both ranges mapped. The target was checked to be within
         // the mapping, which `self` keeps, and `from` is a reference.
@@ -86,18 +93,52 @@ impl SharedMemory {
     /// # Panics
     /// If `offset` is not a multiple of 8 or out of bounds.
     pub fn store(&self, offset: usize, word: u64) {
+        let _unmoved = writers(self.address()).read();
         self.word(offset).store(word.to_le(), Ordering::Release);
+    }
+
+    /// [`SharedMemory::copy_out`] by atomic words: atomic accesses of different sizes must not
+    /// race.
+    fn copy_words_out(&self, mut offset: usize, mut into: &mut [u8]) {
+        while !into.is_empty() {
+            let bytes = self.words()[offset / 8].load(Ordering::Relaxed).to_ne_bytes();
+            let length = into.len().min(8 - offset % 8);
+            let (part, rest) = into.split_at_mut(length);
+            part.copy_from_slice(&bytes[offset % 8..][..length]);
+            offset += length;
+            into = rest;
+        }
+    }
+
+    /// [`SharedMemory::copy_in`] by atomic words. The rest of a word keeps what others store there.
+    fn copy_words_in(&self, mut offset: usize, mut from: &[u8]) {
+        while !from.is_empty() {
+            let word = &self.words()[offset / 8];
+            let (part, rest) = from.split_at(from.len().min(8 - offset % 8));
+            match part.try_into() {
+                Ok(whole) => word.store(u64::from_ne_bytes(whole), Ordering::Relaxed),
+                Err(_) => drop(word.update(Ordering::Relaxed, Ordering::Relaxed, |old| {
+                    let mut bytes = old.to_ne_bytes();
+                    bytes[offset % 8..][..part.len()].copy_from_slice(part);
+                    u64::from_ne_bytes(bytes)
+                })),
+            }
+            offset += part.len();
+            from = rest;
+        }
     }
 
     fn word(&self, offset: usize) -> &AtomicU64 {
         assert!(offset.is_multiple_of(8), "offset {offset} is not a multiple of 8");
         self.check(offset, size_of::<u64>());
-        let at = self.map.as_mut_ptr().wrapping_add(offset).cast::<u64>();
-        // SAFETY: `from_ptr` requires an aligned pointer that is valid for as long as the
-        // reference, and no concurrent non-atomic access. The word is within the mapping, which
-        // `self` keeps and which starts at a page; every other access of this type is either atomic
-        // or by `copy_racing`, which is opaque to the compiler.
-        unsafe { AtomicU64::from_ptr(at) }
+        &self.words()[offset / 8]
+    }
+
+    fn words(&self) -> &[AtomicU64] {
+        // SAFETY: `from_raw_parts` requires aligned, initialized memory that is valid as long as
+        // the slice, and changed only through atomics. The mapping starts at a page, has whole
+        // words, and `self` keeps it. Every other access is that of a device, or by `copy_racing`.
+        unsafe { core::slice::from_raw_parts(self.map.as_ptr().cast(), self.map.len() / 8) }
     }
 
     fn check(&self, offset: usize, length: usize) {
@@ -110,16 +151,38 @@ impl SharedMemory {
     }
 }
 
-/// Copies bytes while other threads or devices may access either side.
+/// The lock that writers in this process hold, shared, for the memory at `address`. The device over
+/// shared memory takes it exclusively while it moves that memory to other pages, where a store
+/// would be lost. Memories share the locks, since the device knows only addresses.
+pub(crate) fn writers(address: u64) -> &'static RwLock<()> {
+    #[repr(align(64))]
+    struct Line(RwLock<()>);
+    static LOCKS: [Line; 61] = [const { Line(RwLock::new(())) }; 61];
+    &LOCKS[(address % 61) as usize].0
+}
+
+/// Whether this architecture has [`copy_racing`].
+pub const CAN_COPY_RACING: bool = cfg!(any(target_arch = "x86_64", target_arch = "aarch64"));
+
+/// Copies bytes while other threads or devices may access either side, as a device would.
 ///
-/// On x86-64 it is one instruction that the compiler cannot look into, equivalent to relaxed loads
-/// and stores of single bytes. Elsewhere, and under Miri, it is those loads and stores.
+/// Rust has no such copy: ordinary accesses must not race, and atomic ones must all have the same
+/// size. So this is assembly, which the compiler cannot look into. Its effect is one that relaxed
+/// loads and read-modify-writes of whole words could have.
+///
+/// # Panics
+/// Without [`CAN_COPY_RACING`].
 ///
 /// # Safety
 /// `from` is valid for reads and `to` for writes of `length` bytes, and they do not overlap. A side
 /// that is not shared memory is not accessed concurrently.
 pub unsafe fn copy_racing(from: *const u8, to: *mut u8, length: usize) {
-    #[cfg(all(target_arch = "x86_64", not(miri)))]
+    // AddressSanitizer does not see into assembly.
+    #[cfg(address_sanitizer)]
+    // SAFETY: the caller promises both ranges. The race is accepted in this build, which tests run.
+    return unsafe { core::ptr::copy(from, to, length) };
+
+    #[cfg(all(target_arch = "x86_64", not(address_sanitizer)))]
     // SAFETY: `rep movsb` reads `length` bytes from rsi and writes them to rdi, both valid by the
     // caller's promise. The calling convention keeps the direction flag clear. Only these three
     // registers change.
@@ -133,22 +196,55 @@ pub unsafe fn copy_racing(from: *const u8, to: *mut u8, length: usize) {
         );
     }
 
-    #[cfg(not(all(target_arch = "x86_64", not(miri))))]
-    for at in 0..length {
-        use core::sync::atomic::AtomicU8;
-        // SAFETY: the caller promises `length` readable bytes, and `at` is below; a byte is
-        // aligned.
-        let source = unsafe { AtomicU8::from_ptr(from.wrapping_add(at).cast_mut()) };
-        // SAFETY: the caller promises `length` writable bytes, and `at` is below; a byte is
-        // aligned.
-        let target = unsafe { AtomicU8::from_ptr(to.wrapping_add(at)) };
-        target.store(source.load(Ordering::Relaxed), Ordering::Relaxed);
+    #[cfg(target_arch = "aarch64")]
+    // SAFETY: the loop reads `length` bytes from `from` and writes them to `to`, both valid by the
+    // caller's promise. Only the four named registers change.
+    unsafe {
+        core::arch::asm!(
+            "cbz {length}, 3f",
+            "2: ldrb {byte:w}, [{from}], #1",
+            "strb {byte:w}, [{to}], #1",
+            "sub {length}, {length}, #1",
+            "cbnz {length}, 2b",
+            "3:",
+            length = inout(reg) length => _,
+            from = inout(reg) from => _,
+            to = inout(reg) to => _,
+            byte = out(reg) _,
+            options(nostack, preserves_flags),
+        );
     }
+
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+    panic!(
+        "this architecture cannot copy {length} bytes from {from:?} to {to:?} while they change"
+    );
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The copies of other architectures.
+    #[test]
+    fn copies_by_words_change_only_their_range() {
+        let memory = SharedMemory::new(29).expect("memory");
+        for (offset, length) in
+            (0..=29).flat_map(|at| (0..=29 - at).map(move |length| (at, length)))
+        {
+            let mut expected = [0xaa; 29];
+            memory.copy_in(0, &expected);
+            let bytes: Vec<u8> = (0..length as u8).collect();
+            memory.copy_words_in(offset, &bytes);
+            expected[offset..][..length].copy_from_slice(&bytes);
+
+            let mut found = [0; 29];
+            memory.copy_out(0, &mut found);
+            assert_eq!(found, expected);
+            memory.copy_words_out(offset, &mut found[..length]);
+            assert_eq!(found[..length], bytes);
+        }
+    }
 
     #[test]
     fn bytes_and_words_round_trip() {

@@ -230,7 +230,8 @@ pub enum LogError {
         /// The largest size that fits.
         bytes_max: usize,
     },
-    /// [`crate::Log::try_read`] would have to wait for the disk. Retry later.
+    /// [`crate::Log::try_read`] or [`crate::Log::append`] would have to wait for the disk, which is
+    /// working. Retry later.
     #[error("the entry is not in the page cache yet")]
     WouldBlock,
     /// A read failed.

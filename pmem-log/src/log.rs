@@ -194,8 +194,8 @@ impl Log {
     /// stored in the record's header, for recovery.
     ///
     /// # Errors
-    /// [`LogError::Full`]: the record was not staged, retry later. [`LogError::TooLarge`].
-    /// [`LogError::Poisoned`]: permanent.
+    /// [`LogError::Full`] or [`LogError::WouldBlock`]: the record was not staged, retry later.
+    /// [`LogError::TooLarge`]. [`LogError::Poisoned`]: permanent.
     pub fn append(&mut self, record: &Record, commit_slot: Slot) -> Result<Lsn, LogError> {
         self.check()?;
         let (kind, slot, ballot, checksum, payload) = match record {
@@ -407,14 +407,13 @@ impl Log {
     /// Ensures space for a record of `bytes`, in a new segment if necessary.
     ///
     /// On `file` a full disk shows only later, in the sync thread. Records are therefore accepted
-    /// until `STAGED_BYTES_MAX` of them wait, and the error then names the cause that this thread
-    /// has met, if any.
+    /// until `STAGED_BYTES_MAX` of them wait. The log is then full if that thread has met a
+    /// shortage, and otherwise only slow.
     fn make_room(&mut self, bytes: u64) -> Result<(), LogError> {
         if let Writer::Grouped(grouped) = &self.writer {
             let what = grouped.thread.full();
             if grouped.staged.len() >= STAGED_BYTES_MAX {
-                let what = what.or_else(|| self.full.clone());
-                let what = what.unwrap_or_else(|| "too many records wait for the disk".into());
+                let what = what.or_else(|| self.full.clone()).ok_or(LogError::WouldBlock)?;
                 return Err(self.fail(&Failure::Full(what)));
             }
         }

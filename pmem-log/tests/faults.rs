@@ -228,8 +228,9 @@ fn the_size_of_staged_records_is_bounded() {
     log.flush().unwrap();
     let full = (2..2000).find(|slot| append(&mut log, *slot, 1, 20_000).is_err());
     assert!(full.is_some_and(|slot| slot < 1000), "staging is not bounded");
-    assert!(log.full());
+    let is_full = log.full();
     medium.control.open_gate();
+    assert!(!is_full, "a slow disk is not a full one");
     log.wait_durable(log.appended()).unwrap();
     assert!(append(&mut log, full.unwrap(), 1, 20_000).is_ok());
 }

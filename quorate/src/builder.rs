@@ -65,7 +65,8 @@ pub struct Builder {
     #[cfg(feature = "tls")]
     tls: Option<quorate_transport_tcp::Tls>,
     #[cfg(feature = "client")]
-    clients: Option<String>,
+    pub(crate) clients: Option<String>,
+    is_network_trusted: bool,
     network: Network,
     pub(crate) adjustments: Adjustments,
     pub(crate) options: Option<NodeOptions>,
@@ -150,6 +151,7 @@ impl Replica {
             tls: None,
             #[cfg(feature = "client")]
             clients: None,
+            is_network_trusted: false,
             network: Network::Tcp,
             adjustments: Adjustments::default(),
             options: None,
@@ -206,7 +208,8 @@ impl Replica {
         }
     }
 
-    /// Stops the replica and blocks until its thread has ended. Requests in flight fail.
+    /// Stops the replica and blocks until its state machine has returned from its last call and
+    /// is dropped. Requests in flight fail.
     pub fn stop(mut self) {
         self.runner.stop();
     }
@@ -296,8 +299,8 @@ impl Builder {
     }
 
     /// Sets the secret with which the replicas of the cluster authenticate each other: the same for
-    /// all, with at least 16 random bytes. Without it, any process that reaches the port can act as
-    /// a member.
+    /// all, with at least 16 random bytes. The port for `Client`s requires it, too. Beyond loopback
+    /// a replica needs a secret, TLS, or [`Builder::trusted_network`].
     #[cfg(feature = "tcp")]
     #[must_use]
     pub fn secret(mut self, secret: impl Into<Vec<u8>>) -> Self {
@@ -305,7 +308,16 @@ impl Builder {
         self
     }
 
-    /// Encrypts the connections between replicas. All replicas of the cluster must do so.
+    /// Allows a replica without a secret and without TLS to listen on other addresses than
+    /// loopback. Any process that reaches its ports can then act as a member or a client.
+    #[must_use]
+    pub fn trusted_network(mut self) -> Self {
+        self.is_network_trusted = true;
+        self
+    }
+
+    /// Encrypts the connections between replicas, and those of `Client`s. All replicas of the
+    /// cluster must do so.
     #[cfg(feature = "tls")]
     #[must_use]
     pub fn tls(mut self, tls: crate::tls::Tls) -> Self {
@@ -314,8 +326,7 @@ impl Builder {
     }
 
     /// Opens a port for [`crate::Client`]s in other processes. With port 0 the system chooses one:
-    /// see [`Replica::clients_address`]. Connections are neither encrypted nor authenticated: keep
-    /// the port inside a trusted network.
+    /// see [`Replica::clients_address`]. It uses the secret and the TLS of this builder.
     #[cfg(feature = "client")]
     #[must_use]
     pub fn clients(mut self, address: impl Into<String>) -> Self {
@@ -423,7 +434,7 @@ impl Builder {
         let node = Node::new(options, transport, log, recovered, Box::new(machine))?;
         #[cfg(feature = "client")]
         let listener = match &self.clients {
-            Some(address) => Some(listen_for_clients(address, node.handle())?),
+            Some(address) => Some(self.listen_for_clients(address, node.handle())?),
             None => None,
         };
         Ok(Replica {
@@ -433,11 +444,63 @@ impl Builder {
         })
     }
 
+    /// Whether connections prove a secret or a certificate.
+    fn is_authenticated(&self) -> bool {
+        let mut settings = std::iter::empty::<bool>().chain([
+            #[cfg(feature = "tcp")]
+            self.secret.is_some(),
+            #[cfg(feature = "tls")]
+            self.tls.is_some(),
+        ]);
+        settings.any(|is_set| is_set)
+    }
+
+    /// Refuses a port beyond loopback that anything could use.
+    #[cfg(feature = "tcp")]
+    fn check_exposure(&self, address: std::net::SocketAddr) -> Result<(), StartError> {
+        let is_local = address.ip().to_canonical().is_loopback();
+        if is_local || self.is_authenticated() || self.is_network_trusted {
+            return Ok(());
+        }
+        Err(StartError::Options(format!(
+            "anything that reaches {address} could change the replicated state: set \
+             `Builder::secret` (`openssl rand -hex 32` creates one) or `Builder::tls`, or call \
+             `Builder::trusted_network`"
+        )))
+    }
+
+    #[cfg(feature = "client")]
+    fn listen_for_clients(
+        &self,
+        address: &str,
+        handle: Handle,
+    ) -> Result<crate::remote::Listener, StartError> {
+        let resolved = resolve(address)?;
+        self.check_exposure(resolved)?;
+        let guard = crate::remote::Guard {
+            secret: self.secret.clone(),
+            #[cfg(feature = "tls")]
+            tls: self.tls.clone(),
+        };
+        crate::remote::Listener::bind(resolved, handle, guard).map_err(|error| {
+            StartError::Options(format!("cannot listen for clients at {address}: {error}"))
+        })
+    }
+
     pub(crate) fn take_transport(&mut self) -> Result<Box<dyn Transport>, StartError> {
         match std::mem::take(&mut self.network) {
+            Network::Custom(_) if self.is_authenticated() || self.listen.is_some() => {
+                Err(StartError::Options(
+                    "`secret`, `tls` and `listen` have no effect on the transport that `transport` \
+                     sets: configure them there"
+                        .into(),
+                ))
+            }
             Network::Custom(transport) => Ok(transport),
             network => {
                 self.network = network;
+                #[cfg(feature = "tcp")]
+                self.check_exposure(self.listen_address()?)?;
                 self.build_transport()
             }
         }
@@ -545,6 +608,11 @@ impl Builder {
         let listen = self.listen_address()?;
         let peers = self.members.iter().filter(|(node, _)| *node != self.node).cloned().collect();
         let mut options = TcpOptions::new(self.node, listen, peers, 0);
+        if self.secret.as_ref().is_some_and(|secret| !secret.is_long_enough()) {
+            return Err(StartError::Options(
+                "the secret has fewer than 16 bytes: `openssl rand -hex 32` creates one".into(),
+            ));
+        }
         options.secret = self.secret.clone();
         #[cfg(feature = "tls")]
         options.tls.clone_from(&self.tls);
@@ -614,17 +682,7 @@ impl Builder {
     }
 }
 
-#[cfg(feature = "client")]
-fn listen_for_clients(
-    address: &str,
-    handle: Handle,
-) -> Result<crate::remote::Listener, StartError> {
-    crate::remote::Listener::bind(resolve(address)?, handle).map_err(|error| {
-        StartError::Options(format!("cannot listen for clients at {address}: {error}"))
-    })
-}
-
-#[cfg(any(feature = "tcp", feature = "client"))]
+#[cfg(feature = "tcp")]
 fn resolve(address: &str) -> Result<std::net::SocketAddr, StartError> {
     crate::listen_addresses(address).map(|addresses| addresses[0]).map_err(|error| {
         StartError::Options(format!(

@@ -118,13 +118,15 @@ pub use quorate_replica::{
     LeaderEligibility, NOTIFICATIONS_MAX, Node, NodeError, NodeOptions, Notification, PeerStatus,
     Pending, Problem, Quantiles, Reason, RecoverError, RecoveredCluster, Recovery, Replay,
     ReplayError, Replayed, Responder, RestoreError, RestoredBackup, Runner, SPIN, Skip, Stage,
-    StageLatency, StateMachine, StateReader, Status, restore,
+    StageLatency, StateMachine, StateReader, Status, check_backup, restore,
 };
 pub use quorate_transport::{self as transport, Transport};
 #[cfg(feature = "rdma")]
 pub use quorate_transport_rdma as rdma;
 #[cfg(feature = "shm")]
 pub use quorate_transport_rdma::shm::FORMAT as SHARED_MEMORY_FORMAT;
+#[cfg(feature = "tcp")]
+pub use quorate_transport_tcp::Secret;
 #[cfg(feature = "client")]
 pub use remote::{CLIENTS_MAX, Client, ClientOptions, ConnectError, IN_FLIGHT_MAX};
 #[cfg(feature = "typed")]

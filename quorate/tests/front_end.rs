@@ -43,7 +43,7 @@ fn turns_continue_and_work_is_delegated_while_the_front_end_blocks() {
     socket.set_nonblocking(true).unwrap();
     let (calls, called) = channel();
     let front_end = Arc::new(Gated { socket, gate: Mutex::default(), calls });
-    let _closed = front_end.gate.lock().unwrap();
+    let closed = front_end.gate.lock().unwrap();
     let builder = Replica::builder(1).members(loopback_addresses(1)).medium(MediumKind::Memory);
     let replica = builder.front_end(front_end.clone()).start(Counter::default()).unwrap();
 
@@ -54,5 +54,6 @@ fn turns_continue_and_work_is_delegated_while_the_front_end_blocks() {
     // On a starved machine the standby thread may be running the turns already.
     assert!((0..100).any(|_| send() == "run"));
     assert_eq!([send(), send()], ["delegate"; 2]);
+    drop(closed);
     replica.stop();
 }

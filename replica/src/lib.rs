@@ -46,7 +46,7 @@ pub use clock::Clock;
 pub use node::{Node, NodeError, Task, Turn};
 pub use offline::recovery::{RecoverError, RecoveredCluster, Recovery};
 pub use offline::replay::{Replay, ReplayError, Replayed};
-pub use offline::restore::{RestoreError, RestoredBackup, restore};
+pub use offline::restore::{RestoreError, RestoredBackup, check_backup, restore};
 pub use offline::skip::Skip;
 pub use options::{LeaderEligibility, NodeOptions, REQUESTS_MAX, SPIN};
 pub use state::state_machine::{

@@ -44,7 +44,8 @@ pub struct NodeOptions {
     /// Asked about 50 times per second. A replica that is not eligible transfers leadership away
     /// and does not campaign; it still votes.
     pub leader_eligible: LeaderEligibility,
-    /// Time limit for requests. The error states whether the request may have taken effect.
+    /// Time limit for requests. The error states whether the request may have taken effect. Under
+    /// an overload, a request that has waited for half of it fails with [`crate::Reason::Busy`].
     pub request_timeout: Duration,
     /// Maximum size of a submission.
     pub command_bytes_max: usize,
@@ -69,6 +70,9 @@ pub struct NodeOptions {
     pub checkpoints_kept: usize,
     /// Log bytes to keep for lagging replicas, in addition to what the checkpoints need.
     pub log_tail_bytes: u64,
+    /// As leader, slow writes to three quarters of the rate at which a replica catches up, if it
+    /// needs more than 5 s. Without this, a replica that is slower than the writes never finishes.
+    pub slow_writes_for_catch_up: bool,
     /// Bandwidth limit for checkpoints in bytes per second, reads and writes together; 0 for no
     /// limit.
     pub checkpoint_bytes_per_second: u64,
@@ -176,6 +180,7 @@ impl NodeOptions {
             checkpoint_interval: Duration::from_secs(3600),
             checkpoints_kept: 2,
             log_tail_bytes: 64 << 20,
+            slow_writes_for_catch_up: true,
             checkpoint_bytes_per_second: 64 << 20,
             scrub_interval: Duration::from_secs(30),
             spin: SPIN,

@@ -132,11 +132,13 @@ fn busy_state_machines_leave_the_leader_in_office() {
     let next = cluster.replicas[leader].handle().propose(b"x");
     wait("a commit", || (cluster.status(leader).commit_slot > committed).then_some(()));
     let follower = (leader + 1) % 3;
-    cluster.replicas[follower].stop();
-    let status = cluster.status(follower);
-    assert!(cluster.replicas[follower].handle().is_stopped() && !status.votes);
-
-    cluster.gate.open();
+    let handle = cluster.replicas[follower].handle();
+    std::thread::scope(|scope| {
+        let stopping = scope.spawn(|| cluster.replicas[follower].stop());
+        wait("the stop", || (handle.is_stopped() && !handle.status().votes).then_some(()));
+        assert!(!stopping.is_finished(), "the state machine is still in use");
+        cluster.gate.open();
+    });
     assert_eq!(&held.wait().unwrap()[..], [1]);
     assert_eq!(&next.wait().unwrap()[..], [2]);
     assert_eq!(cluster.status(leader).ballot, ballot);

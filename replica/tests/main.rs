@@ -12,5 +12,6 @@ mod large_values;
 mod new_leader;
 mod passive;
 mod recovery;
+mod replies;
 mod stranger;
 mod time;

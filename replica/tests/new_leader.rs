@@ -27,8 +27,12 @@ fn a_large_window_is_appended_in_several_turns_behind_the_first_heartbeat() {
     let first = cluster.leader().unwrap();
     let second = (first + 1) % 3;
     let third = (first + 2) % 3;
-    let committed = cluster.core(first).commit_slot();
     let handle = cluster.node(first).handle();
+    // The session admits as much as it has recently seen completed.
+    let earlier: Vec<_> = (0..VALUES).map(|_| handle.propose(&vec![7; VALUE_BYTES])).collect();
+    cluster.turns(200);
+    drop(earlier);
+    let committed = cluster.core(first).commit_slot();
     let requests: Vec<_> = (0..VALUES).map(|_| handle.propose(&vec![7; VALUE_BYTES])).collect();
     cluster.pause_only(&[second, third]);
     cluster.turns(20);

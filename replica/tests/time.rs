@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 use quorate_consensus::{Nanos, NodeId};
 use quorate_replica::{
-    Clock, Context, Handle, LeaderEligibility, Node, Pending, Runner, StateMachine,
+    Clock, Consistency, Context, Handle, LeaderEligibility, Node, Pending, Runner, StateMachine,
 };
 use quorate_rig::{Driven, Start, Turns, members};
 use quorate_support_network::MemoryNetwork;
@@ -23,7 +23,10 @@ impl StateMachine for Stamps {
         self.commands.lock().unwrap().push(context.time_ms);
     }
 
-    fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+    /// Replies with whether the deadline is still set.
+    fn query(&self, _: &Context, _: &[u8], reply: &mut BytesMut) {
+        reply.extend_from_slice(&[u8::from(self.next_deadline_ms().is_some())]);
+    }
 
     fn next_deadline_ms(&self) -> Option<u64> {
         *self.deadline.lock().unwrap()
@@ -102,6 +105,38 @@ fn a_deadline_without_commands_gets_a_tick() {
     let status = handle.status();
     stepped.turns(500);
     assert_eq!(handle.status().commit_slot, status.commit_slot, "one time stamp per deadline");
+}
+
+// Rule T5.
+#[test]
+fn a_read_long_after_a_deadline_waits_for_its_tick() {
+    let network = MemoryNetwork::new(1);
+    let machines: [Stamps; 3] = Default::default();
+    let nodes = members().into_iter().zip(machines.clone());
+    let nodes = nodes.map(|(node, machine)| {
+        let mut start = Start::of(node);
+        start.options.consensus.window_slots_max = 1;
+        start.node_in(&network, machine)
+    });
+    let mut cluster = Driven::new(nodes, Nanos::MILLISECOND);
+    cluster.within(5_000, "a leader", |cluster| cluster.leader().is_some());
+    let leader = cluster.leader().unwrap();
+    let deadline = cluster.right_ms() + 300;
+    for machine in &machines {
+        *machine.deadline.lock().unwrap() = Some(deadline);
+    }
+    stamp(&mut cluster, &machines[leader], leader);
+
+    // The leader's window holds one slot, so that the tick waits behind a command.
+    cluster.within(1_000, "the time before", |cluster| cluster.right_ms() + 10 >= deadline);
+    let handle = cluster.node(leader).handle();
+    let _before = handle.propose(b"x");
+    cluster.pause_only(&[(leader + 1) % 3, (leader + 2) % 3]);
+    cluster.turns(100);
+    let read = handle.query(b"", Consistency::Linearizable);
+    cluster.pause_only(&[]);
+    cluster.turns(100);
+    assert_eq!(read.wait().unwrap()[..], [0]);
 }
 
 /// Proposes a command at the replica at `at`, and returns its time stamp.

@@ -223,8 +223,10 @@ impl ClusterAddressArgs {
             return Ok(self.addr.clone());
         }
         if let Some(path) = &self.config {
-            let config = Config::read(path)?;
-            return Ok(config.members.into_iter().map(|member| member.client).collect());
+            return Ok(Config::read_members(path)?
+                .into_iter()
+                .map(|member| member.client)
+                .collect());
         }
 
         let directory = manifest::directory(self.dir.as_deref())?;

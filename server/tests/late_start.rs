@@ -44,10 +44,9 @@ async fn commands_are_rejected_until_the_log_is_applied() {
     for replica in &replicas {
         let handle = replica.handle();
         let backend = ReplicaBackend::new(
-            handle,
+            quorate_server::node::health::Health::new(handle, Arc::default(), Default::default()),
             OnFollower::Forward,
             Vec::new(),
-            Arc::default(),
             Arc::default(),
         );
         let begin = Instant::now();

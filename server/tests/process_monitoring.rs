@@ -21,6 +21,21 @@ fn get(address: &str, path: &str) -> (u16, String) {
     (code.expect("a status code"), text.to_owned())
 }
 
+/// A cluster that is ready, and the HTTP addresses of its replicas.
+fn start_with_endpoints(name: &str) -> (Cluster, Vec<String>) {
+    let ports = process::Ports::reserve();
+    let endpoints: Vec<_> = (1..=3).map(|node| ports.client(node)).collect();
+    let mut cluster = Cluster::prepare(name, "file", |config| {
+        config.metrics.listen = Some(ports.client(config.replica.node));
+    });
+    cluster.start_all();
+    for endpoint in &endpoints {
+        cluster.wait("the endpoint", || TcpStream::connect(endpoint).ok());
+        cluster.wait("readiness", || (get(endpoint, "/ready/cluster").0 == 200).then_some(()));
+    }
+    (cluster, endpoints)
+}
+
 /// A file of the repository.
 fn repository(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
@@ -192,4 +207,40 @@ fn alert_rules_and_queries_of_the_dashboard_are_valid() {
     let file = file.to_string_lossy();
     let (is_valid, printed) = promtool(&["check", "rules", &file], "").expect("it ran before");
     assert!(is_valid, "{printed}");
+}
+
+#[test]
+fn silent_sockets_do_not_block_the_probes() {
+    let (_cluster, endpoints) = start_with_endpoints("silent-sockets");
+    let _silent: Vec<_> = (0..200).map(|_| TcpStream::connect(&endpoints[0]).unwrap()).collect();
+    assert_eq!(get(&endpoints[0], "/healthz").0, 200);
+}
+
+#[test]
+fn a_replica_without_its_directory_is_not_ready_and_can_be_backed_up() {
+    let (mut cluster, endpoints) = start_with_endpoints("directory-gone");
+    let directory = cluster.replica(1).config.replica.directory.clone();
+    fs::remove_dir_all(&directory).unwrap();
+    let (code, reason) = get(&endpoints[0], "/ready");
+    assert!(code == 503 && reason.contains("were removed"), "{code}: {reason}");
+    assert_eq!(cluster.status(false).status.code(), Some(1));
+
+    // The remedy, into a pipe.
+    fs::create_dir(&directory).unwrap();
+    let output = process::quorate(&["backup", &cluster.address(1), "-"]);
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(!output.stdout.is_empty());
+}
+
+#[test]
+fn an_idle_cluster_with_a_stopped_voter_is_not_ready_as_a_whole() {
+    let (mut cluster, endpoints) = start_with_endpoints("stopped-voter");
+    let leader = cluster.leader();
+    let follower = cluster.follower(&[]);
+    cluster.pause(follower);
+    let endpoint = &endpoints[usize::from(leader) - 1];
+    let (_, reason) = cluster
+        .wait("a refusal", || Some(get(endpoint, "/ready/cluster")).filter(|it| it.0 == 503));
+    assert!(reason.contains("has not made slot"), "{reason}");
+    cluster.wait("a ready leader", || (get(endpoint, "/ready").0 == 200).then_some(()));
 }

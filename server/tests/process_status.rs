@@ -130,7 +130,7 @@ fn without_problems(cluster: &Cluster) -> String {
 /// The output of the command for these replicas.
 fn output_for(replicas: &[Status]) -> String {
     let poll = |one: &Status| Poll { address: one.node.to_string(), status: Ok(one.clone()) };
-    status::text(&replicas.iter().map(poll).collect::<Vec<_>>())
+    status::text(&replicas.iter().map(poll).collect::<Vec<_>>(), &[])
 }
 
 /// Exit code and output for the replicas at these addresses.

@@ -30,13 +30,34 @@ fn administration_needs_a_login() {
     let (_, text) = run(None, &["status"]);
     assert!(text.contains("set QUORATE_AUTH=USER:PASSWORD"), "{text}");
     let (_, text) = run(Some("ops:wrong"), &["status"]);
-    assert!(text.contains("WRONGPASS"), "{text}");
+    assert!(text.contains("refused the login"), "{text}");
     let (code, text) = run(Some("app:word"), &["transfer"]);
     assert!(code != Some(0) && text.contains("NOPERM"), "{text}");
     let (code, text) = run(Some("ops:key"), &["transfer"]);
     assert_eq!(code, Some(0), "{text}");
 
+    let mut ops = Client::new(&cluster.address(2));
+    assert!(ops.insist("AUTH ops key").is_ok() && ops.reply("ACL SETUSER new on").is_ok());
+    let (code, text) = run(Some("ops:key"), &["status"]);
+    assert!(code == Some(1) && text.contains("users"), "{text}");
+
     let mut client = Client::new(&cluster.address(1));
     assert!(client.insist("AUTH app word").is_ok());
     std::fs::remove_file(&file).unwrap();
+}
+
+#[test]
+fn a_replica_beyond_loopback_needs_a_secret_and_users() {
+    let directory = crate::process::Directory::new("exposed");
+    let check = |replica_keys: &str| {
+        let path = directory.path().join("replica.toml");
+        let member = "node = 1\npeer = '0.0.0.0:7101'\nclient = '0.0.0.0:6379'";
+        let text =
+            format!("[replica]\nnode = 1\ndirectory = 'log'\n{replica_keys}\n[[member]]\n{member}");
+        std::fs::write(&path, text).unwrap();
+        crate::process::quorate(&["config", "check", path.to_str().unwrap()])
+    };
+    let error = String::from_utf8(check("").stderr).unwrap();
+    assert!(error.contains("`secret_file`") && error.contains("`users`"), "{error}");
+    assert!(check("trusted_network = true").status.success());
 }

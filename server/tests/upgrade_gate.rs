@@ -35,10 +35,13 @@ fn newer(options: &mut NodeOptions) {
 #[track_caller]
 fn wait_for(replica: &Replica, expected: &ClusterProtocol) {
     let backend = ReplicaBackend::new(
-        replica.handle(),
+        quorate_server::node::health::Health::new(
+            replica.handle(),
+            Arc::default(),
+            Default::default(),
+        ),
         OnFollower::Forward,
         Vec::new(),
-        Arc::default(),
         Arc::default(),
     );
     let deadline = Instant::now() + PATIENCE;

@@ -183,6 +183,19 @@ impl Peer {
         }
     }
 
+    /// The host names or IP addresses that the certificate of this peer may name.
+    pub(crate) fn hosts(&self) -> Vec<String> {
+        let host = |address: &Address| match address {
+            Address::Unset => None,
+            Address::Literal(address) => Some(address.ip().to_string()),
+            Address::Name(name) => name.rsplit_once(':').map(|(host, _)| host.to_owned()),
+        };
+        let mut hosts: Vec<_> =
+            [&self.address, &self.configured].into_iter().filter_map(host).collect();
+        hosts.dedup();
+        hosts
+    }
+
     /// Records why an attempt failed. Returns whether that is new: with two addresses, two errors
     /// alternate.
     pub(crate) fn note_failure(&mut self, reason: &str) -> bool {

@@ -215,11 +215,15 @@ impl Connection {
         side_messages: &mut Vec<(NodeId, Bytes)>,
         statistics: &mut Statistics,
     ) -> Result<(), ReceiveError> {
+        let received_before = statistics.bytes_received;
         let mut context =
             ReceiveContext { regions, events, statistics, side_messages, sent: self.sent };
         let thorough = self.fresh || self.read_closed || self.broken.is_some();
         self.readable = self.receiver.receive(&mut self.stream, thorough, &mut context)?;
         self.fresh &= self.readable;
+        if statistics.bytes_received > received_before && self.receiver.is_inside_frame() {
+            events.push(Event::Receiving { peer: self.peer, channel: self.channel });
+        }
 
         let acknowledged = self.receiver.acknowledged();
         if self.channel == Channel::Data && acknowledged > self.reported {

@@ -2,6 +2,9 @@
 
 use mio::net::TcpStream;
 use rustls::Connection;
+use rustls::client::verify_server_name;
+use rustls::pki_types::ServerName;
+use rustls::server::ParsedCertificate;
 use std::io;
 use std::io::{IoSlice, IoSliceMut, Read, Write};
 
@@ -19,6 +22,13 @@ impl Encrypted {
     pub(crate) fn new(socket: TcpStream, mut tls: Connection) -> Self {
         tls.set_buffer_limit(Some(UNSENT_BYTES_MAX));
         Self { socket, tls }
+    }
+
+    pub(crate) fn certificate_names_any(&self, hosts: &[String]) -> Option<bool> {
+        let certificate = self.tls.peer_certificates()?.first()?;
+        let Ok(certificate) = ParsedCertificate::try_from(certificate) else { return Some(false) };
+        let mut names = hosts.iter().filter_map(|host| ServerName::try_from(host.as_str()).ok());
+        Some(names.any(|name| verify_server_name(&certificate, &name).is_ok()))
     }
 
     /// Receives and decrypts data. Returns `false` at the end of the stream.

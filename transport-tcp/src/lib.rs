@@ -37,7 +37,7 @@ pub use options::{BindError, Statistics, TcpOptions};
 pub use queue::{SEND_QUEUE_BYTES_MAX, SEND_QUEUE_PIECES_MAX};
 #[cfg(feature = "tls")]
 pub use rustls;
-pub use secret::Secret;
+pub use secret::{Secret, nonce};
 #[cfg(feature = "tls")]
 pub use tls::{Tls, TlsConfig};
 

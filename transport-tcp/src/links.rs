@@ -10,7 +10,7 @@ use crate::channel::{
 use crate::connection::{Connection, Ready};
 use crate::greeting::{Greeting, Pending};
 use crate::resolver::{Resolver, Ticket};
-use crate::secret::End;
+use crate::secret::{End, PROOF_REQUESTED, nonce};
 use crate::stream::Stream;
 use crate::tokens;
 use crate::wire::{Hello, NO_PROOF, incarnation};
@@ -199,7 +199,7 @@ impl TcpTransport {
         registered.map_err(|error| error.to_string())?;
 
         let stream = self.secure(stream, None)?;
-        let greeting = Greeting::new(stream, now + GREETING_TIMEOUT, self.random.word());
+        let greeting = Greeting::new(stream, now + GREETING_TIMEOUT, new_nonce()?);
         self.acceptor.pending.push(Pending { token, greeting, unproven: None });
         Ok(())
     }
@@ -239,12 +239,15 @@ impl TcpTransport {
     /// the proof of the peer.
     fn answer_greeting(&mut self, mut pending: Pending, hello: &Hello) -> Result<(), String> {
         if let Some((secret, opening)) = self.secret.as_ref().zip(pending.unproven) {
-            let sent = pending.greeting.sent.as_ref();
-            let accepts = |sent| secret.accepts(&hello.proof, End::Dialer, &opening, sent);
-            if !sent.is_some_and(accepts) {
+            let Some(sent) = pending.greeting.sent else { return Ok(()) };
+            if !secret.accepts(&hello.proof, End::Dialer, &opening, &sent) {
+                let reason = "it has another secret: give all replicas the same one";
+                let _ = pending.greeting.send(&Hello { rejection: Some(0), ..sent }, reason);
                 let from = opening.from;
                 return Err(format!("replica {from} did not prove the secret of the cluster"));
             }
+            let proof = secret.proof(End::Listener, &opening, &sent);
+            pending.greeting.send(&Hello { proof, ..sent }, "")?;
             return self.accept_peer(pending.greeting, &opening);
         }
 
@@ -258,17 +261,18 @@ impl TcpTransport {
             proof: NO_PROOF,
             rejection: None,
         };
-        if let Err(reason) = self.check_greeting(hello) {
+        let checked = self.check_greeting(hello);
+        if let Err(reason) = checked.and_then(|at| self.check_name(at, &pending.greeting.stream)) {
             // The peer may already have closed the connection.
             let _ = pending.greeting.send(&Hello { rejection: Some(0), ..reply }, &reason);
             return Err(format!("rejected replica {}: {reason}", hello.from));
         }
 
-        let Some(secret) = &self.secret else {
+        if self.secret.is_none() {
             pending.greeting.send(&reply, "")?;
             return self.accept_peer(pending.greeting, hello);
-        };
-        reply.proof = secret.proof(End::Listener, hello, &reply);
+        }
+        reply.proof = PROOF_REQUESTED;
         pending.greeting.send(&reply, "")?;
         pending.unproven = Some(*hello);
         self.acceptor.pending.push(pending);
@@ -320,6 +324,24 @@ impl TcpTransport {
         // A rejection is sent before the peer has proved the secret.
         self.peers[index].check_process(hello.process, self.secret.is_none())?;
         Ok(index)
+    }
+
+    /// Checks that the certificate of a dialing peer names its address. One CA may also sign the
+    /// certificates of clients, which must not act as replicas.
+    fn check_name(&self, index: usize, stream: &Stream) -> Result<(), String> {
+        let peer = &self.peers[index];
+        let hosts = peer.hosts();
+        match stream.certificate_names_any(&hosts) {
+            Some(true) => Ok(()),
+            Some(false) => Err(format!(
+                "its certificate does not name the address of replica {} ({}): add that to its \
+                 subjectAltName",
+                peer.id,
+                hosts.join(" or ")
+            )),
+            None if self.tls.is_none() || self.secret.is_some() => Ok(()),
+            None => Err("it has no certificate: require one, or configure a secret".into()),
+        }
     }
 
     fn check_cluster(&self, theirs: u64) -> Result<(), String> {
@@ -468,7 +490,7 @@ impl TcpTransport {
             Err(error) => return Err(to_text(error)),
         }
 
-        let nonce = self.random.word();
+        let nonce = new_nonce()?;
         let stream = self.secure(stream, Some(self.peers[index].host(channel, address)))?;
         let mut greeting = Greeting::new(stream, Instant::now() + GREETING_TIMEOUT, nonce);
         let hello = Hello {
@@ -502,7 +524,9 @@ impl TcpTransport {
 
         self.check_cluster(hello.cluster)?;
         self.peers[index].check_process(hello.process, true)?;
-        self.prove(&mut greeting, &hello)?;
+        if !self.exchange_proofs(&mut greeting, &hello)? {
+            return Ok(Dial::Greeting(greeting));
+        }
         let epoch = incarnation((self.local, greeting.nonce), (id, hello.nonce), channel);
         let Hello { cluster, process, .. } = hello;
         let ready = Ready { stream: greeting.stream, epoch, cluster, process };
@@ -523,23 +547,32 @@ impl TcpTransport {
         }
     }
 
-    /// Checks the proof of the listening end, and sends one of this end.
-    fn prove(&self, greeting: &mut Greeting, hello: &Hello) -> Result<(), String> {
+    /// Sends the proof of this end, or checks that of the listening end, which follows it. Returns
+    /// whether the greeting is complete.
+    fn exchange_proofs(&self, greeting: &mut Greeting, hello: &Hello) -> Result<bool, String> {
         let id = hello.from;
         let Some((secret, sent)) = self.secret.as_ref().zip(greeting.sent) else {
             return match hello.proof {
-                NO_PROOF => Ok(()),
+                NO_PROOF => Ok(true),
                 _ => Err(format!("replica {id} has a secret and this one has none: configure it")),
             };
         };
         if hello.proof == NO_PROOF {
             return Err(format!("replica {id} has no secret: configure that of the cluster there"));
         }
+        if sent.proof == NO_PROOF {
+            greeting.send(&Hello { proof: secret.proof(End::Dialer, &sent, hello), ..sent }, "")?;
+            return Ok(false);
+        }
         if !secret.accepts(&hello.proof, End::Listener, &sent, hello) {
             return Err(format!("replica {id} has another secret: give all replicas the same one"));
         }
-        greeting.send(&Hello { proof: secret.proof(End::Dialer, &sent, hello), ..sent }, "")
+        Ok(true)
     }
+}
+
+fn new_nonce() -> Result<u64, String> {
+    nonce().map_err(|error| format!("the system provides no random numbers: {error}"))
 }
 
 /// Sets the options of a peer connection: low latency, and an end within [`PEER_TIMEOUT`] when the

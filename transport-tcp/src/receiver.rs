@@ -118,6 +118,11 @@ impl Receiver {
         self.applied
     }
 
+    /// Whether a write or a message has begun to arrive, and is not complete.
+    pub(crate) const fn is_inside_frame(&self) -> bool {
+        self.current.is_some()
+    }
+
     pub(crate) const fn acknowledged(&self) -> u64 {
         self.acknowledged
     }

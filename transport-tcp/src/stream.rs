@@ -22,6 +22,16 @@ impl Stream {
         }
     }
 
+    /// Whether the certificate of the other end is valid for one of `hosts`; `None` without one.
+    #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "no certificates"))]
+    pub(crate) fn certificate_names_any(&self, hosts: &[String]) -> Option<bool> {
+        match self {
+            Self::Plain(_) => None,
+            #[cfg(feature = "tls")]
+            Self::Encrypted(stream) => stream.certificate_names_any(hosts),
+        }
+    }
+
     pub(crate) fn socket_mut(&mut self) -> &mut TcpStream {
         match self {
             Self::Plain(socket) => socket,

@@ -13,7 +13,8 @@ use std::sync::Arc;
 pub struct TlsConfig {
     /// For connections to replicas with lower IDs.
     pub client: Arc<ClientConfig>,
-    /// For connections of replicas with higher IDs. It should require a client certificate.
+    /// For connections of replicas with higher IDs. It must require a client certificate, unless
+    /// there is a secret. The certificate must name the address of its replica.
     pub server: Arc<ServerConfig>,
 }
 
@@ -31,6 +32,12 @@ impl Tls {
     /// `config` returns the present configuration without blocking.
     pub fn new(config: impl Fn() -> TlsConfig + Send + Sync + 'static) -> Self {
         Self(Arc::new(config))
+    }
+
+    /// The present configuration.
+    #[must_use]
+    pub fn config(&self) -> TlsConfig {
+        (self.0)()
     }
 
     /// The dialing end. `host` must be in the certificate of the peer.

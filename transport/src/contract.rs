@@ -103,6 +103,14 @@ pub enum Event {
         /// The region.
         region: RegionId,
     },
+    /// A part of a long write or message of `peer` arrived. A transport whose links can be slow
+    /// reports this, so that the peer is not taken for failed while its heartbeats wait behind it.
+    Receiving {
+        /// The sender.
+        peer: NodeId,
+        /// The channel.
+        channel: Channel,
+    },
     /// All writes to `peer` up to and including `through` reached `level`.
     Completed {
         /// The peer.
@@ -123,6 +131,7 @@ impl Event {
             | Self::LinkDown { peer, .. }
             | Self::Control { peer, .. }
             | Self::Written { peer, .. }
+            | Self::Receiving { peer, .. }
             | Self::Completed { peer, .. } => *peer,
         }
     }

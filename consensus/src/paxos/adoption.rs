@@ -17,6 +17,9 @@ use crate::{
 };
 use alloc::vec::Vec;
 
+/// Payload bytes per reply to a candidate.
+const VALUES_BYTES_MAX: usize = 1 << 20;
+
 /// Values to request from one replica.
 struct Fetch {
     holder: NodeId,
@@ -393,7 +396,8 @@ impl Adopter<'_> {
             return;
         }
         let is_short = self.state.settings.buggify.has(Point::ShortValues);
-        let bytes_max = if is_short { 1 } else { self.state.settings.catch_up_bytes as usize };
+        let bytes_max = (self.state.settings.catch_up_bytes as usize).min(VALUES_BYTES_MAX);
+        let bytes_max = if is_short { 1 } else { bytes_max };
         let entries = self.state.acceptor.window.entries(first, last, bytes_max);
         trace!(self.state.settings.trace, "offer {}", Word(&entries[..]));
         self.state.outbox.send(from, Message::Values { ballot, entries });

@@ -4,9 +4,11 @@
 //!
 //! The leader replicates from memory only. A follower that is further behind receives
 //! `Message::Behind`, and requests chosen entries from any peer that has them, other followers
-//! first. One request of at most 1 MiB is outstanding at a time. Normal replication continues when
-//! the follower has reached the entries in the leader's memory. A new leader that lacks chosen
-//! slots uses the same path. If no log reaches back far enough, the replica fetches a checkpoint.
+//! first. One request is outstanding at a time: slots differ in size, so only a reply shows where
+//! the next one begins. Its size follows the measured rate instead, so that the link idles for one
+//! round trip in [`REQUEST_TIME`]. Normal replication continues when the follower has reached the
+//! entries in the leader's memory. A new leader that lacks chosen slots uses the same path. If no
+//! log reaches back far enough, the replica fetches a checkpoint.
 //!
 //! # Why catch-up is pulled
 //!
@@ -22,13 +24,21 @@ use super::LogRead;
 use super::peers::Peer;
 use super::state::State;
 use crate::buggify::Point;
+use crate::flow::{FlowWindow, RetryTimeout};
 use crate::trace::{Word, trace};
-use crate::{Ballot, Entry, Message, Nanos, NodeId, Slot, requires};
+use crate::{Ballot, Entry, Message, Nanos, NodeId, PersistNumber, Settings, Slot, requires};
 use alloc::vec::Vec;
+
+/// Time that a request should take. Other messages of its source wait behind the reply.
+const REQUEST_TIME: Nanos = Nanos::from_millis(500);
+/// Size of the first request: two seconds at 1 Mbit/s.
+const FIRST_REQUEST_BYTES: usize = 256 << 10;
+/// Size of the smallest request.
+const REQUEST_BYTES_MIN: usize = 64 << 10;
 
 /// Catch-up state. At most one request is outstanding, so that the size of the answer limits the
 /// rate.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(super) struct CatchUp {
     /// The first slot that this replica's own log can deliver.
     pub(super) log_first: Slot,
@@ -36,15 +46,31 @@ pub(super) struct CatchUp {
     target: Slot,
     /// The source of the outstanding request, and the time at which it is given up.
     requested: Option<(NodeId, Nanos)>,
-    /// The source to use when the state machine has freed memory.
+    /// The source to use when the state machine and the log have freed memory.
     paused: Option<NodeId>,
     /// When the commit slot last advanced, or this replica last had nothing to catch up.
     progressed_at: Nanos,
+    /// The size of a request.
+    window: FlowWindow,
+    timeout: RetryTimeout,
+    /// The last persist before the previous request: that of the reply before the last one.
+    persists_before: PersistNumber,
 }
 
 impl CatchUp {
-    pub(super) fn new(log_first: Slot) -> Self {
-        Self { log_first, ..Self::default() }
+    pub(super) fn new(log_first: Slot, settings: &Settings) -> Self {
+        let bytes_max = settings.catch_up_bytes as usize;
+        let sizes = REQUEST_BYTES_MIN.min(bytes_max)..=bytes_max;
+        Self {
+            log_first,
+            target: Slot::ZERO,
+            requested: None,
+            paused: None,
+            progressed_at: Nanos(0),
+            window: FlowWindow::new(FIRST_REQUEST_BYTES, sizes, REQUEST_TIME),
+            timeout: RetryTimeout::new(settings.election_timeout_min),
+            persists_before: PersistNumber::default(),
+        }
     }
 
     /// A peer reports the slots up to `commit` as chosen.
@@ -77,6 +103,22 @@ impl CatchUp {
         {
             *deadline = now;
         }
+    }
+
+    /// A part of a message of `peer` arrived. If that may be the reply, the link is slow, and to
+    /// ask again would only make it slower.
+    pub(super) fn on_receiving(&mut self, peer: NodeId, now: Nanos) {
+        if let Some((source, deadline)) = &mut self.requested
+            && *source == peer
+        {
+            *deadline = now + self.timeout.get();
+        }
+    }
+
+    /// The outstanding request was answered with `bytes` of new values.
+    pub(super) fn on_values(&mut self, bytes: usize, now: Nanos) {
+        self.timeout.on_reply(self.window.stalled_for(now));
+        self.window.on_completed(bytes, now);
     }
 
     /// The log no longer delivers slots below `first`.
@@ -142,8 +184,11 @@ impl CatchUp {
         }
 
         match self.requested {
-            Some((_, deadline)) if state.now < deadline => {}
+            Some((source, deadline)) if state.now < deadline && !self.is_gone(state, source) => {}
             Some((failed, _)) => {
+                if self.window.stalled_for(state.now) >= self.timeout.get() {
+                    self.timeout.back_off();
+                }
                 self.requested = None;
                 state.note_lacking(failed, state.commit_slot.next());
                 let source = self.catch_up_source(state, Some(failed));
@@ -151,6 +196,8 @@ impl CatchUp {
                     self.request_values(state, source);
                 }
             }
+            // The leader's records wait in the ring until the log or the state machine takes them.
+            None if is_log_busy(state) || is_memory_full(state) => self.progressed_at = state.now,
             None => {
                 if self.is_catch_up_stalled(state)
                     && let Some(source) = self.catch_up_source(state, None)
@@ -159,6 +206,14 @@ impl CatchUp {
                 }
             }
         }
+    }
+
+    /// Whether neither the reply nor anything else has arrived from `source` for an election
+    /// timeout. A timeout that has grown is for slow sources only.
+    fn is_gone(&self, state: &State, source: NodeId) -> bool {
+        let within = state.settings.election_timeout_min;
+        self.window.stalled_for(state.now) >= within
+            && !state.peers.get(source).is_some_and(|peer| peer.is_alive(state.now, within))
     }
 
     /// A peer in contact whose log has the next slot. Prefers followers to the leader, which has
@@ -180,21 +235,23 @@ impl CatchUp {
         if state.settings.witness {
             return;
         }
-        // The state machine lags and memory is limited: `resume_catch_up` continues.
-        let is_full = state.acceptor.window.bytes() > state.settings.cache_bytes_max;
-        if is_full && state.applied_slot < state.commit_slot {
+        // Memory is limited, and the state machine or the log lags: `resume_catch_up` continues.
+        // One reply may be on its way to the disk while the next one arrives.
+        if is_memory_full(state) || state.acceptor.durable_through() < self.persists_before {
             self.requested = None;
             self.paused = Some(source);
             return;
         }
         self.paused = None;
-        self.requested = Some((source, state.now + state.settings.election_timeout_min));
+        self.persists_before = state.acceptor.emitted();
+        self.requested = Some((source, state.now + self.timeout.get()));
+        self.window.begin(state.now);
         let first = state.commit_slot.next();
-        let bytes_max = state.settings.catch_up_bytes;
+        let bytes_max = self.window.limit() as u32;
         state.outbox.send(source, Message::CatchUpRequest { first, bytes_max });
     }
 
-    /// The state machine advanced: continues a paused catch-up.
+    /// The state machine or the log advanced: continues a paused catch-up.
     pub(super) fn resume_catch_up(&mut self, state: &mut State) {
         let Some(source) = self.paused.take() else { return };
         if self.is_behind(state.commit_slot) && self.requested.is_none() {
@@ -328,6 +385,16 @@ impl State {
     }
 }
 
+fn is_log_busy(state: &State) -> bool {
+    state.acceptor.durable_through() < state.acceptor.emitted()
+}
+
+/// Whether the state machine has to free memory first.
+fn is_memory_full(state: &State) -> bool {
+    state.acceptor.window.bytes() > state.settings.cache_bytes_max
+        && state.applied_slot < state.commit_slot
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -335,11 +402,12 @@ mod tests {
     #[test]
     fn a_source_that_does_not_answer_is_followed_by_the_other_one() {
         let mut state = State::of_three();
-        let mut catch_up = CatchUp::new(Slot(1));
+        let mut catch_up = CatchUp::new(Slot(1), &state.settings);
         catch_up.raise_target(state.now, state.commit_slot, Slot(9));
 
-        for source in [2, 3, 2] {
-            state.now = state.now + state.settings.election_timeout_min;
+        // The timeout doubles each time.
+        for (source, timeouts) in [(2, 1), (3, 1), (2, 2)] {
+            state.now = state.now + Nanos(timeouts * state.settings.election_timeout_min.0);
             for peer in state.peers.iter_mut() {
                 peer.row.commit_slot = Slot(9);
                 peer.last_contact = Some(state.now);

@@ -12,6 +12,7 @@ impl Learner<'_> {
     /// See [`Paxos::on_snapshot_ballot`](super::Paxos::on_snapshot_ballot).
     pub(super) fn on_snapshot_ballot(&mut self, ballot: Ballot) -> bool {
         !self.state.eligibility.log_failed
+            && self.timers.rounds.admits(ballot.round)
             && self.promise_learned_ballot(ballot)
             && self.state.is_promise_durable()
     }

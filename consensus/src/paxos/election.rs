@@ -45,7 +45,8 @@ impl Election<'_> {
             self.state.outbox.notify(Notice::Leaderless);
         }
         self.state.role = Role::Follower;
-        if !self.state.may_campaign() {
+        // A ballot of its own would wait for the same disk, and end the election that it is in.
+        if !self.state.may_campaign() || self.timers.election.is_promising() {
             return;
         }
 
@@ -170,7 +171,7 @@ impl Election<'_> {
         let held = || HeldEvent::Campaign { ballot, released };
         let Some(cleared) = self.fence.clear(held) else { return };
 
-        self.timers.election.on_new_ballot(self.state.commit_slot);
+        self.timers.election.on_new_ballot(self.state.commit_slot, self.state.now);
         self.reads.lease.set_released(ballot, released);
         let from = self.state.commit_slot.next();
         trace!(self.state.settings.trace, "campaign {ballot}");
@@ -190,10 +191,13 @@ impl Election<'_> {
 
     /// Counts a candidate's own promise, once it is durable.
     pub(super) fn on_own_promise_durable(&mut self) {
+        let is_synced = self.state.acceptor.durable_through() >= self.state.acceptor.emitted();
+        if is_synced || self.state.leader.ballot.is_some() {
+            let is_candidate = matches!(self.state.role, Role::Candidate(_));
+            self.timers.election.on_promise_durable(self.state, is_candidate);
+        }
         let Role::Candidate(candidate) = &self.state.role else { return };
-        if !self.is_own_promise_pending()
-            || self.state.acceptor.durable_through() < self.state.acceptor.emitted()
-        {
+        if !self.is_own_promise_pending() || !is_synced {
             return;
         }
         requires!(
@@ -239,7 +243,7 @@ impl Election<'_> {
             let held = || HeldEvent::Prepare { from, ballot, first, released };
             let Some(cleared) = self.fence.clear(held) else { return };
             self.state.acceptor.promise(ballot, cleared);
-            self.timers.election.on_new_ballot(self.state.commit_slot);
+            self.timers.election.on_new_ballot(self.state.commit_slot, self.state.now);
             self.transitions().abandon_role("a higher ballot was promised");
             self.transitions().on_leader_lost();
             self.state.peers.mark_rows_due();

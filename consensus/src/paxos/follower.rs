@@ -47,7 +47,8 @@ impl Follower<'_> {
         let ballot = accept.ballot;
         let promised = self.state.acceptor.promised();
         // A replica whose log failed does not vote, so it sends no Nack to a deposed leader either.
-        if ballot.node != from || accept.values.is_empty() || self.state.eligibility.log_failed {
+        let is_valid = ballot.node == from && self.timers.rounds.admits(ballot.round);
+        if !is_valid || accept.values.is_empty() || self.state.eligibility.log_failed {
             accept.values.clear();
             return Ok(());
         }

@@ -163,13 +163,24 @@ impl LeadershipTransfer<'_> {
         let now = self.state.now;
         let leads_for = now.since(leader.since);
 
-        // A leader can stall at its disk, at its quorum, or in its state machine.
+        // A leader can stall at its disk, at its quorum, or in its state machine. The first two
+        // count only while a successor is further: if all disks are slow, another leader would be
+        // no faster, and would have to write the window again.
+        let successors = leader.progress.iter().filter(|peer| self.state.could_lead(peer.node));
+        let voted = successors.map(|peer| peer.matched).max().unwrap_or_default();
         let monitor = &mut self.timers.stall_monitor;
         let durable = self.state.acceptor.durable_through();
-        let disk = monitor.durable.stalled_for(durable, self.state.acceptor.emitted(), now);
-        let commit = monitor.commit.stalled_for(self.state.commit_slot, leader.newest_slot(), now);
+        let (own_ballot, own_slot) = self.state.acceptor.vote();
+        let is_slower = own_ballot < leader.ballot || own_slot < voted;
+        let due = if is_slower { self.state.acceptor.emitted() } else { durable };
+        let disk = monitor.durable.stalled_for(durable, due, now);
+        let commit = monitor.commit.stalled_for(self.state.commit_slot, voted, now);
         let execution =
             monitor.applied.stalled_for(self.state.applied_slot, self.state.commit_slot, now);
+        let emitted = self.state.acceptor.emitted();
+        let disk = disk.since(monitor.durable_pace.allowance(durable, emitted, now));
+        let (commit_slot, newest) = (self.state.commit_slot, leader.newest_slot());
+        let commit = commit.since(monitor.commit_pace.allowance(commit_slot, newest, now));
         let mut stalled = disk.max(commit);
 
         // After a restart all replicas restore their states, and another leader would be no better.

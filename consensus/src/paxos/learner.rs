@@ -52,6 +52,7 @@ impl Learner<'_> {
         }
 
         let before = self.state.commit_slot;
+        let bytes = entries.iter().map(|entry| entry.value.bytes.len()).sum();
         self.learn_entries(entries);
         let advanced = self.state.commit_slot > before;
 
@@ -64,6 +65,9 @@ impl Learner<'_> {
             self.state.note_lacking(from, first);
         }
         if self.catch_up.awaits(from) {
+            if advanced {
+                self.catch_up.on_values(bytes, self.state.now);
+            }
             let is_useful = advanced || answers_next && log_first <= first;
             self.catch_up.continue_catch_up(self.state, from, advanced, is_useful);
         }

@@ -76,7 +76,7 @@ pub use state::{Repair, Restored, State};
 use catch_up::CatchUp;
 use peers::Peer;
 use read_index::Reads;
-use timers::{ElectionTimer, OwnRow, Quiescence, StallMonitor, Timers};
+use timers::{ElectionTimer, OwnRow, Quiescence, RoundCeiling, StallMonitor, Timers};
 
 /// One replica of multi-Paxos.
 ///
@@ -118,6 +118,7 @@ impl Paxos {
         let mut paxos = Self {
             timers: Timers {
                 election: ElectionTimer::new(settings.seed, promised.round),
+                rounds: RoundCeiling::above(promised.round),
                 own_row: OwnRow {
                     heartbeat: 0,
                     next_heartbeat: now,
@@ -128,7 +129,7 @@ impl Paxos {
                 quiescence: Quiescence::default(),
             },
             reads: Reads::new(settings.seed),
-            catch_up: CatchUp::new(log_first),
+            catch_up: CatchUp::new(log_first, &settings),
             fence: Fence::default(),
             state: State::new(settings, restored, now),
         };
@@ -145,6 +146,9 @@ impl Paxos {
     /// A peer's row arrived: its vote, heartbeat, commit slot and read-index ping.
     pub fn on_row(&mut self, now: Nanos, from: NodeId, row: Row) {
         self.advance_clock(now);
+        if !self.timers.rounds.admits(row.promised.round) {
+            return;
+        }
         let Some(peer) = self.state.peers.get_mut(from) else { return };
         let before = core::mem::replace(&mut peer.row, row);
         peer.row_is_current = true;
@@ -169,6 +173,31 @@ impl Paxos {
             self.replication().on_follower_row(from, row);
         }
         self.idleness().update_quiescence(from, before, row);
+    }
+
+    /// A part of a long record or message of `peer` arrived, on the control channel or not. On a
+    /// slow link its rows wait behind that, so this counts as contact (rule E12). It grants no
+    /// lease and confirms no read.
+    pub fn on_receiving(&mut self, now: Nanos, peer: NodeId, is_message: bool) {
+        self.advance_clock(now);
+        let now = self.state.now;
+        let Some(sender) = self.state.peers.get_mut(peer).filter(|peer| peer.linked) else {
+            return;
+        };
+        sender.last_contact = sender.last_contact.map(|_| now);
+
+        let is_leader = sender.row.flags.has(RowFlags::LEADING) || !is_message;
+        let is_followed = is_leader && self.state.leader.node() == Some(peer);
+        if is_followed {
+            self.state.leader.last_contact = Some(now);
+        }
+        let is_fetching = is_message && matches!(self.state.role, Role::Adopting(_));
+        if is_followed || is_fetching {
+            self.timers.restart_election_timer(&self.state);
+        }
+        if is_message {
+            self.catch_up.on_receiving(peer, now);
+        }
     }
 
     /// Drops removed peers that know of their removal or whose grace period is over.
@@ -253,6 +282,7 @@ impl Paxos {
 
     fn on_heartbeat(&mut self) {
         self.timers.own_row.heartbeat += 1;
+        self.timers.rounds.on_heartbeat();
         self.timers.own_row.next_heartbeat =
             self.state.now + self.state.settings.heartbeat_interval;
         self.state.peers.mark_heartbeats_due();
@@ -312,6 +342,7 @@ impl Paxos {
         );
         self.state.outbox.release(number);
         self.election().on_own_promise_durable();
+        self.catch_up.resume_catch_up(&mut self.state);
     }
 
     /// The log failed permanently. This replica stops voting and leading.
@@ -332,7 +363,7 @@ impl Paxos {
     /// A message arrived on the control channel.
     pub fn on_message(&mut self, now: Nanos, from: NodeId, message: Message) {
         self.advance_clock(now);
-        if self.state.peers.get(from).is_none() {
+        if self.state.peers.get(from).is_none() || !self.timers.rounds.admits(message.round()) {
             return;
         }
         self.timers.leave_quiescence(&mut self.state);

@@ -9,6 +9,7 @@ use crate::{Nanos, PersistNumber, Settings, Slot};
 #[derive(Clone, Debug)]
 pub(super) struct Timers {
     pub(super) election: ElectionTimer,
+    pub(super) rounds: RoundCeiling,
     pub(super) own_row: OwnRow,
     pub(super) stall_monitor: StallMonitor,
     pub(super) quiescence: Quiescence,
@@ -20,8 +21,42 @@ impl Timers {
     }
 }
 
-/// Limit for the growth of the election timeouts: eight times the settings.
-const DOUBLINGS_MAX: u32 = 3;
+/// Limit for the growth of the election timeouts: 32 times the settings.
+const DOUBLINGS_MAX: u32 = 5;
+
+/// How far the highest round may rise per heartbeat: that of two days of failed elections.
+const ROUND_STEP_MAX: u64 = 1 << 20;
+
+/// Refuses rounds that are far ahead (rule E13).
+///
+/// Rounds have 48 bits and never decrease, so one promise of the last round would end all
+/// elections. A fixed distance from the own round would exclude a replica that was offline while
+/// the others went further. The ceiling therefore follows a refused round, by one step per
+/// heartbeat: with the default timers, a forger needs 77 days without a pause to reach the last
+/// round.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct RoundCeiling {
+    ceiling: u64,
+    /// The highest round since the last heartbeat, refused or not.
+    requested: u64,
+}
+
+impl RoundCeiling {
+    pub(super) fn above(round: u64) -> Self {
+        Self { ceiling: round + ROUND_STEP_MAX, requested: 0 }
+    }
+
+    /// Whether an event with this round may be processed. If not, it counts as lost.
+    pub(super) fn admits(&mut self, round: u64) -> bool {
+        self.requested = self.requested.max(round);
+        round <= self.ceiling
+    }
+
+    pub(super) fn on_heartbeat(&mut self) {
+        let followed = core::mem::take(&mut self.requested).min(self.ceiling);
+        self.ceiling = self.ceiling.max(followed + ROUND_STEP_MAX);
+    }
+}
 
 /// Determines when the next election starts, and under which ballot.
 #[derive(Clone, Debug)]
@@ -31,6 +66,8 @@ pub(super) struct ElectionTimer {
     failed_ballots: u32,
     /// The commit slot when it promised the newest ballot. None before the first promise.
     committed_before: Option<Slot>,
+    /// When it made that promise, until the promise is durable.
+    promised_at: Option<Nanos>,
     /// The highest round in any message or row. The next ballot must exceed it.
     pub(super) round_seen: u64,
     random: Prng,
@@ -42,16 +79,36 @@ impl ElectionTimer {
             deadline: Nanos::MAX,
             failed_ballots: 0,
             committed_before: None,
+            promised_at: None,
             round_seen,
             random: Prng::new(seed),
         }
     }
 
     /// This replica promises another ballot.
-    pub(super) fn on_new_ballot(&mut self, commit_slot: Slot) {
+    pub(super) fn on_new_ballot(&mut self, commit_slot: Slot, now: Nanos) {
+        self.promised_at.get_or_insert(now);
         let has_failed = self.committed_before == Some(commit_slot);
         self.failed_ballots = if has_failed { self.failed_ballots + 1 } else { 0 };
         self.committed_before = Some(commit_slot);
+    }
+
+    /// Whether a promise of this replica waits for its log.
+    pub(super) fn is_promising(&self) -> bool {
+        self.promised_at.is_some()
+    }
+
+    /// The promise is durable. If that took a timeout, the election gets another one. A candidate
+    /// waits twice as long as it took: only now do the others begin their promises.
+    pub(super) fn on_promise_durable(&mut self, state: &State, is_candidate: bool) {
+        let Some(promised_at) = self.promised_at.take() else { return };
+        let Settings { election_timeout_min, election_timeout_max, .. } = state.settings;
+        let took = state.now.since(promised_at);
+        if took >= election_timeout_min {
+            let limit = Nanos(election_timeout_max.0 << DOUBLINGS_MAX);
+            let wait = if is_candidate { (took + took).min(limit) } else { election_timeout_max };
+            self.deadline = self.deadline.max(state.now + wait);
+        }
     }
 
     /// `timeout`, doubled for each failed election since the last chosen slot: replicas that are
@@ -95,6 +152,8 @@ pub(super) struct StallMonitor {
     pub(super) commit: Watermark<Slot>,
     pub(super) applied: Watermark<Slot>,
     pub(super) durable: Watermark<PersistNumber>,
+    pub(super) commit_pace: Pace<Slot>,
+    pub(super) durable_pace: Pace<PersistNumber>,
     /// After a failed transfer: no further attempt before this time.
     pub(super) retry_at: Nanos,
     /// The state machine is executing a value.
@@ -126,6 +185,31 @@ impl<T: Copy + PartialOrd> Watermark<T> {
     }
 }
 
+/// The most that slow steps add to the time after which a position counts as stalled.
+const ALLOWANCE_MAX: Nanos = Nanos::from_millis(3_000);
+
+/// How long the recent steps of a position took. What has been slow is given more time.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Pace<T> {
+    position: T,
+    /// The beginning of the current step.
+    since: Option<Nanos>,
+    /// The longest recent step. Each further one shortens it by a quarter.
+    longest: Nanos,
+}
+
+impl<T: Copy + PartialOrd> Pace<T> {
+    /// Records `position`. Returns how much longer than usual it may stay behind `target`.
+    pub(super) fn allowance(&mut self, position: T, target: T, now: Nanos) -> Nanos {
+        if core::mem::replace(&mut self.position, position) != position {
+            let step = self.since.take().map_or(Nanos(0), |since| now.since(since));
+            self.longest = step.max(Nanos(self.longest.0 / 4 * 3));
+        }
+        self.since = (position < target).then(|| self.since.unwrap_or(now));
+        Nanos(self.longest.0.saturating_mul(4)).min(ALLOWANCE_MAX)
+    }
+}
+
 /// Whether this replica is quiescent.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Quiescence {
@@ -152,6 +236,20 @@ pub(super) struct OwnRow {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    // Rule E13.
+    #[test]
+    fn a_round_far_ahead_is_refused_until_the_ceiling_has_followed_it() {
+        let mut rounds = RoundCeiling::above(7);
+        let is_followed = |round| {
+            let is_admitted = rounds.admits(round);
+            rounds.on_heartbeat();
+            is_admitted
+        };
+        let far = 3 * ROUND_STEP_MAX;
+        let admitted = [8, far, far, far, crate::Ballot::ROUND_MAX, 9].map(is_followed);
+        assert_eq!(admitted, [true, false, false, true, false, true]);
+    }
     use crate::{Incarnation, NodeId};
 
     // Rule E1.
@@ -159,8 +257,8 @@ mod tests {
     fn timeouts_double_until_a_slot_is_chosen() {
         let settings = Settings::new(NodeId(1), Incarnation(1));
         let mut timer = ElectionTimer::new(1, 0);
-        for (ballot, factor) in [1, 2, 4, 8, 8].into_iter().enumerate() {
-            timer.on_new_ballot(Slot(7));
+        for (ballot, factor) in [1, 2, 4, 8, 16, 32, 32].into_iter().enumerate() {
+            timer.on_new_ballot(Slot(7), Nanos(0));
             let unit = Nanos::MILLISECOND;
             assert_eq!(timer.extended(unit, Slot(7)).0, factor * unit.0, "ballot {ballot}");
             assert_eq!(timer.extended(unit, Slot(8)), unit, "a slot was chosen");
@@ -170,7 +268,7 @@ mod tests {
             let max = settings.election_timeout_max.0;
             assert!((factor * min..factor * max).contains(&timer.deadline.0));
         }
-        timer.on_new_ballot(Slot(8));
+        timer.on_new_ballot(Slot(8), Nanos(0));
         assert_eq!(timer.extended(Nanos(5), Slot(8)), Nanos(5));
     }
 }

@@ -67,6 +67,7 @@ impl SessionTable {
             last_used_ms: bytes.get_u64_le(),
             idle_ms: bytes.get_u64_le(),
             outcomes: VecDeque::new(),
+            bytes: 0,
         };
         let in_order = self.sessions.last_key_value().is_none_or(|(last, _)| *last < number);
         if number == 0 || !in_order {
@@ -89,22 +90,22 @@ impl SessionTable {
 
             let replies = bytes.split_to(length);
             let mut rest = &replies[..];
-            for _ in 0..count {
-                take_item(&mut rest)?;
-            }
+            // A request that has spent its budget has fewer replies than commands.
+            (0..count).try_for_each(|_| take_item(&mut rest).map(drop));
             if !rest.is_empty() || end > session.next_sequence {
                 return None;
             }
             expected = Some(end);
             // Copies the replies, so that they do not keep the whole buffer in memory.
             let replies = Bytes::copy_from_slice(&replies);
-            session.outcomes.push_back(Outcomes { first, count, replies });
+            session.push(Outcomes { first, count, replies });
         }
 
         bytes.is_empty().then(|| {
             if !session.is_open() {
                 self.closed.insert((session.last_used, number));
             }
+            self.bytes += session.bytes;
             self.sessions.insert(number, session);
         })
     }
@@ -129,6 +130,7 @@ mod tests {
                     acknowledged_below: 0,
                     count: 3,
                     length: 0,
+                    is_one_request: false,
                 };
                 assert!(matches!(table.admit(Slot(90), &header), Admission::Apply { .. }));
                 let mut replies = BytesMut::new();

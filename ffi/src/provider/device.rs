@@ -13,7 +13,12 @@ use std::sync::Arc;
 /// Each method corresponds to the function of libibverbs that it names, and returns that function's
 /// error numbers. Objects are identified by the numbers that the device gave them. Any thread may
 /// call any method.
-pub trait Provider: Sized + Send + Sync + 'static {
+///
+/// # Safety
+/// The safe wrappers trust a device as they trust libibverbs. It accesses memory only through
+/// regions that are registered, and through inline data during the call that posts it. When a
+/// region is deregistered, it accesses no byte of it any longer.
+pub unsafe trait Provider: Sized + Send + Sync + 'static {
     /// See [`crate::verbs::Library::medium`].
     const MEDIUM: &'static str;
 

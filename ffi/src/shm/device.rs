@@ -43,7 +43,9 @@ impl Drop for SharedMemoryDevice {
     }
 }
 
-impl Provider for SharedMemoryDevice {
+// SAFETY: each request is checked against the registered regions while these cannot change, and
+// deregistration waits for the accesses in progress or cuts them off.
+unsafe impl Provider for SharedMemoryDevice {
     const MEDIUM: &'static str = "shm";
 
     fn devices() -> Vec<Listed> {

@@ -58,6 +58,9 @@ static TABLE: OnceLock<(PathBuf, &'static Table)> = OnceLock::new();
 /// # Errors
 /// The file cannot be mapped, or this process has already opened another one.
 pub fn library(path: &Path) -> io::Result<Library> {
+    if !crate::memory::CAN_COPY_RACING {
+        return Err(io::Error::new(io::ErrorKind::Unsupported, "this needs x86-64 or AArch64"));
+    }
     let (opened, _) = match TABLE.get() {
         Some(table) => table,
         None => {

@@ -26,10 +26,13 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::ptr::null_mut;
 use std::sync::atomic::Ordering::SeqCst;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 
 /// All memory of this process that peers may access. Several devices can register the same.
 static SHARED: Mutex<Vec<Pages>> = Mutex::new(Vec::new());
+
+/// Held, shared, by read requests of this process, which write to its memory.
+pub(super) static READS: RwLock<()> = RwLock::new(());
 
 /// Memory whose pages are those of a file.
 #[derive(Debug)]
@@ -114,8 +117,8 @@ impl Pages {
         }
     }
 
-    /// Replaces the pages by those of a new file, with the same content. Other threads of this
-    /// process must not write meanwhile, or their bytes are lost.
+    /// Replaces the pages by those of a new file, with the same content. Writers in this process
+    /// wait meanwhile, or their bytes would be lost.
     fn move_to_new_file(&mut self, table: &Table) -> io::Result<()> {
         let old = core::ptr::with_exposed_provenance_mut(self.address);
         let length = self.length;
@@ -126,6 +129,8 @@ impl Pages {
         // SAFETY: a new mapping at an address that the kernel chooses.
         let new = unsafe { mmap(null_mut(), length, rights, flags, &file, 0) }?;
 
+        let _no_reads = READS.write();
+        let _no_writers = crate::memory::writers(self.address as u64).write();
         // A peer checks the name after its stores: either it fails, or the copy contains them.
         self.publish(table, 0);
         // SAFETY: both ranges are mapped and have this length, the old one by the promise of the

@@ -186,6 +186,7 @@ impl Mapping {
     /// # Safety
     /// As for [`Peer::execute`].
     unsafe fn copy(&self, mut offset: u64, request: &Request<'_>) -> Result<(), Status> {
+        let _unmoved = (!request.is_write()).then(|| super::pages::READS.read());
         for piece in request.pieces {
             if !holds((0, self.map.len() as u64), offset, piece.length.into()) {
                 return Err(s::IBV_WC_REM_ACCESS_ERR);

@@ -51,7 +51,7 @@ pub struct CompletionQueue {
 
 pub(super) struct QueueInner {
     pub(super) queue: *mut sys::ibv_cq,
-    device: Arc<DeviceInner>,
+    pub(super) device: Arc<DeviceInner>,
     /// The channel must outlive the queue that reports to it.
     _channel: Option<CompletionChannel>,
 }
@@ -168,12 +168,15 @@ impl Device {
     /// after [`CompletionQueue::arm`].
     ///
     /// # Errors
-    /// [`VerbsError::Create`].
+    /// [`VerbsError::Create`], also if `channel` belongs to another device.
     pub fn completion_queue(
         &self,
         depth: u32,
         channel: Option<&CompletionChannel>,
     ) -> Result<CompletionQueue, VerbsError> {
+        if let Some(channel) = channel {
+            self.inner.check_owns("completion queue", &channel.inner.device)?;
+        }
         let raw_channel = channel.map_or(null_mut(), |channel| channel.inner.channel);
         let depth = i32::try_from(depth).unwrap_or(i32::MAX);
         let create = self.verbs().ibv_create_cq;

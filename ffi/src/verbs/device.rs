@@ -41,6 +41,17 @@ unsafe impl Send for DeviceInner {}
 unsafe impl Sync for DeviceInner {}
 
 impl DeviceInner {
+    /// Checks that `what` is made from objects of this device. libibverbs does not: a provider
+    /// would take the structure of another one for its own.
+    pub(super) fn check_owns(&self, what: &'static str, owner: &Self) -> Result<(), VerbsError> {
+        if core::ptr::eq(self, owner) {
+            return Ok(());
+        }
+        let source =
+            io::Error::new(io::ErrorKind::InvalidInput, "a part belongs to another device");
+        Err(VerbsError::Create { what, source })
+    }
+
     /// The data path functions of the device's provider.
     pub(super) fn ops(&self) -> &sys::ibv_context_ops {
         // SAFETY: the context is open as long as `self`, and its table does not change after

@@ -48,6 +48,9 @@ pub struct Remote {
 pub struct Poster {
     requests: Vec<sys::ibv_send_wr>,
     pieces: Vec<sys::ibv_sge>,
+    /// The pieces before this index belong to `requests`, in order. Those behind it were left by an
+    /// iterator of the caller that panicked.
+    assigned: usize,
 }
 
 // SAFETY: the pointers in `requests` are dereferenced only in `Chain::link` and in the call after
@@ -92,13 +95,13 @@ impl Poster {
     /// An empty poster.
     #[must_use]
     pub const fn new() -> Self {
-        Self { requests: Vec::new(), pieces: Vec::new() }
+        Self { requests: Vec::new(), pieces: Vec::new(), assigned: 0 }
     }
 
     /// Starts a chain.
     pub fn begin<'d>(&mut self) -> Chain<'_, 'd> {
         self.requests.clear();
-        self.pieces.clear();
+        self.assigned = 0;
         Chain { poster: self, data: PhantomData }
     }
 }
@@ -125,7 +128,7 @@ impl<'d> Chain<'_, 'd> {
         data: impl IntoIterator<Item = &'d [u8]>,
         immediate: Option<u32>,
     ) {
-        let first = self.poster.pieces.len();
+        let first = self.begin_request();
         for bytes in data {
             let length = u32::try_from(bytes.len()).expect("inline data is short");
             let addr = bytes.as_ptr().expose_provenance() as u64;
@@ -139,14 +142,14 @@ impl<'d> Chain<'_, 'd> {
     /// Writes `sources`, concatenated, to the peer. The device reads them until the request has
     /// completed.
     pub fn write(&mut self, id: u64, to: Remote, sources: &[Source], immediate: Option<u32>) {
-        let first = self.poster.pieces.len();
+        let first = self.begin_request();
         self.poster.pieces.extend(sources.iter().map(piece));
         self.push(id, to, first, write_opcode(immediate), 0, immediate);
     }
 
     /// Reads from the peer into `into`, whose region must allow it.
     pub fn read(&mut self, id: u64, from: Remote, into: Source) {
-        let first = self.poster.pieces.len();
+        let first = self.begin_request();
         self.poster.pieces.push(piece(&into));
         self.push(id, from, first, sys::ibv_wr_opcode::IBV_WR_RDMA_READ, 0, None);
     }
@@ -165,6 +168,15 @@ impl<'d> Chain<'_, 'd> {
             request.opcode = write_opcode(Some(immediate));
             request.__bindgen_anon_1.imm_data = immediate.to_be();
         }
+    }
+
+    /// Begins a request. Returns the index of its first piece.
+    ///
+    /// `link` hands out the pieces by counting. One without a request would shift all later ones,
+    /// and an inline request would read the address of a [`Source`] without any check.
+    fn begin_request(&mut self) -> usize {
+        self.poster.pieces.truncate(self.poster.assigned);
+        self.poster.assigned
     }
 
     fn push(
@@ -192,11 +204,12 @@ impl<'d> Chain<'_, 'd> {
         };
 
         self.poster.requests.push(request);
+        self.poster.assigned = self.poster.pieces.len();
     }
 
     /// Sets all pointers, when the vectors no longer move. Returns the first request.
     pub(super) fn link(&mut self) -> *mut sys::ibv_send_wr {
-        let Poster { requests, pieces } = &mut *self.poster;
+        let Poster { requests, pieces, .. } = &mut *self.poster;
         let mut at = pieces.as_mut_ptr();
         let start = requests.as_mut_ptr();
 

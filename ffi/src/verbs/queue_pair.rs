@@ -151,7 +151,8 @@ impl ProtectionDomain {
     /// Creates a reliable-connection queue pair. All its completions go to `queue`.
     ///
     /// # Errors
-    /// [`VerbsError::Create`], or [`VerbsError::Unsupported`] if the device has no reliable
+    /// [`VerbsError::Create`], also if `queue` belongs to another device.
+    /// [`VerbsError::Unsupported`] if the device has no reliable
     /// connections, or cannot establish them without a connection manager.
     pub fn queue_pair(
         &self,
@@ -165,6 +166,8 @@ impl ProtectionDomain {
         if self.inner.device.is_iwarp {
             return unsupported("iWARP needs a connection manager (rdma_cm), which is unsupported");
         }
+
+        self.inner.device.check_owns("queue pair", &queue.inner.device)?;
 
         let mut attributes = sys::ibv_qp_init_attr {
             send_cq: queue.inner.queue,
@@ -181,8 +184,8 @@ impl ProtectionDomain {
         };
 
         let create = self.inner.device.library.verbs.ibv_create_qp;
-        // SAFETY: `ibv_create_qp` requires a live domain and attributes with live queues; the new
-        // pair holds both.
+        // SAFETY: `ibv_create_qp` requires a live domain and attributes with live queues of the
+        // same device, which was checked; the new pair holds both.
         let pair = unsafe { create(self.inner.domain, &raw mut attributes) };
         if pair.is_null() {
             let source = io::Error::last_os_error();

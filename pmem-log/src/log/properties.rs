@@ -84,6 +84,14 @@ impl Log {
         self.full.clone()
     }
 
+    /// The size of the records that wait for the sync thread, or that it is writing. `None` on a
+    /// medium without one, where [`Log::flush`] leaves nothing behind.
+    #[must_use]
+    pub fn unsynced_bytes(&self) -> Option<usize> {
+        let super::Writer::Grouped(grouped) = &self.writer else { return None };
+        Some(grouped.staged.len() + grouped.thread.unfinished().map_or(0, |group| group.len()))
+    }
+
     /// The size of the largest value that fits a segment.
     #[must_use]
     pub fn value_bytes_max(&self) -> usize {

@@ -11,7 +11,7 @@ use quorate_consensus::Ballot;
 use std::io;
 use std::sync::Arc;
 
-/// Staged bytes from which `append` returns that the log is full. One more record may exceed the
+/// Staged bytes from which `append` accepts no more records. One record may exceed the
 /// limit, so that the largest value can always be staged.
 pub(crate) const STAGED_BYTES_MAX: usize = 16 << 20;
 

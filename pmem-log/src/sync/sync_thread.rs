@@ -221,6 +221,12 @@ impl SyncSteps {
         self.worker().as_ref().is_some_and(Worker::is_due)
     }
 
+    /// The size of the records that the next task writes.
+    #[must_use]
+    pub fn due_bytes(&self) -> usize {
+        self.worker().as_ref().map_or(0, Worker::due_bytes)
+    }
+
     /// Runs the next task: one group from its first write to its last sync, one retirement, or one
     /// step of preparing a segment. Returns whether more tasks can follow.
     pub fn step(&self) -> bool {

@@ -72,6 +72,11 @@ impl Worker {
             || self.should_prepare()
     }
 
+    /// The size of the group that the next task writes.
+    pub(crate) fn due_bytes(&self) -> usize {
+        self.mailbox.lock().group.as_ref().map_or(0, |group| group.len())
+    }
+
     /// Large groups need the bandwidth of the disk, also if there are short pauses between them.
     fn should_prepare(&self) -> bool {
         self.prepare && self.mean_group_bytes <= PREPARE_AFTER_BYTES_MAX

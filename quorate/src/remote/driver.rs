@@ -1,19 +1,19 @@
 //! The thread of a [`super::Client`]: one connection at a time, to the leader if it is known.
 
+use super::handshake::{Duplex, Greeting};
 use super::request::{ClientOptions, REQUESTS_MAX, Request};
 use super::stream::Stream;
 use super::wire::{ClientMessage, ReplicaMessage, VERSION, take_replica_message};
 use bytes::{Bytes, BytesMut};
-use quorate_consensus::NodeId;
+use quorate_consensus::flow::RetryTimeout;
+use quorate_consensus::{Nanos, NodeId};
 use quorate_replica::{Consistency, Failure, GroupOutcome, Reason, Responder};
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
-use tokio::net::tcp::OwnedWriteHalf;
+use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::mpsc::Receiver;
 use tokio::time::{interval, timeout};
 
@@ -45,6 +45,8 @@ pub(super) struct Driver {
     bytes: Arc<AtomicUsize>,
     stream: Stream,
     queries: BTreeMap<u64, Query>,
+    /// Limit of the queries in flight. It is halved by each that a replica rejects.
+    queries_max: usize,
     next_id: u64,
     /// Replica ID at each address, once known.
     nodes: Vec<Option<NodeId>>,
@@ -54,6 +56,7 @@ pub(super) struct Driver {
     moved_at: Option<Instant>,
     command_bytes_max: usize,
     last_error: Reason,
+    response_timeout: RetryTimeout,
     closing: bool,
 }
 
@@ -80,6 +83,7 @@ impl Driver {
             requests,
             bytes,
             queries: BTreeMap::new(),
+            queries_max: QUERIES_IN_FLIGHT_MAX,
             next_id: 1,
             nodes: vec![None; count],
             address: session as usize % count,
@@ -87,6 +91,7 @@ impl Driver {
             moved_at: None,
             command_bytes_max: usize::MAX,
             last_error: Reason::Remote("no replica is reachable".into()),
+            response_timeout: RetryTimeout::new(Nanos(options.response_timeout.as_nanos() as u64)),
             closing: false,
             options,
         }
@@ -123,7 +128,7 @@ impl Driver {
     }
 
     /// Tries all addresses in turn until one replies. None if the client is closing and idle.
-    async fn connect(&mut self) -> Option<TcpStream> {
+    async fn connect(&mut self) -> Option<Box<dyn Duplex>> {
         let mut tried = 0;
         loop {
             if self.closing && !self.has_callers() {
@@ -131,11 +136,8 @@ impl Driver {
             }
 
             let address = self.options.addresses[self.address].clone();
-            let attempt = async {
-                let socket = TcpStream::connect(&address).await?;
-                socket.set_nodelay(true)?;
-                greet(socket).await
-            };
+            let options = self.options.clone();
+            let attempt = Greeting::connect(&address, &options);
             let made = self.while_serving_callers(timeout(CONNECT_TIMEOUT, attempt)).await;
             match made.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into())) {
                 Ok((
@@ -175,14 +177,16 @@ impl Driver {
         }
     }
 
-    async fn serve(&mut self, socket: TcpStream) -> Disconnect {
-        let (mut reader, mut writer) = socket.into_split();
+    async fn serve(&mut self, socket: Box<dyn Duplex>) -> Disconnect {
+        let (mut reader, mut writer) = tokio::io::split(socket);
         let mut incoming = BytesMut::new();
         let mut out = BytesMut::new();
         let mut tick = interval(TICK);
         let mut received_at = Instant::now();
+        let mut is_unflushed = false;
         loop {
             self.fill(&mut out);
+            is_unflushed |= !out.is_empty();
             if let Some(disconnect) = self.disconnect(received_at) {
                 if matches!(disconnect, Disconnect::Close) {
                     self.close_session(&mut writer).await;
@@ -197,18 +201,18 @@ impl Driver {
                         return Disconnect::Next(Reason::Remote(reason.into()));
                     }
                     Ok(_) => {
-                        received_at = Instant::now();
+                        let delay = std::mem::replace(&mut received_at, Instant::now()).elapsed();
+                        self.response_timeout.on_reply(Nanos(delay.as_nanos() as u64));
                         if let Some(disconnect) = self.take_replies(&mut incoming) {
                             return disconnect;
                         }
                     }
                     Err(error) => return Disconnect::Next(Reason::Remote(error.to_string())),
                 },
-                written = writer.write_buf(&mut out), if !out.is_empty() => {
-                    if let Err(error) = written {
-                        return Disconnect::Next(Reason::Remote(error.to_string()));
-                    }
-                }
+                written = write_some(&mut writer, &mut out), if is_unflushed => match written {
+                    Ok(is_flushed) => is_unflushed = !is_flushed,
+                    Err(error) => return Disconnect::Next(Reason::Remote(error.to_string())),
+                },
                 request = self.requests.recv(), if self.has_room() => {
                     if !self.is_in_flight() {
                         // The response timeout starts with the first request in flight.
@@ -225,7 +229,7 @@ impl Driver {
         }
     }
 
-    async fn close_session(&mut self, writer: &mut OwnedWriteHalf) {
+    async fn close_session(&mut self, writer: &mut (impl AsyncWrite + Unpin)) {
         let mut out = BytesMut::new();
         ClientMessage::Group { id: self.next_id, group: self.stream.close() }.encode(&mut out);
         // If this is lost, the session expires.
@@ -234,13 +238,18 @@ impl Driver {
     }
 
     /// Whether to end the current connection. `received_at` is the time of the last reply.
-    fn disconnect(&self, received_at: Instant) -> Option<Disconnect> {
+    fn disconnect(&mut self, received_at: Instant) -> Option<Disconnect> {
         if self.closing && !self.has_callers() {
             return Some(Disconnect::Close);
         }
         if self.is_in_flight() {
-            let silent = received_at.elapsed() >= self.options.response_timeout;
-            return silent.then_some(Disconnect::Next(Reason::TimedOut));
+            if received_at.elapsed() < Duration::from_nanos(self.response_timeout.get().0) {
+                return None;
+            }
+            // The next replica gets all requests again. If the cluster is slow, that makes it
+            // slower.
+            self.response_timeout.back_off();
+            return Some(Disconnect::Next(Reason::TimedOut));
         }
 
         let leader = self.leader?;
@@ -302,7 +311,8 @@ impl Driver {
             self.next_id += 1;
         }
 
-        let mut room = QUERIES_IN_FLIGHT_MAX
+        let mut room = self
+            .queries_max
             .saturating_sub(self.queries.values().filter(|query| query.sent).count());
         for (&id, query) in self.queries.iter_mut().filter(|(_, query)| !query.sent) {
             if room == 0 || out.len() >= OUT_BYTES {
@@ -324,7 +334,7 @@ impl Driver {
                     self.leader = leader;
                     (id, outcome)
                 }
-                Ok(Some(ReplicaMessage::Welcome { .. })) | Err(_) => {
+                Ok(Some(_)) | Err(_) => {
                     return Some(Disconnect::Next(Reason::Malformed));
                 }
             };
@@ -358,13 +368,22 @@ impl Driver {
                     self.bytes.fetch_sub(query.items.len(), Ordering::Relaxed);
                     query.reply.send(Ok(items));
                 }
+                self.queries_max = QUERIES_IN_FLIGHT_MAX.min(self.queries_max + 1);
                 None
             }
-            Ok(_) => Some(Reason::Malformed),
+            Ok(_) => {
+                // The reply is too long for a frame, and would be again.
+                if let Some(query) = self.queries.remove(&id) {
+                    self.bytes.fetch_sub(query.items.len(), Ordering::Relaxed);
+                    query.reply.send(Err(Failure::Rejected(Reason::ReplyDropped)));
+                }
+                None
+            }
             Err(Failure::Rejected(reason) | Failure::Unknown(reason)) => {
                 if let Some(query) = self.queries.get_mut(&id) {
                     query.sent = false;
                 }
+                self.queries_max = (self.queries_max / 2).max(1);
                 Some(reason)
             }
         }
@@ -401,19 +420,13 @@ impl Driver {
     }
 }
 
-/// Sends the hello message and waits for the reply.
-async fn greet(mut socket: TcpStream) -> io::Result<(TcpStream, ReplicaMessage)> {
-    let mut buffer = BytesMut::new();
-    ClientMessage::Hello { version: VERSION }.encode(&mut buffer);
-    socket.write_all_buf(&mut buffer).await?;
-    loop {
-        if socket.read_buf(&mut buffer).await? == 0 {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        }
-        let answer = take_replica_message(&mut buffer)
-            .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-        if let Some(answer) = answer {
-            return Ok((socket, answer));
-        }
+/// Writes some of `out`, or flushes what TLS has kept. Returns whether nothing is left.
+async fn write_some(
+    writer: &mut (impl AsyncWrite + Unpin),
+    out: &mut BytesMut,
+) -> io::Result<bool> {
+    match out.is_empty() {
+        true => writer.flush().await.map(|()| true),
+        false => writer.write_buf(out).await.map(|_| false),
     }
 }

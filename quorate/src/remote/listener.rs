@@ -1,16 +1,18 @@
 //! The port of a replica for [`super::Client`]s.
 
-use super::wire::{ClientMessage, ReplicaMessage, VERSION, take_client_message};
+use super::handshake::{Greeting, Guard};
+use super::wire::{ClientMessage, FRAME_BYTES_MAX, ReplicaMessage, VERSION, take_client_message};
 use crate::connections::{self, takes_reserved_descriptor};
 use bytes::BytesMut;
-use quorate_replica::{Failure, GroupOutcome, Handle};
+use quorate_consensus::batch::take_item;
+use quorate_replica::{Failure, GroupOutcome, Handle, Reason};
 use std::io;
 use std::net::{SocketAddr, TcpListener as StdListener};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::tcp::OwnedWriteHalf;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
@@ -22,9 +24,23 @@ pub const CLIENTS_MAX: usize = 4096;
 /// this limit.
 pub const IN_FLIGHT_MAX: usize = 1024;
 
-/// Timeout for writing replies.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for the first message of a client.
+/// Size of the replies that wait for one connection, and for all, from which on long ones are
+/// answered with [`Reason::Busy`]. Nothing is lost by that: a query is repeated, and the retry of a
+/// group finds its replies in the session table.
+const CONNECTION_REPLY_BYTES_MAX: usize = 16 << 20;
+const PORT_REPLY_BYTES_MAX: usize = 128 << 20;
+/// A reply of up to this size always passes, unless its own connection is at its limit.
+const SHORT_REPLY_BYTES: usize = 16 << 10;
+/// Size of the long requests that all connections may be receiving. Further ones are not read.
+const PORT_REQUEST_BYTES_MAX: usize = 64 << 20;
+/// Size of a read, and of the longest request that needs no share of that.
+const READ_BYTES: usize = 16 << 10;
+/// What a frame adds to its commands, at most.
+const FRAME_OVERHEAD_BYTES: usize = 64;
+
+/// Timeout for writing replies, and for receiving a long request.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for the greeting of a client.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A listening port with its thread. Dropping it closes all connections.
@@ -40,7 +56,7 @@ impl Listener {
     ///
     /// # Errors
     /// When the address is in use, or a thread cannot be created.
-    pub(crate) fn bind(address: SocketAddr, handle: Handle) -> io::Result<Self> {
+    pub(crate) fn bind(address: SocketAddr, handle: Handle, guard: Guard) -> io::Result<Self> {
         let listener = StdListener::bind(address)?;
         listener.set_nonblocking(true)?;
         let address = listener.local_addr()?;
@@ -55,7 +71,7 @@ impl Listener {
             std::thread::Builder::new().name("quorate-clients".into()).spawn(move || {
                 runtime.block_on(async {
                     tokio::select! {
-                        () = accept(listener, handle) => {}
+                        () = accept(listener, Port::new(handle, guard)) => {}
                         _ = stopped => {}
                     }
                 });
@@ -78,7 +94,76 @@ impl Drop for Listener {
     }
 }
 
-async fn accept(listener: TcpListener, handle: Handle) {
+/// What the connections of a port share.
+struct Port {
+    handle: Handle,
+    guard: Guard,
+    /// A permit for each byte of [`PORT_REQUEST_BYTES_MAX`].
+    request_bytes: Semaphore,
+    reply_bytes: AtomicUsize,
+}
+
+impl Port {
+    fn new(handle: Handle, guard: Guard) -> Arc<Self> {
+        let request_bytes = Semaphore::new(PORT_REQUEST_BYTES_MAX);
+        Arc::new(Self { handle, guard, request_bytes, reply_bytes: AtomicUsize::new(0) })
+    }
+}
+
+/// The replies of one connection.
+struct Answers {
+    port: Arc<Port>,
+    bytes: AtomicUsize,
+}
+
+/// A reply that waits for its socket. It counts for the limits until it is dropped.
+struct Answer {
+    frame: BytesMut,
+    owner: Arc<Answers>,
+    _place: Option<OwnedSemaphorePermit>,
+}
+
+impl Answers {
+    /// `outcome`, or what the client gets instead if it cannot be sent.
+    fn limit(&self, outcome: Result<GroupOutcome, Failure>) -> Result<GroupOutcome, Failure> {
+        let Ok(GroupOutcome::Applied(items)) = &outcome else { return outcome };
+        if items.len() + FRAME_OVERHEAD_BYTES > FRAME_BYTES_MAX {
+            let mut rest = &items[..];
+            let count = std::iter::from_fn(|| take_item(&mut rest)).count() as u32;
+            return Ok(GroupOutcome::Forgotten { count });
+        }
+
+        let own = self.bytes.load(Ordering::Relaxed);
+        let is_port_full = self.port.reply_bytes.load(Ordering::Relaxed) >= PORT_REPLY_BYTES_MAX;
+        match own >= CONNECTION_REPLY_BYTES_MAX
+            || is_port_full && own + items.len() > SHORT_REPLY_BYTES
+        {
+            true => Err(Failure::Unknown(Reason::Busy)),
+            false => outcome,
+        }
+    }
+
+    fn count(
+        self: Arc<Self>,
+        message: &ReplicaMessage,
+        place: Option<OwnedSemaphorePermit>,
+    ) -> Answer {
+        let mut frame = BytesMut::new();
+        message.encode(&mut frame);
+        self.bytes.fetch_add(frame.len(), Ordering::Relaxed);
+        self.port.reply_bytes.fetch_add(frame.len(), Ordering::Relaxed);
+        Answer { frame, owner: self, _place: place }
+    }
+}
+
+impl Drop for Answer {
+    fn drop(&mut self) {
+        self.owner.bytes.fetch_sub(self.frame.len(), Ordering::Relaxed);
+        self.owner.port.reply_bytes.fetch_sub(self.frame.len(), Ordering::Relaxed);
+    }
+}
+
+async fn accept(listener: TcpListener, port: Arc<Port>) {
     let room = Arc::new(Semaphore::new(CLIENTS_MAX));
     loop {
         match listener.accept().await {
@@ -88,10 +173,10 @@ async fn accept(listener: TcpListener, handle: Handle) {
                     continue;
                 }
                 connections::prepare(&socket);
-                let handle = handle.clone();
+                let port = Arc::clone(&port);
                 tokio::spawn(async move {
                     // A client may disconnect at any time.
-                    let _ = serve(socket, handle).await;
+                    let _ = serve(socket, port).await;
                     drop(place);
                 });
             }
@@ -101,97 +186,102 @@ async fn accept(listener: TcpListener, handle: Handle) {
     }
 }
 
-async fn serve(socket: TcpStream, handle: Handle) -> io::Result<()> {
-    let (mut reader, writer) = socket.into_split();
-    let (answers, queue) = unbounded_channel();
-    let writing = tokio::spawn(write(writer, queue));
+async fn serve(socket: TcpStream, port: Arc<Port>) -> io::Result<()> {
+    let Greeting { stream, incoming } =
+        timeout(HELLO_TIMEOUT, Greeting::accept(socket, &port.guard)).await??;
+    let (reader, writer) = tokio::io::split(stream);
+    let handle = &port.handle;
+    let welcome = ReplicaMessage::Welcome {
+        version: VERSION,
+        node: handle.status().node,
+        leader: handle.leader(),
+        command_bytes_max: handle.command_bytes_max() as u32,
+    };
+
+    // The places of `IN_FLIGHT_MAX` bound this queue.
+    let (sender, queue) = unbounded_channel();
+    let answers = Arc::new(Answers { port, bytes: AtomicUsize::new(0) });
+    let _ = sender.send(Arc::clone(&answers).count(&welcome, None));
+    // A client that has stopped sending still gets its replies.
+    tokio::try_join!(read(reader, incoming, answers, sender), write(writer, queue)).map(drop)
+}
+
+/// Submits the requests of a connection, until its end.
+async fn read(
+    mut reader: impl AsyncRead + Unpin,
+    mut incoming: BytesMut,
+    answers: Arc<Answers>,
+    sender: UnboundedSender<Answer>,
+) -> io::Result<()> {
     let room = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
-    let mut incoming = BytesMut::new();
-    let mut greeted = false;
-
-    let ended = loop {
-        let ask = match take_client_message(&mut incoming) {
-            Ok(ask) => ask,
-            Err(error) => break Err(io::Error::new(io::ErrorKind::InvalidData, error)),
+    let handle = &answers.port.handle;
+    while let Some(request) = next_request(&mut reader, &mut incoming, &answers.port).await? {
+        let place = Arc::clone(&room).acquire_owned().await.map_err(io::Error::other)?;
+        let sender = sender.clone();
+        let owner = Arc::clone(&answers);
+        let answer = move |id, outcome| {
+            let leader = owner.port.handle.leader();
+            let message = ReplicaMessage::Outcome { id, leader, outcome: owner.limit(outcome) };
+            // The connection may have closed.
+            let _ = sender.send(owner.count(&message, Some(place)));
         };
-        match ask {
-            None => {
-                let read = reader.read_buf(&mut incoming);
-                let read = if greeted {
-                    read.await
-                } else {
-                    timeout(HELLO_TIMEOUT, read).await.unwrap_or(Ok(0))
-                };
-                match read {
-                    Ok(0) => break Ok(()),
-                    Ok(_) => {}
-                    Err(error) => break Err(error),
-                }
+
+        match request {
+            ClientMessage::Group { id, group } => {
+                let pending = handle.propose_group(group);
+                tokio::spawn(async move { answer(id, pending.await) });
             }
-            Some(ClientMessage::Hello { .. }) => {
-                greeted = true;
-                let node = handle.status().node;
-                let command_bytes_max = handle.command_bytes_max() as u32;
-                let leader = handle.leader();
-                let welcome =
-                    ReplicaMessage::Welcome { version: VERSION, node, leader, command_bytes_max };
-                let _ = answers.send((welcome, None));
+            ClientMessage::Query { id, consistency, count, items } => {
+                let pending = handle.query_items(count, items, consistency);
+                tokio::spawn(async move { answer(id, pending.await.map(GroupOutcome::Applied)) });
             }
-            Some(_) if !greeted => break Err(io::ErrorKind::InvalidData.into()),
-            Some(ask) => {
-                // The semaphore is never closed.
-                let Ok(place) = Arc::clone(&room).acquire_owned().await else { break Ok(()) };
-                submit(ask, &handle, &answers, place);
+            ClientMessage::Hello { .. } | ClientMessage::Proof { .. } => {
+                return Err(io::ErrorKind::InvalidData.into());
             }
         }
-    };
-
-    drop(answers);
-    let _ = writing.await;
-    ended
+    }
+    Ok(())
 }
 
-type Queued = (ReplicaMessage, Option<OwnedSemaphorePermit>);
+/// The next request; `None` at the end of the stream.
+async fn next_request(
+    reader: &mut (impl AsyncRead + Unpin),
+    incoming: &mut BytesMut,
+    port: &Port,
+) -> io::Result<Option<ClientMessage>> {
+    let bytes_max = port.handle.command_bytes_max() + FRAME_OVERHEAD_BYTES;
+    loop {
+        if let Some(request) = take_client_message(incoming, bytes_max)? {
+            return Ok(Some(request));
+        }
+        let length = incoming.first_chunk().map_or(0, |length| u32::from_le_bytes(*length));
+        if length as usize > READ_BYTES {
+            let _share = port.request_bytes.acquire_many(length).await;
+            let mut frame = BytesMut::zeroed(4 + length as usize);
+            frame[..incoming.len()].copy_from_slice(incoming);
+            timeout(TRANSFER_TIMEOUT, reader.read_exact(&mut frame[incoming.len()..])).await??;
+            incoming.clear();
+            return Ok(take_client_message(&mut frame, bytes_max)?);
+        }
 
-fn submit(
-    ask: ClientMessage,
-    handle: &Handle,
-    answers: &UnboundedSender<Queued>,
-    place: OwnedSemaphorePermit,
-) {
-    let answers = answers.clone();
-    let replica = handle.clone();
-    let answer = move |id, outcome: Result<GroupOutcome, Failure>| {
-        let outcome = ReplicaMessage::Outcome { id, leader: replica.leader(), outcome };
-        // The connection may have closed.
-        let _ = answers.send((outcome, Some(place)));
-    };
-    match ask {
-        ClientMessage::Group { id, group } => {
-            let pending = handle.propose_group(group);
-            tokio::spawn(async move { answer(id, pending.await) });
+        incoming.reserve(READ_BYTES / 2);
+        if reader.read_buf(incoming).await? == 0 {
+            return Ok(None);
         }
-        ClientMessage::Query { id, consistency, count, items } => {
-            let pending = handle.query_items(count, items, consistency);
-            tokio::spawn(async move { answer(id, pending.await.map(GroupOutcome::Applied)) });
-        }
-        ClientMessage::Hello { .. } => {}
     }
 }
 
-/// Writes replies in batches. Ends with the last sender, or with a write error or timeout.
-async fn write(mut writer: OwnedWriteHalf, mut queue: UnboundedReceiver<Queued>) {
-    let mut waiting = Vec::new();
-    let mut out = BytesMut::new();
-    while queue.recv_many(&mut waiting, IN_FLIGHT_MAX).await > 0 {
-        for (answer, _) in &waiting {
-            answer.encode(&mut out);
+/// Writes replies. Ends with the last sender, or with a write error or timeout.
+async fn write(
+    writer: impl AsyncWrite + Unpin,
+    mut queue: UnboundedReceiver<Answer>,
+) -> io::Result<()> {
+    let mut writer = tokio::io::BufWriter::new(writer);
+    while let Some(answer) = queue.recv().await {
+        timeout(TRANSFER_TIMEOUT, writer.write_all(&answer.frame)).await??;
+        if queue.is_empty() {
+            timeout(TRANSFER_TIMEOUT, writer.flush()).await??;
         }
-        let written = timeout(WRITE_TIMEOUT, writer.write_all_buf(&mut out)).await;
-        if !matches!(written, Ok(Ok(()))) {
-            return;
-        }
-        // Releases the permits: the queue holds at most `IN_FLIGHT_MAX` replies.
-        waiting.clear();
     }
+    Ok(())
 }

@@ -25,12 +25,14 @@
 
 mod client;
 mod driver;
+mod handshake;
 mod listener;
 mod request;
 mod stream;
 mod wire;
 
 pub use client::{Client, ConnectError};
+pub(crate) use handshake::Guard;
 pub(crate) use listener::Listener;
 pub use listener::{CLIENTS_MAX, IN_FLIGHT_MAX};
 pub use request::ClientOptions;

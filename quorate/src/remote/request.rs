@@ -18,11 +18,17 @@ pub struct ClientOptions {
     /// otherwise. 10 s by default.
     pub timeout: Duration,
     /// Switch to the next replica when a reply is due and nothing arrives for this long. 1.5 s by
-    /// default.
+    /// default. It doubles with each such switch, until a reply arrives in time.
     pub response_timeout: Duration,
     /// The cluster closes the session after this long without contact; an idle client sends
     /// keep-alives. A command that is retried later has an unknown outcome. 10 min by default.
     pub session_idle: Duration,
+    /// The secret of the cluster ([`crate::Builder::secret`]), if it has one. A process that has it
+    /// could also act as a replica.
+    pub secret: Option<crate::Secret>,
+    /// TLS, if the replicas use it. Their certificates must name the hosts in `addresses`.
+    #[cfg(feature = "tls")]
+    pub tls: Option<std::sync::Arc<crate::tls::rustls::ClientConfig>>,
 }
 
 impl ClientOptions {
@@ -34,6 +40,9 @@ impl ClientOptions {
             timeout: Duration::from_secs(10),
             response_timeout: Duration::from_millis(1_500),
             session_idle: Duration::from_secs(600),
+            secret: None,
+            #[cfg(feature = "tls")]
+            tls: None,
         }
     }
 }

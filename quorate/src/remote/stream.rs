@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 const GROUPS_MAX: usize = 64;
 /// Maximum size of a group; a larger command is a group of its own.
 const GROUP_BYTES: usize = 256 << 10;
-/// Maximum number of commands in a group: far below the number of outcomes in the session table.
+/// Maximum number of commands in a group.
 const GROUP_COMMANDS: usize = 1024;
 /// Pause before a rejected group is retried.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
@@ -54,6 +54,8 @@ pub(crate) struct Stream {
     /// Number of submissions in flight, from the front.
     sent: usize,
     flights: BTreeMap<u64, Flight>,
+    /// Limit of `flights`. It restarts low when commands were deferred.
+    groups_max: usize,
     /// After a rejection: send nothing until this time, and until nothing is in flight.
     pause: Option<Instant>,
     last_sent: Instant,
@@ -71,6 +73,7 @@ impl Stream {
             bytes: 0,
             sent: 0,
             flights: BTreeMap::new(),
+            groups_max: GROUPS_MAX,
             pause: None,
             last_sent: now,
         }
@@ -130,7 +133,7 @@ impl Stream {
             let session = self.session;
             return Some(SessionCommand::Open { session, owner: 0, idle_ms }.to_group());
         }
-        if self.flights.len() >= GROUPS_MAX || all_sent {
+        if self.flights.len() >= self.groups_max || all_sent {
             return None;
         }
         self.last_sent = now;
@@ -163,6 +166,7 @@ impl Stream {
             acknowledged_below: self.submissions[0].first.unwrap_or(first),
             count,
             length: length as u32,
+            is_one_request: false,
         };
 
         let mut out = BytesMut::with_capacity(64 + length);
@@ -186,10 +190,19 @@ impl Stream {
         match (flight, outcome) {
             (Flight::Open, Ok(GroupOutcome::Applied(_))) => self.open = true,
             (Flight::Group { first, count }, Ok(GroupOutcome::Applied(items))) => {
-                self.applied(first, count, &items);
+                let applied = std::iter::from_fn({
+                    let mut rest = &items[..];
+                    move || take_item(&mut rest)
+                });
+                let applied = applied.count() as u32;
+                self.applied(first, applied, &items);
+                self.on_group_end(first, applied, count, now);
             }
-            (Flight::Group { first, count }, Ok(GroupOutcome::Forgotten)) => {
-                self.forgotten(first, count);
+            (Flight::Group { first, count }, Ok(GroupOutcome::Forgotten { count: applied })) => {
+                self.take_group(first, applied, |_| {
+                    Some(Err(Failure::Unknown(Reason::ReplyDropped)))
+                });
+                self.on_group_end(first, applied, count, now);
             }
             (_, Ok(GroupOutcome::NoSession)) => self.closed = true,
             (_, Ok(_)) => self.pause = Some(now),
@@ -204,6 +217,18 @@ impl Stream {
         }
         self.release_numbers();
         rejected
+    }
+
+    /// `applied` commands of a group of `count` have their outcomes. The others were deferred.
+    fn on_group_end(&mut self, first: u64, applied: u32, count: u32, now: Instant) {
+        if applied >= count {
+            self.groups_max = GROUPS_MAX.min(self.groups_max + 1);
+            return;
+        }
+        // A copy that the replica has sent again may still be applied.
+        self.mark_uncertain(first + u64::from(applied), count - applied);
+        self.groups_max = 1;
+        self.pause = Some(now);
     }
 
     /// The connection is lost. The groups in flight may have arrived.
@@ -235,11 +260,6 @@ impl Stream {
             }
             Some(Ok(items.slice_ref(&start[..start.len() - rest.len()])))
         });
-    }
-
-    fn forgotten(&mut self, first: u64, count: u32) {
-        let reason = Reason::Remote("it was applied, but its outcome is no longer stored".into());
-        self.take_group(first, count, |_| Some(Err(Failure::Unknown(reason.clone()))));
     }
 
     /// Removes the submissions of a group and reports their outcomes. Calls `outcome` for each, in

@@ -5,9 +5,11 @@
 //! client:    1 hello   body = "quorate", version u16                            (id 0)
 //!            2 group   body = one group, as in quorate_consensus::batch
 //!            3 query   body = consistency u8 (0 linearizable, 1 stale), count u32, items
+//!            4 proof   body = nonce u64, code                                   (id 0)
 //! replica:   1 welcome body = version u16, node u16, leader u16, command_bytes_max u32   (id 0)
 //!            2 outcome body = leader u16, status u8, rest by status
-//! status:    0 applied (items)      1 forgotten      2 gap (expected u64)      3 no session
+//!            3 challenge body = nonce u64;  4 proof body = code                 (id 0)
+//! status:    0 applied (items)  1 forgotten (count u32)  2 gap (expected u64)      3 no session
 //!            4 rejected (code u8, text)              5 unknown (code u8, text)
 //! ```
 //! All integers are little endian; node 0 means none. An outcome has the ID of its group or query.
@@ -19,8 +21,8 @@ use quorate_replica::{Consistency, Failure, GroupOutcome, Reason};
 
 /// Protocol version.
 pub(crate) const VERSION: u16 = 1;
-/// Maximum size of a frame. A longer one closes the connection.
-pub(crate) const FRAME_BYTES_MAX: usize = 80 << 20;
+/// Maximum size of a frame of a replica: a full budget of replies, and a longest one behind them.
+pub(crate) const FRAME_BYTES_MAX: usize = 81 << 20;
 
 const MAGIC: &[u8; 7] = b"quorate";
 const HEADER_BYTES: usize = 13;
@@ -29,6 +31,7 @@ const HEADER_BYTES: usize = 13;
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum ClientMessage {
     Hello { version: u16 },
+    Proof { nonce: u64, code: Bytes },
     Group { id: u64, group: Bytes },
     Query { id: u64, consistency: Consistency, count: u32, items: Bytes },
 }
@@ -38,12 +41,20 @@ pub(crate) enum ClientMessage {
 pub(crate) enum ReplicaMessage {
     Welcome { version: u16, node: NodeId, leader: Option<NodeId>, command_bytes_max: u32 },
     Outcome { id: u64, leader: Option<NodeId>, outcome: Result<GroupOutcome, Failure> },
+    Challenge { nonce: u64 },
+    Proof { code: Bytes },
 }
 
 /// A frame is malformed: the peer uses another protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("malformed frame, not the client protocol of quorate: check the port")]
 pub(crate) struct Malformed;
+
+impl From<Malformed> for std::io::Error {
+    fn from(malformed: Malformed) -> Self {
+        Self::new(std::io::ErrorKind::InvalidData, malformed)
+    }
+}
 
 fn frame(out: &mut BytesMut, kind: u8, id: u64, body: impl FnOnce(&mut BytesMut)) {
     let start = out.len();
@@ -66,6 +77,10 @@ impl ClientMessage {
                 out.put_slice(MAGIC);
                 out.put_u16_le(*version);
             }),
+            Self::Proof { nonce, code } => frame(out, 4, 0, |out| {
+                out.put_u64_le(*nonce);
+                out.put_slice(code);
+            }),
             Self::Group { id, group } => frame(out, 2, *id, |out| out.put_slice(group)),
             Self::Query { id, consistency, count, items } => frame(out, 3, *id, |out| {
                 out.put_u8(u8::from(*consistency == Consistency::Stale));
@@ -82,6 +97,7 @@ impl ClientMessage {
                 Some(Self::Hello { version: body.get_u16_le() })
             }
             2 => Some(Self::Group { id, group: body }),
+            4 if body.len() >= 8 => Some(Self::Proof { nonce: body.get_u64_le(), code: body }),
             3 if body.len() >= 5 => {
                 let consistency = match body.get_u8() {
                     0 => Consistency::Linearizable,
@@ -107,6 +123,8 @@ impl ReplicaMessage {
                     out.put_u32_le(*command_bytes_max);
                 });
             }
+            Self::Challenge { nonce } => frame(out, 3, 0, |out| out.put_u64_le(*nonce)),
+            Self::Proof { code } => frame(out, 4, 0, |out| out.put_slice(code)),
             Self::Outcome { id, leader, outcome } => frame(out, 2, *id, |out| {
                 out.put_u16_le(node(*leader));
                 match outcome {
@@ -114,7 +132,10 @@ impl ReplicaMessage {
                         out.put_u8(0);
                         out.put_slice(items);
                     }
-                    Ok(GroupOutcome::Forgotten) => out.put_u8(1),
+                    Ok(GroupOutcome::Forgotten { count }) => {
+                        out.put_u8(1);
+                        out.put_u32_le(*count);
+                    }
                     Ok(GroupOutcome::Gap { expected }) => {
                         out.put_u8(2);
                         out.put_u64_le(*expected);
@@ -135,11 +156,15 @@ impl ReplicaMessage {
                 leader: take_node(&mut body),
                 command_bytes_max: body.get_u32_le(),
             }),
+            3 if body.len() == 8 => Some(Self::Challenge { nonce: body.get_u64_le() }),
+            4 => Some(Self::Proof { code: body }),
             2 if body.len() >= 3 => {
                 let leader = take_node(&mut body);
                 let outcome = match body.get_u8() {
                     0 => Ok(GroupOutcome::Applied(body)),
-                    1 => Ok(GroupOutcome::Forgotten),
+                    1 if body.len() == 4 => {
+                        Ok(GroupOutcome::Forgotten { count: body.get_u32_le() })
+                    }
                     2 if body.len() == 8 => Ok(GroupOutcome::Gap { expected: body.get_u64_le() }),
                     3 => Ok(GroupOutcome::NoSession),
                     4 => Err(Failure::Rejected(take_reason(&mut body)?)),
@@ -158,7 +183,7 @@ fn take_node(body: &mut Bytes) -> Option<NodeId> {
 }
 
 /// Reasons with a code, by position. Other reasons are sent as text.
-const REASONS: [Reason; 7] = [
+const REASONS: [Reason; 8] = [
     Reason::Busy,
     Reason::NoLeader,
     Reason::TimedOut,
@@ -166,6 +191,7 @@ const REASONS: [Reason; 7] = [
     Reason::Stopped,
     Reason::SessionClosed,
     Reason::Malformed,
+    Reason::ReplyDropped,
 ];
 
 fn put_reason(out: &mut BytesMut, status: u8, reason: &Reason) {
@@ -187,12 +213,15 @@ fn take_reason(body: &mut Bytes) -> Option<Reason> {
     }
 }
 
-fn take_frame(buffer: &mut BytesMut) -> Result<Option<(u8, u64, Bytes)>, Malformed> {
+fn take_frame(
+    buffer: &mut BytesMut,
+    bytes_max: usize,
+) -> Result<Option<(u8, u64, Bytes)>, Malformed> {
     let Some(length) = buffer.first_chunk::<4>().map(|bytes| u32::from_le_bytes(*bytes) as usize)
     else {
         return Ok(None);
     };
-    if length + 4 < HEADER_BYTES || length > FRAME_BYTES_MAX {
+    if length + 4 < HEADER_BYTES || length > bytes_max {
         return Err(Malformed);
     }
     if buffer.len() < length + 4 {
@@ -211,8 +240,9 @@ fn take_frame(buffer: &mut BytesMut) -> Result<Option<(u8, u64, Bytes)>, Malform
 /// [`Malformed`]: close the connection.
 pub(crate) fn take_client_message(
     buffer: &mut BytesMut,
+    bytes_max: usize,
 ) -> Result<Option<ClientMessage>, Malformed> {
-    let Some((kind, id, body)) = take_frame(buffer)? else { return Ok(None) };
+    let Some((kind, id, body)) = take_frame(buffer, bytes_max)? else { return Ok(None) };
     ClientMessage::decode(kind, id, body).map(Some).ok_or(Malformed)
 }
 
@@ -223,7 +253,7 @@ pub(crate) fn take_client_message(
 pub(crate) fn take_replica_message(
     buffer: &mut BytesMut,
 ) -> Result<Option<ReplicaMessage>, Malformed> {
-    let Some((kind, id, body)) = take_frame(buffer)? else { return Ok(None) };
+    let Some((kind, id, body)) = take_frame(buffer, FRAME_BYTES_MAX)? else { return Ok(None) };
     ReplicaMessage::decode(kind, id, body).map(Some).ok_or(Malformed)
 }
 
@@ -250,7 +280,7 @@ mod tests {
     fn replica_messages() -> Vec<ReplicaMessage> {
         let outcomes = [
             Ok(GroupOutcome::Applied(Bytes::from_static(b"\x01a"))),
-            Ok(GroupOutcome::Forgotten),
+            Ok(GroupOutcome::Forgotten { count: 3 }),
             Ok(GroupOutcome::Gap { expected: 9 }),
             Ok(GroupOutcome::NoSession),
             Err(Failure::Rejected(Reason::NoLeader)),
@@ -271,7 +301,7 @@ mod tests {
         let mut seen = Vec::new();
         for byte in stream {
             arrived.put_u8(byte);
-            seen.extend(take_client_message(&mut arrived).unwrap());
+            seen.extend(take_client_message(&mut arrived, FRAME_BYTES_MAX).unwrap());
         }
         assert_eq!(seen, client_messages());
         let mut stream = BytesMut::new();
@@ -287,7 +317,11 @@ mod tests {
     #[test]
     fn other_protocols_are_rejected_by_their_first_bytes() {
         for text in ["GET / HTTP/1.1\r\n\r\n", "*1\r\n$4\r\nPING\r\n", "\0\0\0\0\0"] {
-            assert_eq!(take_client_message(&mut BytesMut::from(text)), Err(Malformed), "{text:?}");
+            assert_eq!(
+                take_client_message(&mut BytesMut::from(text), FRAME_BYTES_MAX),
+                Err(Malformed),
+                "{text:?}"
+            );
         }
         let mut frame = BytesMut::new();
         frame.put_u32_le(9);

@@ -53,6 +53,12 @@ impl Builder {
         if self.front_end.is_some() {
             return Err(StartError::Options("a host runs no front end: omit `front_end`".into()));
         }
+        #[cfg(feature = "client")]
+        if self.clients.is_some() {
+            return Err(StartError::Options(
+                "a host has no port for clients: omit `clients`".into(),
+            ));
+        }
         Host::start(self)
     }
 }

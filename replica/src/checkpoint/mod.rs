@@ -48,7 +48,7 @@ pub(crate) use image::{Head, Source, read_head, read_state};
 use worker::Worker;
 
 /// Maximum number of queued reads. Further ones are dropped; peers repeat them.
-const READS_MAX: usize = 8;
+const READS_MAX: usize = 16;
 
 /// Time for which a checkpoint is kept after a peer read from it: without it the peer would have to
 /// start again. Also how long the log after it is kept for a peer that is out of contact.
@@ -295,8 +295,8 @@ impl CheckpointSteps {
         }
     }
 
-    /// Queues a job. Returns false if it was dropped: reads are limited. The replica has at most
-    /// one other job of each kind in progress.
+    /// Queues a job. Returns false if it was dropped: reads are limited. The window of a
+    /// transfer limits its writes, and the replica has at most one other job of each kind.
     pub(crate) fn submit(&self, job: Job) -> bool {
         let mut queue = self.shared.queue();
         if matches!(job, Job::Read { .. } | Job::Export { .. }) {

@@ -11,7 +11,6 @@ use quorate_pmem_log::{
     CheckpointWriter, Finished,
 };
 use std::io::{self, BufReader};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,8 +53,8 @@ pub(super) struct Worker {
 
 /// Calls code of the application, and turns a panic into an error.
 fn catch<T>(call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    let panicked = |_| Err(io::Error::other("the state machine panicked"));
-    catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(panicked)
+    let panicked = |panic| Err(io::Error::other(format!("the state machine panicked: {panic}")));
+    crate::state::state_machine::catch(call).unwrap_or_else(panicked)
 }
 
 impl Worker {

@@ -35,7 +35,8 @@ impl Handle {
 
     /// Proposes `count` commands, each a length-prefixed item (see [`batch::put_item`]). They are
     /// applied in this order, after everything that this handle and its clones proposed before.
-    /// Resolves to one reply per command, again as items.
+    /// Resolves to one reply per command, again as items. Once these exceed 16 MiB, the remaining
+    /// commands are not executed and have no reply: propose them again.
     #[must_use]
     pub fn propose_items(&self, count: u32, commands: impl Into<Commands>) -> Pending {
         let (reply, receiver) = oneshot::channel();
@@ -60,8 +61,8 @@ impl Handle {
         self.query_items(1, item(query), consistency).single()
     }
 
-    /// Runs `count` queries, each a length-prefixed item, on one state. When the replies exceed
-    /// 2 MiB, further long ones are empty: repeat these queries.
+    /// Runs `count` queries, each a length-prefixed item, on one state. Once the replies exceed
+    /// 2 MiB, the remaining queries have none: repeat them.
     #[must_use]
     pub fn query_items(&self, count: u32, queries: Bytes, consistency: Consistency) -> Pending {
         self.read(None, count, queries, consistency)

@@ -6,7 +6,7 @@
 //! machine directly, without a message, a queue or another thread.
 
 use crate::clock::{CLOCK_JUMP_NANOS, Clock};
-use crate::state::replies::{READ_BYTES_MAX, Replies};
+use crate::state::replies::Replies;
 use crate::state::state_machine::{Context, REPLY_BYTES_MAX, StateReader};
 use crate::threads::lease::PublishedLease;
 use bytes::Bytes;
@@ -24,6 +24,8 @@ pub(crate) struct LeaseReads {
     lease: PublishedLease,
     /// Newest applied time stamp in milliseconds.
     time_ms: AtomicU64,
+    /// Replicated time from which on the applied state is too old for a read (rule T5).
+    outdated_at_ms: AtomicU64,
     /// Replicated time minus the replica's clock, in nanoseconds.
     time_offset: AtomicI64,
     /// [`Clock::offset`] at the last turn.
@@ -51,6 +53,7 @@ impl LeaseReads {
             start: OnceLock::new(),
             lease: PublishedLease::default(),
             time_ms: AtomicU64::new(0),
+            outdated_at_ms: AtomicU64::new(u64::MAX),
             time_offset: AtomicI64::new(0),
             clock_offset: AtomicI64::new(0),
             served: AtomicU64::new(0),
@@ -79,8 +82,9 @@ impl LeaseReads {
     }
 
     /// The state machine includes all slots up to `slot`.
-    pub(crate) fn on_applied(&self, slot: Slot, time_ms: u64) {
+    pub(crate) fn on_applied(&self, slot: Slot, time_ms: u64, outdated_at_ms: Option<u64>) {
         if self.reader.is_some() {
+            self.outdated_at_ms.store(outdated_at_ms.unwrap_or(u64::MAX), Ordering::Relaxed);
             self.time_ms.store(time_ms, Ordering::Relaxed);
             self.lease.on_applied(slot);
         }
@@ -110,13 +114,14 @@ impl LeaseReads {
 
         let time = self.time_offset.load(Ordering::Relaxed).saturating_add_unsigned(now.0);
         let time_ms = (time.max(0) as u64 / 1_000_000).max(self.time_ms.load(Ordering::Relaxed));
+        if time_ms >= self.outdated_at_ms.load(Ordering::Relaxed) {
+            return None;
+        }
         let context = Context { slot, time_ms, reply_bytes_max: REPLY_BYTES_MAX };
         let mut rest = queries;
         let mut replies = Replies::with_capacity(256);
-        while let Some(query) = take_item(&mut rest) {
-            if !replies
-                .add(READ_BYTES_MAX, &context, |context, reply| reader.query(context, query, reply))
-            {
+        while let Some(query) = take_item(&mut rest).filter(|_| replies.has_room_for_query()) {
+            if !replies.add(|reply| reader.query(&context, query, reply)) {
                 return None;
             }
         }
@@ -168,10 +173,10 @@ mod tests {
     fn committed_slots_are_applied_before_a_read() {
         let reads = with_lease(true);
         assert_eq!(query(&reads, at(1)), None);
-        reads.on_applied(Slot(4), 0);
+        reads.on_applied(Slot(4), 0, None);
         assert_eq!(query(&reads, at(1)), None);
 
-        reads.on_applied(Slot(5), 0);
+        reads.on_applied(Slot(5), 0, None);
         assert_eq!(query(&reads, at(1)).as_deref(), Some(&[1, b'?'][..]));
         assert_eq!(reads.served(), 1);
     }
@@ -179,7 +184,7 @@ mod tests {
     #[test]
     fn no_read_after_expiry_clock_jump_or_revocation() {
         let reads = with_lease(true);
-        reads.on_applied(Slot(5), 0);
+        reads.on_applied(Slot(5), 0, None);
         assert!(query(&reads, at(99)).is_some());
         assert_eq!(query(&reads, at(100)), None);
 
@@ -194,7 +199,7 @@ mod tests {
     #[test]
     fn unreadable_state_falls_back_to_the_replica_thread() {
         let reads = with_lease(false);
-        reads.on_applied(Slot(5), 0);
+        reads.on_applied(Slot(5), 0, None);
         assert_eq!(query(&reads, at(1)), None);
     }
 }

@@ -1,7 +1,14 @@
 //! The session of this replica's own clients.
 //!
-//! It numbers their commands, sends them to the current leader, resends what may be lost, and
-//! replies when this replica applies them.
+//! It numbers their commands, sends them to the current leader, resends what was lost, and replies
+//! when this replica applies them.
+//!
+//! # Why a doubt is settled by a probe
+//!
+//! A command without a reply is usually waiting, not lost. To send it again would add work exactly
+//! when there is too much. The session therefore sends a *probe* behind its commands: a group of
+//! 32 bytes without any. If they were only slow, they are applied before it. If one was lost, the
+//! session table rejects the probe as a gap, and only then are they sent again.
 //!
 //! # Why the replica that received a command replies
 //!
@@ -23,21 +30,39 @@ use quorate_consensus::Nanos;
 use quorate_consensus::batch::{
     CONTROL_SESSION, GROUP_HEADER_BYTES, GroupHeader, SessionCommand, take_item,
 };
+use quorate_consensus::flow::{FlowWindow, RetryTimeout};
 use quorate_consensus::session::SessionTable;
 use std::collections::VecDeque;
 
-/// Maximum number of commands in flight. Bounds the replies that every replica keeps for the
-/// session.
-const COMMANDS_MAX: u64 = 1 << 15;
-/// Maximum number of payload bytes in flight.
+/// Maximum size of the commands in flight.
 const BYTES_MAX: usize = 32 << 20;
-/// Time without progress after which all commands in flight are sent again. Duplicates cost
-/// bandwidth only.
-const RESEND_AFTER: Nanos = Nanos::from_millis(1_000);
-/// Minimum time between two resends that gaps trigger.
-const GAP_RESEND_INTERVAL: Nanos = Nanos::from_millis(20);
+/// What a command counts for besides its length: a short one may take as long as a long one.
+const COMMAND_OVERHEAD_BYTES: usize = 1 << 10;
+/// Time without progress before the first probe.
+const PROBE_AFTER: Nanos = Nanos::from_millis(250);
 /// Size of the item that opens a session.
 const OPEN_ITEM_BYTES: usize = 12;
+
+/// A window for the commands of clients. What it admits has its reply within a fifth of the request
+/// timeout, so that an overloaded cluster does not work for callers that have given up.
+pub(crate) fn command_window(request_timeout: Nanos) -> FlowWindow {
+    let bytes = 16 * COMMAND_OVERHEAD_BYTES..=BYTES_MAX;
+    FlowWindow::new(64 * COMMAND_OVERHEAD_BYTES, bytes, Nanos(request_timeout.0 / 5))
+}
+
+/// What `count` commands of `length` bytes in total count for in such a window.
+pub(crate) fn window_bytes(count: u32, length: usize) -> usize {
+    length + count as usize * COMMAND_OVERHEAD_BYTES
+}
+
+/// Whether the commands that were sent are on their way.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Delivery {
+    Trusted,
+    /// One may be lost. Further commands wait: behind a gap they would enter the log in vain.
+    ProbeDue,
+    ProbeSent,
+}
 
 /// Commands of one client request.
 #[derive(Debug)]
@@ -55,6 +80,10 @@ impl Submission {
     /// Sequence number after the last command.
     fn end(&self) -> u64 {
         self.first + u64::from(self.count)
+    }
+
+    fn window_bytes(&self) -> usize {
+        window_bytes(self.count, self.commands.len())
     }
 }
 
@@ -77,12 +106,19 @@ pub(crate) struct LocalSession {
     open_sent: bool,
     next_sequence: u64,
     submissions: VecDeque<Submission>,
-    /// Payload bytes of `submissions`.
+    /// The sum of [`Submission::window_bytes`].
     bytes: usize,
-    /// Number of submissions, from the front, that were sent to the current leader.
+    window: FlowWindow,
+    /// Number of submissions, from the front, that were sent and are not known to be lost.
     sent: usize,
+    /// Limit of `sent`. It restarts low when commands were deferred, and grows with each reply.
+    sent_max: usize,
+    /// Sequence number after the last command that was ever sent.
+    sent_below: u64,
+    delivery: Delivery,
+    /// The last reply, probe or resend.
     progressed_at: Nanos,
-    resent_at: Nanos,
+    probe_timeout: RetryTimeout,
     request_timeout: Nanos,
 }
 
@@ -96,9 +132,13 @@ impl LocalSession {
             next_sequence: 1,
             submissions: VecDeque::new(),
             bytes: 0,
+            window: command_window(request_timeout),
             sent: 0,
+            sent_max: usize::MAX,
+            sent_below: 0,
+            delivery: Delivery::Trusted,
             progressed_at: Nanos(0),
-            resent_at: Nanos(0),
+            probe_timeout: RetryTimeout::new(PROBE_AFTER),
             request_timeout,
         }
     }
@@ -107,9 +147,13 @@ impl LocalSession {
         self.id
     }
 
+    pub(crate) fn request_timeout(&self) -> Nanos {
+        self.request_timeout
+    }
+
     /// Whether another submission fits.
     pub(crate) fn has_room(&self) -> bool {
-        self.open && self.bytes < BYTES_MAX && self.in_flight() < COMMANDS_MAX
+        self.open && self.bytes < self.window.limit()
     }
 
     /// Number of commands in flight.
@@ -117,27 +161,49 @@ impl LocalSession {
         self.submissions.front().map_or(0, |oldest| self.next_sequence - oldest.first)
     }
 
-    /// Assigns sequence numbers to commands.
+    /// Assigns sequence numbers to commands, which have waited since `submitted_at`.
     pub(crate) fn submit(
         &mut self,
         count: u32,
         commands: Commands,
         reply: ReplySender,
+        submitted_at: Nanos,
         now: Nanos,
     ) {
         if self.submissions.is_empty() {
             self.progressed_at = now;
+            self.window.begin(now);
         }
         let first = self.next_sequence;
         self.next_sequence += u64::from(count);
-        self.bytes += commands.len();
+        self.bytes += window_bytes(count, commands.len());
         let reply = Some(reply);
-        self.submissions.push_back(Submission { first, count, commands, reply, submitted_at: now });
+        self.submissions.push_back(Submission { first, count, commands, reply, submitted_at });
     }
 
     /// Whether commands wait to be sent to the leader.
     pub(crate) fn is_due(&self) -> bool {
-        self.sent < self.submissions.len() || (!self.open && !self.open_sent)
+        match self.delivery {
+            _ if !self.open => !self.open_sent,
+            Delivery::Trusted => self.sent < self.sendable(),
+            Delivery::ProbeDue => true,
+            Delivery::ProbeSent => false,
+        }
+    }
+
+    /// Number of submissions, from the front, that may be on their way at once.
+    fn sendable(&self) -> usize {
+        self.submissions.len().min(self.sent_max)
+    }
+
+    /// Sequence number after the commands that were sent.
+    fn sent_end(&self) -> u64 {
+        self.submissions.get(self.sent).map_or(self.next_sequence, |next| next.first)
+    }
+
+    /// Length of the next submission to send.
+    pub(crate) fn due_bytes(&self) -> usize {
+        self.submissions.get(self.sent).map_or(0, |submission| submission.commands.len())
     }
 
     /// Arrival of the oldest commands that wait to be sent.
@@ -145,63 +211,78 @@ impl LocalSession {
         self.submissions.get(self.sent).map(|submission| submission.submitted_at)
     }
 
-    /// Appends the next group to `out`, of about `bytes_max` at most. [`LocalSession::on_sent`]
-    /// must follow once it was sent.
+    /// Appends the groups that are [due](LocalSession::is_due) to `out`, of about `bytes_max` at
+    /// most. [`LocalSession::on_sent`] must follow once they were sent.
     pub(crate) fn take_due(&self, out: &mut BytesMut, bytes_max: usize) -> Taken {
         if !self.open {
             self.put_open_command(out);
             return Taken { submissions: 0, commands: 1 };
         }
+        if self.delivery == Delivery::ProbeDue {
+            self.header(self.sent_end(), 0, 0).encode(out);
+            return Taken::default();
+        }
 
-        let mut taken = Taken::default();
+        let mut end = self.sent;
         let mut length = 0;
-        for submission in self.submissions.range(self.sent..) {
-            let larger = length + submission.commands.len();
-            if taken.submissions > 0 && larger > bytes_max {
+        for submission in self.submissions.range(self.sent..self.sendable()) {
+            length += submission.commands.len();
+            if end > self.sent && length > bytes_max {
                 break;
             }
-            length = larger;
-            taken.commands += submission.count;
-            taken.submissions += 1;
-        }
-        if taken.submissions == 0 {
-            return taken;
+            end += 1;
         }
 
-        arena::reserve(out, GROUP_HEADER_BYTES + length);
-        let header = self.next_header();
-        GroupHeader { count: taken.commands, length: length as u32, ..header }.encode(out);
-        for submission in self.submissions.range(self.sent..self.sent + taken.submissions) {
-            out.put_slice(&submission.commands);
+        let mut taken = Taken::default();
+        while self.sent + taken.submissions < end {
+            let group = self.put_group(self.sent + taken.submissions, end, out);
+            taken.submissions += group.submissions;
+            taken.commands += group.commands;
         }
         taken
+    }
+
+    /// Appends a group that begins with submission `start`, and ends before `end` at the latest.
+    /// Single commands share a group. Several commands of one caller need a group of their own,
+    /// which marks them as one request.
+    fn put_group(&self, start: usize, end: usize, out: &mut BytesMut) -> Taken {
+        let singles = self.submissions.range(start..end).take_while(|next| next.count == 1).count();
+        let members = self.submissions.range(start..start + singles.max(1));
+        let commands = members.clone().map(|member| member.count).sum();
+        let length = members.clone().map(|member| member.commands.len()).sum();
+
+        arena::reserve(out, GROUP_HEADER_BYTES + length);
+        let header = self.header(self.submissions[start].first, commands, length);
+        GroupHeader { is_one_request: singles == 0, ..header }.encode(out);
+        members.for_each(|member| out.put_slice(&member.commands));
+        Taken { submissions: singles.max(1), commands }
     }
 
     /// The next submission as a whole batch with this time stamp, if that needs no copy.
     /// [`LocalSession::on_sent`] must follow once it was sent.
     pub(crate) fn take_in_place(&mut self, stamp_ms: u64) -> Option<(Bytes, Taken)> {
-        if !self.open || self.sent == self.submissions.len() {
+        if !self.open || self.delivery != Delivery::Trusted || !self.is_due() {
             return None;
         }
 
-        let header = self.next_header();
+        let next = &self.submissions[self.sent];
+        let header = self.header(next.first, next.count, next.commands.len());
         let batch = self.submissions[self.sent].commands.prepend_headers(|| {
             let mut headers = BytesMut::from(&stamp_ms.to_le_bytes()[..]);
-            header.encode(&mut headers);
+            GroupHeader { is_one_request: header.count > 1, ..header }.encode(&mut headers);
             headers
         })?;
         Some((batch, Taken { submissions: 1, commands: header.count }))
     }
 
-    /// The header of a group that contains only the next submission to send.
-    fn next_header(&self) -> GroupHeader {
-        let next = &self.submissions[self.sent];
+    fn header(&self, first_sequence: u64, count: u32, length: usize) -> GroupHeader {
         GroupHeader {
             session: self.id,
-            first_sequence: next.first,
+            first_sequence,
             acknowledged_below: self.submissions[0].first,
-            count: next.count,
-            length: next.commands.len() as u32,
+            count,
+            length: length as u32,
+            is_one_request: false,
         }
     }
 
@@ -213,39 +294,64 @@ impl LocalSession {
             acknowledged_below: 0,
             count: 1,
             length: OPEN_ITEM_BYTES as u32,
+            is_one_request: false,
         };
         header.encode(out);
         SessionCommand::Open { session: self.id, owner: self.owner, idle_ms: 0 }.encode(out);
         debug_assert_eq!(out.len() - start, GROUP_HEADER_BYTES + OPEN_ITEM_BYTES);
     }
 
-    /// The group from [`LocalSession::take_due`] was sent.
+    /// The groups from [`LocalSession::take_due`] were sent.
     pub(crate) fn on_sent(&mut self, taken: Taken, now: Nanos) {
-        if self.open {
-            self.sent += taken.submissions;
-        } else {
+        if !self.open {
             self.open_sent = true;
             self.progressed_at = now;
+        } else if self.delivery == Delivery::ProbeDue {
+            self.delivery = Delivery::ProbeSent;
         }
+        self.sent += taken.submissions;
+        self.sent_below = self.sent_below.max(self.sent_end());
     }
 
-    /// Sends all commands in flight again: the receiver may have lost them. The session table skips
-    /// those that were applied.
-    pub(crate) fn resend(&mut self, now: Nanos) {
-        self.sent = 0;
+    /// The way to the leader has changed: commands that were sent may be lost.
+    pub(crate) fn on_new_route(&mut self, now: Nanos) {
+        self.probe_timeout = RetryTimeout::new(PROBE_AFTER);
+        self.probe(now);
+    }
+
+    fn probe(&mut self, now: Nanos) {
         self.open_sent = false;
         self.progressed_at = now;
-        self.resent_at = now;
+        self.delivery = if self.sent > 0 { Delivery::ProbeDue } else { Delivery::Trusted };
+    }
+
+    /// Sends all commands in flight again. The session table skips those that were applied.
+    pub(crate) fn resend(&mut self, now: Nanos) {
+        self.sent = 0;
+        self.probe(now);
     }
 
     pub(crate) fn on_opened(&mut self) {
         self.open = true;
     }
 
-    /// A group of this session was rejected, since an earlier one is missing.
-    pub(crate) fn on_gap(&mut self, now: Nanos) {
-        if now.since(self.resent_at) >= GAP_RESEND_INTERVAL {
-            self.resend(now);
+    /// A group of this session was rejected, since an earlier one is missing. That may be old news:
+    /// only the probe comes behind everything that was sent.
+    pub(crate) fn on_gap(&mut self, group: &GroupHeader, now: Nanos) {
+        let is_probe = group.count == 0 && group.first_sequence == self.sent_end();
+        match self.delivery {
+            Delivery::Trusted => self.probe(now),
+            Delivery::ProbeDue | Delivery::ProbeSent if is_probe => self.resend(now),
+            Delivery::ProbeDue | Delivery::ProbeSent => {}
+        }
+    }
+
+    /// Commands of this session were deferred, because the replies before them were long. If all
+    /// were sent again, most would be deferred again.
+    pub(crate) fn on_deferred(&mut self, now: Nanos) {
+        self.sent_max = 1;
+        if self.delivery == Delivery::Trusted {
+            self.probe(now);
         }
     }
 
@@ -253,9 +359,9 @@ impl LocalSession {
     /// number of failed requests.
     pub(crate) fn reopen(&mut self) -> u64 {
         let mut failed = 0;
-        for (index, submission) in self.submissions.drain(..).enumerate() {
+        for submission in self.submissions.drain(..) {
             let Some(reply) = submission.reply else { continue };
-            let was_sent = index < self.sent;
+            let was_sent = submission.first < self.sent_below;
             let failure = if was_sent { Failure::Unknown } else { Failure::Rejected };
             let _ = reply.send(Err(failure(Reason::SessionClosed)));
             failed += 1;
@@ -266,7 +372,7 @@ impl LocalSession {
         failed
     }
 
-    /// The `count` commands from sequence number `first` were applied, with one reply each. Calls
+    /// The `count` commands from sequence number `first` were applied, with these replies. Calls
     /// `record` with the latency of each submission in microseconds.
     pub(crate) fn on_applied(
         &mut self,
@@ -295,9 +401,7 @@ impl LocalSession {
             }
             sequence += u64::from(taken);
 
-            self.sent = self.sent.saturating_sub(1);
-            self.bytes -= submission.commands.len();
-            self.progressed_at = now;
+            self.on_completed(&submission, now);
             record(now.since(submission.submitted_at).0 / 1_000);
             if let Some(reply) = submission.reply {
                 let own = &start[..start.len() - rest.len()];
@@ -306,8 +410,21 @@ impl LocalSession {
         }
     }
 
-    /// The session table was restored from a checkpoint: replies to commands that it covers, and
-    /// sends the others again. Returns false if this session was open and is not in the table:
+    /// `submission` has left the front of the queue.
+    fn on_completed(&mut self, submission: &Submission, now: Nanos) {
+        self.sent = self.sent.saturating_sub(1);
+        self.sent_max = self.sent_max.saturating_add(1);
+        if self.sent == 0 {
+            self.delivery = Delivery::Trusted;
+        }
+        self.bytes -= submission.window_bytes();
+        self.window.on_completed(submission.window_bytes(), now);
+        self.probe_timeout.on_reply(now.since(submission.submitted_at));
+        self.progressed_at = now;
+    }
+
+    /// The session table was restored from a checkpoint: replies to commands that it covers.
+    /// Returns false if this session was open and is not in the table:
     /// [`LocalSession::reopen`] must follow.
     pub(crate) fn on_restored(&mut self, table: &SessionTable, now: Nanos) -> bool {
         let Some(next) = table.next_sequence(self.id) else { return !self.open };
@@ -315,23 +432,24 @@ impl LocalSession {
 
         while self.submissions.front().is_some_and(|oldest| oldest.end() <= next) {
             let Some(submission) = self.submissions.pop_front() else { break };
-            self.bytes -= submission.commands.len();
+            self.on_completed(&submission, now);
             let replies = table.outcomes(self.id, submission.first, submission.count);
             if let Some(reply) = submission.reply {
-                // The table keeps replies that are not acknowledged, so this should not fail.
-                let _ = reply.send(replies.ok_or(Failure::Unknown(Reason::SessionClosed)));
+                let _ = reply.send(replies.ok_or(Failure::Unknown(Reason::ReplyDropped)));
             }
         }
-        self.resend(now);
+        // The checkpoint may cover the answer to a probe, too.
+        self.probe(now);
         true
     }
 
-    /// Fails requests after their timeout, and resends commands that seem lost. Returns the number
-    /// of failed requests.
+    /// Fails requests after their timeout, and probes for commands that seem lost. Returns the
+    /// number of failed requests.
     pub(crate) fn on_time(&mut self, now: Nanos) -> u64 {
         let waiting = !self.submissions.is_empty() || !self.open;
-        if waiting && now.since(self.progressed_at) >= RESEND_AFTER {
-            self.resend(now);
+        if waiting && now.since(self.progressed_at) >= self.probe_timeout.get() {
+            self.probe_timeout.back_off();
+            self.probe(now);
         }
 
         let mut failed = 0;
@@ -391,17 +509,21 @@ mod tests {
         let mut session = open_session();
         let (first, mut first_reply) = oneshot::channel();
         let (second, mut second_reply) = oneshot::channel();
-        session.submit(2, items(&["a", "b"]).into(), first, Nanos(0));
-        session.submit(1, items(&["c"]).into(), second, Nanos(0));
+        session.submit(2, items(&["a", "b"]).into(), first, Nanos(0), Nanos(0));
+        session.submit(1, items(&["c"]).into(), second, Nanos(0), Nanos(0));
 
         let mut out = BytesMut::new();
         assert_eq!(session.take_due(&mut out, 1 << 20), taken(2, 3));
         session.on_sent(taken(2, 3), Nanos(0));
         assert!(!session.is_due());
-        let group = take_group(&mut out.freeze()).unwrap();
-        assert_eq!((group.header.first_sequence, group.header.count), (1, 3));
+        let mut groups = out.freeze();
+        for expected in [(1, 2, true), (3, 1, false)] {
+            let header = take_group(&mut groups).unwrap().header;
+            assert_eq!((header.first_sequence, header.count, header.is_one_request), expected);
+        }
 
-        session.on_applied(1, 3, &items(&["A", "B", "C"]), Nanos(0), |_| {});
+        session.on_applied(1, 2, &items(&["A", "B"]), Nanos(0), |_| {});
+        session.on_applied(3, 1, &items(&["C"]), Nanos(0), |_| {});
         assert_eq!(first_reply.try_recv().unwrap().unwrap(), items(&["A", "B"]));
         assert_eq!(second_reply.try_recv().unwrap().unwrap(), items(&["C"]));
         assert_eq!(session.in_flight(), 0);
@@ -413,7 +535,7 @@ mod tests {
         let command = vec![7; Commands::LARGE_BYTES];
         let commands = Commands::encode(command.len() + 5, |out| put_item(out, &command));
         let end = commands.as_ptr_range().end;
-        session.submit(1, commands, oneshot::channel().0, Nanos(0));
+        session.submit(1, commands, oneshot::channel().0, Nanos(0), Nanos(0));
 
         let mut copied = BytesMut::from(&700u64.to_le_bytes()[..]);
         assert_eq!(session.take_due(&mut copied, 1), taken(1, 1));
@@ -435,7 +557,7 @@ mod tests {
         let mut session = open_session();
         for text in ["a", "b", "c"] {
             let (reply, _) = oneshot::channel();
-            session.submit(1, items(&[text]).into(), reply, Nanos(0));
+            session.submit(1, items(&[text]).into(), reply, Nanos(0), Nanos(0));
         }
         let mut out = BytesMut::new();
         assert_eq!(session.take_due(&mut out, 1), taken(1, 1), "at least one, whatever the limit");
@@ -449,19 +571,48 @@ mod tests {
         assert_eq!((group.header.first_sequence, group.commands), (2, items(&["b", "c"])));
     }
 
+    /// Sends what is due. Returns the header of its first group.
+    fn send(session: &mut LocalSession) -> Option<GroupHeader> {
+        let mut out = BytesMut::new();
+        if session.is_due() {
+            let taken = session.take_due(&mut out, 1 << 20);
+            session.on_sent(taken, Nanos(0));
+        }
+        Some(take_group(&mut out.freeze())?.header)
+    }
+
+    // Rule S3.
+    #[test]
+    fn only_a_rejected_probe_causes_a_resend() {
+        let mut session = open_session();
+        session.submit(1, items(&["a"]).into(), oneshot::channel().0, Nanos(0), Nanos(0));
+        let command = send(&mut session).unwrap();
+
+        let mut probes = Vec::new();
+        for ms in (0..60_000).step_by(20) {
+            session.on_time(Nanos::from_millis(ms));
+            probes.extend(send(&mut session));
+        }
+        assert!(probes.len() < 15 && probes.iter().all(|probe| probe.count == 0), "{probes:?}");
+
+        session.on_gap(&command, Nanos(0));
+        assert_eq!(send(&mut session), None, "a gap from before the probe");
+        session.on_gap(&probes[0], Nanos(0));
+        assert_eq!(send(&mut session), Some(command));
+        session.on_gap(&probes[1], Nanos(0));
+        assert_eq!(send(&mut session), Some(probes[0]), "a late probe does not repeat the resend");
+    }
+
     // Rules S4, S6.
     #[test]
     fn a_timed_out_command_stays_in_flight() {
         let mut session = open_session();
         let (reply, mut receiver) = oneshot::channel();
-        session.submit(1, items(&["a"]).into(), reply, Nanos(0));
+        session.submit(1, items(&["a"]).into(), reply, Nanos(0), Nanos(0));
         session.on_sent(taken(1, 1), Nanos(0));
 
         assert_eq!(session.on_time(Nanos::from_millis(101)), 1);
         assert_eq!(receiver.try_recv().unwrap(), Err(Failure::Unknown(Reason::TimedOut)));
         assert_eq!(session.in_flight(), 1);
-
-        assert_eq!(session.on_time(Nanos::from_millis(1_001)), 0);
-        assert!(session.is_due(), "resent after one second");
     }
 }

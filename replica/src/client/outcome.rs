@@ -18,7 +18,7 @@ pub enum Failure {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Reason {
-    /// The request queue is full.
+    /// The request queue is full, or too long for a reply within the time limit.
     #[error("too many requests are queued: try again later")]
     Busy,
     /// The request exceeds the size limit.
@@ -74,8 +74,12 @@ pub enum Reason {
     /// The session was closed while the request was in flight.
     #[error("the session of this replica was closed")]
     SessionClosed,
-    /// The state machine does not support checkpoints.
-    #[error("the state machine does not support checkpoints")]
+    /// The request was executed, and its reply is not available: it is too long for a remote
+    /// client, or the session table had no room to keep it for a retry.
+    #[error("the request was executed, but its reply was too long to be kept or sent")]
+    ReplyDropped,
+    /// The state machine returned no view for a checkpoint.
+    #[error("the state machine does not support checkpoints, or not at present")]
     NoCheckpoints,
     /// The checkpoint could not be written.
     #[error("the checkpoint could not be written: {0}")]
@@ -112,11 +116,16 @@ pub enum Reason {
 /// Outcome of a command group in a session that the client numbers itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum GroupOutcome {
-    /// Applied, now or by an earlier attempt: the first reply to each command, as items.
+    /// Applied, now or by an earlier attempt: the first reply to each command, as items. If there
+    /// are fewer, the other commands were deferred (rule S7): acknowledge these, and send those
+    /// again.
     Applied(Bytes),
     /// Applied by an earlier attempt whose replies were discarded: the client had acknowledged
-    /// them, or has too many commands in flight.
-    Forgotten,
+    /// them, or the session table was full.
+    Forgotten {
+        /// Number of applied commands. Further ones were deferred.
+        count: u32,
+    },
     /// Never applied: an earlier group of the session is missing.
     Gap {
         /// Sequence number that the session's next command must have.

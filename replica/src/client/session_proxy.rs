@@ -5,6 +5,7 @@
 //! table when this replica applies them. It keeps nothing that a client depends on: without a reply
 //! the client retries, here or at another replica, with the same sequence numbers.
 
+use crate::client::local_session::{command_window, window_bytes};
 use crate::client::outcome::{Failure, GroupOutcome, Reason};
 use crate::client::pending::ReplySender;
 use bytes::Bytes;
@@ -12,13 +13,12 @@ use quorate_consensus::Nanos;
 use quorate_consensus::batch::{
     CONTROL_SESSION, Group, GroupHeader, SessionCommand, groups_are_whole, take_group, take_item,
 };
+use quorate_consensus::flow::FlowWindow;
 use quorate_consensus::session::SessionTable;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Maximum number of groups in flight; further ones wait in the request queue.
 pub const GROUPS_MAX: usize = 16_384;
-/// Maximum number of payload bytes in flight.
-const BYTES_MAX: usize = 64 << 20;
 
 /// A group without an outcome.
 #[derive(Debug)]
@@ -43,15 +43,18 @@ struct Key {
 }
 
 /// The pending groups of all remote sessions.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct SessionProxy {
     /// By arrival.
     pending: BTreeMap<u64, PendingGroup>,
     keys: BTreeMap<Key, ()>,
     /// Arrivals that wait to be sent to the leader.
     due: VecDeque<u64>,
-    /// Payload bytes of `pending`.
+    /// What `pending` counts for in the window.
     bytes: usize,
+    /// The same for the groups that were applied since the window was last updated.
+    completed: usize,
+    window: FlowWindow,
     arrivals: u64,
 }
 
@@ -60,7 +63,8 @@ pub(crate) struct SessionProxy {
 pub(crate) fn parse(bytes: &Bytes) -> Option<Group> {
     let mut rest = bytes.clone();
     let group = take_group(&mut rest)?;
-    if !rest.is_empty() || !groups_are_whole(bytes) {
+    let is_plain = group.header.count > 0 && !group.header.is_one_request;
+    if !is_plain || !rest.is_empty() || !groups_are_whole(bytes) {
         return None;
     }
     if group.header.session != CONTROL_SESSION {
@@ -92,9 +96,28 @@ impl Key {
 }
 
 impl SessionProxy {
+    pub(crate) fn new(request_timeout: Nanos) -> Self {
+        Self {
+            pending: BTreeMap::new(),
+            keys: BTreeMap::new(),
+            due: VecDeque::new(),
+            bytes: 0,
+            completed: 0,
+            window: command_window(request_timeout),
+            arrivals: 0,
+        }
+    }
+
+    /// Updates the window by the groups that were applied since the last call.
+    pub(crate) fn measure(&mut self, now: Nanos) {
+        if self.completed > 0 {
+            self.window.on_completed(std::mem::take(&mut self.completed), now);
+        }
+    }
+
     /// Whether another group fits.
     pub(crate) fn has_room(&self) -> bool {
-        self.pending.len() < GROUPS_MAX && self.bytes < BYTES_MAX
+        self.pending.len() < GROUPS_MAX && self.bytes < self.window.limit()
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -107,14 +130,18 @@ impl SessionProxy {
         group: &Group,
         bytes: Bytes,
         reply: ReplySender<GroupOutcome>,
+        arrived_at: Nanos,
         now: Nanos,
     ) {
+        if self.is_empty() {
+            self.window.begin(now);
+        }
         self.arrivals += 1;
-        self.bytes += bytes.len();
+        self.bytes += window_bytes(group.header.count, bytes.len());
         self.keys.insert(Key::of(group, self.arrivals), ());
         self.due.push_back(self.arrivals);
         let header = group.header;
-        let pending = PendingGroup { header, bytes, reply, arrived_at: now, sent: false };
+        let pending = PendingGroup { header, bytes, reply, arrived_at, sent: false };
         self.pending.insert(self.arrivals, pending);
     }
 
@@ -177,13 +204,32 @@ impl SessionProxy {
         while let Some((key, end)) = self.first_from(session, 1)
             && end <= next
         {
-            let count = (end - key.first) as u32;
-            let outcome = match table.outcomes(session, key.first, count) {
-                Some(replies) => GroupOutcome::Applied(replies),
-                None => GroupOutcome::Forgotten,
-            };
-            self.complete(key, Ok(outcome));
+            self.complete_from(table, key, end);
         }
+    }
+
+    /// The commands of a group were deferred from sequence number `expected` on.
+    pub(crate) fn on_deferred(
+        &mut self,
+        header: &GroupHeader,
+        expected: u64,
+        table: &SessionTable,
+    ) {
+        self.on_applied(header.session, table);
+        while let Some((key, _)) = self.first_from(header.session, 1)
+            && key.first < expected
+        {
+            self.complete_from(table, key, expected);
+        }
+        self.on_gap(header, expected);
+    }
+
+    /// Completes a group with the replies to its commands before sequence number `end`.
+    fn complete_from(&mut self, table: &SessionTable, key: Key, end: u64) {
+        let count = (end - key.first) as u32;
+        let replies = table.outcomes(key.session, key.first, count);
+        let outcome = replies.map_or(GroupOutcome::Forgotten { count }, GroupOutcome::Applied);
+        self.complete(key, Ok(outcome));
     }
 
     /// A group was rejected, since an earlier one is missing. Later groups of the session are
@@ -227,7 +273,9 @@ impl SessionProxy {
     fn complete(&mut self, key: Key, outcome: Result<GroupOutcome, Failure>) {
         self.keys.remove(&key);
         if let Some(group) = self.pending.remove(&key.arrival) {
-            self.bytes -= group.bytes.len();
+            let bytes = window_bytes(group.header.count, group.bytes.len());
+            self.bytes -= bytes;
+            self.completed += if outcome.is_ok() { bytes } else { 0 };
             let _ = group.reply.send(outcome);
         }
     }
@@ -282,6 +330,7 @@ mod tests {
             acknowledged_below: 0,
             count: texts.len() as u32,
             length: commands.len() as u32,
+            is_one_request: false,
         };
         let mut out = BytesMut::new();
         header.encode(&mut out);
@@ -301,7 +350,7 @@ mod tests {
     ) -> Receiver {
         let (reply, receiver) = oneshot::channel();
         let (group, bytes) = group(session, first, texts);
-        proxy.submit(&group, bytes, reply, Nanos::from_millis(at));
+        proxy.submit(&group, bytes, reply, Nanos::from_millis(at), Nanos(0));
         receiver
     }
 
@@ -331,7 +380,7 @@ mod tests {
 
     #[test]
     fn a_restored_checkpoint_completes_groups_in_flight() {
-        let mut proxy = SessionProxy::default();
+        let mut proxy = SessionProxy::new(Nanos(0));
         let mut table = SessionTable::new();
         table.control(Slot(1), SessionCommand::Open { session: 7, owner: 0, idle_ms: 5 });
         let header = group(7, 1, &["a"]).0.header;
@@ -356,7 +405,7 @@ mod tests {
 
     #[test]
     fn a_retry_returns_the_first_outcome() {
-        let mut proxy = SessionProxy::default();
+        let mut proxy = SessionProxy::new(Nanos(0));
         let mut table = table(7);
         let mut one = submit(&mut proxy, 7, 1, &["a", "b"], 0);
         let mut two = submit(&mut proxy, 7, 3, &["c"], 0);
@@ -377,7 +426,7 @@ mod tests {
 
     #[test]
     fn gaps_closed_sessions_and_session_commands_have_their_own_outcomes() {
-        let mut proxy = SessionProxy::default();
+        let mut proxy = SessionProxy::new(Nanos(0));
         let table = table(7);
         let mut early = submit(&mut proxy, 7, 5, &["e"], 0);
         proxy.on_applied(7, &table);
@@ -388,7 +437,7 @@ mod tests {
         let mut lost = submit(&mut proxy, 8, 5, &["e"], 0);
         let open = SessionCommand::Open { session: 8, owner: 0, idle_ms: 5 }.to_group();
         let (reply, mut opened) = oneshot::channel();
-        proxy.submit(&parse(&open).unwrap(), open, reply, Nanos(0));
+        proxy.submit(&parse(&open).unwrap(), open, reply, Nanos(0), Nanos(0));
         proxy.on_no_session(8);
         assert_eq!(lost.try_recv().unwrap().unwrap(), GroupOutcome::NoSession);
         assert!(opened.try_recv().is_err());
@@ -399,7 +448,7 @@ mod tests {
 
     #[test]
     fn a_timeout_is_unknown_only_for_groups_that_were_sent() {
-        let mut proxy = SessionProxy::default();
+        let mut proxy = SessionProxy::new(Nanos(0));
         let mut sent = submit(&mut proxy, 7, 1, &["a"], 0);
         let mut kept = submit(&mut proxy, 7, 2, &["b"], 1);
         proxy.next_due();

@@ -12,15 +12,15 @@ use quorate_transport::ring::ShipError;
 const RECEIVED_BYTES_PER_TURN: u64 = 4 << 20;
 
 impl Links {
-    /// Processes the records and rows that peers wrote. Returns whether there were any. A `stalled`
-    /// replica takes no records.
-    pub(crate) fn receive(&mut self, core: &mut Paxos, now: Nanos, stalled: bool) -> bool {
+    /// Processes the records and rows that peers wrote. Returns whether there were any. Takes
+    /// records until they exceed `room` bytes.
+    pub(crate) fn receive(&mut self, core: &mut Paxos, now: Nanos, room: usize) -> bool {
         let hints = self.transport.hints();
         let mut busy = false;
         for at in 0..self.channels.len() {
             if self.channels[at].data_up && self.channels[at].data_identified {
-                // The ring of a stalled replica fills up, and the leader stops.
-                busy |= self.receive_records(core, at, now, hints, stalled);
+                // Without room the ring fills up, and the leader stops.
+                busy |= self.receive_records(core, at, now, hints, room);
                 busy |= self.receive_row(core, at, now, hints);
             }
         }
@@ -33,18 +33,18 @@ impl Links {
         at: usize,
         now: Nanos,
         hints: bool,
-        stalled: bool,
+        room: usize,
     ) -> bool {
         let channels = &mut self.channels[at];
         let is_due = channels.ring_written || !hints || channels.ring_reader.suspicious();
         let is_due = is_due || self.options.buggify.has(Point::ExtraLook);
-        if !is_due || stalled || self.options.buggify.has(Point::LateLook) {
+        if !is_due || room == 0 || self.options.buggify.has(Point::LateLook) {
             return false;
         }
         channels.ring_written = false;
 
         let peer = channels.peer;
-        let end = channels.ring_reader.consumed() + RECEIVED_BYTES_PER_TURN;
+        let end = channels.ring_reader.consumed() + RECEIVED_BYTES_PER_TURN.min(room as u64);
         let mut busy = false;
         let failure = loop {
             let reader = &mut self.channels[at].ring_reader;
@@ -157,23 +157,24 @@ impl Links {
     }
 
     /// Sends the heartbeats that are due. Precedes the records, which may take long to write.
-    pub(crate) fn send_heartbeats(&mut self, core: &mut Paxos, clock: Clock, stalled: bool) {
+    pub(crate) fn send_heartbeats(&mut self, core: &mut Paxos, clock: Clock, flags: RowFlags) {
         for at in 0..self.channels.len() {
             if self.channels[at].data_up && core.heartbeat_due(self.channels[at].peer) {
-                self.send_row(core, at, clock, stalled);
+                self.send_row(core, at, clock, flags);
             }
         }
     }
 
-    /// Sends this replica's row to each peer for which it is due.
-    pub(crate) fn send_rows(&mut self, core: &mut Paxos, clock: Clock, stalled: bool) {
+    /// Sends this replica's row to each peer for which it is due, with these `flags` besides
+    /// those of the core.
+    pub(crate) fn send_rows(&mut self, core: &mut Paxos, clock: Clock, flags: RowFlags) {
         let ring_bytes = self.options.ring_bytes;
         let mut is_sent = false;
         for at in 0..self.channels.len() {
             let channels = &self.channels[at];
             let is_due = core.row_due(channels.peer) || channels.is_credit_due(ring_bytes);
             if channels.data_up && is_due {
-                self.send_row(core, at, clock, stalled);
+                self.send_row(core, at, clock, flags);
                 is_sent = true;
             }
         }
@@ -182,7 +183,7 @@ impl Links {
         }
     }
 
-    fn send_row(&mut self, core: &mut Paxos, at: usize, clock: Clock, stalled: bool) {
+    fn send_row(&mut self, core: &mut Paxos, at: usize, clock: Clock, flags: RowFlags) {
         let channels = &mut self.channels[at];
         if !channels.was_identified {
             return;
@@ -190,9 +191,7 @@ impl Links {
         let peer = channels.peer;
         let consumed = channels.ring_reader.consumed();
         let mut row = Row { clock_ms: clock.wall_ms, ..core.row(peer) };
-        if stalled {
-            row.flags.0 |= RowFlags::FULL;
-        }
+        row.flags.0 |= flags.0;
         let transport = self.transport.as_mut();
         if channels.row_writer.publish(transport, peer, &row, consumed).is_ok() {
             channels.on_row_sent(&row, consumed);

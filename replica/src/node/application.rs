@@ -10,14 +10,13 @@ use super::environment::Environment;
 use super::log::ReplicaLog;
 use super::reads::Read;
 use crate::state::replicated_state::{AppliedCommands, Outcomes, Position, ReplicatedState};
-use crate::state::state_machine::{self, StateMachine};
+use crate::state::state_machine::{self, CheckpointView, StateMachine, catch};
 use crate::status::Problem;
 use bytes::Bytes;
 use quorate_consensus::batch::{GroupHeader, SessionCommand, take_item};
 use quorate_consensus::session::SessionTable;
 use quorate_consensus::{Entry, Nanos, Paxos, Settings, Slot, Value};
 use std::collections::VecDeque;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering;
 
 /// How long a task may run before the status reports it.
@@ -40,6 +39,8 @@ pub(crate) struct Application {
     pub(super) replay: VecDeque<Entry>,
     /// Payload bytes that this turn may still apply.
     pub(super) bytes_left: usize,
+    /// Bytes of replies to reads that this turn may still produce.
+    pub(super) read_bytes_left: usize,
     /// Value of the counter `commands_applied` at which this turn applies no more.
     pub(super) commands_end: u64,
     /// Why the state machine executes nothing until the restart of this replica.
@@ -55,7 +56,7 @@ pub(crate) struct Application {
 pub(super) struct Machine {
     pub(super) state: ReplicatedState<dyn StateMachine>,
     pub(super) outcomes: Vec<Outcome>,
-    pub(super) reads: Vec<Read>,
+    pub(super) reads: VecDeque<Read>,
 }
 
 /// The part of the replicated state that turns use.
@@ -71,7 +72,19 @@ pub(super) struct Summary {
     pub(super) deadline_ms: Option<u64>,
 }
 
+/// How long after a deadline of the state machine a linearizable read may begin, and still see the
+/// state before it (rule T5).
+const DEADLINE_LAG_MS_MAX: u64 = 50;
+
 impl Summary {
+    /// The replicated time from which on this state is too old for a read: something should have
+    /// expired.
+    pub(super) fn outdated_at_ms(&self) -> Option<u64> {
+        // A deadline that a time stamp has passed does not get another one.
+        let deadline_ms = self.deadline_ms.filter(|deadline_ms| *deadline_ms > self.time_ms)?;
+        Some(deadline_ms.saturating_add(DEADLINE_LAG_MS_MAX))
+    }
+
     pub(super) fn of(state: &ReplicatedState<dyn StateMachine>) -> Self {
         let deadline_ms = state.machine.next_deadline_ms();
         Self { time_ms: state.time_ms, digest: state.digest, entered: state.entered, deadline_ms }
@@ -80,20 +93,35 @@ impl Summary {
 
 /// The task that runs.
 pub(super) struct Running {
-    /// The value that is applied; `None` for reads.
+    /// The value that is applied; `None` for reads and checkpoints.
     pub(super) value: Option<(Slot, Value)>,
     pub(super) since: Nanos,
 }
 
-/// Work for the state machine: a committed value, or reads. It may run on any thread; then
-/// [`crate::Node::complete`] takes it back.
+/// Work for the state machine. It may run on any thread; then [`crate::Node::complete`] takes it
+/// back.
 pub struct Task {
     pub(super) machine: Box<Machine>,
-    pub(super) value: Option<(Slot, Value)>,
-    /// Slot and time of the reads.
-    pub(super) read_at: (Slot, u64),
-    pub(super) panic: Option<String>,
+    pub(super) work: Work,
+    /// The summary of the state after the work, or the message of a panic.
+    pub(super) result: Result<Summary, String>,
 }
+
+/// What a task does.
+pub(super) enum Work {
+    Apply(Slot, Value),
+    /// Answers [`Machine::reads`] at this slot and time, until `bytes_left` of replies are spent.
+    Read {
+        slot: Slot,
+        time_ms: u64,
+        bytes_left: usize,
+    },
+    /// Takes the view for a checkpoint, and then contains it.
+    View(View),
+}
+
+/// What [`StateMachine::checkpoint`] returned, or the message of its panic.
+pub(super) type View = Result<Option<Box<dyn CheckpointView>>, String>;
 
 /// What clients learn of an applied value.
 pub(super) enum Outcome {
@@ -107,6 +135,8 @@ pub(super) enum Outcome {
     Duplicate(u32),
     /// The session table contains the replies, or this one does, if the session may be closed.
     Recorded(u64, Option<Box<SessionTable>>),
+    /// Commands from this sequence number on were deferred. The table is as for `Recorded`.
+    Deferred(GroupHeader, u64, Option<Box<SessionTable>>),
     Gap(GroupHeader, u64),
     NoSession(u64),
     SessionCommand(SessionCommand),
@@ -129,7 +159,9 @@ impl Outcomes for Vec<Outcome> {
 
     fn before_session_commands(&mut self, sessions: &SessionTable) {
         for outcome in self {
-            if let Outcome::Recorded(session, kept @ None) = outcome {
+            if let Outcome::Recorded(session, kept @ None)
+            | Outcome::Deferred(GroupHeader { session, .. }, _, kept @ None) = outcome
+            {
                 *kept = Some(Box::new(sessions.only(*session)));
             }
         }
@@ -137,6 +169,10 @@ impl Outcomes for Vec<Outcome> {
 
     fn on_gap(&mut self, group: &GroupHeader, expected: u64) {
         self.push(Outcome::Gap(*group, expected));
+    }
+
+    fn on_deferred(&mut self, group: &GroupHeader, expected: u64) {
+        self.push(Outcome::Deferred(*group, expected, None));
     }
 
     fn on_no_session(&mut self, session: u64) {
@@ -150,31 +186,37 @@ impl Outcomes for Vec<Outcome> {
 
 impl std::fmt::Debug for Task {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let slot = self.value.as_ref().map(|(slot, _)| slot);
-        f.debug_struct("Task").field("slot", &slot).finish_non_exhaustive()
+        f.debug_struct("Task").finish_non_exhaustive()
     }
 }
 
 impl Task {
+    /// The size of the value that this task applies; 0 for other work.
+    #[must_use]
+    pub fn value_bytes(&self) -> usize {
+        if let Work::Apply(_, value) = &self.work { value.bytes.len() } else { 0 }
+    }
+
     /// Runs the state machine. A panic of the state machine ends the task, not the thread.
     pub fn run(&mut self) {
-        let Self { machine, value, read_at, .. } = self;
-        let Machine { state, outcomes, reads } = &mut **machine;
-
-        // After a panic the state machine is dropped, so its state does not matter.
-        let work = AssertUnwindSafe(|| match value {
-            Some((slot, value)) => state.apply(*slot, value, outcomes),
-            None => {
-                for read in reads.drain(..) {
-                    let _ = read.reply.send(Ok(state.query(read_at.0, read_at.1, &read.queries)));
+        let Machine { state, outcomes, reads } = &mut *self.machine;
+        let work = || {
+            match &mut self.work {
+                Work::Apply(slot, value) => state.apply(*slot, value, outcomes),
+                Work::Read { slot, time_ms, bytes_left } => {
+                    while let Some(read) = reads.pop_front_if(|_| *bytes_left > 0) {
+                        let replies = state.query(*slot, *time_ms, &read.queries);
+                        *bytes_left = bytes_left.saturating_sub(replies.len());
+                        let _ = read.reply.send(Ok(replies));
+                    }
                 }
+                // This method cannot change the state, which therefore survives its panic.
+                Work::View(view) => *view = catch(|| state.machine.checkpoint()),
             }
-        });
-        let panic = state_machine::enter(|| catch_unwind(work)).err();
-        self.panic = panic.map(|panic| {
-            let text = panic.downcast_ref::<String>().map(String::as_str);
-            text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("panic").to_owned()
-        });
+            Summary::of(state)
+        };
+        // After a panic the state machine is dropped, so its state does not matter.
+        self.result = state_machine::enter(|| catch(work));
     }
 }
 
@@ -186,12 +228,17 @@ impl Application {
         Self {
             summary: Summary::of(&state),
             position: state.position.clone(),
-            machine: Some(Box::new(Machine { state, outcomes: Vec::new(), reads: Vec::new() })),
+            machine: Some(Box::new(Machine {
+                state,
+                outcomes: Vec::new(),
+                reads: VecDeque::new(),
+            })),
             task: None,
             describe,
             is_privileged,
             replay: VecDeque::new(),
             bytes_left: 0,
+            read_bytes_left: 0,
             commands_end: 0,
             failure: None,
             outdated: false,
@@ -236,7 +283,7 @@ impl Application {
 
     /// What a task works on.
     pub(super) fn subject(&self, task: &Running) -> String {
-        let Some((slot, value)) = &task.value else { return "a query".into() };
+        let Some((slot, value)) = &task.value else { return "a query or a checkpoint".into() };
         let mut item = &value.bytes[value.bytes.len().saturating_sub(self.position.get())..];
         match take_item(&mut item) {
             Some(command) => format!("slot {slot}, command {}", (self.describe)(command)),
@@ -248,6 +295,9 @@ impl Application {
 /// Payload bytes applied per turn. This many small commands take about 10 ms.
 const APPLY_BYTES_PER_TURN: usize = 1 << 20;
 
+/// Bytes of replies to reads per turn. Between two turns their callers can take them.
+const READ_BYTES_PER_TURN: usize = 16 << 20;
+
 /// Commands applied per turn. A command may take 10 µs and more while a checkpoint shares the
 /// state.
 const APPLY_COMMANDS_PER_TURN: u64 = 1024;
@@ -256,10 +306,11 @@ impl Application {
     /// Allows this turn to apply values. `commands_applied` is the counter so far.
     pub(super) fn renew_budget(&mut self, commands_applied: u64) {
         self.bytes_left = APPLY_BYTES_PER_TURN;
+        self.read_bytes_left = READ_BYTES_PER_TURN;
         self.commands_end = commands_applied + APPLY_COMMANDS_PER_TURN;
     }
 
-    /// Whether too many committed values wait for a task that takes long, or for a rebuild. This
+    /// Whether too many committed values wait for a slow state machine, or for a rebuild. This
     /// replica then neither proposes nor receives further ones, so that its memory is bounded.
     pub(super) fn is_backlogged(
         &self,
@@ -268,8 +319,9 @@ impl Application {
         divergence: &Divergence,
     ) -> bool {
         let Settings { cache_bytes_max, window_bytes_max, .. } = env.options.consensus;
-        let is_waiting = !self.is_idle() || divergence.agreement == Agreement::Rebuilding;
-        is_waiting && core.window_bytes() > cache_bytes_max + 2 * window_bytes_max
+        let is_applying = || core.next_to_apply().is_some() && !self.has_failed();
+        core.window_bytes() > cache_bytes_max + window_bytes_max.saturating_mul(2)
+            && (!self.is_idle() || divergence.agreement == Agreement::Rebuilding || is_applying())
     }
 
     /// Passes the application's tag and its decision about leadership to the core.

@@ -10,7 +10,7 @@ use crate::options::CheckpointPolicy;
 use crate::state::replicated_state::ReplicatedState;
 use crate::state::state_machine::{Absent, StateMachine};
 use crate::status::{CheckpointStatus, CheckpointTaken, Receiving};
-use quorate_consensus::{Nanos, NodeId, Paxos, PersistNumber, Slot};
+use quorate_consensus::{Nanos, NodeId, Paxos, PersistNumber, RowFlags, Slot};
 use quorate_pmem_log::{Checkpoint, CheckpointId, Log};
 use std::sync::Arc;
 
@@ -18,8 +18,10 @@ use std::sync::Arc;
 pub(crate) struct Checkpoints {
     pub(super) steps: CheckpointSteps,
     pub(super) policy: CheckpointPolicy,
-    /// Whether the state machine supports checkpoints.
+    /// Whether the state machine returned a view when it was last asked for one.
     pub(super) supported: bool,
+    /// A checkpoint is due: the next task takes its view.
+    pub(super) needs_view: bool,
     /// May overlap with `restoring`.
     pub(super) taking: Option<Taking>,
     /// The state machine is with the worker: no command or query runs.
@@ -95,6 +97,7 @@ impl Checkpoints {
             steps,
             policy,
             supported,
+            needs_view: false,
             taking: None,
             restoring: false,
             due_restore: None,
@@ -138,6 +141,7 @@ impl Checkpoints {
             return;
         };
         self.restoring = true;
+        self.needs_view = false;
         self.steps.submit(Job::Restore { machine, at_least });
     }
 
@@ -229,7 +233,8 @@ impl Checkpoints {
         let elapsed = now.since(self.started_at);
         let is_old = after(self.policy.log_bytes_due(self.newest_bytes(), elapsed), bytes)
             || after(interval.0, elapsed.0);
-        let is_needed = self.is_wanted || is_old && !self.policy.on_demand;
+        // A volatile log is trimmed only while the state machine is known to return views.
+        let is_needed = self.is_wanted || is_old && !(self.policy.on_demand && self.supported);
         self.transfer.is_none() && (is_needed || after(slots, slot.0 - self.newest_slot().0))
     }
 
@@ -267,7 +272,19 @@ impl Checkpoints {
     /// The first slot that a peer needs which is fetching a checkpoint, restoring it, or catching
     /// up from there. Otherwise the log would be trimmed meanwhile, and the peer would have to
     /// fetch the next checkpoint, again and again.
-    pub(super) fn slot_needed_by_readers(&mut self, core: &Paxos) -> Option<Slot> {
+    pub(super) fn slot_needed_by_readers(
+        &mut self,
+        core: &Paxos,
+        peers: impl Iterator<Item = NodeId>,
+    ) -> Option<Slot> {
+        // The source of a peer may change, and the leader measures its progress in its own log.
+        for peer in peers.filter(|peer| !core.is_witness_peer(*peer)) {
+            let row = core.peer_row(peer).filter(|(row, _)| row.flags.has(RowFlags::CATCHING_UP));
+            if row.is_some() && self.readers.iter().all(|(reader, _)| *reader != peer) {
+                self.readers.push((peer, Slot::ZERO));
+            }
+        }
+
         let newest = self.newest_slot();
         self.readers.retain(|(reader, _)| {
             core.peer_row(*reader)
@@ -283,6 +300,16 @@ impl Checkpoints {
     /// Maximum size of a log that is kept for peers, if `free_bytes` are free on the disk.
     pub(super) fn log_bytes_max(&self, free_bytes: u64) -> u64 {
         self.policy.usual_log_bytes().saturating_mul(2).max(self.newest_bytes()).max(free_bytes)
+    }
+
+    /// How much may be written while a peer fetches a checkpoint: four times its size, since the
+    /// peer has to read that next. At most half of what the log keeps for it: the log is not empty.
+    pub(super) fn log_bytes_for_peers(&self, log: &Log) -> u64 {
+        match self.policy.on_demand {
+            true => self.policy.usual_log_bytes() / 2,
+            false => (4 * self.newest_bytes())
+                .min(self.log_bytes_max(log.shared_medium().free_bytes()) / 2),
+        }
     }
 
     pub(super) fn status(&self, log_first: Slot, log_disk_bytes: u64) -> CheckpointStatus {

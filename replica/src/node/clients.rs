@@ -20,7 +20,8 @@ pub(crate) struct Clients {
 
 impl Clients {
     pub(crate) fn new(local: LocalSession) -> Self {
-        Self { local, proxy: SessionProxy::default(), reads: Reads::default(), transfer: None }
+        let proxy = SessionProxy::new(local.request_timeout());
+        Self { local, proxy, reads: Reads::default(), transfer: None }
     }
 
     /// Whether no command and no read is in flight.
@@ -31,9 +32,14 @@ impl Clients {
             && self.reads.are_idle()
     }
 
-    /// Sends all commands in flight again: the leader may have lost them.
-    pub(crate) fn resend(&mut self, now: Nanos) {
-        self.local.resend(now);
+    /// Whether requests wait because earlier ones fill a window.
+    pub(crate) fn is_congested(&self) -> bool {
+        self.local.in_flight() > 0 || !self.proxy.has_room()
+    }
+
+    /// The leader or the connection to it has changed: commands in flight may be lost.
+    pub(crate) fn on_new_route(&mut self, now: Nanos) {
+        self.local.on_new_route(now);
         self.proxy.resend();
     }
 

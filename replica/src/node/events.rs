@@ -8,6 +8,15 @@ use quorate_consensus::{Message, NodeId, Notice};
 impl Running<'_> {
     /// A control message, except for those that also concern a replica that bootstraps.
     pub(super) fn on_message(&mut self, from: NodeId, message: Message) {
+        let brings_data = match &message {
+            Message::CatchUpReply { entries, .. } => !entries.is_empty(),
+            Message::SnapshotReply { bytes, .. } => !bytes.is_empty(),
+            _ => false,
+        };
+        if brings_data {
+            self.parts.throttle.on_own_progress(self.parts.env.now());
+        }
+
         match message {
             Message::VoteSeen { incarnation, ballot, slot } => {
                 self.comparer().on_vote_seen(from, incarnation, (ballot, slot));

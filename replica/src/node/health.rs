@@ -5,10 +5,13 @@ use super::bootstrap::Bootstrap;
 use super::divergence::Agreement;
 use super::parts::Parts;
 use crate::status::Problem;
-use quorate_consensus::Paxos;
+use quorate_consensus::{Nanos, Paxos};
 
 /// Clock skew that is reported as a problem. Rows can be late by some seconds during an overload.
 const CLOCK_SKEW_MS_MAX: u64 = 5_000;
+
+/// Work that makes no progress for this long is reported.
+const STALL_MAX: Nanos = Nanos::from_millis(2_000);
 
 impl Parts {
     /// The most important problem. Causes come before their effects: a replica with a failed log
@@ -21,10 +24,15 @@ impl Parts {
         local.or_else(|| match phase {
             Phase::Bootstrapping(bootstrap) => Some(self.bootstrap_state(bootstrap)),
             Phase::Running { core, .. } => self
-                .checkpoint_problem()
+                .checkpoints
+                .is_restoring()
+                .then_some(Problem::Restoring)
                 .or_else(|| self.lost_state(core))
                 .or_else(|| self.membership_problem(core))
+                .or_else(|| self.commit_problem(core))
                 .or_else(|| leadership_problem(core))
+                .or_else(|| self.checkpoint_problem())
+                .or_else(|| self.throttle.slowed_for().map(|peer| Problem::WritesSlowed { peer }))
                 .or_else(|| self.scrub_problem())
                 .or_else(|| self.clock_problem()),
         })
@@ -45,6 +53,10 @@ impl Parts {
             }
             return Some(Problem::LogFull { cause });
         }
+        let stalled = self.log.stalled_for(self.env.now());
+        if stalled >= STALL_MAX {
+            return Some(Problem::DiskStalled { seconds: stalled.0 / 1_000_000_000 });
+        }
         let (slot, cause) = self.log.peer_reads.unreadable.clone()?;
         Some(Problem::LogUnreadable { slot, cause })
     }
@@ -60,6 +72,12 @@ impl Parts {
                 Some(Problem::StatesDiffer { peer, slot })
             }
         }
+    }
+
+    fn commit_problem(&self, core: &Paxos) -> Option<Problem> {
+        let waiting = self.env.now().since(self.metrics.commits.waiting_since?);
+        let seconds = waiting.0 / 1_000_000_000;
+        (waiting >= STALL_MAX && core.leader().is_some()).then_some(Problem::NoCommit { seconds })
     }
 
     fn scrub_problem(&self) -> Option<Problem> {
@@ -82,9 +100,6 @@ impl Parts {
     }
 
     fn checkpoint_problem(&self) -> Option<Problem> {
-        if self.checkpoints.is_restoring() {
-            return Some(Problem::Restoring);
-        }
         let cause = &self.checkpoints.error;
         (!cause.is_empty()).then(|| Problem::CheckpointFailed { cause: cause.clone() })
     }

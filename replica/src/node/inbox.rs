@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering;
 const WAITING_MAX: usize = 8192;
 /// Maximum size of all forwarded commands: the windows of several followers. Further ones are
 /// dropped; their follower detects the gap and sends them again.
-const FORWARDED_BYTES_MAX: usize = 128 << 20;
+const FORWARDED_BYTES_MAX: usize = 96 << 20;
 
 /// Requests and commands that the replica has received and not processed.
 #[derive(Default)]

@@ -4,20 +4,33 @@ use super::clients::Clients;
 use super::environment::Environment;
 use super::peer_reads::PeerReads;
 use crate::client::outcome::Reason;
+use crate::options::NodeOptions;
 use quorate_consensus::buggify::Point;
-use quorate_consensus::{Entry, Nanos, Paxos, Persist, Repair, Run, Slot};
+use quorate_consensus::flow::FlowWindow;
+use quorate_consensus::{Entry, Nanos, Paxos, Persist, Repair, Run, Settings, Slot};
 use quorate_pmem_log::{Damage, Log, LogError, Lsn, Record, Recovered};
 use std::sync::Arc;
 
 /// Payload bytes per read while accepted entries are restored.
 pub(super) const RESTORE_READ_BYTES: usize = 1 << 20;
 
+/// Bytes that may wait for the disk: as many as it writes in an election timeout, and by default
+/// between 1 and 16 MiB. A promise waits behind them, and a longer sync would look like a disk that
+/// hangs.
+fn disk_window(settings: &Settings) -> FlowWindow {
+    let bytes_max = (settings.window_bytes_max / 4).clamp(16, 16 << 20);
+    FlowWindow::new(0, bytes_max / 16..=bytes_max, settings.election_timeout_min)
+}
+
 /// The log and its condition.
 pub(crate) struct ReplicaLog {
     pub(crate) log: Log,
     pub(crate) recovered: Recovered,
-    /// Emitted by the core and not appended, since the log was full.
+    /// Emitted by the core and not appended, since the log was full or slow.
     unappended: Option<Persist>,
+    /// Bytes that are appended and not durable; `None` on a medium that leaves none.
+    unsynced: Option<usize>,
+    window: FlowWindow,
     /// Start and cause of the time in which the log cannot grow.
     pub(super) full: Option<(Nanos, Arc<str>)>,
     /// Why this replica no longer votes until its restart.
@@ -26,8 +39,10 @@ pub(crate) struct ReplicaLog {
 }
 
 impl ReplicaLog {
-    pub(crate) fn new(log: Log, recovered: Recovered) -> Self {
+    pub(crate) fn new(log: Log, recovered: Recovered, options: &NodeOptions) -> Self {
         Self {
+            unsynced: log.unsynced_bytes(),
+            window: disk_window(&options.consensus),
             log,
             recovered,
             unappended: None,
@@ -43,6 +58,23 @@ impl ReplicaLog {
 
     pub(crate) fn is_full(&self) -> bool {
         self.full.is_some()
+    }
+
+    /// How many bytes of new records the log takes now. A slow disk makes the replica wait, and has
+    /// none of the consequences of a full one.
+    pub(crate) fn room(&self) -> usize {
+        match self.unsynced {
+            // Its records are dropped.
+            _ if self.has_failed() && !self.is_full() => usize::MAX,
+            _ if self.is_full() || self.unappended.is_some() => 0,
+            Some(unsynced) => self.window.limit().saturating_sub(unsynced),
+            None => usize::MAX,
+        }
+    }
+
+    /// How long records have waited for the disk without any of them becoming durable.
+    pub(super) fn stalled_for(&self, now: Nanos) -> Nanos {
+        if self.unsynced > Some(0) { self.window.stalled_for(now) } else { Nanos(0) }
     }
 
     /// Why the log cannot grow at present, in the words of the system.
@@ -81,11 +113,23 @@ impl ReplicaLog {
         if self.has_failed() || env.buggify(Point::LateDurable) {
             return Ok(None);
         }
-        self.log.durable().map(Some)
+        let durable = self.log.durable()?;
+        let before = std::mem::replace(&mut self.unsynced, self.log.unsynced_bytes());
+        if let Some(synced) = before.zip(self.unsynced).and_then(|(was, is)| was.checked_sub(is))
+            && synced > 0
+        {
+            self.window.on_completed(synced, env.now());
+        }
+        Ok(Some(durable))
     }
 
-    /// Appends the next record that the core emitted. Returns its size; `None` if there is none.
-    pub(super) fn append_next(&mut self, core: &mut Paxos) -> Result<Option<usize>, LogError> {
+    /// Appends the next record that the core emitted. Returns its size; `None` if there is none, or
+    /// if it has to wait for the disk.
+    pub(super) fn append_next(
+        &mut self,
+        core: &mut Paxos,
+        now: Nanos,
+    ) -> Result<Option<usize>, LogError> {
         let Some(persist) = self.unappended.take().or_else(|| core.poll_persist()) else {
             // Staged records may still wait for space.
             if !self.log.full() {
@@ -93,13 +137,21 @@ impl ReplicaLog {
             }
             return Ok(None);
         };
+        if self.unsynced >= Some(self.window.limit()) {
+            self.unappended = Some(persist);
+            return Ok(None);
+        }
+
         let (record, bytes) = match &persist {
             Persist::Promise(ballot) => (Record::Promise(*ballot), 0),
             Persist::Entry(entry) => (Record::Entry(entry.clone()), entry.value.bytes.len()),
         };
         if let Err(error) = self.log.append(&record, core.log_commit_slot()) {
             self.unappended = Some(persist);
-            return Err(error);
+            return if matches!(error, LogError::WouldBlock) { Ok(None) } else { Err(error) };
+        }
+        if std::mem::replace(&mut self.unsynced, self.log.unsynced_bytes()) == Some(0) {
+            self.window.begin(now);
         }
         Ok(Some(bytes))
     }

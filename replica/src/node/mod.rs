@@ -27,6 +27,7 @@ mod report;
 mod scrub;
 mod startup;
 mod steps;
+mod throttle;
 mod transfer;
 mod turn;
 mod witness;
@@ -205,7 +206,10 @@ impl Node {
     /// # Panics
     /// If the task is not from this replica.
     pub fn complete(&mut self, task: Task) {
-        self.running().expect("only a running replica has tasks").executor().complete(task);
+        let mut running = self.running().expect("only a running replica has tasks");
+        if let Some(view) = running.executor().complete(task) {
+            running.checkpointer().on_view(view);
+        }
     }
 
     /// Ends a turn: sends what it wrote. `busy` states whether it had work, tasks included.
@@ -260,7 +264,7 @@ impl Node {
                 links.on_control_channel_up(now, peer);
                 // Commands that were forwarded over the previous connection may be lost.
                 if outbox.forwards_to(peer) {
-                    clients.resend(now);
+                    clients.on_new_route(now);
                 }
             }
             Event::LinkDown { peer, channel, reason } => {
@@ -277,6 +281,14 @@ impl Node {
                 }
             },
             Event::Written { peer, region } => links.on_written(peer, region),
+            Event::Receiving { peer, channel } => {
+                if let Phase::Running { core, .. } = &mut self.phase
+                    && links.is_identified(peer)
+                {
+                    core.on_receiving(now, peer, channel == Channel::Control);
+                    self.parts.on_receiving(peer, channel);
+                }
+            }
             Event::Completed { peer, through, .. } => {
                 if let Phase::Running { core, .. } = &mut self.phase {
                     links.on_completed(core, peer, through);

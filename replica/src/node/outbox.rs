@@ -22,19 +22,29 @@ pub(crate) struct Outbox {
     pub(super) stamp_ms: u64,
     /// Own proposals that are not applied, for the commit latency.
     pub(super) proposed: VecDeque<(Slot, Nanos)>,
+    /// Number of batches for which sources have competed.
+    turns: usize,
+}
+
+/// Where commands wait for a batch.
+#[derive(Clone, Copy)]
+enum Source {
+    Local,
+    Followers,
+    Proxy,
 }
 
 /// The next batch to propose.
 pub(super) struct Batch {
     pub(super) value: Value,
     /// Commands of the local session.
-    pub(super) local: Taken,
+    pub(super) local: Option<Taken>,
     /// Commands of remote sessions.
     pub(super) proxied: u64,
 }
 
 impl Batch {
-    fn new(bytes: Bytes, local: Taken, proxied: u64) -> Self {
+    fn new(bytes: Bytes, local: Option<Taken>, proxied: u64) -> Self {
         let checksum = crc32c::crc32c(&bytes);
         Self { value: Value { kind: ValueKind::Commands, checksum, bytes }, local, proxied }
     }
@@ -48,7 +58,7 @@ impl Batch {
 
 impl Outbox {
     /// Builds a batch of about `bytes_max`: a time stamp, then groups of the local session, of
-    /// followers and of remote clients.
+    /// followers and of remote clients. The three take turns to be first, so that none starves.
     pub(super) fn next_batch(
         &mut self,
         clients: &mut Clients,
@@ -58,32 +68,65 @@ impl Outbox {
     ) -> Batch {
         // Rule T1.
         self.stamp_ms = self.stamp_ms.max(time_ms);
-        if let Some((bytes, local)) = clients.local.take_in_place(self.stamp_ms) {
-            return Batch::new(bytes, local, 0);
+        let mut sources = [Source::Local, Source::Followers, Source::Proxy];
+        if !forwarded.is_empty() || clients.proxy.is_due() {
+            self.turns += 1;
+            sources.rotate_left(self.turns % 3);
         }
 
-        arena::reserve(&mut self.buffer, BATCH_HEADER_BYTES);
-        self.buffer.put_u64_le(self.stamp_ms);
-
-        let mut local = Taken::default();
-        if clients.local.is_due() {
-            local = clients.local.take_due(&mut self.buffer, bytes_max);
-        }
-        while let Some(groups) = forwarded.pop_if(|groups| self.has_room(groups.len(), bytes_max)) {
-            arena::reserve(&mut self.buffer, groups.len());
-            self.buffer.put_slice(&groups);
-        }
+        let mut local = None;
         let mut proxied = 0;
-        while let Some((group, count)) = clients.proxy.next_due()
-            && self.has_room(group.len(), bytes_max)
-        {
-            arena::reserve(&mut self.buffer, group.len());
-            self.buffer.put_slice(&group);
-            clients.proxy.on_sent();
-            proxied += u64::from(count);
+        for source in sources {
+            match source {
+                Source::Local if !clients.local.is_due() => {}
+                Source::Local => {
+                    if self.buffer.is_empty()
+                        && let Some((bytes, taken)) = clients.local.take_in_place(self.stamp_ms)
+                    {
+                        return Batch::new(bytes, Some(taken), 0);
+                    }
+                    if self.has_room(clients.local.due_bytes(), bytes_max) {
+                        let room = bytes_max.saturating_sub(self.buffer.len());
+                        self.put(&[]);
+                        local = Some(clients.local.take_due(&mut self.buffer, room));
+                    }
+                }
+                Source::Followers => {
+                    while let Some(next) = forwarded.pop_if(|it| self.has_room(it.len(), bytes_max))
+                    {
+                        self.put(&next);
+                    }
+                }
+                Source::Proxy => {
+                    while let Some((group, count)) = clients.proxy.next_due()
+                        && self.has_room(group.len(), bytes_max)
+                    {
+                        self.put(&group);
+                        clients.proxy.on_sent();
+                        proxied += u64::from(count);
+                    }
+                }
+            }
         }
-
+        self.put(&[]);
         Batch::new(arena::take(&mut self.buffer), local, proxied)
+    }
+
+    /// A batch with a time stamp and no command.
+    pub(super) fn next_tick(&mut self, time_ms: u64) -> Batch {
+        self.stamp_ms = self.stamp_ms.max(time_ms);
+        self.put(&[]);
+        Batch::new(arena::take(&mut self.buffer), None, 0)
+    }
+
+    /// Appends groups to the batch, behind its time stamp.
+    fn put(&mut self, groups: &[u8]) {
+        let is_first = self.buffer.is_empty();
+        arena::reserve(&mut self.buffer, usize::from(is_first) * BATCH_HEADER_BYTES + groups.len());
+        if is_first {
+            self.buffer.put_u64_le(self.stamp_ms);
+        }
+        self.buffer.put_slice(groups);
     }
 
     /// Whether `length` more bytes fit the batch. An empty batch accepts any length.

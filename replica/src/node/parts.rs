@@ -19,6 +19,7 @@ use super::steps::fetcher::Fetcher;
 use super::steps::proposer::Proposer;
 use super::steps::scrubber::Scrubber;
 use super::steps::trimmer::Trimmer;
+use super::throttle::Throttle;
 use crate::links::Links;
 use crate::state::replicated_time::ReplicatedTime;
 use quorate_consensus::{BootstrapRecord, Nanos, Paxos};
@@ -35,6 +36,7 @@ pub(super) struct Parts {
     pub(super) divergence: Divergence,
     pub(super) inbox: Inbox,
     pub(super) outbox: Outbox,
+    pub(super) throttle: Throttle,
     pub(super) clients: Clients,
     pub(super) metrics: Metrics,
     /// Time of the last periodic checks.
@@ -149,6 +151,7 @@ impl Running<'_> {
             divergence: &mut self.parts.divergence,
             inbox: &mut self.parts.inbox,
             outbox: &mut self.parts.outbox,
+            throttle: &mut self.parts.throttle,
             clients: &mut self.parts.clients,
             metrics: &mut self.parts.metrics,
         }

@@ -24,15 +24,19 @@ pub(crate) struct Reads {
     linearizable: VecDeque<(u64, Read)>,
     /// Confirmed tickets, each with the slot that must be applied before.
     confirmed: VecDeque<ReadReady>,
+    /// The newest confirmed ticket whose slot is applied.
+    ready_through: Option<u64>,
     /// Reads that wait only for a slot, in the order of slot and arrival.
     bounded: BTreeMap<(Slot, u64), Read>,
+    /// Reads that were ready, and did not fit the last turn.
+    postponed: VecDeque<Read>,
     /// Number of bounded reads so far.
     bounded_arrivals: u64,
 }
 
 impl Reads {
     pub(crate) fn len(&self) -> usize {
-        self.linearizable.len() + self.bounded.len()
+        self.linearizable.len() + self.bounded.len() + self.postponed.len()
     }
 
     pub(crate) fn has_room(&self) -> bool {
@@ -58,16 +62,29 @@ impl Reads {
         self.confirmed.push_back(ready);
     }
 
-    /// Removes the next confirmed read whose slot is applied.
-    pub(crate) fn pop_linearizable(&mut self, applied: Slot) -> Option<Read> {
-        while let Some(ready) = self.confirmed.front().filter(|ready| ready.slot <= applied) {
-            let through = ready.through;
-            if let Some((_, read)) = self.linearizable.pop_front_if(|(at, _)| *at <= through) {
-                return Some(read);
-            }
-            self.confirmed.pop_front();
+    /// Removes the next confirmed read whose slot is applied, if the state `is_current` for it.
+    pub(crate) fn pop_linearizable(
+        &mut self,
+        applied: Slot,
+        is_current: impl Fn(&Read) -> bool,
+    ) -> Option<Read> {
+        while let Some(ready) = self.confirmed.pop_front_if(|ready| ready.slot <= applied) {
+            self.ready_through = self.ready_through.max(Some(ready.through));
         }
-        None
+        let through = self.ready_through?;
+        let is_ready = |(ticket, read): &mut (u64, Read)| *ticket <= through && is_current(read);
+        self.linearizable.pop_front_if(is_ready).map(|(_, read)| read)
+    }
+
+    /// Keeps the reads that a task has left, for [`Reads::resume`].
+    pub(crate) fn postpone(&mut self, left: &mut VecDeque<Read>) {
+        self.postponed.append(left);
+    }
+
+    pub(crate) fn resume(&mut self, ready: &mut VecDeque<Read>) {
+        if !self.postponed.is_empty() {
+            ready.append(&mut self.postponed);
+        }
     }
 
     /// Removes the next bounded read whose slot is applied.
@@ -84,6 +101,10 @@ impl Reads {
             failed += 1;
             let _ = read.reply.send(Err(Failure::Rejected(reason.clone())));
         }
+        while let Some(read) = self.postponed.pop_front_if(|read| is_late(read)) {
+            failed += 1;
+            let _ = read.reply.send(Err(Failure::Rejected(reason.clone())));
+        }
         for ((slot, _), read) in self.bounded.extract_if(.., |_, read| is_late(read)) {
             failed += 1;
             let is_applied = slot == Slot::ZERO;
@@ -96,7 +117,8 @@ impl Reads {
     /// Fails all reads: this replica will never answer them.
     pub(crate) fn fail_all(&mut self, reason: &Reason) {
         let linearizable = self.linearizable.drain(..).map(|(_, read)| read);
-        for read in linearizable.chain(std::mem::take(&mut self.bounded).into_values()) {
+        let bounded = std::mem::take(&mut self.bounded).into_values();
+        for read in linearizable.chain(bounded).chain(self.postponed.drain(..)) {
             let _ = read.reply.send(Err(Failure::Rejected(reason.clone())));
         }
     }
@@ -120,14 +142,24 @@ mod tests {
         for ticket in 1..=3 {
             reads.push_linearizable(ticket, read(ticket as u32));
         }
-        assert!(reads.pop_linearizable(Slot(9)).is_none(), "not confirmed");
+        assert!(reads.pop_linearizable(Slot(9), |_| true).is_none(), "not confirmed");
 
         reads.confirm(ReadReady { through: 2, slot: Slot(5) });
-        assert!(reads.pop_linearizable(Slot(4)).is_none(), "not applied");
-        assert_eq!(reads.pop_linearizable(Slot(5)).unwrap().count, 1);
-        assert_eq!(reads.pop_linearizable(Slot(5)).unwrap().count, 2);
-        assert!(reads.pop_linearizable(Slot(5)).is_none(), "ticket 3 is not confirmed");
+        assert!(reads.pop_linearizable(Slot(4), |_| true).is_none(), "not applied");
+        assert_eq!(reads.pop_linearizable(Slot(5), |_| true).unwrap().count, 1);
+        assert_eq!(reads.pop_linearizable(Slot(5), |_| true).unwrap().count, 2);
+        assert!(reads.pop_linearizable(Slot(5), |_| true).is_none(), "ticket 3 is not confirmed");
         assert_eq!(reads.len(), 1);
+    }
+
+    // Rule T5.
+    #[test]
+    fn a_confirmed_read_waits_for_a_deadline_that_is_overdue() {
+        let mut reads = Reads::default();
+        reads.push_linearizable(1, read(1));
+        reads.confirm(ReadReady { through: 1, slot: Slot(5) });
+        assert!(reads.pop_linearizable(Slot(5), |_| false).is_none());
+        assert!(reads.pop_linearizable(Slot(6), |_| true).is_some());
     }
 
     // Rule R12.

@@ -19,8 +19,31 @@ pub(super) struct Metrics {
     pub(super) counters: Counters,
     pub(super) histograms: Histograms,
     pub(super) stages: Stages,
+    pub(super) commits: Commits,
     /// Time of the last published status.
     reported_at: Nanos,
+}
+
+/// The progress of the commit slot, as sampled for each status.
+#[derive(Default)]
+pub(super) struct Commits {
+    slot: Option<Slot>,
+    /// The sample before the last one that showed an advance.
+    advanced_at: Option<Nanos>,
+    /// Since when accepted slots have waited without an advance.
+    pub(super) waiting_since: Option<Nanos>,
+}
+
+impl Commits {
+    fn sample(&mut self, core: &Paxos, before: Nanos, now: Nanos) {
+        let slot = core.commit_slot();
+        if self.slot.replace(slot).is_some_and(|earlier| earlier < slot) {
+            self.advanced_at = Some(before);
+            self.waiting_since = None;
+        }
+        let is_waiting = core.is_leader() && core.last_slot() > slot;
+        self.waiting_since = is_waiting.then(|| self.waiting_since.unwrap_or(now));
+    }
 }
 
 impl Metrics {
@@ -29,6 +52,7 @@ impl Metrics {
             counters: Counters::default(),
             histograms: Histograms::new(),
             stages: Stages::default(),
+            commits: Commits::default(),
             reported_at: Nanos(0),
         }
     }
@@ -68,6 +92,9 @@ pub(super) fn initial_status(options: &NodeOptions, log: &Log, metrics: &Metrics
         commit_slot: Slot::ZERO,
         applied_slot: Slot::ZERO,
         last_slot: Slot::ZERO,
+        durable_slot: Slot::ZERO,
+        last_commit_ms: None,
+        app_tag: 0,
         digest: 0,
         diverged: false,
         votes: false,
@@ -99,7 +126,11 @@ impl Node {
     pub(super) fn report(&mut self) {
         let is_due = self.parts.env.now().since(self.parts.metrics.reported_at) >= REPORT_INTERVAL;
         if is_due || self.parts.metrics.counters.steps <= 1 {
-            self.parts.metrics.reported_at = self.parts.env.now();
+            let now = self.parts.env.now();
+            let before = std::mem::replace(&mut self.parts.metrics.reported_at, now);
+            if let Some(core) = self.phase.core() {
+                self.parts.metrics.commits.sample(core, before, now);
+            }
             self.parts.env.shared.status.set(self.status());
         }
     }
@@ -133,6 +164,12 @@ impl Node {
             status.commit_slot = core.commit_slot();
             status.applied_slot = core.applied_slot();
             status.last_slot = core.last_slot();
+            status.durable_slot = core.durable_slot();
+            let advanced_at = self.parts.metrics.commits.advanced_at;
+            status.last_commit_ms =
+                advanced_at.map(|at| self.parts.env.now().since(at).0 / 1_000_000);
+            status.app_tag =
+                self.parts.env.shared.app_tag.load(std::sync::atomic::Ordering::Relaxed);
             status.protocol = core.protocol();
             status.votes = core.votes();
             let latest = core.configurations().latest();

@@ -13,6 +13,7 @@ use super::outbox::Outbox;
 use super::parts::{Parts, Running};
 use super::report::{self, Metrics};
 use super::scrub::Scrub;
+use super::throttle::Throttle;
 use super::{Node, Phase};
 use crate::checkpoint::CheckpointSteps;
 use crate::client::lease_reads::LeaseReads;
@@ -71,9 +72,9 @@ impl Parts {
         let request_timeout = nanos(options.request_timeout);
         let local = LocalSession::new(session, options.consensus.node.0, request_timeout);
         Ok(Self {
+            log: ReplicaLog::new(log, recovered, &options),
             env: Environment { options, role, shared, clock: Clock::default(), clock_offset: None },
             links,
-            log: ReplicaLog::new(log, recovered),
             application: Application::new(machine),
             time: ReplicatedTime::default(),
             checkpoints,
@@ -81,6 +82,7 @@ impl Parts {
             divergence: Divergence::default(),
             inbox: Inbox::default(),
             outbox: Outbox::default(),
+            throttle: Throttle::default(),
             clients: Clients::new(local),
             metrics,
             checked_at: Nanos(0),

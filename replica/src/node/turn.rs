@@ -9,9 +9,10 @@ use crate::client::lease_reads::Published;
 use crate::client::outcome::Reason;
 use crate::options::nanos;
 use crate::status::stages::Stage;
-use quorate_consensus::Nanos;
 use quorate_consensus::buggify::Point;
+use quorate_consensus::{Nanos, NodeId, RowFlags};
 use quorate_pmem_log::MediumKind;
+use quorate_transport::Channel;
 
 /// Interval of the checks that need no precise time: request timeouts, lost commands, checkpoints.
 pub(super) const CHECK_INTERVAL: Nanos = Nanos::from_millis(20);
@@ -35,11 +36,11 @@ impl Running<'_> {
     /// This precedes the timers. After a pause of this process they would otherwise expire although
     /// the heartbeats that satisfy them are waiting in memory.
     pub(super) fn take_input(&mut self) -> bool {
-        let is_stalled = self.is_stalled();
+        let room = self.room();
         let Parts { links, env, .. } = self.parts;
         // A ring counts as granted before its first record is read (rule B1).
         links.report_grants(self.core);
-        let mut busy = links.receive(self.core, env.now(), is_stalled);
+        let mut busy = links.receive(self.core, env.now(), room);
 
         // The log comes before the checkpoints: one of them may wait for this fsync (rule K9).
         busy |= self.appender().poll_durable();
@@ -67,6 +68,8 @@ impl Running<'_> {
         self.parts.expire_requests(self.core.leader().is_some());
         self.checkpointer().consider_checkpoint();
         self.trimmer().trim_volatile_log();
+        let Parts { throttle, log, checkpoints, env, links, .. } = self.parts;
+        throttle.update(self.core, links.peers(), &log.log, checkpoints, env);
         self.fetcher().fetch_snapshot();
         self.trimmer().record_log_start();
         self.scrubber().continue_scrub();
@@ -100,8 +103,9 @@ impl Running<'_> {
         self.publish_lease();
 
         // Heartbeats go first: large records take long to write.
+        let flags = self.row_flags();
         let Parts { links, log, env, .. } = self.parts;
-        links.send_heartbeats(self.core, env.clock, log.is_full());
+        links.send_heartbeats(self.core, env.clock, flags);
         // Delaying records for the spare follower saves system calls, which only TCP makes.
         // With `file` no follower is spare for long: the faster fsync changes with each write.
         let thrifty = links.transport.hints() && log.log.medium() != MediumKind::File;
@@ -117,9 +121,9 @@ impl Running<'_> {
         self.process_notices();
 
         // Rows follow the flush, since they carry the durable vote (rule A5).
-        let is_stalled = self.is_stalled();
+        let flags = self.row_flags();
         let Parts { links, log, env, .. } = self.parts;
-        links.send_rows(self.core, env.clock, is_stalled);
+        links.send_rows(self.core, env.clock, flags);
         // Messages do not wait for the reads of the log, which then add their replies.
         links.send_messages(self.core);
         log.peer_reads.serve(&log.log, self.core, env.now());
@@ -129,10 +133,17 @@ impl Running<'_> {
         busy
     }
 
-    /// Whether this replica can take no further records.
-    fn is_stalled(&self) -> bool {
+    /// How many bytes of further records this replica can take.
+    fn room(&self) -> usize {
         let Parts { log, application, env, divergence, .. } = &*self.parts;
-        log.is_full() || application.is_backlogged(self.core, env, divergence)
+        if application.is_backlogged(self.core, env, divergence) { 0 } else { log.room() }
+    }
+
+    /// The flags of a row that the core does not set.
+    fn row_flags(&self) -> RowFlags {
+        let is_catching_up = self.parts.throttle.is_catching_up(self.parts.env.now());
+        let full = if self.room() == 0 { RowFlags::FULL } else { 0 };
+        RowFlags(if is_catching_up { full | RowFlags::CATCHING_UP } else { full })
     }
 
     /// Publishes the lease and the commit slot for reads on other threads (rule R14).
@@ -185,7 +196,7 @@ impl Parts {
         is_due
     }
 
-    /// Sends lost commands again, and fails requests that have waited too long.
+    /// Probes for lost commands, and fails requests that have waited too long.
     pub(super) fn expire_requests(&mut self, has_leader: bool) {
         let now = self.env.now();
         if self.env.buggify(Point::EarlyResend) {
@@ -196,9 +207,26 @@ impl Parts {
 
         let failed = &mut self.metrics.counters.requests_failed;
         *failed += self.clients.local.on_time(now);
-        *failed += self.inbox.expire(&self.env, timeout, &reason);
+        // A request that is admitted late would be executed after its caller has given up. Under an
+        // overload that would be every request.
+        *failed += match has_leader && self.clients.is_congested() {
+            true => self.inbox.expire(&self.env, Nanos(timeout.0 / 2), &Reason::Busy),
+            false => self.inbox.expire(&self.env, timeout, &reason),
+        };
         *failed += self.clients.proxy.expire(now, timeout, &reason);
         *failed += self.clients.reads.expire(now, timeout, &reason);
+    }
+
+    /// A part of a long record or message of `peer` arrived.
+    pub(super) fn on_receiving(&mut self, peer: NodeId, channel: Channel) {
+        let now = self.env.now();
+        let transfer = self.checkpoints.transfer.as_mut().filter(|it| it.source == peer);
+        if channel == Channel::Control {
+            transfer.into_iter().for_each(|transfer| transfer.extend_timeout(now));
+            if self.throttle.is_catching_up(now) {
+                self.throttle.on_own_progress(now);
+            }
+        }
     }
 
     /// Whether nothing waits for an event that only a later turn can detect.

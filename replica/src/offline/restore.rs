@@ -22,7 +22,8 @@
 //! The image becomes the first checkpoint of a new log, and a log with a checkpoint does not open
 //! without its superblock. A replica therefore never starts from an interrupted restore.
 
-use crate::checkpoint::{Head, read_head};
+use crate::checkpoint::{Head, read_head, read_state};
+use crate::state::state_machine::StateMachine;
 use bytes::BytesMut;
 use quorate_consensus::{Incarnation, Slot};
 use quorate_pmem_log::{
@@ -82,6 +83,16 @@ pub fn restore(
         logs.iter().for_each(NewLog::remove);
     }
     restored
+}
+
+/// Restores `machine` from a backup, and writes nothing. Checksums alone do not show that this
+/// version of a program can read it.
+///
+/// # Errors
+/// [`RestoreError::Backup`].
+pub fn check_backup(backup: impl Read, machine: &mut dyn StateMachine) -> Result<(), RestoreError> {
+    let mut image = BlockStream::new(backup).map_err(RestoreError::Backup)?;
+    read_state(&mut image).and_then(|_| machine.restore(&mut image)).map_err(RestoreError::Backup)
 }
 
 fn create(

@@ -3,7 +3,7 @@
 //! A running replica and an offline replay apply committed values with the same code.
 
 use crate::checkpoint::Head;
-use crate::state::replies::{PREPARED, READ_BYTES_MAX, Replies, next_items};
+use crate::state::replies::{DueCommands, PREPARED, Replies, next_items};
 use crate::state::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};
 use bytes::{Buf, Bytes};
 use quorate_consensus::batch::{
@@ -27,7 +27,12 @@ pub(crate) struct ReplicatedState<M: StateMachine + ?Sized> {
     /// The command that is being applied.
     pub(crate) position: Position,
     replies: Replies,
+    /// Bytes of replies that the value that is being applied may still add.
+    room: usize,
 }
+
+/// Size of the replies to one value from which on its further commands are deferred.
+const VALUE_REPLY_BYTES_MAX: usize = 16 << 20;
 
 /// Position of a command in a value, as the distance of its item from the end. Other threads may
 /// read it.
@@ -76,6 +81,9 @@ pub(crate) trait Outcomes {
     /// An earlier group of the session is missing; the session expects `expected` next.
     fn on_gap(&mut self, _group: &GroupHeader, _expected: u64) {}
 
+    /// The commands of the group were deferred from sequence number `expected` on.
+    fn on_deferred(&mut self, _group: &GroupHeader, _expected: u64) {}
+
     /// The session is not open.
     fn on_no_session(&mut self, _session: u64) {}
 
@@ -94,7 +102,7 @@ pub(crate) struct AppliedCommands<'a> {
     pub(crate) count: u32,
     /// Commands before them in the group that had been applied before.
     pub(crate) duplicates: u32,
-    /// One item per command.
+    /// One item per command, but none for those that were skipped.
     pub(crate) replies: &'a Bytes,
 }
 
@@ -109,6 +117,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             entered: 0,
             position: Position::default(),
             replies: Replies::default(),
+            room: 0,
         }
     }
 
@@ -128,6 +137,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             return;
         }
 
+        self.sessions.shrink();
         let mut bytes = value.bytes.clone();
         let stamp = bytes.get_u64_le();
         if stamp > self.time_ms {
@@ -136,6 +146,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             self.machine.advance(stamp);
         }
 
+        self.room = VALUE_REPLY_BYTES_MAX;
         while let Some(group) = take_group(&mut bytes) {
             let place = Place { slot, value_bytes: value.bytes.len(), bytes_after: bytes.len() };
             self.apply_group(place, &group, outcomes);
@@ -164,19 +175,27 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         duplicates: u32,
         outcomes: &mut impl Outcomes,
     ) {
+        let header = &group.header;
+        let session = header.session;
+        let first = header.first_sequence + u64::from(duplicates);
+        let room = self.room.min(self.sessions.room(session));
+        if room == 0 {
+            return outcomes.on_deferred(header, first);
+        }
+
         let context = Context { slot, time_ms: self.time_ms, reply_bytes_max: REPLY_BYTES_MAX };
         let position = |rest: usize| self.position.set(bytes_after + rest);
-        let machine = &mut *self.machine;
-        let replies =
-            self.replies.apply(machine, &context, group, duplicates, value_bytes, position);
+        let due = DueCommands { group, duplicates, value_bytes, room };
+        let (replies, count) = self.replies.apply(&mut *self.machine, &context, due, position);
         self.extend_digest(u64::from(crc32c::crc32c(&replies)));
+        self.room = self.room.saturating_sub(replies.len());
 
-        let session = group.header.session;
-        let first = group.header.first_sequence + u64::from(duplicates);
-        let count = group.header.count - duplicates;
         let commands = AppliedCommands { session, first, count, duplicates, replies: &replies };
         outcomes.on_applied(&commands);
         self.sessions.record(session, first, count, replies);
+        if duplicates + count < header.count {
+            outcomes.on_deferred(header, first + u64::from(count));
+        }
     }
 
     fn apply_session_commands(&mut self, slot: Slot, group: &Group, outcomes: &mut impl Outcomes) {
@@ -195,8 +214,9 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         }
     }
 
-    /// Runs queries, each a length-prefixed item, and returns one reply per query. `applied` is the
-    /// newest applied slot, `now_ms` the replicated time between two time stamps.
+    /// Runs queries, each a length-prefixed item, until their replies have spent the budget of a
+    /// read. `applied` is the newest applied slot, `now_ms` the replicated time between two time
+    /// stamps.
     pub(crate) fn query(&mut self, applied: Slot, now_ms: u64, queries: &[u8]) -> Bytes {
         let time_ms = now_ms.max(self.time_ms);
         let context = Context { slot: applied, time_ms, reply_bytes_max: REPLY_BYTES_MAX };
@@ -206,10 +226,9 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             if index.is_multiple_of(PREPARED) {
                 self.machine.prepare_queries(next_items(rest, &mut [&[]; PREPARED]));
             }
-            let Some(query) = take_item(&mut rest) else { break };
-            self.replies.add(READ_BYTES_MAX, &context, |context, reply| {
-                self.machine.query(context, query, reply)
-            });
+            let query = take_item(&mut rest).filter(|_| self.replies.has_room_for_query());
+            let Some(query) = query else { break };
+            self.replies.add(|reply| self.machine.query(&context, query, reply));
         }
         self.replies.take()
     }
@@ -274,6 +293,7 @@ mod tests {
             acknowledged_below: 0,
             count: 1,
             length: commands.len() as u32,
+            is_one_request: false,
         };
         let mut bytes = BytesMut::new();
         bytes.put_u64_le(1);

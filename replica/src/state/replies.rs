@@ -1,28 +1,47 @@
 //! Replies to one command group or read.
+//!
+//! # Why a budget ends before a command, and never inside it
+//!
+//! The size of a reply is known only after its command has taken effect. A limit that shortened or
+//! dropped a reply would lose it, and one that the state machine had to obey would make the outcome
+//! of a command depend on its neighbours. Each command may therefore write a full reply, and a
+//! spent budget only keeps the next one from starting (rule S7):
+//!
+//! * If its own request has spent the budget, the rest of that request is *skipped*. The caller
+//!   gets fewer replies than it has sent commands, and can send the others again.
+//! * If other requests have, it is *deferred*: it keeps its sequence number, and its session sends
+//!   it again. The caller notices only the delay.
 
 use crate::arena;
-use crate::state::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};
+use crate::state::state_machine::{Context, StateMachine};
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::Value;
-use quorate_consensus::batch::{Group, put_item, take_item};
+use quorate_consensus::batch::{Group, GroupHeader, put_item, take_item};
 
-/// Size of the replies to a group from which on only short ones are kept. All replicas copy and
-/// keep them, on the thread that votes.
-pub(crate) const GROUP_BYTES_MAX: usize = 16 << 20;
-/// The same for the replies to a read. Its client can repeat the queries without a reply, and other
-/// work comes in between.
+/// Size of the replies to a request from which on its further commands are skipped.
+pub(crate) const REQUEST_REPLY_BYTES_MAX: usize = 16 << 20;
+/// The same for the queries of a read. It is lower, since to repeat them costs no log.
 pub(crate) const READ_BYTES_MAX: usize = 2 << 20;
-/// Maximum size of a short reply: most replies to writes.
-const SHORT_REPLY_BYTES_MAX: usize = 1 << 10;
 
 /// Number of commands that the state machine prepares together.
 pub(crate) const PREPARED: usize = 32;
 
-/// Collects replies as length-prefixed items. The buffers are reused.
+/// Collects replies as length-prefixed items. The buffers are reused, unless they are large.
 #[derive(Debug, Default)]
 pub(crate) struct Replies {
     next: BytesMut,
     items: BytesMut,
+}
+
+/// The part of a group that is due.
+pub(crate) struct DueCommands<'a> {
+    pub(crate) group: &'a Group,
+    /// Commands at its start that were applied before.
+    pub(crate) duplicates: u32,
+    /// Length of the value that contains the group.
+    pub(crate) value_bytes: usize,
+    /// Size of the replies from which on further requests are deferred; above 0.
+    pub(crate) room: usize,
 }
 
 impl Replies {
@@ -36,57 +55,50 @@ impl Replies {
         arena::reserve(&mut self.items, bytes);
     }
 
-    /// Adds the reply that `write` writes, or an empty one if it is too long. `write` receives
-    /// `context` with the maximum size, which is small behind the first `long_bytes_max` bytes.
-    pub(crate) fn add<R>(
-        &mut self,
-        long_bytes_max: usize,
-        context: &Context,
-        write: impl FnOnce(&Context, &mut BytesMut) -> R,
-    ) -> R {
-        let reply_bytes_max = match self.items.len() {
-            used if used < long_bytes_max => REPLY_BYTES_MAX - used,
-            _ => SHORT_REPLY_BYTES_MAX,
-        };
+    /// Whether the replies so far leave room for another query of the same read.
+    pub(crate) fn has_room_for_query(&self) -> bool {
+        self.items.len() < READ_BYTES_MAX
+    }
+
+    /// Adds the reply that `write` writes.
+    pub(crate) fn add<R>(&mut self, write: impl FnOnce(&mut BytesMut) -> R) -> R {
         self.next.clear();
-        let returned = write(&Context { reply_bytes_max, ..*context }, &mut self.next);
-        if self.next.len() > reply_bytes_max {
-            self.next.clear();
-        }
+        let returned = write(&mut self.next);
         put_item(&mut self.items, &self.next);
         returned
     }
 
     /// Takes the replies added since the last call.
     pub(crate) fn take(&mut self) -> Bytes {
-        self.items.split().freeze()
+        if self.next.capacity() > READ_BYTES_MAX {
+            self.next = BytesMut::new();
+        }
+        arena::take(&mut self.items)
     }
 
-    /// Applies the commands of `group`, except the first `duplicates`, and takes their replies.
+    /// Applies commands. Returns their replies, and the number of commands that were not deferred.
     /// Calls `position` before each one, with the distance of its item from the end of the group.
-    /// The value that contains the group has `value_bytes`.
     pub(crate) fn apply<M: StateMachine + ?Sized>(
         &mut self,
         machine: &mut M,
         context: &Context,
-        group: &Group,
-        duplicates: u32,
-        value_bytes: usize,
+        DueCommands { group, duplicates, value_bytes, room }: DueCommands<'_>,
         position: impl Fn(usize),
-    ) -> Bytes {
-        let count = group.header.count;
+    ) -> (Bytes, u32) {
+        let GroupHeader { count, is_one_request, .. } = group.header;
         self.reserve(16 * count as usize);
         let shared_bytes_min = Value::LARGE_BYTES.max(value_bytes - value_bytes / 8);
+        let bytes_max = if is_one_request { REQUEST_REPLY_BYTES_MAX } else { room };
 
         let mut commands = &group.commands[..];
-        for index in 0..count {
+        let mut index = 0;
+        while index < count && self.items.len() < bytes_max {
             if (index as usize).is_multiple_of(PREPARED) {
                 machine.prepare(next_items(commands, &mut [&[]; PREPARED]));
             }
             position(commands.len());
-            let Some(command) = take_item(&mut commands) else { break };
-            if index >= duplicates {
-                self.add(GROUP_BYTES_MAX, context, |context, reply| {
+            if let Some(command) = take_item(&mut commands).filter(|_| index >= duplicates) {
+                self.add(|reply| {
                     if command.len() >= shared_bytes_min {
                         machine.apply_shared(context, group.commands.slice_ref(command), reply);
                     } else {
@@ -94,8 +106,9 @@ impl Replies {
                     }
                 });
             }
+            index += 1;
         }
-        self.take()
+        (self.take(), if is_one_request { count } else { index } - duplicates)
     }
 }
 
@@ -112,41 +125,4 @@ pub(crate) fn next_items<'a, 'b>(
         count += 1;
     }
     &next[..count]
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use quorate_consensus::Slot;
-
-    fn lengths(replies: &mut Replies) -> Vec<usize> {
-        let taken = replies.take();
-        let mut rest = &taken[..];
-        std::iter::from_fn(|| take_item(&mut rest).map(<[u8]>::len)).collect()
-    }
-
-    /// Adds a reply of `length` bytes. Returns the maximum size that the state machine received.
-    fn add(replies: &mut Replies, length: usize) -> usize {
-        let context = Context { slot: Slot(1), time_ms: 0, reply_bytes_max: 0 };
-        replies.add(GROUP_BYTES_MAX, &context, |context, reply| {
-            reply.resize(length, 1);
-            context.reply_bytes_max
-        })
-    }
-
-    #[test]
-    fn long_replies_beyond_the_limit_are_empty_and_short_ones_are_not() {
-        let mut replies = Replies::default();
-        for length in [5, REPLY_BYTES_MAX, 7, GROUP_BYTES_MAX] {
-            assert!(add(&mut replies, length) > GROUP_BYTES_MAX);
-        }
-        for length in [SHORT_REPLY_BYTES_MAX + 1, SHORT_REPLY_BYTES_MAX] {
-            assert_eq!(add(&mut replies, length), SHORT_REPLY_BYTES_MAX);
-        }
-        let kept = [5, 0, 7, GROUP_BYTES_MAX, 0, SHORT_REPLY_BYTES_MAX];
-        assert_eq!(lengths(&mut replies), kept);
-
-        add(&mut replies, 3);
-        assert_eq!(lengths(&mut replies), [3], "the next group starts empty");
-    }
 }

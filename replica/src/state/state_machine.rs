@@ -4,6 +4,7 @@ use bytes::{Bytes, BytesMut};
 use quorate_consensus::Slot;
 use std::cell::Cell;
 use std::io::{self, Read};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 /// The slot and the time at which a command or query runs.
@@ -15,27 +16,26 @@ pub struct Context {
     /// every replica, and it never decreases. For a query, the same time as this replica continues
     /// it from the newest time stamp; only for display.
     pub time_ms: u64,
-    /// Maximum size of the reply, the same on every replica. A longer reply is lost, and empty for
-    /// the client, so a state machine can save the work of writing it.
+    /// Size that the reply should not exceed, the same on every replica and for every request. A
+    /// longer one still reaches a caller in this process. A remote client gets
+    /// [`crate::Reason::ReplyDropped`], although the command has taken effect.
     pub reply_bytes_max: usize,
 }
 
-/// Maximum size of the replies to one command group, or to the queries of one read.
+/// See [`Context::reply_bytes_max`].
 pub const REPLY_BYTES_MAX: usize = 64 << 20;
 
 /// The replicated state machine. Every replica applies the same commands in the same order, so it
 /// must be deterministic: no clocks, no randomness, no iteration in hash order that affects a
 /// reply.
 ///
-/// While `apply`, `advance`, `query` or `restore` runs, the replica continues to vote and to send
-/// heartbeats, but it answers no other command or query. The other methods delay those, too, and
-/// must be quick. Methods must not wait for a replica: [`crate::Pending::wait`] fails at once here.
-/// After a panic the replica executes nothing more until its restart, and
+/// While a method runs, the replica continues to vote and to send heartbeats, but it answers no
+/// other command or query. Methods must not wait for a replica: [`crate::Pending::wait`] fails at
+/// once here. After a panic the replica executes nothing more until its restart, and
 /// [`crate::Status::problem`] names the command.
 pub trait StateMachine: Send + 'static {
     /// Applies a committed command and appends the reply. Called exactly once per command. An
-    /// invalid command gets an error reply in the application's own format. A reply beyond
-    /// [`Context::reply_bytes_max`] is lost.
+    /// invalid command gets an error reply in the application's own format.
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut);
 
     /// Called instead of [`StateMachine::apply`] for a command of at least 256 KiB that fills seven
@@ -83,7 +83,7 @@ pub trait StateMachine: Send + 'static {
 
     /// The next time at which the state changes without a command, for example an expiry, in
     /// milliseconds since 1970. The leader then commits a time stamp, and every replica calls
-    /// [`StateMachine::advance`].
+    /// [`StateMachine::advance`]. Linearizable queries wait for that if it is more than 50 ms late.
     fn next_deadline_ms(&self) -> Option<u64> {
         None
     }
@@ -102,15 +102,16 @@ pub trait StateMachine: Send + 'static {
     /// share the data (`Arc`, a persistent structure) instead of copying it. Another thread
     /// serializes the view while commands change the state.
     ///
-    /// Without checkpoints the log is never trimmed, and a replica that lost its disk replays all
-    /// of it.
+    /// `None` declines this checkpoint, and a panic fails it; the replica continues, and asks again
+    /// after 10 s or with the next request. Without checkpoints the log is never trimmed, and a
+    /// replica that lost its disk replays all of it.
     fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
         None
     }
 
     /// Replaces the whole state by that of a checkpoint. The stream ends after the last piece of
     /// the view; its integrity is already verified. Called on another thread, while no other method
-    /// is called.
+    /// is called. It may drop the old state first: after an error only another `restore` follows.
     ///
     /// # Errors
     /// When the format is not supported, for example one of a newer version. The replica then tries
@@ -148,6 +149,14 @@ pub(crate) fn enter<R>(run: impl FnOnce() -> R) -> R {
     let returned = run();
     IS_EXECUTING.set(false);
     returned
+}
+
+/// Calls code of the application. Returns the message of its panic as an error.
+pub(crate) fn catch<R>(call: impl FnOnce() -> R) -> Result<R, String> {
+    catch_unwind(AssertUnwindSafe(call)).map_err(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("panic").to_owned()
+    })
 }
 
 /// Whether a method of a state machine calls on this thread. To wait for a replica here could take

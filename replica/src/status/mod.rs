@@ -58,12 +58,22 @@ pub struct Status {
     /// Newest slot with an accepted value.
     #[serde(with = "json")]
     pub last_slot: Slot,
+    /// The newest slot that this replica has made durable, with all slots below it.
+    #[serde(default, with = "json")]
+    pub durable_slot: Slot,
+    /// Time since the commit slot last advanced; `None` if it has not since the start.
+    #[serde(default)]
+    pub last_commit_ms: Option<u64>,
+    /// See [`crate::Handle::set_app_tag`]. In the server, a digest of the users.
+    #[serde(default)]
+    pub app_tag: u32,
     /// Digest of all commands and replies up to `applied_slot`. Replicas with the same applied slot
     /// have the same digest, unless the state machine is not deterministic.
     #[serde(with = "json")]
     pub digest: u64,
     /// Whether a majority of the voters has another digest at some slot. This replica then serves
     /// no client and does not lead until [`crate::Handle::rebuild`].
+    #[serde(default)]
     pub diverged: bool,
     /// Whether this replica's votes count.
     pub votes: bool,

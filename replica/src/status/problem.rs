@@ -5,7 +5,7 @@ use quorate_consensus::{NodeId, Slot};
 use serde::{Deserialize, Serialize};
 
 /// The most important problem of a replica. Programs match on the variant. Its text is for people:
-/// one line that says what is wrong and what to do, and its wording may change.
+/// one line with the fault and its remedy, and its wording may change.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 #[non_exhaustive]
@@ -36,6 +36,17 @@ pub enum Problem {
     )]
     LogFull { cause: String },
     #[error(
+        "the disk has made nothing durable for {seconds} s, so this replica does not vote. Check \
+         the disk, and do not stop another replica; it resumes by itself"
+    )]
+    DiskStalled { seconds: u64 },
+    #[error(
+        "the files in {directory} were removed or replaced while this replica runs, so a restart \
+         loses them. Do not stop it yet: create the directory again if it is gone, and run \
+         `quorate backup`. Then replace the affected replicas one at a time, or restore the backup"
+    )]
+    DirectoryGone { directory: String },
+    #[error(
         "{cause} (slot {slot}): this replica still votes, and lagging peers use another log. \
          Check its disk; at the next start its peers repair the damaged part"
     )]
@@ -52,8 +63,9 @@ pub enum Problem {
     LogDamaged { parts: usize, end_lost: bool },
     #[error(
         "the machine was restarted, and the medium of the log does not survive that: the newest \
-         records may be missing, so this replica does not vote. Start it with an empty directory, \
-         and use `file` or `dax` durability"
+         records may be missing, so this replica does not vote. If the others serve writes, start \
+         it with an empty directory. If not, keep the directory, and see `quorate recover --help`. \
+         `file` and `dax` durability avoid this"
     )]
     LogLostByReboot,
     #[error(
@@ -156,6 +168,48 @@ pub enum Problem {
     #[error("no leader: fewer than a majority of the replicas can reach each other")]
     NoLeader,
     #[error(
+        "no write has committed for {seconds} s: too few voters are up, or their disks hang. Start \
+         those that are down; with a witness, every write needs `min-data-copies` other voters"
+    )]
+    NoCommit { seconds: u64 },
+    #[error(
+        "replica {node} has not made slot {slot} durable yet: it is down, slow or catching up. Do \
+         not stop another replica before it has"
+    )]
+    VoterBehind {
+        #[serde(with = "json")]
+        node: NodeId,
+        #[serde(with = "json")]
+        slot: Slot,
+    },
+    #[error(
+        "writes are slowed so that replica {peer} can catch up. Wait, or check its disk and its \
+         link; stopping or removing it ends this"
+    )]
+    WritesSlowed {
+        #[serde(with = "json")]
+        peer: NodeId,
+    },
+    #[error(
+        "the certificate in {key} {}: renew it. The replica loads the new files by itself; until \
+         then, restart no replica",
+        if *.seconds_left < 0 { "has expired".into() } else { format!("expires in {} h", .seconds_left / 3600) }
+    )]
+    CertificateExpires { key: String, seconds_left: i64 },
+    #[error(
+        "the data has reached maxmemory ({bytes} bytes), so commands that add data fail: delete \
+         keys, or raise the limit with `CONFIG SET maxmemory`"
+    )]
+    MemoryFull { bytes: u64 },
+    #[error(
+        "the users of this replica differ from those of replica {peer}: give all replicas the same \
+         file and send each `ACL LOAD`, or repeat the `ACL` command at each"
+    )]
+    UsersDiffer {
+        #[serde(with = "json")]
+        peer: NodeId,
+    },
+    #[error(
         "leases are suspended for some seconds: the clock of this machine or of a peer deviates \
          by more than clock_drift_ppm. A majority confirms reads meanwhile"
     )]
@@ -171,6 +225,49 @@ pub enum Problem {
     /// In the status of a replica that runs another version: a problem that this one lacks.
     #[error("{text}")]
     Other { text: String },
+}
+
+impl Problem {
+    /// Whether the replica receives or applies no new commands while it has this problem.
+    #[must_use]
+    pub fn stops_updates(&self) -> bool {
+        use Problem::*;
+        matches!(
+            self,
+            Stopped
+                | Panicked
+                | Outdated
+                | ProtocolTooOld { .. }
+                | LogFailed { .. }
+                | LogFull { .. }
+                | DiskStalled { .. }
+                | Diverged { .. }
+                | Rebuilding
+                | StateMachineFailed { .. }
+                | NotMember
+                | Removed
+                | NoLeader
+        )
+    }
+
+    /// Whether the replica still serves clients and counts for a majority, also after the restart
+    /// of another one.
+    #[must_use]
+    pub fn is_warning(&self) -> bool {
+        use Problem::*;
+        matches!(
+            self,
+            LogUnreadable { .. }
+                | ScrubFoundDamage
+                | CheckpointFailed { .. }
+                | WritesSlowed { .. }
+                | CertificateExpires { seconds_left: 0.., .. }
+                | MemoryFull { .. }
+                | UsersDiffer { .. }
+                | LeasesSuspended
+                | ClockSkew { .. }
+        )
+    }
 }
 
 const REBUILD: &str =

@@ -131,8 +131,8 @@ impl Driver {
         self.main.as_ref().is_some_and(|main| !main.is_finished())
     }
 
-    /// Waits until the replicas have stopped. They must be stopping already, and awake. A state
-    /// machine that is still busy is left behind: its thread ends with its task.
+    /// Waits until the replicas have stopped. They must be stopping already, and awake. That
+    /// includes the task of a state machine that is still busy, unless that task is the caller.
     pub fn join(&mut self) {
         let (Some(main), Some(standby)) = (self.main.take(), self.standby.take()) else { return };
         if state_machine::is_executing() {
@@ -141,13 +141,7 @@ impl Driver {
         // The panic hook has reported a panic of a thread.
         standby.thread().unpark();
         let _ = standby.join();
-        let deadline = Instant::now() + WATCH_INTERVAL;
-        while !main.is_finished() && Instant::now() < deadline {
-            std::thread::sleep(Duration::from_micros(100));
-        }
-        if main.is_finished() {
-            let _ = main.join();
-        }
+        let _ = main.join();
     }
 }
 

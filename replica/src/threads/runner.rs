@@ -56,7 +56,7 @@ impl Runner {
     }
 
     /// Stops the replica and releases its files. Requests in flight fail. Waits for the end of its
-    /// threads, except for that of a state machine that is still busy.
+    /// threads: afterwards the state machine is dropped.
     pub fn stop(&mut self) {
         self.handle.shared.stop();
         self.driver.join();

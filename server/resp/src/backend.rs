@@ -25,7 +25,8 @@ pub enum Freshness {
 ///
 /// A batch contains `count` consecutive [frame]s, each with an encoded
 /// [`Command`](quorate_store::Command). The result contains as many frames, each with one reply in
-/// the encoding of [`Token`](quorate_store::Token)s.
+/// the encoding of [`Token`](quorate_store::Token)s. After long replies it may end early, with at
+/// least one frame: the other commands were not executed.
 ///
 /// Each connection has at most one call in flight.
 ///
@@ -99,6 +100,10 @@ pub trait Backend: Clone + Send + Sync + 'static {
 
     /// The status of this replica as JSON (`QUORATE STATUS`).
     fn status_json(&self) -> String;
+
+    /// Starts a write without effect, unless one was started just before (`QUORATE PROBE`). The
+    /// status shows whether it commits, and which replicas make it durable.
+    fn probe(&self) {}
 
     /// Changes the cluster membership (`QUORATE MEMBERS`) and returns the slot of the change.
     /// The backend defines the format.

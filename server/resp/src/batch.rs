@@ -15,6 +15,9 @@ pub(crate) const STREAK_MIN: u8 = 8;
 /// other threads do it while the replica's thread continues.
 const STREAK_BYTES_MAX: usize = 256 << 10;
 
+/// Size of the local replies at which a batch ends.
+const LOCAL_BYTES_MAX: usize = 64 << 10;
+
 /// The source of a part of the batch's replies, in order.
 #[derive(Debug)]
 pub(crate) enum Slot {
@@ -56,6 +59,8 @@ pub(crate) struct Batch {
     pub(crate) slots: Vec<Slot>,
     /// The number of requests in the batch.
     pub(crate) requests: usize,
+    /// The number of their arguments.
+    pub(crate) arguments: usize,
     /// The number of errors among the local replies.
     pub(crate) errors: u64,
     /// Batches of store commands since the last other request.
@@ -77,7 +82,7 @@ impl Batch {
     /// Whether the batch must end, because it is large, or because other clients wait until all its
     /// commands have run.
     pub(crate) fn is_complete(&self) -> bool {
-        self.large.is_some() || self.work >= WORK_MAX
+        self.large.is_some() || self.work >= WORK_MAX || self.locals.len() >= LOCAL_BYTES_MAX
     }
 
     /// Whether the connection belongs on the replica's thread.
@@ -100,6 +105,11 @@ impl Batch {
     /// the log and run on every replica, which a scan must not.
     pub(crate) fn excludes(&self, writes: bool, scans: bool) -> bool {
         (writes && self.scans) || (scans && self.through_writes > 0)
+    }
+
+    /// Adds work that the reply to the last command will cost.
+    pub(crate) fn add_work(&mut self, work: u64) {
+        self.work += work;
     }
 
     pub(crate) fn push_command(&mut self, slot: Slot, command: &Command<'_>) {
@@ -140,6 +150,7 @@ impl Batch {
         self.slots.clear();
         self.count = 0;
         self.requests = 0;
+        self.arguments = 0;
         self.errors = 0;
         self.through_writes = 0;
         self.scans = false;
@@ -155,6 +166,6 @@ impl Batch {
         if self.locals.capacity() > usual_bytes {
             self.locals = BytesMut::new();
         }
-        self.slots.shrink_to(16);
+        self.slots.shrink_to((usual_bytes / size_of::<Slot>()).max(16));
     }
 }

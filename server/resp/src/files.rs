@@ -15,18 +15,28 @@ pub fn unfinished(path: &Path) -> PathBuf {
 /// # Errors
 /// An I/O error, or `ResourceBusy` while another process writes the same file.
 pub fn create(path: &Path) -> io::Result<File> {
-    let mut options = File::options();
-    let options = options.write(true).create(true).truncate(false).mode(0o600);
-    let file = options.open(unfinished(path))?;
-    match file.try_lock() {
-        Ok(()) => {}
-        Err(TryLockError::WouldBlock) => {
-            return Err(io::Error::new(io::ErrorKind::ResourceBusy, "another process writes it"));
-        }
-        Err(TryLockError::Error(error)) => return Err(error),
+    let name = unfinished(path);
+    // What a crash or another user has left there may be readable by others, or a link.
+    if fs::symlink_metadata(&name).is_ok_and(|left| left.is_file()) {
+        File::open(&name).map_or(Ok(()), |left| lock(&left))?;
     }
-    file.set_len(0)?;
+    match fs::remove_file(&name) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+
+    let file = File::options().write(true).create_new(true).mode(0o600).open(&name)?;
+    lock(&file)?;
     Ok(file)
+}
+
+fn lock(file: &File) -> io::Result<()> {
+    file.try_lock().map_err(|error| match error {
+        TryLockError::WouldBlock => {
+            io::Error::new(io::ErrorKind::ResourceBusy, "another process writes it")
+        }
+        TryLockError::Error(error) => error,
+    })
 }
 
 /// Gives the file its name, durably.

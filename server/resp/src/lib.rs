@@ -17,6 +17,8 @@ pub mod commands;
 mod connection;
 pub mod files;
 pub mod hex;
+mod logins;
+mod memory;
 pub mod process_usage;
 pub mod pubsub;
 mod renderer;

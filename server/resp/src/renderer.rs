@@ -13,13 +13,10 @@ use quorate_store::frame::take_bytes;
 use quorate_store::{Token, take_reply};
 
 const MISSING_REPLY: &str = "ERR internal error: malformed reply";
-/// All replicas keep the replies of a batch with writes, and so limit them. Further ones are empty.
-const DROPPED_REPLY: &str = "ERR executed, but the replies of a pipeline with writes are limited \
-                             to 16 MiB and this one was dropped: send fewer commands at a time";
-const NO_MEMORY: &str = "ERR executed, but its reply was dropped: clients that do not read their \
-                         replies occupy the memory";
-/// Maximum size of a reply that needs no reserved memory.
-const SHORT_REPLY_BYTES: usize = 1 << 10;
+/// Size of the replies to commands of the front end in a transaction, from which on further ones
+/// are not run.
+const LOCAL_REPLY_BYTES_MAX: usize = 16 << 20;
+const TOO_MANY_LOCAL_REPLIES: &str = "ERR not executed: the replies before it are too long";
 
 /// Writes the replies of one batch, slot by slot.
 pub(crate) struct Renderer<'a, B> {
@@ -27,8 +24,6 @@ pub(crate) struct Renderer<'a, B> {
     pub(crate) replies: &'a [u8],
     /// The error of the backend call, which replaces every reply.
     pub(crate) error: Option<&'a str>,
-    /// There is no memory for long replies.
-    pub(crate) only_short: bool,
     pub(crate) session: &'a mut Session,
     pub(crate) backend: &'a B,
     pub(crate) out: &'a mut BytesMut,
@@ -58,12 +53,7 @@ impl<'a, B: Backend> Renderer<'a, B> {
         if let Some(error) = self.error {
             return Err(error);
         }
-        match take_bytes(&mut self.replies) {
-            Some([]) => Err(DROPPED_REPLY),
-            Some(reply) if self.only_short && reply.len() > SHORT_REPLY_BYTES => Err(NO_MEMORY),
-            Some(reply) => Ok(reply),
-            None => Err(MISSING_REPLY),
-        }
+        take_bytes(&mut self.replies).ok_or(MISSING_REPLY)
     }
 
     fn store(&mut self, protocol: Protocol, muted: bool) {
@@ -150,6 +140,7 @@ impl<'a, B: Backend> Renderer<'a, B> {
         }
 
         writer.array(queue.iter().map(Queued::len).sum());
+        let mut local_bytes = 0;
         for queued in queue {
             let mut writer = Writer::new(self.out, protocol);
             match queued {
@@ -163,9 +154,13 @@ impl<'a, B: Backend> Renderer<'a, B> {
                     let reply = take_reply(&mut reply).ok_or(MISSING_REPLY)?;
                     put_receivers(reply, channel, self.backend, &mut writer);
                 }
+                Queued::Local(..) if local_bytes >= LOCAL_REPLY_BYTES_MAX => {
+                    writer.error(TOO_MANY_LOCAL_REPLIES);
+                }
                 Queued::Local(kind, args) => {
                     let start = self.out.len();
                     local::run(self.session, *kind, args.args(), self.backend, self.out);
+                    local_bytes += self.out.len() - start;
 
                     // `CLIENT REPLY OFF` has no reply, but the array needs an element.
                     if self.out.len() == start {

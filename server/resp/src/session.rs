@@ -4,11 +4,12 @@ use crate::backend::{Backend, Freshness};
 use crate::batch::{Batch, Slot};
 use crate::commands::transaction::{Queued, Transaction};
 use crate::commands::{Control, Form, Handler, Local, Spec, resolve};
+use crate::logins::{Denied, FAILURES_MAX, LOGIN_TIMEOUT};
 use crate::pubsub::Subscriber;
 use crate::scripts;
 use crate::settings::Settings;
 use crate::statistics::Statistics;
-use crate::users::{Access, User};
+use crate::users::{Access, PasswordHash, User};
 use crate::wire::errors::ErrorText;
 use crate::wire::keyword::is;
 use crate::wire::owned_args::OwnedArgs;
@@ -19,7 +20,7 @@ use quorate_store::{Args, Command, Items, PackedItems, TRANSACTION_OVERHEAD_BYTE
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
 /// The largest number of keys that one connection can watch.
@@ -62,6 +63,11 @@ struct Login {
     user: Option<Arc<User>>,
     /// Version of the users when `user` was looked up.
     users_version: u64,
+    /// The password with which `user` logged in; `None` if it needed none.
+    password: Option<PasswordHash>,
+    /// Since when there is no user, once that was noticed.
+    missing_since: Option<Instant>,
+    failures: u8,
 }
 
 /// Whether a subcommand of `QUORATE` replies after its batch. No transaction can contain such a
@@ -80,6 +86,8 @@ pub struct Session {
     pub(crate) settings: Arc<Settings>,
     pub(crate) name: Vec<u8>,
     login: Login,
+    /// How long the replies of the current batch have to wait, because logins have failed.
+    pub(crate) login_delay: Option<Duration>,
     /// Name and version of the client library (`CLIENT SETINFO`).
     pub(crate) library: [Vec<u8>; 2],
     pub(crate) protocol: Protocol,
@@ -116,7 +124,14 @@ impl Session {
     ) -> Session {
         let users = &settings.users;
         Session {
-            login: Login { user: users.of_new_connection(), users_version: users.version() },
+            login: Login {
+                users_version: users.version(),
+                user: users.of_new_connection(),
+                password: None,
+                missing_since: None,
+                failures: 0,
+            },
+            login_delay: None,
             id,
             peer,
             since: Instant::now(),
@@ -145,6 +160,25 @@ impl Session {
         self.transaction.as_ref().map_or(-1, |transaction| transaction.count as i64)
     }
 
+    /// The memory of the queued transaction and of the watched keys.
+    pub(crate) fn queued_bytes(&self) -> usize {
+        self.transaction.as_ref().map_or(0, Transaction::held_bytes) + self.watches.bytes()
+    }
+
+    /// Whether the current batch must take no further request.
+    pub(crate) fn is_interrupted(&self) -> bool {
+        self.closing || self.login_delay.is_some()
+    }
+
+    /// When the connection is closed, unless it has logged in.
+    pub(crate) fn login_deadline(&mut self) -> Option<Instant> {
+        if self.user().is_some() {
+            self.login.missing_since = None;
+            return None;
+        }
+        Some(*self.login.missing_since.get_or_insert_with(Instant::now) + LOGIN_TIMEOUT)
+    }
+
     pub(crate) fn unwatch(&mut self) {
         self.watches = PackedItems::default();
     }
@@ -164,6 +198,7 @@ impl Session {
         self.reply_mode = ReplyMode::On;
         self.freshness = Freshness::Linearizable;
         self.login.user = self.settings.users.of_new_connection();
+        self.login.password = None;
     }
 
     /// The authenticated user. A change of the users applies to open connections.
@@ -172,7 +207,8 @@ impl Session {
         let version = users.version();
         if self.login.users_version != version {
             self.login.users_version = version;
-            self.login.user = self.login.user.take().and_then(|user| users.refresh(&user));
+            self.login.user =
+                self.login.user.take().and_then(|user| users.refresh(&user, self.login.password));
         }
         self.login.user.as_deref()
     }
@@ -182,30 +218,49 @@ impl Session {
     /// # Errors
     /// The error reply.
     pub(crate) fn authenticate(&mut self, name: &[u8], password: &[u8]) -> Result<(), ErrorText> {
-        match self.settings.users.authenticate(name, password) {
-            Some(user) => self.login.user = Some(user),
-            None => {
-                self.statistics.denied.fetch_add(1, Ordering::Relaxed);
-                let text = "WRONGPASS invalid username-password pair or user is disabled.";
-                return Err(text.into());
-            }
+        let Login { failures, .. } = &mut self.login;
+        // A transaction can contain further attempts.
+        let check = || {
+            self.settings.users.authenticate(name, password).filter(|_| *failures < FAILURES_MAX)
+        };
+        let (login, delay) = self.statistics.penalties.attempt(self.peer.map(|it| it.ip()), check);
+        self.login_delay = Some(delay).filter(|delay| !delay.is_zero());
+        let is_refused = matches!(login, Err(Denied::TooManyFailures));
+        if let Ok((user, password)) = login {
+            self.login.user = Some(user);
+            self.login.password = password;
+            return Ok(());
         }
-        Ok(())
+
+        *failures = failures.saturating_add(1);
+        self.closing |= *failures >= FAILURES_MAX;
+        let total = self.statistics.denied.fetch_add(1, Ordering::Relaxed) + 1;
+        if self.statistics.login_warning_is_due() {
+            tracing::warn!(
+                peer = ?self.peer,
+                total,
+                "failed login: wrong user or password; more warnings follow after a minute"
+            );
+        }
+        if is_refused {
+            return Err("TRYAGAIN too many failed logins from this address".into());
+        }
+        Err("WRONGPASS invalid username-password pair or user is disabled.".into())
     }
 
     /// Checks the permission for a command.
-    fn authorize(&mut self, spec: &Spec) -> Result<(), ErrorText> {
+    fn authorize(&mut self, spec: &Spec, args: Args<'_>) -> Result<(), ErrorText> {
         use Control::{Quit, Reset};
         use Local::{Auth, Hello};
         match self.user() {
-            Some(user) => user.authorize(spec.access, spec.name),
-            None if matches!(
+            _ if matches!(
                 spec.handler,
                 Handler::Local(Auth | Hello) | Handler::Control(Quit | Reset)
             ) =>
             {
                 Ok(())
             }
+            Some(user) => spec.authorize(user, args),
             None => Err("NOAUTH Authentication required.".into()),
         }
     }
@@ -231,7 +286,7 @@ impl Session {
             return Flow::Execute;
         }
         let resolved = resolve(args).and_then(|spec| {
-            self.authorize(spec)?;
+            self.authorize(spec, args)?;
             if spec.access == Access::Scripting && !self.settings.allows_scripts {
                 return Err("ERR scripts are turned off at this replica (client.scripts)".into());
             }
@@ -244,9 +299,13 @@ impl Session {
         };
 
         // Only store commands have a limit of work, and never wait for the replica's thread.
-        if !matches!(spec.handler, Handler::Store(_)) && batch.end_streak() {
+        // The reply to `PUBLISH` is matched against the patterns of all subscribers.
+        let match_work = if spec.name == "publish" { backend.broker().match_work() } else { 0 };
+        let is_limited = matches!(spec.handler, Handler::Store(_)) && match_work == 0;
+        if !is_limited && batch.end_streak() {
             return Flow::Defer;
         }
+        batch.add_work(match_work);
         match spec.handler {
             Handler::Control(control) => self.control(control, args, batch, backend),
             _ if self.transaction.is_some() => self.queue(spec, args, batch, backend),
@@ -265,7 +324,11 @@ impl Session {
                     batch.locals.truncate(start);
                 }
                 batch.push_local(start);
-                if kind.is_barrier() { Flow::Execute } else { Flow::Continue }
+                if kind.is_barrier() || batch.is_complete() {
+                    Flow::Execute
+                } else {
+                    Flow::Continue
+                }
             }
         }
     }
@@ -402,8 +465,7 @@ impl Session {
                 self.answer(batch, |w| w.error("ERR MULTI calls can not be nested"))
             }
             Control::Multi => {
-                let users_version = self.settings.users.version();
-                self.transaction = Some(Transaction::new(users_version));
+                self.transaction = Some(Transaction::new(self.login.user.clone()));
                 self.answer(batch, |w| w.ok())
             }
             Control::Discard => {
@@ -494,7 +556,8 @@ impl Session {
 
         let transaction = self.transaction.take().unwrap_or_default();
         let watches = std::mem::take(&mut self.watches);
-        if transaction.users_version != self.settings.users.version() {
+        let users = transaction.user.as_deref().zip(self.login.user.as_deref());
+        if !users.is_some_and(|(before, now)| before.permissions == now.permissions) {
             let text = "EXECABORT Transaction discarded because permissions have changed.";
             return self.answer(batch, |w| w.error(text));
         }
@@ -527,7 +590,9 @@ impl Session {
         };
         let limit = self.settings.max_command_bytes;
         if !transaction.count_request(args, limit) {
-            let text = format!("ERR transaction exceeds the limit of {limit} bytes");
+            let text = format!(
+                "ERR transaction exceeds the limit of {limit} bytes, or has too many commands"
+            );
             return self.answer(batch, |w| w.error(&text));
         }
 

@@ -1,6 +1,9 @@
 //! Counters over all connections, for `INFO` and the metrics.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use crate::logins::Penalties;
+use crate::memory::ClientMemory;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 /// Counters over all connections.
@@ -20,13 +23,15 @@ pub struct Statistics {
     pub commands: AtomicU64,
     /// Error replies so far.
     pub errors: AtomicU64,
-    /// Replies that wait for their clients.
-    pub(crate) replies: ReplyMemory,
+    pub(crate) memory: Arc<ClientMemory>,
+    pub(crate) penalties: Penalties,
     /// Second of the last warning about an HTTP request, plus [`WARNING_INTERVAL_SECONDS`]; 0
     /// before the first.
     http_warned: AtomicU64,
     /// The same for warnings about TLS.
     tls_warned: AtomicU64,
+    /// The same for failed logins.
+    login_warned: AtomicU64,
 }
 
 /// Minimum time between two warnings that clients can cause.
@@ -41,6 +46,11 @@ impl Statistics {
     /// Whether to log a warning about a connection without TLS or with a failed handshake.
     pub(crate) fn tls_warning_is_due(&self) -> bool {
         self.warning_is_due(&self.tls_warned)
+    }
+
+    /// Whether to log a warning about a failed login.
+    pub(crate) fn login_warning_is_due(&self) -> bool {
+        self.warning_is_due(&self.login_warned)
     }
 
     fn warning_is_due(&self, warned: &AtomicU64) -> bool {
@@ -61,13 +71,11 @@ impl Default for Statistics {
             denied: AtomicU64::new(0),
             commands: AtomicU64::new(0),
             errors: AtomicU64::new(0),
-            replies: ReplyMemory::default(),
+            memory: Arc::default(),
+            penalties: Penalties::default(),
+            login_warned: AtomicU64::new(0),
             http_warned: AtomicU64::new(0),
             tls_warned: AtomicU64::new(0),
         }
     }
 }
-
-/// The size of all replies that wait for clients.
-#[derive(Debug, Default)]
-pub(crate) struct ReplyMemory(pub(crate) AtomicUsize);

@@ -21,12 +21,16 @@
 use crate::admin;
 use crate::cli::BackupArgs;
 use crate::progress::{Progress, megabytes};
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, bail};
 use quorate::log::{BLOCK_BYTES, BlockStream, CheckpointId};
 use quorate::{Bytes, CheckpointTaken, Consistency, Failure, Handle};
 use quorate_resp::files;
 use std::fs::{self, File};
+use std::io::IsTerminal;
 use std::io::{self, BufRead, Read, Write};
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
@@ -101,16 +105,13 @@ async fn send_blocks(
 /// then does not exist, or is unchanged.
 pub fn run(args: &BackupArgs) -> Result<ExitCode> {
     let started = Instant::now();
-    let file = files::create(&args.file)
+    let destination = Destination::of(&args.file)
         .with_context(|| format!("cannot write {}", args.file.display()))?;
-    let fetched = fetch(&args.addr, &file).and_then(|fetched| {
-        files::finish(&args.file, &file)?;
-        Ok(fetched)
-    });
-    if fetched.is_err() {
-        // Report the first error. The rest of a backup is rejected by `quorate restore`.
-        let _ = fs::remove_file(files::unfinished(&args.file));
-    }
+    let is_stream = matches!(destination, Destination::Stream(_));
+    let fetched = match destination {
+        Destination::Stream(stream) => fetch(&args.addr, &stream),
+        Destination::File(path) => fetch_into_file(&args.addr, &path),
+    };
 
     let (id, bytes) =
         fetched.with_context(|| format!("no backup was written to {}", args.file.display()))?;
@@ -123,19 +124,90 @@ pub fn run(args: &BackupArgs) -> Result<ExitCode> {
         id.cluster
     );
     // The backup is complete, whether or not this can be printed.
-    let _ = io::stdout().write_all(text.as_bytes());
+    let _ = match is_stream {
+        true => io::stderr().write_all(text.as_bytes()),
+        false => io::stdout().write_all(text.as_bytes()),
+    };
     Ok(ExitCode::SUCCESS)
+}
+
+/// Where a backup goes.
+enum Destination {
+    /// Standard output, a pipe or a device.
+    Stream(File),
+    /// A regular file, which is replaced when the backup is complete.
+    File(PathBuf),
+}
+
+impl Destination {
+    fn of(path: &Path) -> Result<Self> {
+        if path == Path::new("-") {
+            if io::stdout().is_terminal() {
+                bail!("standard output is a terminal: redirect it, or name a file");
+            }
+            return Ok(Self::Stream(io::stdout().as_fd().try_clone_to_owned()?.into()));
+        }
+        check_links(path, LINKS_MAX)?;
+        let entry = match fs::symlink_metadata(path) {
+            Ok(entry) if !entry.is_file() => entry,
+            _ => return Ok(Self::File(path.into())),
+        };
+        if is_foreign(&entry) {
+            bail!("it is a pipe or a device of another user: choose another name");
+        }
+        match fs::metadata(path)?.is_file() {
+            true => Ok(Self::File(path.canonicalize()?)),
+            false => Ok(Self::Stream(File::options().write(true).open(path)?)),
+        }
+    }
+}
+
+/// Links that one path may lead through, as in Linux.
+const LINKS_MAX: u32 = 40;
+
+/// Another user could have put it into a shared directory, to read a backup or to overwrite a file.
+fn is_foreign(entry: &fs::Metadata) -> bool {
+    ![0, rustix::process::geteuid().as_raw()].contains(&entry.uid())
+}
+
+/// Refuses a path that leads through a link of another user, at any depth.
+fn check_links(path: &Path, depth: u32) -> Result<()> {
+    for part in path.ancestors() {
+        let Ok(target) = fs::read_link(part) else { continue };
+        if is_foreign(&fs::symlink_metadata(part)?) {
+            bail!("{} is a link of another user: choose another name", part.display());
+        }
+        let depth = depth.checked_sub(1).context("too many levels of links")?;
+        check_links(&part.with_file_name(target), depth)?;
+    }
+    Ok(())
+}
+
+fn fetch_into_file(address: &str, path: &Path) -> Result<(CheckpointId, u64)> {
+    let file = files::create(path).with_context(|| format!("cannot write {}", path.display()))?;
+    let fetched = fetch(address, &file).and_then(|fetched| {
+        files::finish(path, &file)?;
+        Ok(fetched)
+    });
+    if fetched.is_err() {
+        // Report the first error. The rest of a backup is rejected by `quorate restore`.
+        let _ = fs::remove_file(files::unfinished(path));
+    }
+    fetched
 }
 
 /// Writes a backup to `file`, and verifies it. Returns its size.
 fn fetch(address: &str, file: &File) -> Result<(CheckpointId, u64)> {
     let reply = admin::backup(address).with_context(|| format!("cannot reach {address}"))?;
     let input = Blocks { reply, left: 0, progress: Progress::new("received") };
-    let copied = BlockStream::new(Tee { input, output: file }).and_then(|mut blocks| {
+    let mut tee = Tee { input, output: file }.take(u64::MAX);
+    let copied = BlockStream::new(&mut tee).and_then(|mut blocks| {
         io::copy(&mut blocks, &mut io::sink())?;
-        Ok((blocks.id(), file.metadata()?.len()))
+        Ok(blocks.id())
     });
-    copied.with_context(|| format!("the transfer from {address} failed"))
+    copied
+        .map(|id| (id, u64::MAX - tee.limit()))
+        .with_context(|| format!("the transfer from {address} failed"))
 }
 
 /// The blocks in the reply to `QUORATE BACKUP`.

@@ -351,7 +351,7 @@ impl Client {
 
 /// Adds the members in `file` that the cluster lacks, and updates their addresses, one by one.
 fn ensure(file: &Path, args: &MemberArgs) -> Result<()> {
-    let wanted = Config::read(file)?.members;
+    let wanted = Config::read_members(file)?;
     let mut cluster = if args.cluster.is_empty() {
         let addresses = wanted.iter().map(|member| member.client.clone()).collect();
         Client::at(addresses, args)

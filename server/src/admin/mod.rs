@@ -12,7 +12,9 @@ pub mod transfer;
 use anyhow::{Result, bail};
 use quorate::{Change, RoleName, Status};
 use quorate_resp::TLS_REQUIRED;
-use quorate_resp::tls::client::{self, CA_VARIABLE, CERTIFICATE_VARIABLE, KEY_VARIABLE, Stream};
+use quorate_resp::tls::client::{
+    self, CA_VARIABLE, CERTIFICATE_VARIABLE, KEY_VARIABLE, LOGIN_VARIABLE, Stream,
+};
 use quorate_resp::users::DEFAULT_USER;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
@@ -22,8 +24,6 @@ use std::time::{Duration, Instant};
 const TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Timeout for the next part of a backup. The replica reports its progress every second.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(30);
-/// Environment variable with `USER:PASSWORD`, or the password of the user `default`.
-const LOGIN_VARIABLE: &str = "QUORATE_AUTH";
 /// Maximum length of a reply of one line.
 const LINE_BYTES_MAX: u64 = 4096;
 /// A status is a few kilobytes.
@@ -54,6 +54,9 @@ pub enum AdminError {
     /// The replica has users.
     #[error("the replica requires a login: set {LOGIN_VARIABLE}=USER:PASSWORD")]
     NoLogin,
+    /// The replica does not accept the login.
+    #[error("the replica refused the login: check the user and the password in {LOGIN_VARIABLE}")]
+    WrongLogin,
     /// The replica accepts only TLS.
     #[error("the replica requires TLS: set {CA_VARIABLE}=FILE to the CA of its certificate")]
     NoTls,
@@ -75,11 +78,7 @@ impl AdminError {
     /// Whether a replica is running, but does not accept this client.
     #[must_use]
     pub fn is_rejection(&self) -> bool {
-        match self {
-            Self::Io(_) => false,
-            Self::Reply(text) => text.contains("WRONGPASS"),
-            _ => true,
-        }
+        !matches!(self, Self::Io(_) | Self::Reply(_))
     }
 }
 
@@ -133,11 +132,12 @@ fn request(address: &str, words: &[&str], timeout: Duration) -> Result<Reply, Ad
     let mut resolved = address.to_socket_addrs()?;
     let target = resolved.next().ok_or_else(|| io::Error::other("the name has no address"))?;
     let stream = TcpStream::connect_timeout(&target, TIMEOUT)?;
-    stream.set_read_timeout(Some(timeout))?;
+    // The reply to a login waits for up to a second after failed ones.
+    let login = std::env::var(LOGIN_VARIABLE).ok();
+    stream.set_read_timeout(Some(if login.is_some() { timeout + TIMEOUT } else { timeout }))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
     let mut stream = client::secure(stream, address).map_err(AdminError::Tls)?;
 
-    let login = std::env::var(LOGIN_VARIABLE).ok();
     if let Some(login) = &login {
         let (user, password) = login.split_once(':').unwrap_or((DEFAULT_USER, login));
         stream.write_all(encode(&["AUTH", user, password]).as_bytes())?;
@@ -159,6 +159,9 @@ fn read_line(reader: &mut impl BufRead) -> Result<String, AdminError> {
     reader.take(LINE_BYTES_MAX).read_line(&mut line)?;
     if line.starts_with("-NOAUTH") {
         return Err(AdminError::NoLogin);
+    }
+    if line.starts_with("-WRONGPASS") {
+        return Err(AdminError::WrongLogin);
     }
     if line.starts_with(TLS_REQUIRED) {
         return Err(AdminError::NoTls);
@@ -212,6 +215,14 @@ pub fn change_members(address: &str, change: &Change) -> Result<ChangeReply, Adm
 /// [`AdminError`].
 pub fn begin_checkpoint(address: &str) -> Result<(), AdminError> {
     request_ok(address, &["QUORATE", "CHECKPOINT"])
+}
+
+/// Starts a write without effect at the replica at `address`.
+///
+/// # Errors
+/// [`AdminError`].
+pub fn probe(address: &str) -> Result<(), AdminError> {
+    request_ok(address, &["QUORATE", "PROBE"])
 }
 
 /// Starts the rebuild of the replica at `address`.

@@ -2,10 +2,12 @@
 
 use crate::admin::{self, Poll};
 use crate::cli::StatusArgs;
+use crate::node::health;
 use anyhow::Result;
-use quorate::{Durability, NodeId, PROTOCOL_RISES_TO, PeerStatus, Status};
+use quorate::{Durability, NodeId, PROTOCOL_RISES_TO, PeerStatus, Problem, Status};
 use std::fmt::Write as _;
 use std::process::ExitCode;
+use std::time::Instant;
 
 /// A replica that is this many slots behind is reported as a problem.
 const LAG_SLOTS_MAX: u64 = 1_000;
@@ -15,16 +17,49 @@ const LAG_SLOTS_MAX: u64 = 1_000;
 /// # Errors
 /// When there are no addresses to ask.
 pub fn run(args: &StatusArgs) -> Result<ExitCode> {
-    let polls = admin::poll_members(&args.cluster.addresses()?);
+    let (polls, missing) = poll_with_evidence(&args.cluster.addresses()?);
     if args.json {
         println!("{}", json(&polls));
     } else {
-        print!("{}", text(&polls));
+        print!("{}", text(&polls, &missing));
         if args.stages {
             print!("\n{}", stages(&polls));
         }
     }
-    Ok(if problems(&polls).is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) })
+    Ok(if problems(&polls, &missing).is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) })
+}
+
+/// Polls the members until the leader shows a recent write that every running voter has made
+/// durable, or for a short time. Also returns what it does not show.
+fn poll_with_evidence(addresses: &[String]) -> (Vec<Poll>, Vec<Problem>) {
+    let mut polls = admin::poll_members(addresses);
+    let Some((address, leader)) = admin::leader(&polls) else { return (polls, Vec::new()) };
+    let address = address.to_owned();
+    let slot = health::evidence_slot(leader);
+
+    // A voter that is down, or reports a problem, has a line of its own.
+    let is_running = |node| {
+        polls.iter().filter_map(Poll::reachable).any(|it| it.node == node && it.problem.is_none())
+    };
+    let missing_at = |leader: &Status| {
+        let mut missing = health::missing_evidence(leader, slot);
+        missing.retain(|it| !matches!(it, Problem::VoterBehind { node, .. } if !is_running(*node)));
+        missing
+    };
+    let mut missing = missing_at(leader);
+    if missing.is_empty() {
+        return (polls, missing);
+    }
+
+    let deadline = Instant::now() + health::EVIDENCE_TIMEOUT;
+    while !missing.is_empty() && Instant::now() < deadline {
+        // A probe that fails leaves the evidence missing.
+        let _ = admin::probe(&address);
+        std::thread::sleep(health::EVIDENCE_INTERVAL);
+        missing = admin::status(&address).map_or(missing, |leader| missing_at(&leader));
+    }
+    polls = admin::poll_members(addresses);
+    (polls, missing)
 }
 
 fn json(polls: &[Poll]) -> String {
@@ -45,9 +80,9 @@ fn json(polls: &[Poll]) -> String {
     serde_json::to_string_pretty(&entries).unwrap_or_default()
 }
 
-/// The table, and below it the problems.
+/// The table, and below it the problems. `missing` are those that only a probe shows.
 #[must_use]
-pub fn text(polls: &[Poll]) -> String {
+pub fn text(polls: &[Poll], missing: &[Problem]) -> String {
     let mut out = String::new();
     // Writing to a string cannot fail.
     let _ = writeln!(
@@ -64,7 +99,7 @@ pub fn text(polls: &[Poll]) -> String {
     }
 
     out.push('\n');
-    out.push_str(&findings(polls));
+    out.push_str(&findings(polls, missing));
     out
 }
 
@@ -89,11 +124,12 @@ pub(crate) fn stages(polls: &[Poll]) -> String {
 }
 
 /// The problems, each in one line that begins with `!`, or that there is none.
-pub(crate) fn findings(polls: &[Poll]) -> String {
+pub(crate) fn findings(polls: &[Poll], missing: &[Problem]) -> String {
     let mut out = String::new();
-    let problems = problems(polls);
+    let problems = problems(polls, missing);
     if problems.is_empty() {
         out.push_str("All replicas are up. The cluster serves reads and writes.\n");
+        out.push_str(&indispensable_voters(polls).unwrap_or_default());
         out.push_str(&protocol(polls));
     }
     for problem in problems {
@@ -157,7 +193,7 @@ fn protocol(polls: &[Poll]) -> String {
 
 /// What is wrong, worst first, each with what to do. Only the current members count, whichever
 /// addresses were polled.
-fn problems(polls: &[Poll]) -> Vec<String> {
+fn problems(polls: &[Poll], missing: &[Problem]) -> Vec<String> {
     let newest = admin::newest(polls);
     let leader = admin::leader(polls).map(|(_, status)| status);
     let mut problems = replicas_of_a_lost_cluster(polls);
@@ -169,6 +205,14 @@ fn problems(polls: &[Poll]) -> Vec<String> {
     if !is_led && admin::rejection(polls).is_none() {
         problems.push(no_leader(polls, newest));
     }
+    let is_stuck = |problem: &Problem| matches!(problem, Problem::NoCommit { .. });
+    let is_reported = leader.and_then(|leader| leader.problem.as_ref()).is_some_and(is_stuck);
+    let commits = leader.is_some() && !is_reported && !missing.iter().any(is_stuck);
+    let unreported = missing.iter().filter(|problem| !(is_reported && is_stuck(problem)));
+    problems.extend(unreported.map(ToString::to_string));
+    problems.extend(polls.iter().filter_map(|poll| not_joined(poll, newest?)));
+    problems.extend(leader.iter().flat_map(|leader| other_users(polls, leader)));
+
     for poll in polls.iter().filter(|poll| is_member(poll, newest)) {
         match &poll.status {
             Ok(status) if status.problem.is_none() => {}
@@ -177,7 +221,7 @@ fn problems(polls: &[Poll]) -> Vec<String> {
                 problems.push(format!("{}: {error}", poll.address));
             }
             Err(error) => {
-                let others = if leader.is_some() { "The others continue without it. " } else { "" };
+                let others = if commits { "The others continue without it. " } else { "" };
                 problems.push(format!(
                     "{} is unreachable ({error}). {others}Restart it with its own data directory; \
                      it catches up automatically",
@@ -189,8 +233,80 @@ fn problems(polls: &[Poll]) -> Vec<String> {
     if let Some(leader) = leader {
         let peers = leader.peers.iter().filter(|peer| is_named(leader, peer.node));
         problems.extend(peers.filter_map(|peer| lagging(polls, leader, peer)));
+        problems.extend(unconnected_followers(polls, leader));
     }
     problems
+}
+
+/// Followers that both reach the leader, but could not elect another one together.
+fn unconnected_followers(polls: &[Poll], leader: &Status) -> Vec<String> {
+    let is_follower = |status: &&Status| {
+        let is_linked = leader.peers.iter().any(|it| it.node == status.node && it.link.data_up);
+        is_linked && status.votes && is_named(leader, status.node)
+    };
+    let followers = || polls.iter().filter_map(Poll::reachable).filter(is_follower);
+    let mut problems = Vec::new();
+    for (one, other) in followers().flat_map(|one| followers().map(move |other| (one, other))) {
+        let lacks_link = |from: &Status, to: &Status| {
+            let is_up = |peer: &PeerStatus| peer.link.control_up && peer.link.data_up;
+            from.peers.iter().any(|peer| peer.node == to.node && !is_up(peer))
+        };
+        if one.node < other.node && (lacks_link(one, other) || lacks_link(other, one)) {
+            problems.push(format!(
+                "replicas {} and {} have no connection to each other: check their `peer` addresses \
+                 and the network, and do not stop the leader",
+                one.node, other.node
+            ));
+        }
+    }
+    problems
+}
+
+/// A line about the voters that a healthy cluster cannot do without, by its configuration.
+fn indispensable_voters(polls: &[Poll]) -> Option<String> {
+    let configuration = admin::leader(polls)?.1.configuration.as_ref()?;
+    let is_needed = |node: &NodeId| {
+        !configuration.is_quorum(|member| member.node != *node)
+            || !configuration.is_election_quorum(|member| member.node != *node)
+    };
+    let needed = configuration.electors().map(|member| member.node).filter(is_needed);
+    let needed: Vec<String> = needed.map(|node| node.to_string()).collect();
+    (!needed.is_empty()).then(|| {
+        let needed = needed.join(" or ");
+        format!(
+            "This configuration has no voter to spare: to stop replica {needed} stops writes.\n"
+        )
+    })
+}
+
+/// A replica that waits to join the cluster of `newest`, and is not among its members.
+fn not_joined(poll: &Poll, newest: &Status) -> Option<String> {
+    let status = poll.reachable().filter(|status| !is_named(newest, status.node))?;
+    match status.problem.as_ref()? {
+        Problem::NotAdded { .. } => Some(reason(poll, status)),
+        Problem::Bootstrapping { .. } => Some(format!(
+            "replica {} ({}) waits for a bootstrap, but replica {} has formed a cluster in which it \
+             is not a member: their [[member]] lists differ. Set `join = true` for it, restart it, \
+             and run `quorate member add`",
+            status.node, poll.address, newest.node
+        )),
+        _ => None,
+    }
+}
+
+/// The members whose users differ from those of the leader. The most permissive one decides what
+/// a client can do to the cluster.
+fn other_users(polls: &[Poll], leader: &Status) -> Vec<String> {
+    let differs = |status: &&Status| {
+        let is_known = status.app_tag != 0 && leader.app_tag != 0;
+        is_known
+            && status.app_tag != leader.app_tag
+            && !status.witness
+            && is_named(leader, status.node)
+    };
+    let problem = Problem::UsersDiffer { peer: leader.node };
+    let replicas = polls.iter().filter_map(Poll::reachable).filter(differs);
+    replicas.map(|status| format!("replica {}: {problem}", status.node)).collect()
 }
 
 fn reason(poll: &Poll, status: &Status) -> String {
@@ -216,10 +332,11 @@ fn is_member(poll: &Poll, newest: Option<&Status>) -> bool {
     }
 }
 
-/// Replicas that replied and are not members: removed ones, and those to be added.
+/// Replicas that replied and are not members: removed ones, mostly.
 fn others(polls: &[Poll]) -> impl Iterator<Item = String> {
     let newest = admin::newest(polls);
-    let others = polls.iter().filter(move |poll| !is_member(poll, newest));
+    let is_waiting = move |poll| newest.is_some_and(|newest| not_joined(poll, newest).is_some());
+    let others = polls.iter().filter(move |poll| !is_member(poll, newest) && !is_waiting(poll));
     others.filter_map(|poll| Some(reason(poll, poll.reachable()?)))
 }
 
@@ -281,12 +398,13 @@ fn no_leader(polls: &[Poll], newest: Option<&Status>) -> String {
     let voting = replicas().filter(|status| status.votes).count();
     // Replicas without another problem report that there is no leader.
     let has_cause =
-        replicas().any(|status| !matches!(status.problem, None | Some(quorate::Problem::NoLeader)));
+        replicas().any(|status| !matches!(status.problem, None | Some(Problem::NoLeader)));
 
-    let is_durable = replicas().all(|status| status.durability == Durability::PowerFailure);
+    // Only then is there nothing left to save.
+    let is_lost = up == total && replicas().all(|status| status.durability == Durability::Volatile);
     if replicas().any(|status| status.cluster.is_none()) && up >= majority {
         "NO LEADER: some replicas belong to no cluster yet. They report the reason".to_string()
-    } else if up >= majority && voting < majority && is_durable {
+    } else if up >= majority && voting < majority && !is_lost {
         format!(
             "NO LEADER: {up} of {total} replicas are up, but only {voting} can vote, and \
              {majority} are needed. Start all replicas with their own data directories, and empty \
@@ -297,9 +415,8 @@ fn no_leader(polls: &[Poll], newest: Option<&Status>) -> String {
         format!(
             "NO LEADER: {up} of {total} replicas are up, but only {voting} still have their voting \
              state, and {majority} are needed. With `memory` durability, a majority that restarted \
-             has lost the data: stop all replicas and restart them to begin with an empty cluster. \
-             With `emulated` durability after a reboot, the last acknowledged writes may be lost: \
-             export the data with stale reads, then begin with empty directories"
+             has lost the data. Save what a replica still has with `quorate backup`, then stop all \
+             replicas and restart them to begin with an empty cluster"
         )
     } else if voting < majority {
         format!(

@@ -43,6 +43,14 @@ pub fn run(args: &TopArgs) -> Result<ExitCode> {
     let stop = Arc::clone(&stopping);
     ctrlc::set_handler(move || stop.store(true, Ordering::Relaxed))?;
 
+    // The library that reads keys polls a terminal that has hung up forever.
+    thread::spawn(|| {
+        while io::stdout().is_terminal() {
+            thread::sleep(DRAW_INTERVAL);
+        }
+        std::process::exit(1);
+    });
+
     let (sender, samples) = sync_channel(1);
     thread::spawn(move || poll_repeatedly(&addresses, &sender));
 

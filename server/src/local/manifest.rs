@@ -146,6 +146,7 @@ impl Manifest {
                 followers: self.followers,
                 listen_peer: None,
                 secret_file: Some(directory.join(Self::SECRET_FILE_NAME)),
+                trusted_network: false,
                 tls_certificate: None,
                 tls_key: None,
                 tls_ca: None,
@@ -161,7 +162,10 @@ impl Manifest {
             metrics: MetricsConfig { listen: Some(self.metrics_address(node)) },
             timers: self.timers.clone(),
             limits: LimitConfig {
-                memory_max: Some(default_limit(self.replicas.into())),
+                memory_max: Some(default_limit(
+                    self.replicas.into(),
+                    crate::config::ClientConfig::default().connections_max,
+                )),
                 ..LimitConfig::default()
             },
             rdma: Default::default(),

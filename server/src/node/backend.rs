@@ -2,7 +2,7 @@
 
 use crate::admin::code;
 use crate::config::OnFollower;
-use crate::node::machine::Keyspace;
+use crate::node::health::Health;
 use quorate::{
     Bytes, Commands, Consistency, Failure, Handle, LATE_SLOTS, NodeId, Pending, Reason,
     ReconfigurationError, RoleName, Slot,
@@ -30,24 +30,24 @@ pub struct ReplicaBackend {
     on_follower: OnFollower,
     /// Client addresses of the initial members.
     members: Arc<[(NodeId, String)]>,
-    keyspace: Arc<Keyspace>,
+    health: Arc<Health>,
     broker: Arc<Broker>,
     /// Whether the state has been up to date since the start.
     is_loaded: Arc<AtomicBool>,
 }
 
 impl ReplicaBackend {
-    /// A backend for the replica of `handle`.
+    /// A backend for the replica that `health` watches.
     #[must_use]
     pub fn new(
-        handle: Handle,
+        health: Arc<Health>,
         on_follower: OnFollower,
         members: Vec<(NodeId, String)>,
-        keyspace: Arc<Keyspace>,
         broker: Arc<Broker>,
     ) -> Self {
         let is_loaded = Arc::default();
-        Self { handle, on_follower, members: members.into(), keyspace, broker, is_loaded }
+        let handle = health.replica.clone();
+        Self { handle, on_follower, members: members.into(), health, broker, is_loaded }
     }
 
     /// Rejects commands while this replica applies its log after a restart. Their replies would
@@ -202,8 +202,12 @@ impl Backend for ReplicaBackend {
         (now.as_millis() as u64).saturating_add_signed(-self.handle.status().clock_skew_ms)
     }
 
+    fn probe(&self) {
+        self.health.probe();
+    }
+
     fn status_json(&self) -> String {
-        serde_json::to_string(&self.handle.status())
+        serde_json::to_string(&self.health.status())
             .unwrap_or_else(|error| format!("{{\"error\":\"{error}\"}}"))
     }
 
@@ -251,8 +255,8 @@ impl Backend for ReplicaBackend {
         );
 
         // As in Redis, an empty database has no line.
-        let keys = self.keyspace.keys.load(Ordering::Relaxed);
-        let expiring = self.keyspace.expiring.load(Ordering::Relaxed);
+        let keys = self.health.keyspace.keys.load(Ordering::Relaxed);
+        let expiring = self.health.keyspace.expiring.load(Ordering::Relaxed);
         if keys > 0 {
             let _ = write!(info, "db0:keys={keys},expires={expiring},avg_ttl=0\r\n");
         }
@@ -260,7 +264,7 @@ impl Backend for ReplicaBackend {
     }
 
     fn memory(&self) -> Memory {
-        self.keyspace.memory()
+        self.health.keyspace.memory()
     }
 
     fn acknowledged_replicas(&self) -> u32 {

@@ -4,27 +4,30 @@
 //! | --- | --- |
 //! | `/metrics` | the metrics of the replica |
 //! | `/healthz` | 200 while the process and the replica's thread run |
-//! | `/ready` | 200 if this replica can serve reads and writes now, otherwise 503 and the reason |
+//! | `/ready` | 200 if this replica serves, votes and is up to date, otherwise 503 and the reason |
+//! | `/ready/cluster` | the same, and every voter has a recent write |
 
 use crate::node::metrics::{self, Monitored};
 use anyhow::{Context, Result};
-use quorate::{Consistency, Handle};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio::time::{sleep, timeout};
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-/// Maximum number of connections. Further ones wait.
-const CONNECTIONS_MAX: usize = 16;
+/// Maximum number of connections whose request is not being answered. A further one displaces the
+/// oldest. With the next limit it stays below the descriptors that clients cannot take.
+const SILENT_MAX: usize = 48;
+/// Maximum number of requests that are answered at a time.
+const ANSWERS_MAX: usize = 16;
 /// Maximum length of a request.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 /// Maximum duration of a connection.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout of the read that `/ready` makes.
-const READ_TIMEOUT: Duration = Duration::from_secs(1);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The server, once it has started.
@@ -46,32 +49,50 @@ pub async fn listen(address: &str) -> Result<TcpListener> {
 
 /// Answers requests until the runtime ends.
 pub async fn serve(listener: TcpListener, server: Started) {
-    let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX));
-    // The semaphore is never closed.
-    while let Ok(connection) = Arc::clone(&connections).acquire_owned().await {
+    let answers = Arc::new(Semaphore::new(ANSWERS_MAX));
+    let mut silent: VecDeque<JoinHandle<()>> = VecDeque::new();
+    loop {
         let Ok((stream, _)) = listener.accept().await else {
             sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
-        let server = Arc::clone(&server);
-        tokio::spawn(async move {
-            // The client may be gone.
-            let _ = timeout(CONNECTION_TIMEOUT, answer(stream, server.get())).await;
-            drop(connection);
-        });
+        silent.retain(|reader| !reader.is_finished());
+        if silent.len() == SILENT_MAX {
+            silent.pop_front().inspect(JoinHandle::abort);
+        }
+        silent.push_back(tokio::spawn(receive(stream, Arc::clone(&server), Arc::clone(&answers))));
+        // A request that came with its connection is read before a flood can displace it.
+        tokio::task::yield_now().await;
     }
 }
 
-async fn answer(mut stream: TcpStream, server: Option<&Monitored>) -> io::Result<()> {
+/// Reads a request, and passes it to a task that no other connection displaces.
+async fn receive(mut stream: TcpStream, server: Started, answers: Arc<Semaphore>) {
     let mut request = Vec::new();
+    let deadline = Instant::now() + CONNECTION_TIMEOUT;
     while !request.windows(4).any(|end| end == b"\r\n\r\n") {
-        let count = stream.read_buf(&mut request).await?;
-        if count == 0 || request.len() > REQUEST_BYTES_MAX {
-            return Ok(());
+        let read = timeout_at(deadline, stream.read_buf(&mut request)).await;
+        if !matches!(read, Ok(Ok(1..))) || request.len() > REQUEST_BYTES_MAX {
+            return;
         }
     }
 
-    let request = String::from_utf8_lossy(&request);
+    // Other requests may wait for a disk or for their clients, which must not restart this replica.
+    let is_short = request.starts_with(b"GET /healthz");
+    let place = if is_short { None } else { answers.acquire_owned().await.ok() };
+    tokio::spawn(async move {
+        // The client may be gone.
+        let _ = timeout(CONNECTION_TIMEOUT, answer(stream, &request, server.get())).await;
+        drop(place);
+    });
+}
+
+async fn answer(
+    mut stream: TcpStream,
+    request: &[u8],
+    server: Option<&Monitored>,
+) -> io::Result<()> {
+    let request = String::from_utf8_lossy(request);
     let mut words = request.split_ascii_whitespace();
     let method = words.next().unwrap_or("");
     let target = words.next().unwrap_or("");
@@ -98,33 +119,19 @@ async fn reply(path: &str, server: Option<&Monitored>) -> (&'static str, String)
     const UNAVAILABLE: &str = "503 Service Unavailable";
     match (path, server) {
         ("/metrics", Some(server)) => (OK, metrics::text(server)),
-        ("/healthz", Some(server)) if server.replica.is_stopped() => {
+        ("/healthz", Some(server)) if server.health.replica.is_stopped() => {
             (UNAVAILABLE, "the replica's thread ended\n".into())
         }
         ("/healthz", _) => (OK, "running\n".into()),
-        ("/ready", Some(server)) => match check_ready(&server.replica).await {
-            Ok(()) => (OK, "ready\n".into()),
-            Err(reason) => (UNAVAILABLE, reason + "\n"),
-        },
-        ("/metrics" | "/ready", None) => (UNAVAILABLE, "the replica is starting\n".into()),
+        ("/ready" | "/ready/cluster", Some(server)) => {
+            match server.health.check_ready(path != "/ready").await {
+                Ok(()) => (OK, "ready\n".into()),
+                Err(reason) => (UNAVAILABLE, reason + "\n"),
+            }
+        }
+        ("/metrics" | "/ready" | "/ready/cluster", None) => {
+            (UNAVAILABLE, "the replica is starting\n".into())
+        }
         _ => ("404 Not Found", "use /metrics, /healthz or /ready\n".into()),
-    }
-}
-
-/// Checks that the replica can serve clients. Only a linearizable read shows that a majority is
-/// reachable now.
-///
-/// # Errors
-/// The reason why it cannot.
-async fn check_ready(replica: &Handle) -> Result<(), String> {
-    let status = replica.status();
-    if status.log_blocked {
-        return Err(status.unhealthy_reason());
-    }
-    match timeout(READ_TIMEOUT, replica.query(b"", Consistency::Linearizable)).await {
-        Ok(Ok(_)) => Ok(()),
-        Ok(Err(failure)) => Err(failure.to_string()),
-        Err(_) if status.problem.is_none() => Err("a read timed out".into()),
-        Err(_) => Err(status.unhealthy_reason()),
     }
 }

@@ -181,12 +181,15 @@ impl StateMachine for KvMachine {
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        let restored = Store::restore_from(self.read(Store::limits), image);
+        // The old store goes first: two of them would double the memory. No query runs until a
+        // restore has succeeded.
+        let limits = self.read(Store::limits);
+        drop(self.change(|store| std::mem::replace(store, Store::new(limits))));
+
+        let restored = Store::restore_from(limits, image);
         let restored =
             restored.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-        // Freeing the old store takes time: do it after the lock is released.
-        let before = self.change(|store| std::mem::replace(store, restored));
-        drop(before);
+        self.change(|store| *store = restored);
         // The events between both states are unknown.
         self.publisher.iter().for_each(Publisher::skip);
         Ok(())

@@ -2,23 +2,36 @@
 
 use rustix::process::{Resource, getrlimit};
 use std::fs;
+use std::path::Path;
 
 /// Address space that a replica uses without data: its log, buffers and threads.
 const ADDRESS_SPACE_BYTES: u64 = 768 << 20;
 /// Memory without any information about the machine.
 const UNKNOWN_BYTES: u64 = 2 << 30;
 
-/// Half of the memory that this process may use, shared by `replicas` on this machine. The other
-/// half is for the log, buffers, and pages that a checkpoint shares.
+/// The most that the queues and buffers of a replica of three hold together, with default limits.
+/// `docs/memory.md` has the sum.
+const BUFFER_BYTES: u64 = 2 << 30;
+/// The same for each connection.
+const CONNECTION_BYTES: u64 = 64 << 10;
+
+/// The limit for the data, if a replica may use `bytes`: the formula of `docs/memory.md`, solved
+/// for `memory_max`. Where the buffers alone would not fit, it assumes that they are not all full.
+fn limit_within(bytes: u64, connections: usize) -> u64 {
+    let buffers = BUFFER_BYTES + CONNECTION_BYTES * connections as u64;
+    (bytes.saturating_sub(buffers) / 3).max(bytes / 8)
+}
+
+/// The default limit for each of `replicas` on this machine, with so many connections at most.
 #[must_use]
-pub fn default_limit(replicas: u64) -> u64 {
+pub fn default_limit(replicas: u64, connections: usize) -> u64 {
     let address_space = getrlimit(Resource::As).current;
     let limits = [
         machine_bytes().map(|bytes| bytes / replicas),
         control_group_bytes().map(|bytes| bytes / replicas),
         address_space.map(|bytes| bytes.saturating_sub(ADDRESS_SPACE_BYTES)),
     ];
-    limits.into_iter().flatten().min().unwrap_or(UNKNOWN_BYTES) / 2
+    limit_within(limits.into_iter().flatten().min().unwrap_or(UNKNOWN_BYTES), connections)
 }
 
 /// `MemTotal` of proc_meminfo(5).
@@ -28,12 +41,20 @@ fn machine_bytes() -> Option<u64> {
     line.split_whitespace().next()?.parse::<u64>().ok().map(|kilobytes| kilobytes * 1024)
 }
 
-/// `memory.max` of the control group of this process (cgroups(7), version 2).
+/// The lowest limit of the control groups of this process and their parents (cgroups(7), versions 1
+/// and 2). In a container the own group is the root of the mount.
 fn control_group_bytes() -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
-    let path = groups.lines().find_map(|line| line.strip_prefix("0::"))?;
-    let limit = fs::read_to_string(format!("/sys/fs/cgroup{path}/memory.max")).ok()?;
-    limit.trim().parse().ok()
+    let limits = groups.lines().filter_map(|line| {
+        let (root, file, path) = match line.split_once(':')?.1.split_once(':')? {
+            ("", path) => ("/sys/fs/cgroup", "memory.max", path),
+            ("memory", path) => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", path),
+            _ => return None,
+        };
+        let read = |group: &Path| fs::read_to_string(format!("{root}{}/{file}", group.display()));
+        Path::new(path).ancestors().filter_map(|group| read(group).ok()?.trim().parse().ok()).min()
+    });
+    limits.min()
 }
 
 #[cfg(test)]
@@ -42,9 +63,15 @@ mod tests {
 
     #[test]
     fn default_is_shared_by_the_replicas_of_a_machine() {
-        let one = default_limit(1);
-        let three = default_limit(3);
+        let one = default_limit(1, 0);
+        let three = default_limit(3, 0);
         assert!(one > 0 && three > 0 && three <= one, "{one} {three}");
-        assert!(machine_bytes().is_none_or(|bytes| one <= bytes / 2));
+        assert!(machine_bytes().is_none_or(|bytes| one <= bytes / 3));
+    }
+
+    #[test]
+    fn default_solves_the_formula_and_leaves_room_on_a_small_machine() {
+        assert_eq!(limit_within(8 << 30, 0), 2 << 30);
+        assert_eq!(limit_within(1 << 30, 10_000), 128 << 20);
     }
 }

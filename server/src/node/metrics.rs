@@ -1,10 +1,11 @@
 //! The metrics of a server, for Prometheus.
 
+use crate::node::health::Health;
 use crate::node::machine::Keyspace;
-use quorate::Handle;
 use quorate::metrics::{Kind, Page};
 use quorate_resp::Statistics;
 use quorate_resp::process_usage::ProcessUsage;
+use quorate_resp::tls::Certificates;
 use rustix::fs::statvfs;
 use rustix::process::{Resource, getrlimit};
 use std::path::{Path, PathBuf};
@@ -14,10 +15,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// The parts of a server that have metrics.
 #[derive(Clone, Debug)]
 pub struct Monitored {
-    /// The replica.
-    pub replica: Handle,
-    /// Size of the store.
-    pub keyspace: Arc<Keyspace>,
+    /// The replica, its store and its certificates.
+    pub health: Arc<Health>,
     /// Counters of the front end.
     pub statistics: Arc<Statistics>,
     /// Data directory of the replica.
@@ -27,8 +26,23 @@ pub struct Monitored {
 /// All metrics of a server. `docs/metrics.md` lists them.
 #[must_use]
 pub fn text(server: &Monitored) -> String {
-    let mut page = Page::new(&server.replica.status());
-    store(&mut page, &server.keyspace);
+    let status = server.health.status();
+    let mut page = Page::new(&status);
+    page.gauges([(
+        "quorate_users_digest",
+        "A digest of the users, which should be equal on all replicas.",
+        f64::from(status.app_tag),
+    )]);
+    let expiry = |(key, certificates): &(&str, Certificates)| {
+        (format!("key=\"{key}\""), certificates.validity().not_after as f64)
+    };
+    page.family(
+        Kind::Gauge,
+        "quorate_certificate_expiry_time_seconds",
+        "When the certificate in use expires, since 1970.",
+        server.health.checked.certificates.iter().map(expiry),
+    );
+    store(&mut page, &server.health.keyspace);
     clients(&mut page, &server.statistics);
     disk(&mut page, &server.directory);
     process(&mut page);

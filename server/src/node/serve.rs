@@ -2,6 +2,7 @@
 
 use crate::config::{ClientConfig, Config, RdmaConfig, ReplicaConfig, TransportKind};
 use crate::node::backend::ReplicaBackend;
+use crate::node::health::{Checked, Health};
 use crate::node::http;
 use crate::node::machine::{Keyspace, KvMachine};
 use crate::node::memory::default_limit;
@@ -17,7 +18,7 @@ use quorate_store::{Command, Limits};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use sd_notify::NotifyState;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -30,7 +31,9 @@ const THREADS_MAX: usize = 4;
 /// client retries after a second. The kernel's own limit (`somaxconn`) is 4096 by default.
 const BACKLOG: u32 = 4096;
 /// Minimum length of the secret of a cluster.
-const SECRET_BYTES_MIN: usize = 16;
+const SECRET_BYTES_MIN: usize = quorate::Secret::BYTES_MIN;
+/// How long a replica that stops waits for a command that is still running.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two attempts to set the parameters of a new store.
 const INITIALIZE_PAUSE: Duration = Duration::from_millis(100);
 
@@ -39,6 +42,7 @@ const INITIALIZE_PAUSE: Duration = Duration::from_millis(100);
 /// # Errors
 /// What prevented the start, and what to do.
 pub fn serve(config: &Config, stop_with_stdin: bool) -> Result<()> {
+    check_exposure(config)?;
     raise_descriptor_limit();
     let threads = match config.client.threads {
         0 => default_threads(),
@@ -89,15 +93,20 @@ async fn run(config: &Config, stop_with_stdin: bool) -> Result<()> {
     let broker = publisher.broker();
     tokio::spawn(dispatcher.run());
     let statistics = Arc::<resp::Statistics>::default();
-    let (listener, replica, keyspace) = start(config, publisher, event_loop, &statistics).await?;
+    let (listener, replica, health) =
+        start(config, &settings, publisher, event_loop, &statistics).await?;
     is_starting.store(false, Ordering::Release);
 
     let handle = replica.handle();
     if !config.replica.witness {
-        let memory_max = config.limits.memory_max.unwrap_or_else(|| default_limit(1));
-        tokio::spawn(initialize_store(handle.clone(), Arc::clone(&keyspace), memory_max));
+        let memory_max = config
+            .limits
+            .memory_max
+            .unwrap_or_else(|| default_limit(1, config.client.connections_max));
+        tokio::spawn(initialize_store(handle.clone(), Arc::clone(&health.keyspace), memory_max));
     }
-    let backend = backend(config, handle.clone(), keyspace, broker);
+    tokio::spawn(Arc::clone(&health).watch(Arc::clone(&broker)));
+    let backend = backend(config, health, broker);
     let stop = async {
         tokio::select! {
             _ = stop => {}
@@ -122,10 +131,11 @@ fn notify_supervisor(state: NotifyState<'_>) {
 /// Opens the ports, then the log, and starts the replica.
 async fn start(
     config: &Config,
+    settings: &resp::Settings,
     publisher: Publisher,
     event_loop: Arc<EventLoop>,
     statistics: &Arc<resp::Statistics>,
-) -> Result<(TcpListener, Replica, Arc<Keyspace>)> {
+) -> Result<(TcpListener, Replica, Arc<Health>)> {
     let Some(own) = config.member(config.replica.node) else {
         bail!("replica {} is not among the members", config.replica.node);
     };
@@ -148,11 +158,18 @@ async fn start(
     let machine = if has_leases { KvMachine::shared } else { KvMachine::new };
     let machine = machine(Limits::default()).with_publisher(publisher);
     let keyspace = machine.keyspace();
-    let replica = start_replica(config, machine, event_loop)?;
+    let client_certificates = settings.tls.iter().map(|tls| tls.certificates.clone());
+    let mut checked = Checked {
+        directory: Some(config.replica.directory.clone()),
+        certificates: client_certificates.map(|it| ("client.tls_certificate", it)).collect(),
+        users: Arc::clone(&settings.users),
+        secret: Vec::new(),
+    };
+    let replica = start_replica(config, machine, event_loop, &mut checked)?;
     let handle = replica.handle();
+    let health = Health::new(handle.clone(), keyspace, checked);
     started.get_or_init(|| Monitored {
-        replica: handle.clone(),
-        keyspace: Arc::clone(&keyspace),
+        health: Arc::clone(&health),
         statistics: Arc::clone(statistics),
         directory: config.replica.directory.clone(),
     });
@@ -168,19 +185,14 @@ async fn start(
     if status.durability == quorate::Durability::Volatile {
         tracing::warn!("durability is `memory`: all data is lost when this process ends");
     }
-    Ok((listener, replica, keyspace))
+    Ok((listener, replica, health))
 }
 
-fn backend(
-    config: &Config,
-    handle: Handle,
-    keyspace: Arc<Keyspace>,
-    broker: Arc<Broker>,
-) -> ReplicaBackend {
+fn backend(config: &Config, health: Arc<Health>, broker: Arc<Broker>) -> ReplicaBackend {
     let on_follower = config.client.on_follower;
     let members = config.members.iter();
     let members = members.map(|member| (NodeId(member.node), member.client.clone())).collect();
-    ReplicaBackend::new(handle, on_follower, members, keyspace, broker)
+    ReplicaBackend::new(health, on_follower, members, broker)
 }
 
 /// Sets the parameters of the store in a new cluster. Each replica proposes its own; the first ones
@@ -204,7 +216,10 @@ async fn initialize_store(handle: Handle, keyspace: Arc<Keyspace>, memory_max: u
 async fn finish(replica: Replica) -> Result<()> {
     let failed = replica.handle().is_stopped();
     // Joining blocks, so it happens outside of the runtime's threads.
-    tokio::task::spawn_blocking(move || replica.stop()).await.context("the replica panicked")?;
+    let stopped = tokio::task::spawn_blocking(move || replica.stop());
+    if let Ok(stopped) = tokio::time::timeout(STOP_TIMEOUT, stopped).await {
+        stopped.context("the replica panicked")?;
+    }
     if failed {
         bail!("the replica's thread panicked; the log has the reason. Restart the replica");
     }
@@ -258,7 +273,7 @@ pub(crate) fn replicate_over(
 /// of another one, such as a container, cannot be reached. It has the format, since the file
 /// outlasts an upgrade; replicas with different files use TCP.
 #[cfg(feature = "shm")]
-fn shared_memory_file() -> PathBuf {
+fn shared_memory_file() -> std::path::PathBuf {
     use std::os::unix::fs::MetadataExt;
     let user = rustix::process::getuid().as_raw();
     let namespace = std::fs::metadata("/proc/self/ns/pid").map_or(0, |file| file.ino());
@@ -269,6 +284,7 @@ fn start_replica(
     config: &Config,
     machine: KvMachine,
     event_loop: Arc<EventLoop>,
+    checked: &mut Checked,
 ) -> Result<Replica> {
     let mut builder = network(config)
         .front_end(event_loop)
@@ -277,12 +293,14 @@ fn start_replica(
         .segment_bytes(config.replica.segment_bytes)
         .options(config.node_options());
     if let Some(file) = &config.replica.secret_file {
-        builder = builder.secret(read_secret(file)?);
+        checked.secret = read_secret(file)?;
+        builder = builder.secret(checked.secret.clone());
     }
-    let ReplicaConfig { tls_certificate, tls_key, tls_ca, .. } = &config.replica;
-    if let Some(certificates) =
-        certificates(certificate_files("replica", tls_certificate, tls_key, tls_ca))?
-    {
+    if config.replica.trusted_network {
+        builder = builder.trusted_network();
+    }
+    if let Some(certificates) = certificates(replica_certificate_files(config))? {
+        checked.certificates.push(("replica.tls_certificate", certificates.clone()));
         builder = builder.tls(certificates.between_replicas());
     }
     Ok(builder.start(machine)?)
@@ -293,34 +311,73 @@ fn start_replica(
 /// # Errors
 /// The first unusable file, and what to do.
 pub fn check_files(config: &Config) -> Result<()> {
+    check_exposure(config)?;
     if let Some(file) = &config.client.users {
-        Users::open(file).map_err(anyhow::Error::msg)?;
+        Users::open(file, resp::commands::exists).map_err(anyhow::Error::msg)?;
     }
     if let Some(file) = &config.replica.secret_file {
         read_secret(file)?;
     }
-    let replica = &config.replica;
-    let client = &config.client;
-    let replica = ("replica", &replica.tls_certificate, &replica.tls_key, &replica.tls_ca);
-    let client = ("client", &client.tls_certificate, &client.tls_key, &client.tls_ca);
-    for (section, certificate, key, ca) in [replica, client] {
-        if let Some(files) = certificate_files(section, certificate, key, ca) {
-            files.check().map_err(anyhow::Error::msg)?;
-        }
+    for files in replica_certificate_files(config).iter().chain(&client_certificate_files(config)) {
+        files.check().map_err(anyhow::Error::msg)?;
     }
     Ok(())
 }
 
-/// The files that a section of the configuration names, if it enables TLS.
-fn certificate_files(
-    section: &'static str,
-    certificate: &Option<PathBuf>,
-    key: &Option<PathBuf>,
-    ca: &Option<PathBuf>,
-) -> Option<CertificateFiles> {
-    let certificate = certificate.clone()?;
-    let key = key.clone()?;
-    Some(CertificateFiles { section, certificate, key, ca: ca.clone() })
+/// Refuses ports beyond loopback that anything could use.
+fn check_exposure(config: &Config) -> Result<()> {
+    let ReplicaConfig { secret_file, tls_certificate, listen_peer, .. } = &config.replica;
+    let Some(own) = config.member(config.replica.node).filter(|_| !config.replica.trusted_network)
+    else {
+        return Ok(());
+    };
+    let is_exposed = |address: &&String| {
+        // An address that is invalid has an error of its own.
+        let resolved = quorate::listen_addresses(address);
+        resolved.is_ok_and(|all| !all.iter().all(|it| it.ip().to_canonical().is_loopback()))
+    };
+
+    let mut missing = String::new();
+    let peer = listen_peer.as_ref().unwrap_or(&own.peer);
+    if secret_file.is_none() && tls_certificate.is_none() && is_exposed(&peer) {
+        missing += &format!(
+            "Anything that reaches {peer} could act as a replica. Create a secret, copy it to all \
+             replicas, and set `secret_file` in [replica]:\n\n    \
+             (umask 077; openssl rand -hex 32 > /etc/quorate/secret)\n\n"
+        );
+    }
+    let client = config.client.listen.as_ref().unwrap_or(&own.client);
+    if config.client.users.is_none() && is_exposed(&client) {
+        missing += &format!(
+            "Anything that reaches {client} could read and delete all data. Create users, copy them \
+             to all replicas, and set `users` in [client]:\n\n    \
+             (umask 077; echo \"user admin on >$(openssl rand -hex 16) ~* &* +@all\" > \
+             /etc/quorate/users)\n\n"
+        );
+    }
+    if !missing.is_empty() {
+        bail!(
+            "this replica would be open to its network.\n\n{missing}To run it so anyway, set \
+             `trusted_network = true` in [replica]"
+        );
+    }
+    Ok(())
+}
+
+/// The files for TLS between replicas, if the configuration enables it.
+fn replica_certificate_files(config: &Config) -> Option<CertificateFiles> {
+    let ReplicaConfig { tls_certificate, tls_key, tls_ca, node, .. } = config.replica.clone();
+    let (host, _) = config.member(node)?.peer.rsplit_once(':')?;
+    let host = Some(host.trim_matches(['[', ']']).to_owned());
+    let certificate = tls_certificate?;
+    Some(CertificateFiles { section: "replica", certificate, key: tls_key?, ca: tls_ca, host })
+}
+
+/// The same for clients.
+fn client_certificate_files(config: &Config) -> Option<CertificateFiles> {
+    let ClientConfig { tls_certificate, tls_key, tls_ca, .. } = config.client.clone();
+    let certificate = tls_certificate?;
+    Some(CertificateFiles { section: "client", certificate, key: tls_key?, ca: tls_ca, host: None })
 }
 
 fn certificates(files: Option<CertificateFiles>) -> Result<Option<Certificates>> {
@@ -357,12 +414,13 @@ fn connections_max(configured: usize, descriptors: u64) -> usize {
 
 fn front_end_settings(config: &Config, event_loop: &Arc<EventLoop>) -> Result<resp::Settings> {
     let users = match &config.client.users {
-        Some(file) => Arc::new(Users::open(file).map_err(anyhow::Error::msg)?),
+        Some(file) => {
+            Arc::new(Users::open(file, resp::commands::exists).map_err(anyhow::Error::msg)?)
+        }
         None => Arc::default(),
     };
-    let ClientConfig { tls_certificate, tls_key, tls_ca, tls_only, .. } = &config.client;
-    let tls = certificates(certificate_files("client", tls_certificate, tls_key, tls_ca))?
-        .map(|certificates| resp::Tls { certificates, is_required: *tls_only });
+    let tls = certificates(client_certificate_files(config))?
+        .map(|certificates| resp::Tls { certificates, is_required: config.client.tls_only });
     let value_bytes = config.client.value_bytes_max;
     let options = config.node_options();
     let command_bytes = options.command_bytes_max;

@@ -4,11 +4,14 @@ use crate::cli::RestoreArgs;
 use crate::config::Config;
 use crate::local::cluster_directory::ClusterDirectory;
 use crate::local::manifest::{self, Manifest};
+use crate::node::machine::KvMachine;
 use crate::progress::{Counted, Progress, megabytes};
 use crate::shell::quoted;
 use anyhow::{Context, Result, bail};
 use quorate::{LogOptions, MediumKind, NodeId};
+use quorate_store::Limits;
 use std::fs::File;
+use std::io::Seek;
 use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
@@ -64,6 +67,12 @@ fn restore(backup: &Path, configs: &[Config]) -> Result<()> {
 
     let file = File::open(backup).and_then(|file| Ok((file.metadata()?.len(), file)));
     let (bytes, input) = file.with_context(|| format!("cannot read {}", backup.display()))?;
+    // A pipe can be read only once.
+    if input.metadata()?.is_file() {
+        quorate::check_backup(&input, &mut KvMachine::new(Limits::default()))
+            .with_context(|| format!("{} was not restored", backup.display()))?;
+        (&input).rewind()?;
+    }
     let mut progress = Progress::new("restored");
     progress.set_total(bytes);
     let restored = quorate::restore(Counted { input, progress }, &members, quorate::random);

@@ -8,8 +8,9 @@
 //! in between.
 //!
 //! Two costs are not covered exactly. `SCAN` reveals the order of hashes, so a client that may
-//! write can collect keys for one page; a scan sorts that page at a fixed price. A watched value is
-//! copied at each change outside of the limit, because watches are not replicated state.
+//! write can collect keys for one page; a scan sorts that page at a fixed price. The copies of
+//! watched values have a limit of their own (`events.rs`), because watches are not replicated
+//! state.
 
 use crate::command::Command;
 

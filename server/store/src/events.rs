@@ -11,6 +11,11 @@ pub(crate) const EVENT_BYTES_MAX: usize = 64 << 20;
 /// What an event counts for besides its data.
 const EVENT_OVERHEAD_BYTES: usize = 128;
 
+/// What a command may make its watchers copy besides four times its own length, and how much of
+/// that can be saved up. Otherwise one appended byte would cost every replica a copy of 8 MiB.
+const COPY_BYTES_PER_COMMAND: usize = 64 << 10;
+const COPY_BYTES_MAX: usize = 32 << 20;
+
 /// What a command did, for subscribers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "named in the description of each variant")]
@@ -86,9 +91,23 @@ pub(crate) struct Events {
     pub(crate) revision: u64,
     pub(crate) list: Vec<Event>,
     pub(crate) bytes: usize,
+    /// Bytes of watched values that were copied, less what commands have earned since.
+    copied_bytes: usize,
 }
 
 impl Events {
+    /// A command of this length is applied.
+    pub(crate) fn earn(&mut self, length: usize) {
+        self.copied_bytes = self.copied_bytes.saturating_sub(COPY_BYTES_PER_COMMAND + 4 * length);
+    }
+
+    /// Whether a watched value of this length may be copied. If so, it is counted.
+    pub(crate) fn affords_copy(&mut self, length: usize) -> bool {
+        let is_affordable = self.copied_bytes < COPY_BYTES_MAX;
+        self.copied_bytes += if is_affordable { length } else { 0 };
+        is_affordable
+    }
+
     pub(crate) fn push(&mut self, event: Event) {
         self.bytes += event.bytes();
         if self.bytes <= EVENT_BYTES_MAX {

@@ -27,6 +27,9 @@ pub fn matches_within(pattern: &[u8], text: &[u8], ignore_case: bool, steps: &mu
 
         if p < pattern.len() && pattern[p] == b'*' {
             p += 1;
+            if p == pattern.len() {
+                return true;
+            }
             retry = Some((p, t));
             continue;
         }

@@ -70,6 +70,9 @@ impl Store {
             if std::mem::replace(&mut self.events.revision, revision) == revision {
                 return;
             }
+            if !self.events.affords_copy(self.value(key).map_or(0, <[u8]>::len)) {
+                return self.end_watches_of(key);
+            }
             let value = self.value(key).map(Bytes::copy_from_slice);
             let key = Some(Bytes::copy_from_slice(key));
             self.events.push(Event::Change(Change { revision, key, value }));
@@ -105,6 +108,17 @@ impl Store {
     pub(crate) fn end_watches(&mut self) {
         for prefix in std::mem::take(&mut self.events.prefixes) {
             self.events.push(Event::Unwatch { prefix });
+        }
+        self.events.update_observers();
+    }
+
+    /// Ends the changes below the prefixes of a key. Their watchers get an error.
+    fn end_watches_of(&mut self, key: &[u8]) {
+        for prefix in std::mem::take(&mut self.events.prefixes) {
+            match key.starts_with(&prefix) {
+                true => self.events.push(Event::Unwatch { prefix }),
+                false => self.events.prefixes.push_back(prefix),
+            }
         }
         self.events.update_observers();
     }

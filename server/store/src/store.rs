@@ -9,7 +9,7 @@ use crate::deadlines::Deadlines;
 use crate::events::Events;
 use crate::frame::take_bytes;
 use crate::page::{Entry, NewValue};
-use crate::reply::{REPLY_TOO_LONG, Token};
+use crate::reply::Token;
 use crate::table::{HashKey, Table};
 use bytes::{Bytes, BytesMut};
 use siphasher::sip::SipHasher13;
@@ -97,8 +97,7 @@ impl Store {
         self.apply_within(self.limits.max_reply_bytes, now_ms, command, reply);
     }
 
-    /// As [`Store::apply`], with a lower limit for the reply. A read whose reply is too long only
-    /// because of this limit has an empty reply, so that the client can repeat it.
+    /// As [`Store::apply`], with a lower limit for the reply.
     pub fn apply_within(
         &mut self,
         max_reply_bytes: usize,
@@ -107,18 +106,15 @@ impl Store {
         reply: &mut BytesMut,
     ) {
         self.advance(now_ms);
+        self.events.earn(command.len());
         let command = match Command::decode(command) {
             Ok(command) => command,
             Err(malformed) => return put_error(reply, &format!("ERR {malformed}")),
         };
 
-        let start = reply.len();
         let max_bytes = max_reply_bytes.min(self.limits.max_reply_bytes);
         self.execute(&command, &mut Budget::new(max_bytes), reply);
         self.free_discarded();
-        if !command.is_write() && max_bytes < self.limits.max_reply_bytes {
-            truncate_if_too_long(start, reply);
-        }
     }
 
     /// As [`Store::apply_within`]. A value that fills seven eighths of `command` is not copied: the
@@ -153,7 +149,7 @@ impl Store {
         self.query_within(self.limits.max_reply_bytes, now_ms, query, reply);
     }
 
-    /// As [`Store::query`], with a lower limit for the reply, as in [`Store::apply_within`].
+    /// As [`Store::query`], with a lower limit for the reply.
     pub fn query_within(
         &self,
         max_reply_bytes: usize,
@@ -163,13 +159,9 @@ impl Store {
     ) {
         match Command::decode(query) {
             Ok(command) if !command.is_write() => {
-                let start = reply.len();
                 let max_bytes = max_reply_bytes.min(self.limits.max_reply_bytes);
                 let mut budget = Budget::new(max_bytes);
                 self.read(now_ms.max(self.time_ms), &command, &mut budget, reply);
-                if max_bytes < self.limits.max_reply_bytes {
-                    truncate_if_too_long(start, reply);
-                }
             }
             Ok(_) => put_error(reply, "ERR a write cannot be answered as a read"),
             Err(malformed) => put_error(reply, &format!("ERR {malformed}")),
@@ -461,13 +453,6 @@ pub(crate) fn entry_bytes(key: &[u8], value: &[u8]) -> usize {
     // Metadata, the room that pages keep free, and a deadline.
     const OVERHEAD: usize = 64;
     OVERHEAD + key.len() + value.len()
-}
-
-/// Removes the reply since `start` if it only states that the reply is too long.
-fn truncate_if_too_long(start: usize, reply: &mut BytesMut) {
-    if Token::take(&mut &reply[start..]) == Some(Token::Error(REPLY_TOO_LONG.as_bytes())) {
-        reply.truncate(start);
-    }
 }
 
 pub(crate) fn put_error(reply: &mut BytesMut, text: &str) {

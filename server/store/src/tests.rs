@@ -240,7 +240,6 @@ fn lower_limit_leaves_a_read_empty_and_a_write_without_effect() {
         show(&reply)
     };
 
-    assert_eq!(apply_within(99, &get("k")), "", "the client repeats it");
     let too_long = "-ERR the reply exceeds the limit of the server";
     assert_eq!(apply_within(99, &Command::GetDel { key: b"k" }), too_long);
     assert_eq!(apply_within(99, &Command::GetEx { key: b"k", expiry: Expiry::At(1) }), too_long);

@@ -8,9 +8,9 @@
 //! budget. The alternative is to undo a transaction that reaches a limit, but then every write
 //! would have to keep the old entry.
 //!
-//! An admitted transaction may exceed `memory_max`, as in Redis. A write that returns the old value
-//! fails if that value exceeds the limit of the reply, and `EXEC` reports it. Scripts replicate
-//! such writes in a form without the old value.
+//! An admitted transaction may exceed `memory_max`, as in Redis. The old values that its writes
+//! return count as work, by an upper bound, so they always fit the reply: no write is left out
+//! because of a read before it.
 
 use crate::budget::{Budget, TOO_MUCH_WORK};
 use crate::command::Command;
@@ -20,9 +20,12 @@ use crate::reply::{REPLY_TOO_LONG, Token};
 use crate::store::{Store, put_error};
 use crate::strings::OUT_OF_MEMORY;
 use bytes::BytesMut;
+use std::collections::BTreeMap;
 
 /// Upper bound of what a transaction adds to its encoded commands and watched keys.
 pub const TRANSACTION_OVERHEAD_BYTES: usize = 40;
+/// Upper bound of the length of a number that `INCRBYFLOAT` stores.
+const NUMBER_BYTES_MAX: usize = 16 << 10;
 /// Begins the error of a transaction that the store rejects as a whole.
 pub const TRANSACTION_REJECTED: &str = "EXECABORT Transaction discarded because of: ";
 
@@ -46,7 +49,10 @@ impl Store {
             let before = reply.len();
             budget.reply_bytes = element_bytes_max(max_bytes, before - start);
             match Command::decode_inner(command) {
-                Some(command) if command.is_write() => self.write(&command, budget, reply),
+                Some(command) if command.is_write() => {
+                    budget.reply_bytes = usize::MAX;
+                    self.write(&command, budget, reply);
+                }
                 Some(command) => self.read(self.time_ms(), &command, budget, reply),
                 None => put_error(reply, "ERR malformed command"),
             }
@@ -89,7 +95,6 @@ impl Store {
                 return Err(OUT_OF_MEMORY);
             }
             budget.spend_command(&write);
-            budget.spend_bytes(write.returned_key().map_or(0, length));
             match write {
                 Command::Append { key, .. } | Command::SetRange { key, .. } => {
                     changed.push(key);
@@ -97,6 +102,10 @@ impl Store {
                 Command::Rename { from, .. } => renamed.push(from),
                 _ => {}
             }
+        }
+
+        if decoded().any(|command| command.returned_key().is_some()) {
+            budget.spend_bytes(self.returned_bytes_max(decoded()));
         }
 
         // The first change in place copies a value that a checkpoint shares, under any name.
@@ -107,6 +116,43 @@ impl Store {
         changed.dedup();
         budget.spend_bytes(self.table.prefetched(changed.iter().copied()).map(length).sum());
         if budget.is_spent() { Err(TOO_MUCH_WORK) } else { Ok(()) }
+    }
+
+    /// An upper bound of the old values that these commands return. Earlier ones among them may
+    /// create or lengthen such a value.
+    fn returned_bytes_max<'a>(&self, commands: impl Iterator<Item = Command<'a>>) -> usize {
+        /// A length that no command reaches in effect, and that keeps the sums small.
+        const LENGTH_MAX: usize = 1 << 30;
+        let mut lengths = BTreeMap::new();
+        let mut returned = 0;
+        for command in commands {
+            let length_of = |lengths: &BTreeMap<&[u8], usize>, key: &[u8]| {
+                let stored = || self.value(key).map_or(0, <[u8]>::len);
+                lengths.get(key).copied().unwrap_or_else(stored)
+            };
+            returned += command.returned_key().map_or(0, |key| length_of(&lengths, key));
+
+            let written = match command {
+                Command::Set { key, value, .. } => vec![(key, value.len())],
+                Command::MSet { pairs, .. } => {
+                    pairs.pairs().map(|(key, value)| (key, value.len())).collect()
+                }
+                Command::Append { key, value } => {
+                    vec![(key, length_of(&lengths, key) + value.len())]
+                }
+                Command::SetRange { key, offset, value } => {
+                    vec![(key, offset.min(LENGTH_MAX as u64) as usize + value.len())]
+                }
+                Command::Rename { from, to, .. } => vec![(to, length_of(&lengths, from))],
+                Command::IncrByFloat { key, .. } => vec![(key, NUMBER_BYTES_MAX)],
+                _ => Vec::new(),
+            };
+            // The write may have a condition, and leave the old value.
+            for (key, length) in written {
+                lengths.insert(key, length.max(length_of(&lengths, key)).min(LENGTH_MAX));
+            }
+        }
+        returned
     }
 
     /// Runs a transaction of reads.

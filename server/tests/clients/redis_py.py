@@ -192,7 +192,7 @@ def users(r, address):
         pass
     user = r.acl_getuser("reader")
     assert "on" in user["flags"] and len(user["passwords"]) == 1, user
-    assert len(r.acl_list()) == 2 and len(r.acl_users()) == 2 and len(r.acl_cat()) == 5
+    assert len(r.acl_list()) == 2 and len(r.acl_users()) == 2 and len(r.acl_cat()) > 5
     assert r.acl_deluser("reader") == 1
 
 

@@ -287,6 +287,7 @@ impl Cluster {
             fs::create_dir_all(&home).expect("a directory for the replica");
             let mut config = config(&ports, &home, node, durability);
             config.replica.secret_file = Some(root.path().join(SECRET));
+            config.replica.trusted_network = ports.network.is_some();
             let member =
                 |node| MemberConfig { node, peer: ports.peer(node), client: ports.client(node) };
             config.members = (1..=count).map(member).collect();
@@ -510,6 +511,7 @@ pub fn config(ports: &Ports, home: &Path, node: u16, durability: &str) -> Config
             followers: Followers::Active,
             listen_peer: None,
             secret_file: None,
+            trusted_network: false,
             tls_certificate: None,
             tls_key: None,
             tls_ca: None,

@@ -104,6 +104,7 @@ impl<'a> Cluster<'a> {
 
         let mut text = format!(
             "[replica]\n\
+             trusted_network = true\n\
              node = {node}\n\
              join = {join}\n\
              directory = \"{directory}\"\n\

@@ -108,8 +108,15 @@ pub(crate) fn group_seeds() -> Vec<Vec<u8>> {
 
 fn put_group(out: &mut BytesMut, (session, first): (u64, u64), count: u32, commands: &[u8]) {
     let length = commands.len() as u32;
-    GroupHeader { session, first_sequence: first, acknowledged_below: first, count, length }
-        .encode(out);
+    GroupHeader {
+        session,
+        first_sequence: first,
+        acknowledged_below: first,
+        count,
+        length,
+        is_one_request: false,
+    }
+    .encode(out);
     out.put_slice(commands);
 }
 

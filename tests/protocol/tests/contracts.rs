@@ -327,6 +327,7 @@ fn groups_are_applied_once(groups: &[(u64, u64, u32)], stamps: &[u64]) {
             count: *count,
             acknowledged_below: 0,
             length: 0,
+            is_one_request: false,
         };
         let end = first + u64::from(*count);
         let admitted = table.admit(slot, &header);

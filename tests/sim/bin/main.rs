@@ -47,6 +47,9 @@ struct Arguments {
     /// Use passive followers in each run: a completed write is a vote
     #[arg(long, conflicts_with_all = ["disasters", "witnesses"])]
     passive: bool,
+    /// Limit the rates of disks, links and state machines in each run, and exceed them in a burst
+    #[arg(long, conflicts_with_all = ["disasters", "witnesses", "passive"])]
+    overload: bool,
     /// Fail if a simulated fault was not injected or not observed, or if a fault injection point of
     /// the product was never hit
     #[arg(long)]
@@ -58,7 +61,7 @@ struct Arguments {
     #[arg(
         long,
         value_name = "SUBJECTS",
-        conflicts_with_all = ["disasters", "witnesses", "passive"]
+        conflicts_with_all = ["disasters", "witnesses", "passive", "overload"]
     )]
     focus: Option<Focus>,
     /// Stop at the first seed that fails, and print only the seed and the violation
@@ -95,6 +98,7 @@ fn try_main(arguments: &Arguments) -> Result<bool, String> {
         None if arguments.disasters => RunKind::Disaster,
         None if arguments.witnesses => RunKind::Witnesses,
         None if arguments.passive => RunKind::Passive,
+        None if arguments.overload => RunKind::Overload,
         None => RunKind::Plain,
     };
 
@@ -240,6 +244,7 @@ fn explain(seed: u64, run_kind: RunKind, what: &str, trace: &[String]) {
         RunKind::Disaster => " --disasters".to_owned(),
         RunKind::Witnesses => " --witnesses".to_owned(),
         RunKind::Passive => " --passive".to_owned(),
+        RunKind::Overload => " --overload".to_owned(),
         RunKind::Focused(focus) => format!(" --focus {focus}"),
     };
     println!("reproduce: cargo run -p quorate-sim -- --seed {seed}{run_kind} --trace");

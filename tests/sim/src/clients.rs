@@ -136,6 +136,12 @@ impl Clients {
         self.names
     }
 
+    /// Returns an unused command number.
+    pub(crate) fn next_number(&mut self) -> u32 {
+        self.numbers += 1;
+        self.numbers
+    }
+
     /// Adds a client of `node` and returns its index.
     pub(crate) fn add(&mut self, node: usize) -> usize {
         self.names += 1;
@@ -256,8 +262,7 @@ impl Clients {
 
     /// Writes a unique value to the key of the liveness phase and returns the command number.
     pub(crate) fn write_fresh(&mut self, client: usize, handle: &Handle) -> u32 {
-        self.numbers += 1;
-        let number = self.numbers;
+        let number = self.next_number();
         let act = Act::Set(format!("fresh {number}").into_bytes());
         self.write(client, handle, vec![Command { number, key: FRESH_KEY, act }]);
         number
@@ -265,8 +270,7 @@ impl Clients {
 
     /// Takes the lock for some milliseconds and returns the command number.
     pub(crate) fn take_lock(&mut self, client: usize, handle: &Handle, milliseconds: u64) -> u32 {
-        self.numbers += 1;
-        let number = self.numbers;
+        let number = self.next_number();
         let act = Act::Lock(milliseconds);
         self.write(client, handle, vec![Command { number, key: LOCK_KEY, act }]);
         number
@@ -292,8 +296,7 @@ impl Clients {
     }
 
     pub(crate) fn draw(&mut self, shape: &Shape, random: &mut Random, parts: u64) -> Command {
-        self.numbers += 1;
-        let number = self.numbers;
+        let number = self.next_number();
         if let Some(application) = &self.application
             && random.chance(APPLICATION_COMMANDS_PPM)
         {

@@ -22,6 +22,8 @@ pub(crate) enum WorldEvent {
     Flap(usize, bool),
     /// A client may send a request.
     Client(usize),
+    /// The next command of a burst is sent.
+    Burst,
     /// A process restarts.
     Restart(usize),
     /// Checks the leader some time after a fault ended.

@@ -24,6 +24,9 @@
 //! (`store.rs`). In a fifth of all runs some tasks of the state machine last across turns, as they
 //! do when the standby thread takes over (`tasks.rs`).
 //!
+//! [`RunKind::Overload`] limits the rates of disks, links and state machines, and offers more than
+//! they take (`overload.rs`).
+//!
 //! The simulator cannot find defects of the real transports and media, of threads, or of anything
 //! that depends on real time.
 #![forbid(unsafe_code)]
@@ -43,6 +46,7 @@ mod medium;
 mod members;
 mod network;
 mod operator;
+mod overload;
 mod passive;
 mod plan;
 mod process;
@@ -57,6 +61,7 @@ mod storage_faults;
 mod store;
 mod tasks;
 mod transport;
+mod workers;
 mod world;
 
 pub use application::Application;

@@ -4,6 +4,7 @@
 //! Replicas see exactly what the contract of `quorate_transport` allows (TC1 to TC5). The world
 //! advances time and calls [`Net::on_event`] at the times in [`Net::due`].
 
+mod bandwidth;
 mod diagnostics;
 mod granting;
 mod landing;
@@ -37,6 +38,8 @@ pub(crate) struct NetShape {
     pub(crate) latency_mean: u64,
     /// Transfer time per byte.
     pub(crate) byte_nanos: u64,
+    /// Time for which a byte occupies its direction of a channel. Later operations wait for it.
+    pub(crate) link_byte_nanos: u64,
     /// Operations that break their channel, per million.
     pub(crate) loss_ppm: u64,
     /// Size of the pieces in which writes become visible, in any order. `None`: whole.
@@ -80,6 +83,8 @@ pub(crate) type Node = u8;
 pub(crate) enum NetEvent {
     /// An operation may have reached the front of its queue.
     Arrive { from: Node, to: Node, channel: u8 },
+    /// A part of a long operation arrives.
+    Receiving { from: Node, to: Node, channel: u8, epoch: u64 },
     /// More pieces of a write become visible.
     Land { from: Node, to: Node, epoch: u64 },
     /// The channel fails.
@@ -454,6 +459,9 @@ impl Net {
         let id = usize::from;
         match event {
             NetEvent::Arrive { from, to, channel } => self.pump(id(from), id(to), id(channel)),
+            NetEvent::Receiving { from, to, channel, epoch } => {
+                self.report_part(id(from), id(to), id(channel), epoch);
+            }
             NetEvent::Land { from, to, epoch } => {
                 let from = id(from);
                 let to = id(to);
@@ -571,12 +579,6 @@ impl Net {
             let channel = channel as u8;
             self.due.push((self.now + wait, NetEvent::Up { side, peer, channel, epoch }));
         }
-    }
-
-    fn latency(&mut self, from: usize, to: usize, bytes: usize) -> u64 {
-        let extra = self.extra[from * self.nodes() + to];
-        let luck = self.random.exponential(self.shape.latency_mean);
-        self.shape.latency_min + luck + extra + bytes as u64 * self.shape.byte_nanos
     }
 
     fn notify(&mut self, node: usize, event: Event) {
@@ -702,13 +704,10 @@ impl Net {
 
         let direction = &mut self.channel(from, to, channel).directions[side];
         let number = OpNumber(direction.posted);
-        let latency = self.latency(from, to, length);
-        let now = self.now;
         let index = from * self.nodes() + to;
         self.orders[index].0 += 1;
         let order = self.orders[index].0;
-        let newest = self.channel(from, to, channel).directions[side].newest_arrival;
-        let arrival = (now + latency).max(newest);
+        let arrival = self.transmit(from, to, channel, length);
 
         let operation = self.disturb(from, to, epoch, arrival, operation);
         let direction = &mut self.channel(from, to, channel).directions[side];

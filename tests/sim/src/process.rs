@@ -24,6 +24,8 @@ pub(crate) struct Process {
     pub(crate) steps: SyncSteps,
     /// Whether a step of the sync thread is scheduled.
     pub(crate) syncing: bool,
+    /// Time of that step that is due to the bandwidth of the disk.
+    pub(crate) sync_nanos: u64,
     /// Steps of its checkpoint worker.
     pub(crate) checkpoints: CheckpointSteps,
     /// Whether a step of the checkpoint worker is scheduled.

@@ -189,6 +189,7 @@ impl World {
             handle,
             steps,
             syncing: false,
+            sync_nanos: 0,
             checkpoints,
             checkpointing: false,
             spy,

@@ -7,6 +7,7 @@ use crate::disaster;
 use crate::expiry;
 use crate::focus::Focus;
 use crate::medium::Survival;
+use crate::overload;
 use crate::plan::{self, Item};
 use crate::process::Replica;
 use crate::random::Random;
@@ -92,6 +93,8 @@ pub enum RunKind {
     Witnesses,
     /// Passive followers: a completed write into their memory is their vote.
     Passive,
+    /// Disks, links and state machines have limited rates, and a burst of commands exceeds them.
+    Overload,
     /// The run exercises some subjects.
     Focused(Focus),
 }
@@ -119,6 +122,11 @@ impl RunKind {
             Self::Witnesses => {
                 let shape = Shape::draw_witnesses(seed);
                 let plan = plan::draw(seed, &shape);
+                (shape, plan)
+            }
+            Self::Overload => {
+                let shape = Shape::draw_overload(seed);
+                let plan = if shape.load.is_calm { Vec::new() } else { plan::draw(seed, &shape) };
                 (shape, plan)
             }
             Self::Passive => {
@@ -184,6 +192,9 @@ fn run_world(mut world: World) -> Outcome {
     let shape = world.shape.clone();
     world.log(|| format!("{shape:?}"));
     world.run_until(shape.safety_nanos);
+    if shape.load.is_calm && world.violation.is_none() {
+        overload::check(&mut world);
+    }
     if shape.disaster {
         disaster::settle(&mut world);
     } else {

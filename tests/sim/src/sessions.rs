@@ -158,6 +158,7 @@ impl Clients {
             acknowledged_below: group.first,
             count: group.commands.len() as u32,
             length: items.len() as u32,
+            is_one_request: false,
         };
         let mut bytes = BytesMut::new();
         header.encode(&mut bytes);
@@ -220,7 +221,7 @@ impl Clients {
 
         match outcome {
             Ok(GroupOutcome::Applied(items)) => self.on_applied(index, &items, ledger),
-            Ok(GroupOutcome::Forgotten) => {
+            Ok(GroupOutcome::Forgotten { .. }) => {
                 self.fail(format!("session {number:x}: an outcome was forgotten too early"));
             }
             // All earlier groups were answered, so a gap means that the session was created again.

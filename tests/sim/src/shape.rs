@@ -3,6 +3,7 @@
 
 use crate::focus::Focus;
 use crate::network::NetShape;
+use crate::overload::{self, LoadShape};
 use crate::plan::KINDS;
 use crate::random::Random;
 use quorate_consensus::buggify::Point;
@@ -32,6 +33,8 @@ pub(crate) struct Shape {
     pub(crate) members: Option<MembersShape>,
     /// Clients with their own sessions, if there are any.
     pub(crate) sessions: Option<SessionsShape>,
+    /// Rates of disks and state machines, and a burst of commands. By default there are none.
+    pub(crate) load: LoadShape,
     /// Duration of the safety phase.
     pub(crate) safety_nanos: u64,
     /// Network parameters.
@@ -226,6 +229,14 @@ impl Shape {
         shape
     }
 
+    /// Draws the shape of `seed` with limited rates and a burst of commands.
+    #[must_use]
+    pub(crate) fn draw_overload(seed: u64) -> Self {
+        let mut shape = Self::draw_initial_members(seed);
+        overload::draw(seed, &mut shape);
+        shape
+    }
+
     /// Whether the replica at `node` is a witness.
     #[must_use]
     pub(crate) fn is_witness(&self, node: usize) -> bool {
@@ -360,6 +371,7 @@ impl Shape {
             passive: 0,
             members: None,
             sessions: None,
+            load: LoadShape::default(),
             safety_nanos: random.between(1_500, 5_000) * MS,
             net: draw_net(random, slow),
             profile: draw_profile(random),
@@ -448,6 +460,7 @@ fn draw_net(random: &mut Random, slow: bool) -> NetShape {
         latency_min: random.between(5_000, 100_000) * scale,
         latency_mean: random.pick(&[5_000, 50_000, 300_000]) * scale,
         byte_nanos: random.pick(&[0, 0, 1, 10]),
+        link_byte_nanos: 0,
         loss_ppm: random.pick(&[0, 0, 100, 1_000, 10_000]),
         tear_bytes: random.pick(&[None, None, Some(1), Some(8), Some(64), Some(1024)]),
         landing_mean: random.pick(&[1_000, 20_000, 200_000]),

@@ -58,7 +58,8 @@ impl Tasks {
         }
 
         while let Some(mut task) = node.next_task() {
-            if let Some(end) = self.draw_end(now, shape) {
+            let cost = task.value_bytes() as u64 * shape.load.apply_byte_nanos;
+            if let Some(end) = self.draw_end(now, shape).or((cost > 0).then_some(now + cost)) {
                 self.running = Some((task, end));
                 // This turn does not end yet. The standby thread runs the next one.
                 return (Turn { busy: true, next: clock.now }, SlowTask::Began);

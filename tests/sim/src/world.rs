@@ -9,6 +9,7 @@ use crate::machine::Ledger;
 use crate::medium::Survival;
 use crate::network::{Net, QUEUE_BYTES_MAX, Written};
 use crate::operator::Operator;
+use crate::overload::Burst;
 use crate::plan::Item;
 use crate::process::Replica;
 use crate::random::{Random, mix};
@@ -49,6 +50,7 @@ pub(crate) struct World {
     pub(crate) ledger: Arc<Mutex<Ledger>>,
     /// The clients.
     pub(crate) clients: Clients,
+    pub(crate) burst: Burst,
     /// The invariants.
     pub(crate) checks: Checks,
     /// Injected and observed faults.
@@ -108,6 +110,7 @@ impl World {
         let mut world = Self {
             seed,
             clients: Clients::new(&shape, trace),
+            burst: Burst::default(),
             hit: vec![None; plan.len()],
             ended: vec![false; plan.len()],
             leader_before: vec![None; plan.len()],
@@ -162,6 +165,7 @@ impl World {
             world.schedule(at, WorldEvent::Client(client));
         }
 
+        world.schedule_burst();
         for index in 0..world.plan.len() {
             world.schedule(world.plan[index].at, WorldEvent::Begin(index));
             world.schedule(world.plan[index].until, WorldEvent::End(index));
@@ -271,6 +275,7 @@ impl World {
             WorldEvent::End(index) => self.end(index),
             WorldEvent::Flap(index, open) => self.flap(index, open),
             WorldEvent::Client(client) => self.client(client),
+            WorldEvent::Burst => self.continue_burst(),
             WorldEvent::Restart(node) => self.restart(node),
             WorldEvent::CheckReturn(index) => self.check_return(index),
             WorldEvent::Session(client) => self.session(client),
@@ -374,6 +379,7 @@ impl World {
         }
 
         self.poll_clients(node);
+        self.poll_burst();
         self.poll_operator(node);
         if self.clients.sessions_count() > 0 {
             let ledger = Arc::clone(&self.ledger);
@@ -668,57 +674,6 @@ impl World {
         let others = self.replicas.iter().filter(|replica| replica.index != node);
         let mut cores = others.filter_map(Replica::subject);
         cores.any(|subject| subject.core.promised() > ballot)
-    }
-
-    /// Schedules the next step of the sync thread, if there is work.
-    fn schedule_sync(&mut self, node: usize) {
-        if !self.shape.profile.sync_thread {
-            return;
-        }
-        let wait = self.random.exponential(self.shape.sync_mean) + self.replicas[node].stall;
-        let now = self.now;
-        let Some(process) = &mut self.replicas[node].process else { return };
-        if process.syncing || !process.steps.is_due() {
-            return;
-        }
-        process.syncing = true;
-        let epoch = process.epoch;
-        self.schedule(now + wait, WorldEvent::Sync(node, epoch));
-    }
-
-    fn sync(&mut self, node: usize, epoch: u64) {
-        let Some(process) = &mut self.replicas[node].process else { return };
-        if process.epoch != epoch {
-            return;
-        }
-        process.syncing = false;
-        process.steps.step();
-        self.schedule_sync(node);
-        self.wake(node);
-    }
-
-    /// Schedules the next step of the checkpoint worker, if there is work.
-    fn schedule_checkpoint(&mut self, node: usize) {
-        let wait = self.random.exponential(2 * self.shape.sync_mean) + self.replicas[node].stall;
-        let now = self.now;
-        let Some(process) = &mut self.replicas[node].process else { return };
-        if process.checkpointing || !process.checkpoints.is_due() {
-            return;
-        }
-        process.checkpointing = true;
-        let epoch = process.epoch;
-        self.schedule(now + wait, WorldEvent::Checkpoint(node, epoch));
-    }
-
-    fn checkpoint(&mut self, node: usize, epoch: u64) {
-        let Some(process) = &mut self.replicas[node].process else { return };
-        if process.epoch != epoch {
-            return;
-        }
-        process.checkpointing = false;
-        process.checkpoints.step();
-        self.schedule_checkpoint(node);
-        self.wake(node);
     }
 
     /// Crashes the process. `survival` selects the unsynced data that remains.

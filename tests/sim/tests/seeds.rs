@@ -135,3 +135,14 @@ fn shrink_keeps_all_faults_of_a_passing_run() {
     let (items, all) = shrink(7, RunKind::Plain, "I99: nothing of the kind");
     assert_eq!(items.len(), all);
 }
+
+// Rules S3, E8, E12.
+#[test]
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_a_burst_costs_no_leadership_and_repeats_no_command() {
+    // In the last two, a leader gave up for a disk that was slow, and a follower fetched records
+    // that were waiting in its ring.
+    for seed in (1..20).chain([183, 129]) {
+        assert_eq!(run_as(RunKind::Overload, seed, false).violation, None, "seed {seed}");
+    }
+}

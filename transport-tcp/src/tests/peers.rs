@@ -105,7 +105,7 @@ fn peers_connect_only_if_both_prove_the_same_secret() {
     };
     assert_eq!(connect(Some("secret"), Some("secret")), "up");
     let error = connect(Some("secret"), Some("another"));
-    assert!(error.contains("replica 1 has another secret"), "{error}");
+    assert!(error.contains("replica 1: it has another secret"), "{error}");
     let error = connect(Some("secret"), None);
     assert!(error.contains("replica 1 has a secret and this one has none"), "{error}");
     let error = connect(None, Some("secret"));

@@ -314,6 +314,13 @@ impl Inner {
                     shard.push_event(Event::Written { peer, region });
                 }
             }
+            Event::Receiving { peer, channel } => {
+                // The heartbeats of all shards wait behind it.
+                let shards = self.shards.values_mut();
+                for shard in shards.filter(|shard| shard.attachments.contains_key(&peer)) {
+                    shard.note_receiving(peer, channel);
+                }
+            }
             Event::Completed { peer, through, level } => {
                 let Some(link) = self.links.get_mut(&peer) else { return };
                 for (id, through) in link.completed(through, level) {
@@ -647,6 +654,14 @@ impl Link {
 }
 
 impl Shard {
+    /// Does not wake the shard: its timers do, and it takes its events before it runs them.
+    fn note_receiving(&mut self, peer: NodeId, channel: Channel) {
+        let event = Event::Receiving { peer, channel };
+        if !self.events.iter().rev().take(16).any(|earlier| *earlier == event) {
+            self.events.push(event);
+        }
+    }
+
     fn push_event(&mut self, event: Event) {
         self.events.push(event);
         self.ready.wake();

@@ -130,14 +130,14 @@ impl Admission<'_> {
                 self.reject(request, reason);
             }
             Request::Propose { count, commands, reply } => {
-                self.clients.local.submit(count, commands, reply, arrived_at);
+                self.clients.local.submit(count, commands, reply, arrived_at, self.env.now());
             }
             Request::Group { ref bytes, .. } if self.has_privileged_command(bytes) => {
                 self.reject(request, Reason::Privileged);
             }
             Request::Group { bytes, reply } => {
                 if let Some(group) = session_proxy::parse(&bytes) {
-                    self.clients.proxy.submit(&group, bytes, reply, arrived_at);
+                    self.clients.proxy.submit(&group, bytes, reply, arrived_at, self.env.now());
                 }
             }
             Request::Read { count, queries, consistency, reply } => {
@@ -215,7 +215,7 @@ impl Admission<'_> {
         let _ = reply.send(outcome);
     }
 
-    /// A follower forwarded commands. It sends them again if they do not arrive.
+    /// A follower forwarded commands. Its probe reveals those that are dropped here.
     pub(crate) fn on_forward(&mut self, from: NodeId, groups: Bytes) {
         if !groups_are_whole(&groups) {
             self.links.transport.reset(from, "it forwarded an incomplete command group");

@@ -64,7 +64,7 @@ impl Appender<'_> {
         let mut busy = false;
         let mut bytes = 0;
         while bytes < APPENDED_BYTES_PER_TURN {
-            match self.log.append_next(self.core) {
+            match self.log.append_next(self.core, self.env.now()) {
                 Ok(Some(appended)) => {
                     busy = true;
                     bytes += appended;

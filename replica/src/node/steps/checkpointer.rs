@@ -10,6 +10,7 @@ use crate::client::pending::ReplySender;
 use crate::client::request::Notification;
 use crate::links::Links;
 use crate::node::application::Application;
+use crate::node::application::View;
 use crate::node::checkpoints::{Checkpoints, Taking, Waiting};
 use crate::node::clients::Clients;
 use crate::node::divergence::{Agreement, Divergence};
@@ -21,9 +22,11 @@ use crate::node::transfer::RETRY_DELAY;
 use crate::node::witness::MembershipSnapshot;
 use crate::state::digests::Sample;
 use crate::state::replicated_state::ReplicatedState;
+use crate::state::state_machine::CheckpointView;
 use crate::state::state_machine::StateMachine;
+use crate::state::witness_machine::WitnessMachine;
 use crate::status::CheckpointTaken;
-use quorate_consensus::{BootstrapRecord, Message, Nanos, Paxos, Slot};
+use quorate_consensus::{BootstrapRecord, Message, Nanos, Paxos};
 use quorate_pmem_log::{Checkpoint, CheckpointError, CheckpointId};
 
 /// Takes checkpoints, and restores the state from them.
@@ -98,21 +101,14 @@ const FULL_LOG_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 
 impl Checkpointer<'_> {
     pub(crate) fn request_checkpoint(&mut self, reply: ReplySender<CheckpointTaken>) {
-        if self.checkpoints.supported {
-            self.checkpoints.requests.push(reply);
-            self.consider_checkpoint();
-        } else {
-            let _ = reply.send(Err(Failure::Rejected(Reason::NoCheckpoints)));
-        }
+        self.checkpoints.requests.push(reply);
+        self.consider_checkpoint();
     }
 
     /// Takes a checkpoint if one is due.
     pub(crate) fn consider_checkpoint(&mut self) {
         let is_busy = self.checkpoints.is_taking() || self.checkpoints.is_restoring();
-        if is_busy
-            || !self.checkpoints.supported
-            || self.divergence.agreement == Agreement::Rebuilding
-        {
+        if is_busy || self.divergence.agreement == Agreement::Rebuilding {
             return;
         }
 
@@ -130,16 +126,45 @@ impl Checkpointer<'_> {
         // Entries that are applied again after a restart count, too: otherwise a replica that
         // crashes often would never take a checkpoint, and apply more with each start.
         let bytes = self.log.log.bytes_between(self.checkpoints.newest_slot(), slot);
-        if self.checkpoints.is_due(self.env.now(), slot, cluster, bytes) {
-            self.take_checkpoint(slot);
+        if !self.checkpoints.is_due(self.env.now(), slot, cluster, bytes) {
+            return;
+        }
+        if self.env.role.is_witness() {
+            // It runs no tasks, and its state is empty.
+            self.on_view(Ok(WitnessMachine.checkpoint()));
+        } else {
+            self.checkpoints.needs_view = true;
+        }
+    }
+
+    /// A task has asked the state machine for a view of its state at the applied slot.
+    pub(crate) fn on_view(&mut self, view: View) {
+        self.checkpoints.needs_view = false;
+        let is_busy = self.checkpoints.is_taking() || self.checkpoints.will_restore();
+        if is_busy || self.divergence.agreement == Agreement::Rebuilding {
+            return;
+        }
+
+        match view {
+            Ok(Some(view)) => self.take_checkpoint(view),
+            Ok(None) => {
+                self.checkpoints.supported = false;
+                self.checkpoints.retry_at = self.env.now() + RETRY_DELAY;
+                self.checkpoints.fail_requests(&Failure::Rejected(Reason::NoCheckpoints));
+            }
+            Err(panic) => {
+                let requests = std::mem::take(&mut self.checkpoints.requests);
+                self.checkpoints.taking = Some(Taking { requests, ..Taking::default() });
+                let what = format!("the state machine panicked: {panic}").into();
+                self.on_taken(Err(CheckpointError::Failed { what }));
+            }
         }
     }
 
     /// Hands a view of the state to the worker, which writes the checkpoint.
-    fn take_checkpoint(&mut self, slot: Slot) {
-        // While a task runs, the checkpoint remains due.
+    fn take_checkpoint(&mut self, view: Box<dyn CheckpointView>) {
         let Some(state) = self.application.state() else { return };
-        let Some(view) = state.machine.checkpoint() else { return };
+        let slot = self.core.applied_slot();
         let id = CheckpointId { slot, digest: state.digest, cluster: self.record.cluster };
         let head = Head {
             id,
@@ -148,13 +173,17 @@ impl Checkpointer<'_> {
             entered: state.entered,
             configurations: self.core.configurations().as_of(slot),
         };
-        let source = Source::new(head, state.sessions.clone(), view);
+        // The next batch does the same first, so the restored state behaves like this one.
+        let mut sessions = state.sessions.clone();
+        sessions.shrink();
+        let source = Source::new(head, sessions, view);
 
         let waiting = Some(Waiting { barrier: self.core.checkpoint_barrier(), id, source });
         let checkpoints = &mut self.checkpoints;
         let requests = std::mem::take(&mut checkpoints.requests);
         checkpoints.taking = Some(Taking { requests, membership: None, waiting });
         checkpoints.started_at = self.env.now();
+        checkpoints.supported = true;
         tracing::info!(%slot, "taking a checkpoint");
         self.submit_waiting_checkpoint();
     }
@@ -273,7 +302,8 @@ impl Checkpointer<'_> {
 
         self.checkpoints.restoring = false;
         self.application.change(|state| state.resume(&head, sessions));
-        self.env.shared.lease_reads.on_applied(slot, head.time_ms);
+        let outdated_at_ms = self.application.summary.outdated_at_ms();
+        self.env.shared.lease_reads.on_applied(slot, head.time_ms, outdated_at_ms);
         self.core.on_checkpoint(self.env.now(), slot, head.configurations);
         self.comparer().on_state_replaced(Sample { slot, digest: head.id.digest });
         if !self.env.role.is_witness() {

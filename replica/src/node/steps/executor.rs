@@ -4,7 +4,8 @@
 //! reads whose slot has been applied.
 
 use crate::client::outcome::{Failure, Reason};
-use crate::node::application::{Application, Outcome, Running, Summary, Task};
+use crate::node::application::{Application, Outcome, Running, Task};
+use crate::node::application::{Machine, View, Work};
 use crate::node::checkpoints::Checkpoints;
 use crate::node::clients::Clients;
 use crate::node::divergence::{Agreement, Divergence};
@@ -17,12 +18,13 @@ use crate::node::report::Metrics;
 use crate::state::digests::Sample;
 use crate::state::replicated_state::is_supported;
 use crate::state::replicated_time::ReplicatedTime;
+use crate::state::state_machine::catch;
 use crate::status::stages::Stage;
 use quorate_consensus::batch::SessionCommand;
 use quorate_consensus::buggify::Point;
 use quorate_consensus::session::SessionTable;
 use quorate_consensus::{Entry, Paxos, Slot, Value};
-use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
 /// Gives the state machine its tasks, and replies with their results.
@@ -46,45 +48,75 @@ impl Executor<'_> {
             return None;
         }
         let mut machine = self.application.machine.take()?;
-        self.take_ready_reads(&mut machine.reads);
-        let value = if machine.reads.is_empty() { self.next_committed() } else { None };
-        if machine.reads.is_empty() && value.is_none() {
+        let Some(work) = self.next_work(&mut machine) else {
             self.application.machine = Some(machine);
             return None;
-        }
+        };
 
-        self.application.task = Some(Running { value: value.clone(), since: self.env.now() });
-        let read_at = (self.core.applied_slot(), self.time.at(self.env.now()));
-        Some(Task { machine, value, read_at, panic: None })
+        let value = match &work {
+            Work::Apply(slot, value) => Some((*slot, value.clone())),
+            Work::Read { .. } | Work::View(_) => None,
+        };
+        self.application.task = Some(Running { value, since: self.env.now() });
+        Some(Task { machine, work, result: Ok(self.application.summary) })
     }
 
-    /// Takes the state machine back after [`Task::run`], and replies to clients.
-    pub(crate) fn complete(&mut self, task: Task) {
-        let Task { mut machine, value, panic, .. } = task;
+    fn next_work(&mut self, machine: &mut Machine) -> Option<Work> {
+        if self.checkpoints.needs_view {
+            return Some(Work::View(Ok(None)));
+        }
+        let bytes_left = self.application.read_bytes_left;
+        if bytes_left > 0 {
+            self.take_ready_reads(&mut machine.reads);
+        }
+        if machine.reads.is_empty() {
+            return self.next_committed().map(|(slot, value)| Work::Apply(slot, value));
+        }
+        let time_ms = self.time.at(self.env.now());
+        Some(Work::Read { slot: self.core.applied_slot(), time_ms, bytes_left })
+    }
+
+    /// Takes the state machine back after [`Task::run`], and replies to clients. Returns the result
+    /// of a task that took the view for a checkpoint.
+    pub(crate) fn complete(&mut self, task: Task) -> Option<View> {
+        let Task { mut machine, work, result } = task;
         let running = self.application.task.take();
-        if let Some(panic) = panic {
-            let subject = running.map(|running| self.application.subject(&running));
-            // Its destructor may panic, too.
-            let _ = catch_unwind(AssertUnwindSafe(|| drop(machine)));
-            return self.fail_application(&subject.unwrap_or_default(), &panic);
+        match result {
+            Ok(summary) => self.application.summary = summary,
+            Err(panic) => {
+                let subject = running.map(|running| self.application.subject(&running));
+                // Its destructor may panic, too.
+                let _ = catch(|| drop(machine));
+                self.fail_application(&subject.unwrap_or_default(), &panic);
+                return None;
+            }
         }
 
-        self.application.summary = Summary::of(&machine.state);
-        if let Some((slot, _)) = value {
-            // Must precede the replies, see `Handle::applied_slot`.
-            self.note_applied(slot);
-            self.divergence
-                .digests
-                .push(Sample { slot, digest: machine.state.digest }, self.env.now());
-            self.metrics.sample(&[Stage::Applied], self.core, self.env);
-            for outcome in machine.outcomes.drain(..) {
-                self.deliver(outcome, &machine.state.sessions);
+        let mut view = None;
+        match work {
+            Work::View(taken) => view = Some(taken),
+            Work::Read { bytes_left, .. } => {
+                self.application.read_bytes_left = bytes_left;
+                self.clients.reads.postpone(&mut machine.reads);
+            }
+            Work::Apply(slot, _) => {
+                // Must precede the replies, see `Handle::applied_slot`.
+                self.note_applied(slot);
+                self.divergence
+                    .digests
+                    .push(Sample { slot, digest: machine.state.digest }, self.env.now());
+                self.metrics.sample(&[Stage::Applied], self.core, self.env);
+                for outcome in machine.outcomes.drain(..) {
+                    self.deliver(outcome, &machine.state.sessions);
+                }
+                self.clients.proxy.measure(self.env.now());
             }
         }
         self.application.machine = Some(machine);
         if let Some(at_least) = self.checkpoints.take_due_restore() {
             self.checkpoints.restore(self.application, at_least);
         }
+        view
     }
 
     /// The state machine panicked. The log and the vote of this replica are intact.
@@ -126,7 +158,18 @@ impl Executor<'_> {
                 counters.session_gaps += 1;
                 clients.proxy.on_gap(&group, expected);
                 if group.session == clients.local.id() {
-                    clients.local.on_gap(now);
+                    clients.local.on_gap(&group, now);
+                }
+            }
+            Outcome::Deferred(group, expected, kept) => {
+                if is_local(group.session) {
+                    clients.local.on_deferred(now);
+                } else {
+                    clients.proxy.on_deferred(
+                        &group,
+                        expected,
+                        kept.as_deref().unwrap_or(sessions),
+                    );
                 }
             }
             Outcome::NoSession(session) => {
@@ -244,7 +287,8 @@ impl Executor<'_> {
     /// All values up to `slot` are applied.
     pub(crate) fn note_applied(&mut self, slot: Slot) {
         self.env.shared.applied.store(slot.0, Ordering::Release);
-        self.env.shared.lease_reads.on_applied(slot, self.application.summary.time_ms);
+        let summary = &self.application.summary;
+        self.env.shared.lease_reads.on_applied(slot, summary.time_ms, summary.outdated_at_ms());
         self.core.on_applied(slot);
     }
 
@@ -260,19 +304,25 @@ impl Executor<'_> {
     }
 
     /// Moves the reads whose slot is applied to `ready`.
-    pub(crate) fn take_ready_reads(&mut self, ready: &mut Vec<Read>) {
+    pub(crate) fn take_ready_reads(&mut self, ready: &mut VecDeque<Read>) {
+        self.clients.reads.resume(ready);
         let applied = self.core.applied_slot();
         while let Some(read) = self.clients.reads.pop_bounded(applied) {
             self.metrics.counters.stale_reads += u64::from(read.count);
-            ready.push(read);
+            ready.push_back(read);
         }
 
         while let Some(confirmed) = self.core.poll_read() {
             self.clients.reads.confirm(confirmed);
         }
-        while let Some(read) = self.clients.reads.pop_linearizable(applied) {
+        // Rule T5. A barrier reads nothing.
+        let outdated_at_ms = self.application.summary.outdated_at_ms();
+        let is_current = |read: &Read| {
+            read.count == 0 || outdated_at_ms.is_none_or(|at| self.time.at(read.arrived_at) < at)
+        };
+        while let Some(read) = self.clients.reads.pop_linearizable(applied, is_current) {
             self.metrics.counters.reads += u64::from(read.count);
-            ready.push(read);
+            ready.push_back(read);
         }
     }
 }

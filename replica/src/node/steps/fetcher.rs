@@ -20,6 +20,7 @@ use quorate_consensus::{
     Ballot, BootstrapRecord, Configurations, Message, Nanos, NodeId, Paxos, Slot,
 };
 use quorate_pmem_log::{BLOCK_BYTES, Checkpoint, CheckpointError, CheckpointId};
+use std::ops::Range;
 
 /// Fetches the checkpoint of a peer, and serves those of this replica.
 pub(crate) struct Fetcher<'a> {
@@ -46,10 +47,6 @@ impl Fetcher<'_> {
         }
     }
 }
-
-/// Size of a request. Only one is in flight, and its blocks are written before the next one, so
-/// this is all that a transfer needs in memory at either end.
-const REQUEST_BYTES: usize = 16 * BLOCK_BYTES;
 
 /// Maximum size of a reply, whatever the peer requests.
 const REPLY_BYTES_MAX: usize = 64 * BLOCK_BYTES;
@@ -92,7 +89,8 @@ impl Fetcher<'_> {
     /// request has timed out. It then asks for another source, and keeps the progress: equal states
     /// have equal checkpoints, so another peer can continue with the next block.
     pub(crate) fn fetch_snapshot(&mut self) {
-        let writing = self.checkpoints.transfer.as_ref().is_some_and(|transfer| transfer.writing);
+        let writing =
+            self.checkpoints.transfer.as_ref().is_some_and(|transfer| transfer.writes > 0);
         let witness_is_busy = self.env.role.is_witness() && self.checkpoints.is_taking();
         let cannot_restore = self.checkpoints.will_restore() || self.application.has_failed();
         if writing || witness_is_busy || cannot_restore || self.log.has_failed() {
@@ -106,10 +104,14 @@ impl Fetcher<'_> {
         };
 
         let now = self.env.now();
+        let timeout_min = Nanos(2 * self.env.options.consensus.election_timeout_max.0);
         let transfer = self.checkpoints.transfer.as_ref();
-        if now < self.checkpoints.retry_transfer_at
-            || transfer.is_some_and(|transfer| now < transfer.timeout_at)
-        {
+        // A timeout that has grown is for slow sources only.
+        let is_waiting = transfer.is_some_and(|transfer| {
+            let contact = self.core.peer_row(transfer.source);
+            now < transfer.timeout_at && contact.is_some_and(|(_, age)| age < timeout_min)
+        });
+        if now < self.checkpoints.retry_transfer_at || is_waiting {
             return;
         }
         let previous = transfer.map(|transfer| transfer.source);
@@ -117,28 +119,35 @@ impl Fetcher<'_> {
         if previous.is_none() {
             tracing::info!(%source, %at_least, "no peer's log reaches back; fetching a checkpoint");
         }
-        let progress = transfer.and_then(|transfer| transfer.progress);
-        let transfer = Transfer { source, progress, timeout_at: now, writing: false };
-        self.checkpoints.transfer = Some(transfer);
-        self.request_blocks(at_least);
+
+        let partial = self.checkpoints.steps.summary().partial;
+        let transfer =
+            self.checkpoints.transfer.get_or_insert_with(|| Transfer::new(source, timeout_min));
+        if previous.is_some() && transfer.window.stalled_for(now) >= transfer.timeout.get() {
+            transfer.timeout.back_off();
+        }
+        transfer.source = source;
+        transfer.requested = None;
+        transfer.window.begin(now);
+        transfer.extend_timeout(now);
+
+        // Continues the checkpoint that was begun, if it is still usable.
+        let begun = transfer.progress.map(|progress| (progress.id, progress.next)).or(partial);
+        let begun =
+            begun.filter(|(id, _)| id.slot >= at_least && id.cluster == self.record.cluster);
+        let request = snapshot_request(at_least, begun, transfer.request_blocks());
+        self.links.post(source, &request);
     }
 
-    /// Requests the next blocks, of the checkpoint that was begun if it is still usable.
+    /// Requests further blocks, as many as the window has room for.
     fn request_blocks(&mut self, at_least: Slot) {
-        let cluster = self.record.cluster;
-        let partial = self.checkpoints.steps.summary().partial;
         let Some(transfer) = &mut self.checkpoints.transfer else { return };
-        let election_timeout = self.env.options.consensus.election_timeout_max;
-        transfer.timeout_at = self.env.now() + election_timeout + election_timeout;
-
-        let begun = transfer.progress.map(|progress| (progress.id, progress.next)).or(partial);
-        let begun = begun.filter(|(id, _)| id.slot >= at_least && id.cluster == cluster);
-        let (slot, digest, first) =
-            begun.map_or((Slot::ZERO, 0, 0), |(id, next)| (id.slot, id.digest, next));
-        let bytes_max = REQUEST_BYTES as u32;
-        let request = Message::SnapshotRequest { at_least, slot, digest, first, bytes_max };
-        let source = transfer.source;
-        self.links.post(source, &request);
+        transfer.extend_timeout(self.env.now());
+        while let Some((id, blocks)) = transfer.next_request() {
+            let request =
+                snapshot_request(at_least, Some((id, blocks.start)), blocks.count() as u64);
+            self.links.post(transfer.source, &request);
+        }
     }
 
     /// A peer requests blocks of a checkpoint.
@@ -180,7 +189,7 @@ impl Fetcher<'_> {
         let now = self.env.now();
         let Some(at_least) = self.snapshot_needed() else { return };
         let Some(transfer) = &mut self.checkpoints.transfer else { return };
-        if transfer.source != from || transfer.writing {
+        if transfer.source != from {
             return;
         }
         if slot < at_least || bytes.is_empty() {
@@ -196,8 +205,18 @@ impl Fetcher<'_> {
         }
 
         let id = CheckpointId { slot, digest, cluster: self.record.cluster };
-        transfer.progress = Some(Progress { id, next: first, blocks });
-        transfer.writing = true;
+        if !transfer.expects(id, first) {
+            return;
+        }
+        let is_same = transfer.progress.is_some_and(|progress| progress.id == id);
+        match transfer.requested.as_mut().filter(|_| is_same) {
+            Some(requested) => requested.start += bytes.len().div_ceil(BLOCK_BYTES) as u64,
+            None => {
+                transfer.progress = Some(Progress { id, next: first, blocks });
+                transfer.requested = None;
+            }
+        }
+        transfer.writes += 1;
         let replaces_own = self.divergence.agreement == Agreement::Rebuilding;
         self.checkpoints.steps.submit(Job::Write { id, blocks: bytes, replaces_own, now });
     }
@@ -211,11 +230,17 @@ impl Fetcher<'_> {
     ) {
         let now = self.env.now();
         if let Some(transfer) = &mut self.checkpoints.transfer {
-            transfer.writing = false;
+            transfer.writes = transfer.writes.saturating_sub(1);
             transfer.timeout_at = now;
             if let Some(progress) = transfer.progress.as_mut().filter(|progress| progress.id == id)
             {
-                progress.next = next;
+                let written = next.saturating_sub(std::mem::replace(&mut progress.next, next));
+                transfer.timeout.on_reply(transfer.window.stalled_for(now));
+                transfer.window.on_completed(written as usize * BLOCK_BYTES, now);
+                // The worker knows best what it has: it may have continued behind a crash.
+                let is_in_step = |it: &mut Range<u64>| transfer.writes > 0 || it.start == next;
+                let requested = transfer.requested.take_if(is_in_step).unwrap_or(next..next);
+                transfer.requested = result.is_ok().then_some(requested);
             }
         }
 
@@ -256,6 +281,14 @@ impl Fetcher<'_> {
             self.checkpoints.restore(self.application, slot);
         }
     }
+}
+
+/// A request for `count` blocks: of this checkpoint from this block on, or of the newest one.
+fn snapshot_request(at_least: Slot, begun: Option<(CheckpointId, u64)>, count: u64) -> Message {
+    let (slot, digest, first) =
+        begun.map_or((Slot::ZERO, 0, 0), |(id, first)| (id.slot, id.digest, first));
+    let bytes_max = count as u32 * BLOCK_BYTES as u32;
+    Message::SnapshotRequest { at_least, slot, digest, first, bytes_max }
 }
 
 impl Fetcher<'_> {

@@ -10,6 +10,7 @@ use crate::node::inbox::Inbox;
 use crate::node::log::ReplicaLog;
 use crate::node::outbox::Outbox;
 use crate::node::report::Metrics;
+use crate::node::throttle::Throttle;
 use crate::state::replicated_time::ReplicatedTime;
 use quorate_consensus::batch::NewCluster;
 use quorate_consensus::buggify::Point;
@@ -28,6 +29,7 @@ pub(crate) struct Proposer<'a> {
     pub(crate) divergence: &'a mut Divergence,
     pub(crate) inbox: &'a mut Inbox,
     pub(crate) outbox: &'a mut Outbox,
+    pub(crate) throttle: &'a mut Throttle,
     pub(crate) clients: &'a mut Clients,
     pub(crate) metrics: &'a mut Metrics,
 }
@@ -58,7 +60,7 @@ impl Proposer<'_> {
         if leader != self.outbox.leader {
             self.on_leader_change(leader);
         } else if target != self.outbox.target {
-            self.clients.resend(self.env.now());
+            self.clients.on_new_route(self.env.now());
         }
         self.outbox.target = target;
 
@@ -76,19 +78,20 @@ impl Proposer<'_> {
 
         // The previous leader may have lost commands. Those that followers forwarded to this
         // replica are theirs to send again.
-        self.clients.resend(self.env.now());
+        self.clients.on_new_route(self.env.now());
         self.inbox.forwarded.clear();
         self.outbox.proposed.clear();
+        // A time stamp that was lost with the leadership must not count as covering a deadline.
+        self.outbox.stamp_ms = self.outbox.stamp_ms.min(self.application.summary.time_ms);
         self.metrics.stages.abandon();
     }
 
     fn propose_batches(&mut self) {
-        if self.log.is_full()
-            || self.application.is_backlogged(self.core, self.env, self.divergence)
-        {
+        if self.application.is_backlogged(self.core, self.env, self.divergence) {
             return;
         }
-        while self.is_batch_due() {
+        let mut room = self.log.room();
+        while room > 0 && self.is_batch_due() {
             let short = self.env.buggify(Point::ShortBatch);
             let bytes_max = if short { 1 } else { self.env.options.batch_bytes_max };
             // The turn may have begun long before these commands arrived.
@@ -96,21 +99,26 @@ impl Proposer<'_> {
             let time_ms = self.time.at(now);
             let received_at = self.clients.local.due_since().unwrap_or(self.env.now());
             let forwarded = &mut self.inbox.forwarded;
-            let mut batch = self.outbox.next_batch(self.clients, forwarded, time_ms, bytes_max);
+            let mut batch = match self.throttle.is_open() {
+                true => self.outbox.next_batch(self.clients, forwarded, time_ms, bytes_max),
+                false => self.outbox.next_tick(time_ms),
+            };
             if let Some(command) = self.new_cluster_command() {
                 batch = batch.preceded_by(&command.to_group());
             }
 
+            room = room.saturating_sub(batch.value.bytes.len());
+            self.throttle.on_proposed(batch.value.bytes.len());
             let Some(slot) = self.core.propose(batch.value) else { return };
             self.metrics.stages.on_proposed(slot, received_at, now);
-            if batch.local.commands > 0 {
-                self.clients.local.on_sent(batch.local, self.env.now());
+            if let Some(taken) = batch.local {
+                self.clients.local.on_sent(taken, self.env.now());
             }
             if self.outbox.proposed.len() < self.env.options.consensus.window_slots_max as usize {
                 self.outbox.proposed.push_back((slot, self.env.now()));
             }
 
-            let commands = u64::from(batch.local.commands) + batch.proxied;
+            let commands = u64::from(batch.local.unwrap_or_default().commands) + batch.proxied;
             let commands = commands + self.inbox.forwarded.take_command_count();
             self.metrics.counters.batches_proposed += 1;
             self.metrics.counters.commands_proposed += commands;
@@ -129,11 +137,10 @@ impl Proposer<'_> {
 
     /// Whether there is something to propose, and the window has room.
     fn is_batch_due(&self) -> bool {
-        let is_due = self.clients.local.is_due()
+        let has_commands = self.clients.local.is_due()
             || !self.inbox.forwarded.is_empty()
-            || self.clients.proxy.is_due()
-            || self.tick_is_due();
-        is_due
+            || self.clients.proxy.is_due();
+        (has_commands && self.throttle.is_open() || self.tick_is_due())
             && self.core.can_propose()
             // With the first committed entry, a quorum has sent its clocks.
             && (self.time.has_majority() || self.core.has_committed_barrier())

@@ -18,9 +18,7 @@
 //! and log therefore stay within three times the state plus the configured log.
 //!
 //! This has two costs. A replica whose state machine has panicked can give a peer only its log. And
-//! since writes are not throttled for a peer, it catches up only if fewer bytes than that limit are
-//! written during the transfer. With 400 MiB of state, the default log and two cores, a peer caught
-//! up at a write rate of 50 MiB/s, and not at 100 MiB/s. A larger `log_bytes` raises that rate.
+//! the leader slows its writes during a transfer, so that they fit that limit (`throttle.rs`).
 
 use crate::checkpoint::READER_TIMEOUT;
 use crate::links::Links;
@@ -87,7 +85,7 @@ impl Trimmer<'_> {
 
         let log = &self.log.log;
         let log_bytes_max = self.checkpoints.log_bytes_max(log.shared_medium().free_bytes());
-        if let Some(needed) = self.checkpoints.slot_needed_by_readers(self.core)
+        if let Some(needed) = self.checkpoints.slot_needed_by_readers(self.core, self.links.peers())
             && log.disk_bytes() <= log_bytes_max
         {
             below = below.min(needed);

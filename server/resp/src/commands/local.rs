@@ -53,7 +53,7 @@ pub(crate) fn run<B: Backend>(
         Local::Acl if is(args.at(1), "whoami") => {
             writer.bulk(session.user().map_or("", User::name).as_bytes());
         }
-        Local::Acl => session.settings.users.run(args, &mut writer),
+        Local::Acl => session.settings.users.run(args, super::exists, &mut writer),
         Local::Auth => auth(session, args, &mut writer),
         Local::Hello => hello(session, args, out),
         Local::Client => client(session, args, out),

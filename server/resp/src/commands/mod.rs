@@ -9,7 +9,8 @@ pub(crate) mod subscriptions;
 pub(crate) mod transaction;
 
 use crate::pubsub::Kind;
-use crate::users::Access;
+use crate::users::permissions::{self, Call};
+use crate::users::{Access, User};
 use crate::wire::errors::{ErrorText, wrong_arity};
 use crate::wire::keyword::is;
 use quorate_store::{Args, Command};
@@ -98,7 +99,49 @@ pub struct Spec {
     pub handler: Handler,
 }
 
+/// Whether a rule of a user may name this command, and this subcommand of it.
+pub fn exists(command: &str, subcommand: Option<&str>) -> bool {
+    let is_known = |name| subcommands(command).iter().any(|(known, _)| *known == name);
+    lookup(command.as_bytes()).is_some() && subcommand.is_none_or(is_known)
+}
+
 impl Spec {
+    /// Checks that `user` may call this command with these arguments.
+    ///
+    /// Unlike in Redis, a user with some keys can neither flush the others, nor list their names.
+    ///
+    /// # Errors
+    /// The error reply.
+    pub(crate) fn authorize(&self, user: &User, args: Args<'_>) -> Result<(), ErrorText> {
+        let permissions = &user.permissions;
+        let argument = args.get(1).unwrap_or_default();
+        permissions
+            .check_call(user.name(), Call { command: self.name, argument, access: self.access })?;
+        if permissions.has_all_keys() {
+            return Ok(());
+        }
+
+        let has_matches = |pattern: &[u8]| {
+            let end = pattern.iter().position(|byte| b"*?[\\".contains(byte));
+            permissions.has_prefix(&pattern[..end.unwrap_or(pattern.len())])
+        };
+        let has_keys = match (self.name, self.handler) {
+            ("quorate|watch", _) => permissions.has_prefix(args.at(2)),
+            ("dbsize", _) => true,
+            ("subscribe" | "psubscribe", _) => {
+                (1..args.len()).all(|index| permissions.may_be_notified(args.at(index)))
+            }
+            (_, Handler::Store(parse)) if !self.has_keys() => match parse(args) {
+                Ok(Command::Keys { pattern } | Command::Scan { pattern, .. }) => {
+                    has_matches(pattern)
+                }
+                _ => !matches!(self.access, Access::Read | Access::Write),
+            },
+            _ => !self.has_keys() || self.keys_of(args).all(|key| permissions.has_key(key)),
+        };
+        if has_keys { Ok(()) } else { Err(permissions::NO_KEY.into()) }
+    }
+
     /// Whether the command names its keys, at fixed positions.
     pub fn has_keys(&self) -> bool {
         self.keys != NO_KEY
@@ -149,6 +192,7 @@ pub fn subcommands(name: &str) -> &'static [(&'static str, i32)] {
             ("checkpoint", 2),
             ("help", 2),
             ("members", 3),
+            ("probe", 2),
             ("read", 3),
             ("rebuild", 2),
             ("slot", 2),
@@ -171,6 +215,11 @@ pub fn resolve(args: Args<'_>) -> Result<&'static Spec, ErrorText> {
         return Err(wrong_arity(spec.name));
     }
 
+    // Each argument adds to the reply.
+    if spec.name == "command" && args.len() > COMMAND_ARGUMENTS_MAX {
+        return Err(wrong_arity(spec.name));
+    }
+
     let (known, Some(word)) = (subcommands(spec.name), args.get(1)) else {
         return Ok(spec);
     };
@@ -180,7 +229,7 @@ pub fn resolve(args: Args<'_>) -> Result<&'static Spec, ErrorText> {
             ("config", "set") if is(args.at(2), "notify-keyspace-events") => spec,
             ("config", "set") => &CONFIG_SET,
             ("acl", "cat" | "help" | "whoami") => &ACL_ANY,
-            ("quorate", "help" | "read" | "slot" | "status") => &QUORATE_ANY,
+            ("quorate", "help" | "probe" | "read" | "slot" | "status") => &QUORATE_ANY,
             ("quorate", "watch") => &QUORATE_WATCH,
             _ => spec,
         }),
@@ -192,6 +241,9 @@ pub fn resolve(args: Args<'_>) -> Result<&'static Spec, ErrorText> {
         }
     }
 }
+
+/// Maximum number of arguments of `COMMAND`.
+const COMMAND_ARGUMENTS_MAX: usize = 4096;
 
 /// The maximum length of request text quoted in an error.
 const QUOTED_BYTES: usize = 128;

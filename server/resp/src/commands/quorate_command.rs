@@ -23,6 +23,10 @@ pub(crate) fn run<B: Backend>(
             Ok(reply) => session.stream = Some(reply),
             Err(reason) => writer.error(&format!("ERR {reason}")),
         },
+        word if is(word, "probe") => {
+            backend.probe();
+            writer.ok();
+        }
         word if is(word, "checkpoint") => answer(backend.begin_checkpoint(), writer),
         word if is(word, "rebuild") => answer(backend.begin_rebuild(), writer),
         word if is(word, "read") => read(session, args.at(2), writer),

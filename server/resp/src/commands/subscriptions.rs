@@ -7,7 +7,8 @@ use crate::backend::Backend;
 use crate::batch::{Batch, Slot};
 use crate::pubsub::{Broker, Compacted, Delivery, Kind, Subscriber};
 use crate::session::{Flow, RequestedChanges, Session, receives_only_messages};
-use crate::users::Access;
+use crate::users::permissions::Call;
+use crate::users::{Access, User};
 use crate::wire::keyword::is;
 use crate::wire::owned_args::OwnedArgs;
 use crate::wire::writer::Writer;
@@ -205,26 +206,23 @@ impl Session {
     }
 
     /// Appends the next messages, after those of the last call were sent.
-    ///
-    /// # Errors
-    /// If the subscriber missed messages, or lost its permission. The connection must be closed.
-    pub(crate) fn put_messages(&mut self, out: &mut BytesMut) -> io::Result<()> {
-        if self.subscriber.is_none() {
-            return Ok(());
-        }
-        let needs_channels = self.subscription_count() > 0;
-        let is_watching = self.subscriber.as_ref().is_some_and(Subscriber::is_watching);
-        let may_receive = self.user().is_some_and(|user| {
-            (!needs_channels || user.authorize(Access::PubSub, "subscribe").is_ok())
-                && (!is_watching || user.authorize(Access::Read, "quorate|watch").is_ok())
-        });
-        if !may_receive {
-            return Err(io::ErrorKind::PermissionDenied.into());
-        }
-
-        let Some(subscriber) = &self.subscriber else { return Ok(()) };
+    /// A subscriber that would miss some, or may no longer receive them, gets an error and is
+    /// closed.
+    pub(crate) fn put_messages(&mut self, out: &mut BytesMut) {
+        let Some(subscriber) = self.subscriber.take() else { return };
+        let may_receive = self.user().is_some_and(|user| may_receive(user, &subscriber));
         let mut writer = Writer::new(out, self.protocol);
-        let messages = subscriber.take_messages().map_err(|_| self.missed_messages())?;
+        if !may_receive {
+            self.closing = true;
+            return writer
+                .error("NOPERM the subscriptions of this connection are no longer allowed");
+        }
+        let Ok(messages) = subscriber.take_messages() else {
+            self.missed_messages();
+            self.closing = true;
+            return writer.error(MISSED_MESSAGES);
+        };
+
         for delivery in messages {
             let (pattern, channel, message) = match delivery {
                 Delivery::Message { pattern, channel, message } => (pattern, channel, message),
@@ -249,8 +247,31 @@ impl Session {
             writer.bulk(&channel);
             writer.bulk(&message);
         }
-        Ok(())
+        self.subscriber = Some(subscriber);
     }
+}
+
+/// The last reply to a subscriber or watcher that would miss something.
+const MISSED_MESSAGES: &str = "DISCONNECTED messages would be missed: this connection reads too \
+                               slowly, or this replica is not up to date. Reconnect, to any replica";
+
+/// Whether `user` still has the permissions for these subscriptions.
+fn may_receive(user: &User, subscriber: &Subscriber) -> bool {
+    let permissions = &user.permissions;
+    let may_call = |command, argument, access| {
+        permissions.check_call(user.name(), Call { command, argument, access }).is_ok()
+    };
+    let may_watch = |prefix: &Bytes| {
+        may_call("quorate", b"watch", Access::Read) && permissions.has_prefix(prefix)
+    };
+    [(Kind::Channel, "subscribe"), (Kind::Pattern, "psubscribe")].into_iter().all(
+        |(kind, command)| {
+            let names = subscriber.names(kind);
+            (names.is_empty() || may_call(command, b"", Access::PubSub))
+                && (permissions.has_all_keys()
+                    || names.iter().all(|name| permissions.may_be_notified(name)))
+        },
+    ) && subscriber.prefixes().iter().all(may_watch)
 }
 
 /// `change`, the revision, the key and its value. Without a value the key was removed; without a

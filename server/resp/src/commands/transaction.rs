@@ -1,12 +1,18 @@
 //! The commands that `MULTI` queues until `EXEC`.
 
 use crate::commands::Local;
+use crate::users::User;
 use crate::wire::errors::ErrorText;
 use crate::wire::owned_args::OwnedArgs;
 use quorate_store::{Args, Command, PackedItems};
+use std::sync::Arc;
 
 /// The largest number of commands in one transaction.
 const MAX_QUEUED_COMMANDS: usize = 1 << 20;
+/// What an element of the queue counts for in the memory of clients.
+const QUEUED_OVERHEAD_BYTES: usize = 128;
+/// The largest number of elements: runs of store commands, and other commands.
+const ELEMENTS_MAX: usize = 1 << 16;
 
 /// The source of one or more elements of the reply to `EXEC`.
 #[derive(Clone, Debug)]
@@ -42,15 +48,22 @@ pub(crate) struct Transaction {
     /// The bytes of all arguments so far.
     bytes: usize,
     pub(crate) writes: bool,
-    /// Version of the users at `MULTI`.
-    pub(crate) users_version: u64,
+    /// The user at `MULTI`.
+    pub(crate) user: Option<Arc<User>>,
     /// A request could not be queued, so `EXEC` must fail.
     pub(crate) aborted: bool,
 }
 
 impl Transaction {
-    pub(crate) fn new(users_version: u64) -> Self {
-        Self { users_version, ..Self::default() }
+    pub(crate) fn new(user: Option<Arc<User>>) -> Self {
+        Self { user, ..Self::default() }
+    }
+
+    /// The memory that the queued requests occupy.
+    pub(crate) fn held_bytes(&self) -> usize {
+        let bytes =
+            self.bytes.max(self.commands.bytes()) + QUEUED_OVERHEAD_BYTES * self.queue.len();
+        if self.queue.is_empty() { 0 } else { bytes }
     }
 
     /// Counts a request towards the limits. Beyond them the transaction is aborted and its memory
@@ -59,11 +72,13 @@ impl Transaction {
         self.bytes += args.total_bytes();
         self.count += 1;
 
-        let fits = self.bytes <= max_bytes && self.count <= MAX_QUEUED_COMMANDS;
+        let fits = self.bytes <= max_bytes
+            && self.count <= MAX_QUEUED_COMMANDS
+            && self.queue.len() < ELEMENTS_MAX;
         if !fits {
             let bytes = self.bytes;
             let count = self.count;
-            *self = Transaction { aborted: true, bytes, count, ..Self::new(self.users_version) };
+            *self = Transaction { aborted: true, bytes, count, ..Self::new(self.user.take()) };
         }
         fits
     }

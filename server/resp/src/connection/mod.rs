@@ -7,13 +7,12 @@
 pub(crate) mod event_loop;
 pub(crate) mod handshake;
 pub(crate) mod listener;
-pub(crate) mod reply_memory;
 
 use crate::backend::{Backend, Freshness, SubmitError};
-use crate::batch::Batch;
+use crate::batch::{Batch, Slot};
 use crate::commands::{local, quorate_command};
 use crate::connection::event_loop::Socket;
-use crate::connection::reply_memory::Reserved;
+use crate::memory::Account;
 use crate::renderer::Renderer;
 use crate::session::{Flow, Session};
 use crate::settings::Settings;
@@ -27,7 +26,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 
 /// Read buffer of an idle connection.
 const IDLE_BUFFER_BYTES: usize = 2 * 1024;
@@ -37,9 +36,11 @@ const BUSY_BUFFER_BYTES: usize = 64 * 1024;
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 * 1024;
 /// Maximum time to read from a closing connection.
 const LINGER: Duration = Duration::from_secs(1);
-/// Maximum time that a read waits until there is memory for its replies.
-const MEMORY_TIMEOUT: Duration = Duration::from_secs(5);
-const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// With more connections than this, an idle one keeps no larger buffers than a new one.
+const BUFFERED_CONNECTIONS_MAX: u64 = 256;
+
+/// What an argument counts for while it is executed: its position, and a short reply.
+const ARGUMENT_BYTES: usize = 16;
 
 /// One client connection.
 #[derive(Debug)]
@@ -52,8 +53,9 @@ pub struct Connection<S, B> {
     input: BytesMut,
     output: BytesMut,
     batch: Batch,
-    /// Memory for the replies in `output`.
-    reserved: Option<Reserved>,
+    account: Account,
+    /// Whether the last read filled the buffer, so that more input is likely.
+    has_more_input: bool,
     shutdown: watch::Receiver<bool>,
 }
 
@@ -102,12 +104,13 @@ where
             stream,
             backend,
             parser: Parser::new(settings.parser_limits()),
+            account: Account::new(Arc::clone(&session.statistics.memory), session.id),
             settings,
             session,
             input: BytesMut::new(),
             output: BytesMut::new(),
             batch: Batch::default(),
-            reserved: None,
+            has_more_input: false,
             shutdown,
         }
     }
@@ -124,15 +127,20 @@ where
     /// Serves batches while `condition` holds. Returns whether the connection is still open.
     async fn serve_while(&mut self, condition: fn(&Batch) -> bool) -> io::Result<bool> {
         while condition(&self.batch) {
+            // A request takes more memory once it is parsed.
+            self.account.wait_for_room().await?;
             let needs_input = self.fill_batch();
             if self.batch.has_commands() && self.session.subscriber.is_none() {
                 self.batch.extend_streak();
             }
             self.execute_batch().await?;
+            if let Some(delay) = self.session.login_delay.take() {
+                sleep(delay).await;
+            }
             quorate_command::change_members(&mut self.session, &self.backend, &mut self.output)
                 .await;
             self.session.watch_changes(self.backend.broker(), &mut self.output).await;
-            self.session.put_messages(&mut self.output)?;
+            self.session.put_messages(&mut self.output);
             self.write_output().await?;
 
             if let Some(mut stream) = self.session.stream.take() {
@@ -168,7 +176,8 @@ where
             input: self.input,
             output: self.output,
             batch: self.batch,
-            reserved: self.reserved,
+            account: self.account,
+            has_more_input: self.has_more_input,
             shutdown: self.shutdown,
         })
     }
@@ -178,7 +187,7 @@ where
         let Connection { session, batch, parser, backend, .. } = self;
         let mut consumed = 0;
         let needs_input = loop {
-            if batch.requests >= self.settings.max_batch_commands || session.closing {
+            if batch.requests >= self.settings.max_batch_commands || session.is_interrupted() {
                 break false;
             }
 
@@ -199,7 +208,9 @@ where
                 }
             };
 
-            let flow = session.accept(parser.args(input), batch, backend, local::run);
+            let args = parser.args(input);
+            batch.arguments += args.len();
+            let flow = session.accept(args, batch, backend, local::run);
             if flow != Flow::Defer {
                 consumed += length;
             }
@@ -209,50 +220,43 @@ where
         };
 
         self.input.advance(consumed);
+        parser.shrink();
         session.statistics.commands.fetch_add(batch.requests as u64, Ordering::Relaxed);
+        if consumed > self.kept_bytes().max(IDLE_BUFFER_BYTES) && self.input.len() < consumed {
+            // The rest would keep the whole buffer alive.
+            self.input = BytesMut::from(&self.input[..]);
+        }
         needs_input
     }
 
     /// Executes the batch and writes all replies into the output buffer.
     ///
-    /// The backend limits the replies of one call. Reads without a reply are repeated after the
-    /// client has received the replies before them, unless a write follows: then a repeated read
-    /// could return the result of that write.
+    /// The backend ends a call when its replies are long, and has not executed the commands behind
+    /// them. These follow in another call, after the client has received the replies so far.
     async fn execute_batch(&mut self) -> io::Result<()> {
         let Batch { count, through_writes, .. } = self.batch;
         let mut commands = self.batch.commands.split().freeze();
-        let mut outcome = match (count, through_writes) {
-            (0, _) => Outcome::from(Ok(Bytes::new())),
-            (_, 0) => self.read(count, &commands).await,
-            _ => {
-                let outcome = Outcome::from(match self.session.script.take() {
-                    Some(call) => call.execute(&self.backend, self.session.freshness).await,
-                    None => {
-                        let large = self.batch.large.take();
-                        let commands = large.unwrap_or_else(|| commands.clone().into());
-                        self.backend.write(count, commands).await
-                    }
-                });
-                self.reserved = Reserved::new(&self.session.statistics, outcome.replies.len());
-                outcome
-            }
-        };
+        let request_bytes = commands.len()
+            + self.batch.large.as_ref().map_or(0, |large| large.len())
+            + self.batch.locals.len()
+            + self.batch.slots.len() * size_of::<Slot>()
+            + self.batch.arguments * ARGUMENT_BYTES;
+        self.account.set(self.held_bytes() + request_bytes);
+        let mut outcome = self.call(count, through_writes > 0, &commands).await?;
 
         // `first` is the first command of the last call, `next` the next one to answer.
         let mut first = 0;
         let mut next = 0;
-        let mut offset = 0;
         let mut errors = self.batch.errors;
         let mut slots = std::mem::take(&mut self.batch.slots);
         for slot in slots.drain(..) {
             if slot.is_command() {
-                let is_dropped = outcome.replies.get(offset) == Some(&0);
-                if is_dropped && next > first && next >= through_writes {
-                    outcome.replies = Bytes::new();
+                if outcome.replies.is_empty() && outcome.error.is_none() && next > first {
+                    drop(outcome);
                     self.write_output().await?;
                     commands = skip_frames(&commands, next - first);
-                    outcome = self.read(count - next, &commands).await;
-                    (first, offset) = (next, 0);
+                    outcome = self.call(count - next, next < through_writes, &commands).await?;
+                    first = next;
                 }
                 next += 1;
             }
@@ -260,63 +264,95 @@ where
             let start = self.output.len();
             let is_command = slot.is_command();
             let mut renderer = Renderer {
-                replies: &outcome.replies[offset..],
+                replies: &outcome.replies,
                 error: outcome.error.as_deref(),
-                only_short: self.reserved.is_none(),
                 session: &mut self.session,
                 backend: &self.backend,
                 out: &mut self.output,
             };
             renderer.slot(slot, &mut self.batch.locals);
-            offset = outcome.replies.len() - renderer.replies.len();
+            outcome.replies.advance(outcome.replies.len() - renderer.replies.len());
             errors += u64::from(is_command && self.output.get(start) == Some(&b'-'));
         }
 
         self.session.statistics.errors.fetch_add(errors, Ordering::Relaxed);
         self.batch.slots = slots;
         self.batch.clear();
+        self.batch.shrink(self.kept_bytes());
         Ok(())
     }
 
-    /// Answers reads, and reserves memory for the replies. If other clients occupy it, the reads
-    /// are repeated when there is enough.
-    async fn read(&mut self, count: usize, queries: &Bytes) -> Outcome {
-        let statistics = Arc::clone(&self.session.statistics);
-        let deadline = Instant::now() + MEMORY_TIMEOUT;
+    /// Passes commands of the batch to the backend.
+    async fn call(&mut self, count: usize, writes: bool, commands: &Bytes) -> io::Result<Outcome> {
+        if count == 0 {
+            return Ok(Ok(Bytes::new()).into());
+        }
+        if !writes {
+            return self.read(count, commands).await;
+        }
+        Ok(Outcome::from(match self.session.script.take() {
+            Some(call) => call.execute(&self.backend, self.session.freshness).await,
+            None => {
+                let large = self.batch.large.take();
+                self.backend.write(count, large.unwrap_or_else(|| commands.clone().into())).await
+            }
+        }))
+    }
+
+    /// Answers reads. If there is no memory for the replies, they are repeated when there is.
+    async fn read(&mut self, count: usize, queries: &Bytes) -> io::Result<Outcome> {
         let freshness = match self.batch.is_linearizable {
             true => Freshness::Linearizable,
             false => self.session.freshness,
         };
         loop {
             let result = self.backend.read(count, queries.clone(), freshness).await;
-            let length = result.as_ref().map_or(0, Bytes::len);
-            self.reserved = Reserved::new(&statistics, length);
-            if self.reserved.is_some() || Instant::now() >= deadline {
-                return result.into();
+            let bytes = self.held_bytes() + result.as_ref().map_or(0, Bytes::len);
+            if self.account.fits(bytes) {
+                return Ok(result.into());
             }
 
             drop(result);
-            while !statistics.replies.fits(length) && Instant::now() < deadline {
-                sleep(MEMORY_POLL_INTERVAL).await;
-            }
+            self.account.wait_for(bytes).await?;
+            self.account.set(bytes);
         }
+    }
+
+    /// What the connection holds between two batches.
+    fn held_bytes(&self) -> usize {
+        self.input.len()
+            + self.parser.held_bytes()
+            + self.output.len()
+            + self.session.queued_bytes()
+    }
+
+    /// The size of the empty buffers that a connection may keep.
+    fn kept_bytes(&self) -> usize {
+        let connected = self.session.statistics.connected.load(Ordering::Relaxed);
+        if connected > BUFFERED_CONNECTIONS_MAX { 0 } else { BUSY_BUFFER_BYTES }
     }
 
     /// Sends the replies. Fails if the client accepts no byte within the write timeout.
     async fn write_output(&mut self) -> io::Result<()> {
         let limit = self.settings.write_timeout;
+        let is_large = self.output.len() > BUSY_BUFFER_BYTES;
+        self.account.hold(self.held_bytes());
         while !self.output.is_empty() {
             let written = tokio::select! {
                 biased;
                 written = timeout(limit, self.stream.write(&self.output)) => written,
                 error = self.session.is_disconnected() => return Err(error),
+                error = self.account.is_evicted() => return Err(error),
             };
             match written?? {
                 0 => return Err(io::ErrorKind::WriteZero.into()),
                 count => self.output.advance(count),
             }
         }
-        self.reserved = None;
+        if is_large {
+            self.output = BytesMut::new();
+        }
+        self.account.set(self.held_bytes());
         // A TLS stream still has the last records.
         timeout(limit, self.stream.flush()).await?
     }
@@ -325,11 +361,18 @@ where
     /// shutdown.
     async fn read_input(&mut self) -> io::Result<bool> {
         let expected = self.parser.expected_bytes().saturating_sub(self.input.len());
+        let is_busy = self.has_more_input && !self.input.is_empty();
+        let expected = expected.max(if is_busy { BUSY_BUFFER_BYTES } else { 0 });
+        let needed = self.held_bytes() + expected;
+        self.account.wait_for(needed).await?;
+        self.account.hold(needed);
         self.input.reserve(expected.max(IDLE_BUFFER_BYTES));
         let free_bytes = self.input.capacity() - self.input.len();
 
+        let login_deadline = self.session.login_deadline();
         let idle = async {
             match self.settings.idle_timeout {
+                _ if let Some(deadline) = login_deadline => sleep_until(deadline.into()).await,
                 Some(limit) if self.session.subscriber.is_none() => sleep(limit).await,
                 _ => std::future::pending().await,
             }
@@ -337,31 +380,29 @@ where
         let count = tokio::select! {
             biased;
             _ = self.shutdown.wait_for(|down| *down) => return Ok(false),
+            error = self.account.is_evicted() => return Err(error),
             count = self.stream.read_buf(&mut self.input) => count?,
             () = self.session.has_messages() => return Ok(true),
             () = idle => return Err(io::ErrorKind::TimedOut.into()),
         };
 
-        // A full buffer indicates more input than one small read can take.
-        if count == free_bytes && free_bytes < BUSY_BUFFER_BYTES {
-            self.input.reserve(BUSY_BUFFER_BYTES);
+        if login_deadline.is_some_and(|deadline| deadline <= std::time::Instant::now()) {
+            return Err(io::ErrorKind::TimedOut.into());
         }
+
+        self.has_more_input = count == free_bytes;
+        self.account.set(self.held_bytes());
         Ok(count > 0)
     }
 
     /// Releases large buffers before the connection idles.
     fn shrink(&mut self) {
-        if self.input.is_empty() && self.input.capacity() > BUSY_BUFFER_BYTES {
+        let kept = self.kept_bytes();
+        if self.input.is_empty() && self.input.capacity() > kept.max(IDLE_BUFFER_BYTES) {
             self.input = BytesMut::new();
         }
-        if self.output.capacity() > BUSY_BUFFER_BYTES {
+        if self.output.capacity() > kept {
             self.output = BytesMut::new();
-        }
-        self.batch.shrink(BUSY_BUFFER_BYTES);
-
-        // Spans of an incomplete request must survive.
-        if self.input.is_empty() {
-            self.parser.shrink();
         }
     }
 }

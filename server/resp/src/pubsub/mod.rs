@@ -62,6 +62,8 @@ pub struct Broker {
     /// The events that have subscribers.
     records_messages: AtomicBool,
     records_keys: AtomicBool,
+    /// See [`Registry::match_steps_max`].
+    match_steps: AtomicU64,
     /// The number of groups of events that were queued so far.
     groups: AtomicU64,
     queued_bytes: AtomicUsize,
@@ -84,7 +86,23 @@ impl Broker {
         let result = change(&mut registry);
         self.records_messages.store(registry.has_subscriptions(), Ordering::Release);
         self.records_keys.store(registry.has_key_subscriptions(), Ordering::Release);
+        self.match_steps.store(registry.match_steps_max(), Ordering::Relaxed);
         result
+    }
+
+    /// The most that [`Broker::receivers`] may cost, in the unit of the store's work.
+    pub fn match_work(&self) -> u64 {
+        /// A step takes about four nanoseconds, and most messages need far fewer than they may.
+        const WORK_PER_STEP: u64 = 1;
+        self.match_steps.load(Ordering::Relaxed) * WORK_PER_STEP
+    }
+
+    /// Disconnects all subscribers and watchers, because they miss events.
+    pub fn disconnect_all(&self) {
+        let queue = self.queue.get().and_then(mpsc::WeakUnboundedSender::upgrade);
+        if let Some(queue) = queue.filter(|_| !self.has_gap.swap(true, Ordering::AcqRel)) {
+            let _ = queue.send(Item::Gap);
+        }
     }
 
     /// The number of deliveries of a message to this channel.
@@ -184,9 +202,7 @@ impl Publisher {
 
     /// Disconnects all subscribers, because they miss events.
     pub fn skip(&self) {
-        if !self.broker.has_gap.swap(true, Ordering::AcqRel) {
-            let _ = self.queue.send(Item::Gap);
-        }
+        self.broker.disconnect_all();
     }
 }
 
@@ -204,7 +220,7 @@ impl Dispatcher {
         while let Some(item) = self.queue.recv().await {
             match item {
                 Item::Events { group, bytes, events } => {
-                    self.deliver(group, events);
+                    self.deliver(group, events).await;
                     self.broker.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
                 }
                 Item::Gap => {
@@ -222,11 +238,13 @@ impl Dispatcher {
         }
     }
 
-    fn deliver(&mut self, group: u64, events: Vec<Event>) {
+    async fn deliver(&mut self, group: u64, events: Vec<Event>) {
         let mailbox_bytes = &self.broker.mailbox_bytes;
         // Connections wait for the registry, so it is locked for one event at a time.
         let registry = || self.broker.registry();
         for event in events {
+            // One command can have many events, and other tasks share this thread.
+            tokio::task::coop::consume_budget().await;
             match event {
                 Event::Message { channel, message } => {
                     registry().deliver(group, &channel, &message, mailbox_bytes);

@@ -8,11 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
 /// Maximum size of the names of all subscriptions.
-const NAME_BYTES_MAX: usize = 256 << 20;
+const NAME_BYTES_MAX: usize = 64 << 20;
 /// What a subscription counts for besides its name.
 const SUBSCRIPTION_OVERHEAD_BYTES: usize = 256;
-/// Maximum number of steps to match a channel against a pattern, a few milliseconds.
-const MATCH_STEPS_MAX: u64 = 1_000_000;
+/// Steps for matching one channel against all patterns, about two milliseconds, besides those that
+/// each pattern gets in the first round.
+const MATCH_STEPS_MAX: u64 = 500_000;
+const FIRST_ROUND_STEPS: u64 = 64;
 /// The beginning of all channels with notifications about keys.
 const KEY_EVENTS: &[u8] = b"__key";
 
@@ -108,11 +110,50 @@ impl Registry {
     }
 
     pub(super) fn receivers(&self, channel: &[u8]) -> usize {
-        let matching = self.patterns.iter().filter(|(pattern, _)| {
-            glob::matches_within(pattern, channel, false, &mut MATCH_STEPS_MAX.clone())
-        });
-        let by_pattern: usize = matching.map(|(_, subscriptions)| subscriptions.len()).sum();
+        let mut by_pattern = 0;
+        self.match_patterns(channel, b"", |_, subscriptions| by_pattern += subscriptions.len());
         self.subscribers(channel) + by_pattern
+    }
+
+    /// The most steps that [`Registry::match_patterns`] takes.
+    pub(super) fn match_steps_max(&self) -> u64 {
+        match self.patterns.len() as u64 {
+            0 => 0,
+            count => MATCH_STEPS_MAX + count * FIRST_ROUND_STEPS,
+        }
+    }
+
+    /// Calls `on_match` for the patterns that begin with `prefix` and match `channel`. Returns
+    /// those for which the steps did not suffice.
+    ///
+    /// All patterns share one budget. The undecided ones get four times as many steps in each
+    /// round, so that expensive patterns cannot use up what cheap ones need.
+    fn match_patterns(
+        &self,
+        channel: &[u8],
+        prefix: &[u8],
+        mut on_match: impl FnMut(&Bytes, &Subscriptions),
+    ) -> Vec<(&Bytes, &Subscriptions)> {
+        let mut steps_left = self.match_steps_max();
+        let mut undecided: Vec<_> =
+            self.patterns.iter().filter(|it| it.0.starts_with(prefix)).collect();
+        let mut share = FIRST_ROUND_STEPS;
+        while !undecided.is_empty() {
+            undecided.retain(|(pattern, subscriptions)| {
+                let mut steps = share;
+                let matches = glob::matches_within(pattern, channel, false, &mut steps);
+                steps_left -= share - steps;
+                if matches {
+                    on_match(pattern, subscriptions);
+                }
+                !matches && steps == 0
+            });
+            let next = (4 * share).min(steps_left / undecided.len().max(1) as u64);
+            if next <= std::mem::replace(&mut share, next) {
+                break;
+            }
+        }
+        undecided
     }
 
     /// Copies a message of this group into the mailboxes of its subscribers.
@@ -157,16 +198,10 @@ impl Registry {
         if let Some(subscriptions) = self.channels.get(channel) {
             push(subscriptions, None);
         }
-        for (pattern, subscriptions) in &self.patterns {
-            let mut steps = MATCH_STEPS_MAX;
-            let matches = pattern.starts_with(prefix)
-                && glob::matches_within(pattern, channel, false, &mut steps);
-            if matches {
-                push(subscriptions, Some(pattern));
-            } else if steps == 0 {
-                // It is unknown whether the pattern matches.
-                subscriptions.values().for_each(|it| it.mailbox.disconnect(mailbox_bytes));
-            }
+        let undecided =
+            self.match_patterns(channel, prefix, |pattern, all| push(all, Some(pattern)));
+        for subscription in undecided.into_iter().flat_map(|(_, all)| all.values()) {
+            subscription.mailbox.disconnect(mailbox_bytes);
         }
     }
 

@@ -26,8 +26,8 @@ pub struct Subscriber {
     mailbox: Arc<Mailbox>,
     channels: BTreeSet<Bytes>,
     patterns: BTreeSet<Bytes>,
-    /// Whether the connection watches changes of keys.
-    is_watching: bool,
+    /// The prefixes below which the connection watches changes.
+    prefixes: BTreeSet<Bytes>,
 }
 
 impl Subscriber {
@@ -40,7 +40,14 @@ impl Subscriber {
         };
         let channels = BTreeSet::new();
         let patterns = BTreeSet::new();
-        Self { broker, number, mailbox: Arc::default(), channels, patterns, is_watching: false }
+        Self {
+            broker,
+            number,
+            mailbox: Arc::default(),
+            channels,
+            patterns,
+            prefixes: BTreeSet::new(),
+        }
     }
 
     /// Subscribes to the messages of later commands.
@@ -86,17 +93,23 @@ impl Subscriber {
         let queue = self.broker.queue.get().and_then(mpsc::WeakUnboundedSender::upgrade);
         let (reply, result) = oneshot::channel();
         let mailbox = Arc::clone(&self.mailbox);
-        let sent = queue.map(|queue| queue.send(Item::Watch { prefix, after, mailbox, reply }));
+        let sent = queue
+            .map(|queue| queue.send(Item::Watch { prefix: prefix.clone(), after, mailbox, reply }));
         // Without a dispatcher there is no history.
         sent.and_then(Result::ok).ok_or(Compacted)?;
         result.await.unwrap_or(Err(Compacted))?;
-        self.is_watching = true;
+        self.prefixes.insert(prefix);
         Ok(())
     }
 
     /// Whether the connection watches changes of keys.
     pub fn is_watching(&self) -> bool {
-        self.is_watching
+        !self.prefixes.is_empty()
+    }
+
+    /// The watched prefixes.
+    pub fn prefixes(&self) -> &BTreeSet<Bytes> {
+        &self.prefixes
     }
 
     /// The subscribed channels or patterns.

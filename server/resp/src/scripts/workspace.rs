@@ -113,7 +113,7 @@ impl<'a, B: Backend> Workspace<'a, B> {
         if !accepts(spec.arity, args.len()) {
             return Err("ERR Wrong number of args calling Redis command from script".into());
         }
-        self.permissions.user.authorize(spec.access, spec.name)?;
+        spec.authorize(&self.permissions.user, args)?;
         let parse = match spec.handler {
             Handler::Store(parse) if spec.has_keys() => parse,
             Handler::Local(Local::Time) => {

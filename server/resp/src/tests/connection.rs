@@ -1,7 +1,7 @@
 //! Batches, transactions and invalid or slow clients.
 
 use super::*;
-use crate::connection::reply_memory::Reserved;
+use crate::memory::Account;
 
 #[tokio::test]
 async fn pipeline_of_reads_is_one_read_and_mixed_pipeline_is_one_write() {
@@ -254,9 +254,9 @@ fn http_requests_log_one_warning_a_minute() {
     assert!(!statistics.http_warning_is_due());
 }
 
-/// The replica answers only the first reads of a call if their replies are large.
+/// The replica executes only the first commands of a call if their replies are large.
 #[tokio::test]
-async fn reads_without_a_reply_are_repeated_unless_a_write_follows() {
+async fn commands_behind_large_replies_follow_in_another_call() {
     let backend = Single::new(1);
     backend.limit_replies(3);
     let mut c = Client::connect(&backend);
@@ -266,10 +266,8 @@ async fn reads_without_a_reply_are_repeated_unless_a_write_follows() {
     assert_eq!(backend.take_calls(), (1, 2));
 
     c.send(b"GET a\r\nGET a\r\nGET a\r\nGET a\r\nSET a 2\r\nGET a\r\n").await;
-    c.expect(&"$1\r\n1\r\n".repeat(3)).await;
-    let dropped = "-ERR executed, but the replies of a pipeline with writes are limited to 16 MiB \
-                   and this one was dropped: send fewer commands at a time\r\n";
-    c.expect(&format!("{dropped}{dropped}$1\r\n2\r\n")).await;
+    c.expect(&("$1\r\n1\r\n".repeat(4) + "+OK\r\n$1\r\n2\r\n")).await;
+    assert_eq!(backend.take_calls(), (2, 0));
 }
 
 #[tokio::test]
@@ -294,7 +292,7 @@ async fn transaction_that_exceeds_the_limit_is_aborted() {
     let mut c = Client::connect_with(&Single::new(1), settings, 1 << 20);
     let set = format!("SET k {}\r\n", "x".repeat(600));
     c.send(format!("MULTI\r\n{set}{set}PING\r\nEXEC\r\n").as_bytes()).await;
-    let rejected = "-ERR transaction exceeds the limit of 1000 bytes\r\n";
+    let rejected = "-ERR transaction exceeds the limit of 1000 bytes, or has too many commands\r\n";
     c.expect(&format!("+OK\r\n+QUEUED\r\n{rejected}{rejected}")).await;
     c.expect("-EXECABORT Transaction discarded because of previous errors.\r\n").await;
     c.check("EXISTS k", ":0\r\n").await;
@@ -329,10 +327,8 @@ async fn long_reply_waits_while_slow_clients_occupy_the_memory() {
     c.send(format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n{value}").as_bytes()).await;
     c.expect("+OK\r\n").await;
 
-    // Each reply may take half of what is free: 128 KiB remain.
-    let others = (0..=10).map(|part| Reserved::new(&statistics, (128 << 20) >> part));
-    let others: Option<Vec<_>> = others.collect();
-    assert!(others.is_some());
+    let mut others = Account::new(Arc::clone(&statistics.memory), 2);
+    others.set(256 << 20);
     c.send(b"GET k\r\n").await;
     while backend.0.reads.load(Ordering::SeqCst) == 0 {
         tokio::task::yield_now().await;

@@ -104,14 +104,9 @@ impl Single {
         let mut found = 0;
         while let Some(command) = frame::take_bytes(&mut rest) {
             let now = self.0.now_ms.load(Ordering::SeqCst);
-            let is_answered = found < self.0.replies_max.load(Ordering::SeqCst);
-            frame::put_framed(&mut replies, |out| {
-                let start = out.len();
-                run(&mut self.store(), now, command, out);
-                if !is_answered {
-                    out.truncate(start);
-                }
-            });
+            if found < self.0.replies_max.load(Ordering::SeqCst) {
+                frame::put_framed(&mut replies, |out| run(&mut self.store(), now, command, out));
+            }
             found += 1;
         }
         assert!(rest.is_empty());

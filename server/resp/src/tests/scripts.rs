@@ -181,7 +181,7 @@ async fn scripts_have_the_permissions_of_their_user() {
         "user default on nopass ~* +@read +@scripting\nuser reader on >word ~* +@read\n",
     )
     .expect("writable");
-    let users = Arc::new(Users::open(&file).expect("valid rules"));
+    let users = Arc::new(Users::open(&file, crate::commands::exists).expect("valid rules"));
     let settings = Settings { users, ..Settings::default() };
     let mut c = Client::connect_with(&Single::new(1), settings, 1 << 20);
     eval(&mut c, "return redis.call('exists', 'a')", "0", ":0\r\n").await;

@@ -24,7 +24,7 @@ impl Server {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let path = directory.path().join("users");
         std::fs::write(&path, file).expect("writable");
-        let users = Arc::new(Users::open(&path).expect("valid rules"));
+        let users = Arc::new(Users::open(&path, crate::commands::exists).expect("valid rules"));
         let settings = Settings { users, ..Settings::default() };
         Self { backend: Single::new(1), settings, directory }
     }
@@ -105,7 +105,8 @@ async fn messages_need_a_permission_as_long_as_they_arrive() {
     c.expect("*3\r\n$7\r\nmessage\r\n$1\r\na\r\n$1\r\n1\r\n").await;
     ops.check("ACL SETUSER app resetchannels", "+OK\r\n").await;
     ops.check("PUBLISH a 2", ":1\r\n").await;
-    assert!(c.read_to_end().await.is_empty(), "closed before the message");
+    let rest = c.read_to_end().await;
+    assert!(rest.starts_with(b"-NOPERM"), "{}", rest.escape_ascii());
 }
 
 #[tokio::test]
@@ -131,7 +132,7 @@ async fn changes_apply_to_open_connections_and_are_saved() {
     app.check("GET a", "$-1\r\n").await;
     let text = "-NOPERM User app has no permissions to run the 'set' command\r\n";
     app.check("SET a 1", text).await;
-    ops.check("ACL SETUSER new on >word ~app:* +@read", NO_PATTERNS).await;
+    ops.check("ACL SETUSER new on >word &app:* +@read", NO_PATTERNS).await;
     ops.check("ACL SETUSER new on >word +@read", "+OK\r\n").await;
     ops.check("ACL SETUSER app >other <secret", "+OK\r\n").await;
     only(&mut app, "GET a", REQUIRED).await;
@@ -151,14 +152,14 @@ async fn changes_apply_to_open_connections_and_are_saved() {
     only(&mut app, "AUTH new word", "+OK\r\n").await;
 
     // A file with an error changes nothing.
-    std::fs::write(server.directory.path().join("users"), "user app on +get").expect("writable");
+    std::fs::write(server.directory.path().join("users"), "user app on &news").expect("writable");
     let path = server.directory.path().join("users");
-    let place = format!("-ERR {}:1: '+get': ", path.display());
-    ops.check("ACL LOAD", &format!("{place}permissions are by category, such as +@read\r\n")).await;
+    let place = format!("-ERR {}:1: '&news': ", path.display());
+    ops.check("ACL LOAD", &format!("{place}the only pattern of channels is &*\r\n")).await;
     ops.check("ACL WHOAMI", "$3\r\nops\r\n").await;
 }
 
-const NO_PATTERNS: &str = "-ERR error in the rule '~…': the only pattern of keys is ~*\r\n";
+const NO_PATTERNS: &str = "-ERR error in the rule '&…': the only pattern of channels is &*\r\n";
 
 #[tokio::test]
 async fn long_request_before_the_login_closes_the_connection() {
@@ -170,4 +171,42 @@ async fn long_request_before_the_login_closes_the_connection() {
     let mut c = Server::new(FILE).connect();
     c.send(format!("*1000000\r\n{}", "$1\r\na\r\n".repeat(10_000)).as_bytes()).await;
     c.expect("-ERR Protocol error: unauthenticated request is too long\r\n").await;
+}
+
+#[tokio::test]
+async fn keys_and_single_commands_can_be_denied() {
+    let server = Server::new(FILE);
+    let (mut ops, mut app) = (server.connect(), server.connect());
+    only(&mut ops, "AUTH ops operations", "+OK\r\n").await;
+    only(&mut app, "AUTH app secret", "+OK\r\n").await;
+    let denied =
+        |name| format!("-NOPERM User app has no permissions to run the '{name}' command\r\n");
+
+    ops.check("ACL SETUSER app +@all -@dangerous -del", "+OK\r\n").await;
+    app.check("FLUSHALL", &denied("flushall")).await;
+    app.check("DEL a", &denied("del")).await;
+    app.check("UNLINK a", ":0\r\n").await;
+
+    ops.check("ACL SETUSER app +@all resetkeys ~app:*", "+OK\r\n").await;
+    app.check("MSET app:a 1 app:b 2", "+OK\r\n").await;
+    for command in ["GET other", "MSET app:a 1 other 2", "RENAME app:a other", "FLUSHALL", "KEYS *"]
+    {
+        app.check(command, "-NOPERM No permissions to access a key\r\n").await;
+    }
+    ops.check("ACL SETUSER app &*", "+OK\r\n").await;
+    for command in ["SUBSCRIBE __keyevent@0__:set", "PSUBSCRIBE __keyspace@0__:*"] {
+        only(&mut app, command, "-NOPERM No permissions to access a key\r\n").await;
+    }
+    app.send(b"PSUBSCRIBE __keyspace@0__:app:*\r\n").await;
+    app.expect("*3\r\n$10\r\npsubscribe").await;
+}
+
+#[tokio::test]
+async fn a_further_password_ends_no_login() {
+    let server = Server::new(FILE);
+    let (mut ops, mut app) = (server.connect(), server.connect());
+    only(&mut ops, "AUTH ops operations", "+OK\r\n").await;
+    only(&mut app, "AUTH app secret", "+OK\r\n").await;
+    ops.check("ACL SETUSER app >next", "+OK\r\n").await;
+    app.check("GET a", "$-1\r\n").await;
 }

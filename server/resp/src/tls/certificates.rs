@@ -1,6 +1,6 @@
 //! The certificate of a replica, and how it is replaced without a restart.
 
-use super::{Pem, mismatch, provider};
+use super::{Pem, Validity, mismatch, provider};
 use quorate::tls::{Tls, TlsConfig};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,6 +9,9 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::client::WebPkiServerVerifier;
+use tokio_rustls::rustls::client::danger::ServerCertVerifier;
+use tokio_rustls::rustls::pki_types::{ServerName, UnixTime};
 use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, ServerConfig};
 
@@ -26,6 +29,9 @@ pub struct CertificateFiles {
     pub key: PathBuf,
     /// Certificates of CAs. If set, the other end needs a certificate that one of them signed.
     pub ca: Option<PathBuf>,
+    /// Between replicas: the host of this one. Its peers require that the certificate names it, and
+    /// that `ca` has signed it.
+    pub host: Option<String>,
 }
 
 /// The contents of the files.
@@ -42,7 +48,37 @@ impl CertificateFiles {
     /// # Errors
     /// A text with the file and what to do.
     pub fn check(&self) -> Result<(), String> {
-        self.read()?.config().map(drop)
+        let contents = self.read()?;
+        contents.load()?;
+        self.verify(&contents)
+    }
+
+    /// Checks that the other end of a connection would accept the certificate now.
+    fn verify(&self, contents: &Contents) -> Result<(), String> {
+        let chain = contents.certificate.certificates()?;
+        let file = self.certificate.display();
+        let validity = Validity::of(&chain);
+        if validity.seconds_left() < 0 {
+            return Err(format!("the certificate {file} has expired: renew it"));
+        }
+        if validity.not_before > UnixTime::now().as_secs() {
+            return Err(format!("the certificate {file} is not valid yet: check the clocks"));
+        }
+
+        let Some((host, ca)) = self.host.clone().zip(contents.ca.as_ref()) else { return Ok(()) };
+        let verifier = WebPkiServerVerifier::builder_with_provider(ca.roots()?, provider()).build();
+        let name = ServerName::try_from(host).map_err(|error| error.to_string())?;
+        let verifier = verifier.map_err(|error| error.to_string())?;
+        let verified =
+            verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now());
+        verified.map(drop).map_err(|error| {
+            format!(
+                "the other replicas would reject the certificate {file}: {error}. It must name {}, \
+                 and be signed by a CA in {}",
+                name.to_str(),
+                ca.path.display()
+            )
+        })
     }
 
     fn read(&self) -> Result<Contents, String> {
@@ -57,8 +93,9 @@ impl CertificateFiles {
 }
 
 impl Contents {
-    fn config(&self) -> Result<TlsConfig, String> {
-        Ok(TlsConfig { client: self.client()?, server: self.server()? })
+    fn load(&self) -> Result<(TlsConfig, Validity), String> {
+        let config = TlsConfig { client: self.client()?, server: self.server()? };
+        Ok((config, Validity::of(&self.certificate.certificates()?)))
     }
 
     /// For connections to other replicas.
@@ -96,7 +133,7 @@ impl Contents {
 /// The certificate that a replica presents, and those that it accepts.
 #[derive(Clone, Debug)]
 pub struct Certificates {
-    config: watch::Receiver<TlsConfig>,
+    config: watch::Receiver<(TlsConfig, Validity)>,
 }
 
 impl Certificates {
@@ -112,12 +149,18 @@ impl Certificates {
 
     /// Accepts a connection with the present certificate.
     pub fn acceptor(&self) -> TlsAcceptor {
-        Arc::clone(&self.config.borrow().server).into()
+        Arc::clone(&self.config.borrow().0.server).into()
     }
 
-    /// The same for connections between replicas.
+    /// When the present certificate is valid.
+    #[must_use]
+    pub fn validity(&self) -> Validity {
+        self.config.borrow().1
+    }
+
+    /// TLS for connections between replicas.
     pub fn between_replicas(self) -> Tls {
-        Tls::new(move || self.config.borrow().clone())
+        Tls::new(move || self.config.borrow().0.clone())
     }
 }
 
@@ -127,14 +170,22 @@ struct Reloader {
     files: CertificateFiles,
     /// The result of the last check.
     seen: Result<Contents, String>,
-    config: watch::Sender<TlsConfig>,
+    is_refused: bool,
+    config: watch::Sender<(TlsConfig, Validity)>,
 }
 
 impl Reloader {
     fn new(files: CertificateFiles) -> Result<(Certificates, Self), String> {
         let contents = files.read()?;
-        let (sender, config) = watch::channel(contents.config()?);
-        Ok((Certificates { config }, Self { files, seen: Ok(contents), config: sender }))
+        let (sender, config) = watch::channel(contents.load()?);
+        // A replica with a bad certificate for its clients can still vote.
+        if let Err(error) = files.verify(&contents) {
+            tracing::warn!("{error}");
+        }
+        Ok((
+            Certificates { config },
+            Self { files, seen: Ok(contents), is_refused: false, config: sender },
+        ))
     }
 
     async fn run(mut self) {
@@ -153,14 +204,20 @@ impl Reloader {
     /// Compares contents, since a copied file may keep its old modification time.
     fn check(&mut self) {
         let found = self.files.read();
-        if found == self.seen {
+        let is_known = found == self.seen;
+        if is_known && !self.is_refused {
             return;
         }
-        match found.as_ref().map_err(Clone::clone).and_then(Contents::config) {
+        // Refused files are tried again: a certificate may not have been valid yet.
+        let load = |contents: &Contents| self.files.verify(contents).and_then(|()| contents.load());
+        let loaded = found.as_ref().map_err(Clone::clone).and_then(load);
+        self.is_refused = loaded.is_err();
+        match loaded {
             Ok(config) => {
                 self.config.send_replace(config);
                 tracing::info!("new connections use the changed TLS certificate");
             }
+            Err(_) if is_known => {}
             Err(error) => tracing::warn!("the TLS certificate is not replaced: {error}"),
         }
         self.seen = found;

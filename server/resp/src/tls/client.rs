@@ -15,6 +15,24 @@ pub const CERTIFICATE_VARIABLE: &str = "QUORATE_TLS_CERTIFICATE";
 /// Environment variable with the file of the key for it.
 pub const KEY_VARIABLE: &str = "QUORATE_TLS_KEY";
 
+/// Environment variable with `USER:PASSWORD`, or the password of the user `default`.
+pub const LOGIN_VARIABLE: &str = "QUORATE_AUTH";
+
+/// Checks that no password would go in plaintext to a replica that is known to have TLS.
+///
+/// # Errors
+/// A text with what to do.
+pub fn check_login_is_encrypted() -> Result<(), String> {
+    let is_set = |name| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+    if is_set(LOGIN_VARIABLE) && !is_set(CA_VARIABLE) {
+        return Err(format!(
+            "the replica requires TLS, and the password would be sent without it: set \
+             {CA_VARIABLE}=FILE to the CA of its certificate"
+        ));
+    }
+    Ok(())
+}
+
 /// A connection with or without TLS.
 pub trait Stream: Read + Write {}
 

@@ -4,8 +4,10 @@
 
 mod certificates;
 pub mod client;
+mod validity;
 
 pub use certificates::{CertificateFiles, Certificates};
+pub use validity::Validity;
 
 use std::fs;
 use std::path::PathBuf;

@@ -141,9 +141,18 @@ impl Parser {
         }
     }
 
-    /// Releases the memory of a large request.
+    /// The memory of the arguments of an incomplete request.
+    pub fn held_bytes(&self) -> usize {
+        self.spans.capacity().saturating_sub(RESERVED_ARGUMENTS) * size_of::<Span>()
+    }
+
+    /// Releases the memory of a large request that is complete. [`Parser::args`] is then invalid.
     pub fn shrink(&mut self) {
-        self.spans.clear();
+        if self.state == State::Start {
+            self.spans.clear();
+        } else if self.spans.capacity() <= 4 * self.spans.len() {
+            return;
+        }
         self.spans.shrink_to(RESERVED_ARGUMENTS);
         self.inline = Vec::new();
     }

@@ -44,7 +44,7 @@ impl View {
         text.extend(polls.iter().map(|poll| self.replica(polls, poll)));
         text.push_line("");
 
-        for line in status::findings(polls).lines() {
+        for line in status::findings(polls, &[]).lines() {
             let line = Line::from(line.to_owned());
             text.push_line(if line.to_string().starts_with('!') { line.red() } else { line });
         }

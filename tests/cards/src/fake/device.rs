@@ -51,7 +51,9 @@ fn transport(profile: &Profile) -> sys::ibv_transport_type {
     }
 }
 
-impl Provider for FakeDevice {
+// SAFETY: each request is checked against the registered regions while these cannot change, and
+// deregistration waits for the accesses in progress or cuts them off.
+unsafe impl Provider for FakeDevice {
     const MEDIUM: &'static str = "rdma";
 
     fn devices() -> Vec<Listed> {

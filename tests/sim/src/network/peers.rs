@@ -66,6 +66,7 @@ impl Net {
             | Event::LinkDown { peer, .. }
             | Event::Control { peer, .. }
             | Event::Written { peer, .. }
+            | Event::Receiving { peer, .. }
             | Event::Completed { peer, .. } => *peer != gone,
         });
     }

@@ -1,11 +1,11 @@
 //! Users of the client port, with the rules and the file format of Redis' `ACL` commands.
 //!
-//! A user has passwords and the categories `read`, `write`, `pubsub`, `scripting` and `admin`.
-//! As in Redis, every replica has users of its own: distribute the file, or send a change to each
-//! replica.
+//! A user has passwords and permissions for commands, keys and channels. As in
+//! Redis, every replica has users of its own: distribute the file, or send a change to each
+//! replica. `quorate status` reports replicas whose users differ.
 //!
-//! Unlike Redis, rules cannot name single commands or patterns of keys. Such a rule is an error:
-//! ignoring it would grant more than intended.
+//! A rule that is not supported, such as a pattern of channels, is an error: ignoring it would
+//! grant more than intended.
 //!
 //! # Why users are not replicated
 //!
@@ -13,10 +13,14 @@
 //! needs `quorate status`. Password hashes also stay out of the log and of backups, and the file
 //! can be distributed with the configuration.
 
+pub(crate) mod permissions;
+
+pub use permissions::Access;
+
 use crate::files;
 use crate::hex;
-use crate::wire::errors::ErrorText;
 use crate::wire::writer::Writer;
+use permissions::Permissions;
 use quorate_store::Args;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
@@ -29,33 +33,10 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 /// The user of connections that have not sent `AUTH`, and of `AUTH` without a name.
 pub const DEFAULT_USER: &str = "default";
 
-/// What a user needs to call a command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Access {
-    /// Any user: it affects only the connection, or shows what is no secret.
-    Any,
-    /// Reads data.
-    Read,
-    /// Changes data.
-    Write,
-    /// Sends or receives messages.
-    PubSub,
-    /// Runs or loads scripts. Their commands need their own categories, too.
-    Scripting,
-    /// Changes or exports the cluster.
-    Admin,
-}
+pub(crate) type PasswordHash = [u8; 32];
 
-/// Categories by their names.
-const CATEGORIES: [(&str, Access); 5] = [
-    ("read", Access::Read),
-    ("write", Access::Write),
-    ("pubsub", Access::PubSub),
-    ("scripting", Access::Scripting),
-    ("admin", Access::Admin),
-];
-
-type PasswordHash = [u8; 32];
+/// Tests the name of a command, and that of a subcommand.
+pub type CommandExists = fn(&str, Option<&str>) -> bool;
 
 /// A user and what it may do.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -64,11 +45,7 @@ pub struct User {
     is_enabled: bool,
     needs_no_password: bool,
     passwords: Vec<PasswordHash>,
-    /// Whether the user may access keys.
-    has_keys: bool,
-    /// Whether the user may access channels.
-    has_channels: bool,
-    categories: Vec<Access>,
+    pub(crate) permissions: Permissions,
 }
 
 impl User {
@@ -78,13 +55,10 @@ impl User {
 
     /// A user with all permissions and without a password.
     fn unrestricted(name: &str) -> Self {
-        let categories = CATEGORIES.map(|(_, category)| category).to_vec();
         Self {
             is_enabled: true,
             needs_no_password: true,
-            has_keys: true,
-            has_channels: true,
-            categories,
+            permissions: Permissions::unrestricted(),
             ..Self::new(name)
         }
     }
@@ -95,7 +69,7 @@ impl User {
     }
 
     /// Changes the user by one rule, such as `on`, `>password` or `+@read`.
-    fn apply(&mut self, rule: &str) -> Result<(), String> {
+    fn apply(&mut self, rule: &str, exists: CommandExists) -> Result<(), String> {
         match rule {
             "on" => self.is_enabled = true,
             "off" => self.is_enabled = false,
@@ -108,40 +82,32 @@ impl User {
                 self.passwords.clear();
             }
             "reset" => *self = Self::new(&self.name),
-            "allkeys" | "~*" => self.has_keys = true,
-            "resetkeys" => self.has_keys = false,
-            "allchannels" | "&*" => self.has_channels = true,
-            "resetchannels" => self.has_channels = false,
-            "allcommands" => self.apply("+@all")?,
-            "nocommands" => self.apply("-@all")?,
-            _ => self.apply_operator(rule)?,
+            "allkeys" => self.permissions.add_keys(Some("*")),
+            "resetkeys" => self.permissions.add_keys(None),
+            "allchannels" | "&*" => self.permissions.has_channels = true,
+            "resetchannels" => self.permissions.has_channels = false,
+            "allcommands" => self.apply("+@all", exists)?,
+            "nocommands" => self.apply("-@all", exists)?,
+            _ => self.apply_operator(rule, exists)?,
         }
         Ok(())
     }
 
-    fn apply_operator(&mut self, rule: &str) -> Result<(), String> {
-        if let Some(category) = rule.strip_prefix("+@").or_else(|| rule.strip_prefix("-@")) {
-            let named = CATEGORIES.iter().filter(|(name, _)| ["all", name].contains(&category));
-            let named: Vec<Access> = named.map(|(_, category)| *category).collect();
-            if named.is_empty() {
-                return Err(
-                    "the categories are all, read, write, pubsub, scripting and admin".into()
-                );
-            }
-            self.categories.retain(|category| !named.contains(category));
-            if rule.starts_with('+') {
-                self.categories.extend(named);
-            }
-            return Ok(());
-        }
-
+    fn apply_operator(&mut self, rule: &str, exists: CommandExists) -> Result<(), String> {
         let (operator, text) = rule.split_at_checked(1).ok_or("not a rule")?;
         let hash = match operator {
             ">" | "<" => Sha256::digest(text).into(),
             "#" | "!" => hex::decode(text.as_bytes()).ok_or("a hash has 64 hexadecimal digits")?,
-            "~" | "%" => return Err("the only pattern of keys is ~*".into()),
+            "~" if text.is_empty() || text.contains(char::is_whitespace) => {
+                return Err("a pattern cannot be empty or contain spaces".into());
+            }
+            "~" => {
+                self.permissions.add_keys(Some(text));
+                return Ok(());
+            }
+            "%" => return Err("a pattern of keys is for reads and writes: use ~PATTERN".into()),
             "&" => return Err("the only pattern of channels is &*".into()),
-            "+" | "-" => return Err("permissions are by category, such as +@read".into()),
+            "+" | "-" => return self.permissions.add_rule(operator == "+", text, exists),
             _ => return Err("not a rule".into()),
         };
         self.passwords.retain(|password| *password != hash);
@@ -152,50 +118,10 @@ impl User {
         Ok(())
     }
 
-    fn accepts(&self, password: &[u8]) -> bool {
-        let hash: PasswordHash = Sha256::digest(password).into();
-        self.is_enabled && (self.needs_no_password || self.passwords.contains(&hash))
-    }
-
-    /// Checks the permission to call a command.
-    ///
-    /// # Errors
-    /// The error reply of Redis.
-    pub(crate) fn authorize(&self, access: Access, command: &str) -> Result<(), ErrorText> {
-        if access == Access::Any {
-            return Ok(());
-        }
-        if !self.categories.contains(&access) {
-            let name = &self.name;
-            let text = format!("User {name} has no permissions to run the '{command}' command");
-            return Err(format!("NOPERM {text}").into());
-        }
-        match access {
-            Access::Read | Access::Write | Access::Scripting if !self.has_keys => {
-                Err("NOPERM No permissions to access a key".into())
-            }
-            Access::PubSub if !self.has_channels => {
-                let text = "this user has no permissions to access one of the channels used as \
-                            arguments";
-                Err(format!("NOPERM {text}").into())
-            }
-            _ => Ok(()),
-        }
-    }
-
     fn flags(&self) -> Vec<&'static str> {
         let mut flags = vec![if self.is_enabled { "on" } else { "off" }];
         flags.extend(self.needs_no_password.then_some("nopass"));
         flags
-    }
-
-    fn categories(&self) -> String {
-        let has = |category| self.categories.contains(&category);
-        if CATEGORIES.iter().all(|(_, category)| has(*category)) {
-            return "+@all".into();
-        }
-        let granted = CATEGORIES.iter().filter(|(_, category)| has(*category));
-        granted.fold("-@all".into(), |text, (name, _)| format!("{text} +@{name}"))
     }
 
     /// The rules that create this user, as a line of the file.
@@ -204,9 +130,10 @@ impl User {
         for hash in &self.passwords {
             let _ = write!(line, " #{}", hex::encode(hash));
         }
-        let keys = if self.has_keys { "~*" } else { "resetkeys" };
-        let channels = if self.has_channels { "&*" } else { "resetchannels" };
-        format!("{line} {keys} {channels} {}", self.categories())
+        let keys = self.permissions.key_rules();
+        let keys = if keys.is_empty() { "resetkeys" } else { &keys };
+        let channels = if self.permissions.has_channels { "&*" } else { "resetchannels" };
+        format!("{line} {keys} {channels} {}", self.permissions.command_rules())
     }
 }
 
@@ -237,13 +164,13 @@ impl Users {
     ///
     /// # Errors
     /// A text with the file and the line.
-    pub fn open(file: &Path) -> Result<Self, String> {
+    pub fn open(file: &Path, exists: CommandExists) -> Result<Self, String> {
         let users = Self { file: Some(file.to_owned()), ..Self::default() };
-        users.load()?;
+        users.load(exists)?;
         Ok(users)
     }
 
-    fn load(&self) -> Result<(), String> {
+    fn load(&self, exists: CommandExists) -> Result<(), String> {
         let file = self.file()?;
         let name = file.display();
         let text = std::fs::read_to_string(file)
@@ -262,7 +189,7 @@ impl Users {
             let mut user =
                 User::new(user.ok_or_else(|| format!("{place}: expected `user NAME RULE…`"))?);
             for rule in words {
-                user.apply(rule).map_err(|error| format!("{place}: '{rule}': {error}"))?;
+                user.apply(rule, exists).map_err(|error| format!("{place}: '{rule}': {error}"))?;
             }
             if users.insert(user.name.clone(), Arc::new(user)).is_some() {
                 return Err(format!("{place}: the user exists already"));
@@ -299,35 +226,55 @@ impl Users {
         user.filter(|user| user.is_enabled && user.needs_no_password)
     }
 
-    /// The user, if the password is correct.
-    pub(crate) fn authenticate(&self, name: &[u8], password: &[u8]) -> Option<Arc<User>> {
+    /// The user and the password that it has used, if that is correct or not needed.
+    pub(crate) fn authenticate(
+        &self,
+        name: &[u8],
+        password: &[u8],
+    ) -> Option<(Arc<User>, Option<PasswordHash>)> {
+        let hash: PasswordHash = Sha256::digest(password).into();
         let user = self.read().get(std::str::from_utf8(name).ok()?).cloned();
-        user.filter(|user| user.accepts(password))
+        let user = user.filter(|user| user.is_enabled)?;
+        let hash = (!user.needs_no_password).then_some(hash);
+        hash.is_none_or(|hash| user.passwords.contains(&hash)).then_some((user, hash))
     }
 
-    /// The present state of an authenticated user. `None` if it is gone or has other passwords.
-    pub(crate) fn refresh(&self, user: &User) -> Option<Arc<User>> {
-        let passwords = |user: &User| (user.needs_no_password, user.passwords.clone());
-        let present = self.read().get(&user.name).cloned();
-        present.filter(|present| present.is_enabled && passwords(present) == passwords(user))
+    /// The present state of a user that logged in with `password`. `None` if the user is gone or
+    /// disabled, or if that password was removed. A further password changes nothing.
+    pub(crate) fn refresh(&self, user: &User, password: Option<PasswordHash>) -> Option<Arc<User>> {
+        let present = self.read().get(&user.name).cloned().filter(|present| present.is_enabled)?;
+        let is_valid = match password {
+            Some(hash) => present.passwords.contains(&hash),
+            None => !present.passwords.is_empty(),
+        };
+        (is_valid || present.needs_no_password).then_some(present)
+    }
+
+    /// A digest of all users, for the comparison of replicas. `key` keeps its readers from testing
+    /// guesses of a password.
+    #[must_use]
+    pub fn digest(&self, key: &[u8]) -> u32 {
+        let mut digest = Sha256::new_with_prefix(key);
+        for user in self.read().values() {
+            let mut user = User::clone(user);
+            user.passwords.sort_unstable();
+            digest.update(user.line() + "\n");
+        }
+        digest.finalize().iter().take(4).fold(0, |word, byte| word << 8 | u32::from(*byte))
     }
 
     /// Executes a subcommand of `ACL`, except `WHOAMI`.
-    pub(crate) fn run(&self, args: Args<'_>, writer: &mut Writer<'_>) {
+    pub(crate) fn run(&self, args: Args<'_>, exists: CommandExists, writer: &mut Writer<'_>) {
         let word = |index| String::from_utf8_lossy(args.at(index)).into_owned();
         let result = match word(1).to_ascii_lowercase().as_str() {
-            "cat" => {
-                writer.array(CATEGORIES.len());
-                CATEGORIES.iter().for_each(|(name, _)| writer.bulk(name.as_bytes()));
-                return;
-            }
+            "cat" => return write_list(permissions::categories(), writer),
             "getuser" => return self.show(&word(2), writer),
             "list" => return write_list(self.read().values().map(|user| user.line()), writer),
             "users" => return write_list(self.read().keys().cloned(), writer),
             "deluser" => return self.delete(args.from(2), writer),
-            "load" => self.load(),
+            "load" => self.load(exists),
             "save" => self.save(),
-            _ => self.set(&word(2), args.from(3)),
+            _ => self.set(&word(2), args.from(3), exists),
         };
         match result {
             Ok(()) => writer.ok(),
@@ -342,10 +289,10 @@ impl Users {
         write_list(user.flags().iter().map(ToString::to_string), writer);
         writer.bulk(b"passwords");
         write_list(user.passwords.iter().map(|hash| hex::encode(hash)), writer);
-        let keys = if user.has_keys { "~*" } else { "" };
-        let channels = if user.has_channels { "&*" } else { "" };
-        let categories = user.categories();
-        for (field, text) in [("commands", &*categories), ("keys", keys), ("channels", channels)] {
+        let keys = user.permissions.key_rules();
+        let channels = if user.permissions.has_channels { "&*" } else { "" };
+        let commands = user.permissions.command_rules();
+        for (field, text) in [("commands", &*commands), ("keys", &keys), ("channels", channels)] {
             writer.bulk(field.as_bytes());
             writer.bulk(text.as_bytes());
         }
@@ -353,7 +300,7 @@ impl Users {
         writer.array(0);
     }
 
-    fn set(&self, name: &str, rules: Args<'_>) -> Result<(), String> {
+    fn set(&self, name: &str, rules: Args<'_>, exists: CommandExists) -> Result<(), String> {
         if name.is_empty() || name.contains(|character: char| character.is_whitespace()) {
             return Err("the name of a user cannot be empty or contain spaces".into());
         }
@@ -361,7 +308,7 @@ impl Users {
             let mut user = users.get(name).map_or_else(|| User::new(name), |user| (**user).clone());
             for rule in rules.iter().map(String::from_utf8_lossy) {
                 let shown = rule.split_at_checked(1).map_or("", |(operator, _)| operator);
-                user.apply(&rule)
+                user.apply(&rule, exists)
                     .map_err(|error| format!("error in the rule '{shown}…': {error}"))?;
             }
             users.insert(name.to_owned(), Arc::new(user));

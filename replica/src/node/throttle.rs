@@ -1,0 +1,202 @@
+//! [`Throttle`] slows the writes of a leader, so that a peer that catches up can finish (rule K10).
+//!
+//! A quorum does not wait for the other replicas. If it writes faster than a peer catches up, that
+//! peer never becomes useful, and the cluster stays one failure away from an outage. The leader
+//! therefore keeps an account in bytes for such a peer, and proposes commands only while every
+//! account is positive:
+//!
+//! * While the peer reads a log, it earns half of what it reads. Its lag then shrinks.
+//! * While it fetches a checkpoint, its time does not depend on the writes, but it has to read
+//!   them afterwards. They get room for four times the checkpoint, if the log can keep that.
+//!   The peer earns a tenth of the remaining room per second, so the room never runs out.
+//!
+//! Only a peer that reports progress has an account: a failed one must not slow anything.
+
+use super::checkpoints::Checkpoints;
+use super::environment::Environment;
+use quorate_consensus::{Nanos, NodeId, Paxos, RowFlags, Slot};
+use quorate_pmem_log::Log;
+
+/// For this long a catch-up slows nothing: most end earlier.
+const GRACE: Nanos = Nanos::from_millis(2_000);
+/// Progress counts as recent for this long.
+const RECENT: Nanos = Nanos::from_millis(3_000);
+/// The most that an account holds, and what it starts with.
+const CREDIT_BYTES_MAX: i64 = 2 << 20;
+/// What an account earns per second at least, so that writes never stop: an eighth of 1 Mbit/s.
+const FLOOR_BYTES_PER_SECOND: u64 = 16 << 10;
+/// A peer that is less than this behind has caught up.
+const CAUGHT_UP_BYTES: u64 = 256 << 10;
+
+/// Both ends of a catch-up: the progress of this replica, and the accounts of a leader.
+#[derive(Debug, Default)]
+pub(crate) struct Throttle {
+    /// When this replica last received or restored a part of what it lacks.
+    progressed_at: Option<Nanos>,
+    accounts: Vec<Account>,
+    updated_at: Nanos,
+}
+
+#[derive(Debug)]
+struct Account {
+    peer: NodeId,
+    opened_at: Nanos,
+    /// The peer's commit slot at the last update.
+    slot: Slot,
+    /// When that slot last advanced.
+    advanced_at: Option<Nanos>,
+    /// Bytes that may be proposed; negative after a large value.
+    credit: i64,
+    /// Bytes proposed since the account was opened.
+    proposed: u64,
+}
+
+impl Throttle {
+    /// This replica received values or blocks that it lacked.
+    pub(super) fn on_own_progress(&mut self, now: Nanos) {
+        self.progressed_at = Some(now);
+    }
+
+    /// Whether the rows of this replica carry [`RowFlags::CATCHING_UP`].
+    pub(super) fn is_catching_up(&self, now: Nanos) -> bool {
+        self.progressed_at.is_some_and(|at| now.since(at) < RECENT)
+    }
+
+    /// Whether commands may be proposed.
+    pub(super) fn is_open(&self) -> bool {
+        self.accounts.iter().all(|account| account.credit > 0)
+    }
+
+    /// A peer for which writes are slowed.
+    pub(super) fn slowed_for(&self) -> Option<NodeId> {
+        let is_low = |account: &&Account| account.credit < CREDIT_BYTES_MAX / 16;
+        self.accounts.iter().find(is_low).map(|account| account.peer)
+    }
+
+    pub(super) fn on_proposed(&mut self, bytes: usize) {
+        for account in &mut self.accounts {
+            account.credit -= bytes as i64;
+            account.proposed += bytes as u64;
+        }
+    }
+
+    /// Opens, credits and closes accounts. One of the periodic checks.
+    pub(super) fn update(
+        &mut self,
+        core: &Paxos,
+        peers: impl Iterator<Item = NodeId>,
+        log: &Log,
+        checkpoints: &Checkpoints,
+        env: &Environment,
+    ) {
+        let now = env.now();
+        let elapsed = now.since(std::mem::replace(&mut self.updated_at, now));
+        if checkpoints.is_restoring() && self.progressed_at.is_some() {
+            self.on_own_progress(now);
+        }
+        if !core.is_leader() || !env.options.slow_writes_for_catch_up {
+            return self.accounts.clear();
+        }
+
+        let row_of = |peer| core.peer_row(peer).filter(|(_, age)| *age < RECENT).map(|it| it.0);
+        for peer in peers.filter(|peer| !core.is_witness_peer(*peer)) {
+            if let Some(row) = row_of(peer).filter(|row| row.flags.has(RowFlags::CATCHING_UP))
+                && self.accounts.iter().all(|account| account.peer != peer)
+            {
+                self.accounts.push(Account::new(peer, row.commit_slot, now));
+            }
+        }
+
+        self.accounts.retain_mut(|account| {
+            let Some(row) = row_of(account.peer) else { return false };
+            let before = std::mem::replace(&mut account.slot, row.commit_slot);
+            if row.commit_slot > before {
+                account.advanced_at = Some(now);
+            }
+
+            // It may read the log of a follower, which has kept more than this one.
+            let has_advanced = account.advanced_at.is_some_and(|at| now.since(at) < RECENT);
+            let bytes = |above, through| estimated_bytes(log, core, above, through);
+            if has_advanced || row.commit_slot.next() >= core.log_first() {
+                account.earn(bytes(before, row.commit_slot) / 2, elapsed, now);
+            } else {
+                let room = checkpoints.log_bytes_for_peers(log).saturating_sub(account.proposed);
+                account.earn(per_second(room / 10, elapsed), elapsed, now);
+            }
+            let has_caught_up = row.commit_slot.next() >= core.log_first()
+                && bytes(row.commit_slot, core.commit_slot()) < CAUGHT_UP_BYTES;
+            !has_caught_up && row.flags.has(RowFlags::CATCHING_UP)
+        });
+    }
+}
+
+impl Account {
+    fn new(peer: NodeId, slot: Slot, now: Nanos) -> Self {
+        Self {
+            peer,
+            opened_at: now,
+            slot,
+            advanced_at: None,
+            credit: CREDIT_BYTES_MAX,
+            proposed: 0,
+        }
+    }
+
+    fn earn(&mut self, bytes: u64, elapsed: Nanos, now: Nanos) {
+        // Replies arrive in bursts, and the floor adds to those only if they are rare.
+        let is_reading = self.advanced_at.is_some_and(|at| now.since(at) < RECENT);
+        let bytes =
+            bytes + if is_reading { 0 } else { per_second(FLOOR_BYTES_PER_SECOND, elapsed) };
+        let bytes = if now.since(self.opened_at) < GRACE { u64::MAX } else { bytes };
+        self.credit = self.credit.saturating_add_unsigned(bytes).min(CREDIT_BYTES_MAX);
+    }
+}
+
+/// The size of the slots between two. Those that `log` has trimmed count as its average.
+fn estimated_bytes(log: &Log, core: &Paxos, above: Slot, through: Slot) -> u64 {
+    let first = core.log_first();
+    let kept_slots = core.commit_slot().0.saturating_sub(first.0).max(1);
+    let average = log.bytes_between(first, core.commit_slot()) / kept_slots;
+    let trimmed_slots = through.min(first).0.saturating_sub(above.0);
+    let kept = if through > first { log.bytes_between(above.max(first), through) } else { 0 };
+    kept + trimmed_slots * average
+}
+
+/// What a rate of `bytes` per second amounts to in `elapsed`.
+fn per_second(bytes: u64, elapsed: Nanos) -> u64 {
+    (bytes / 1_000).saturating_mul(elapsed.0 / 1_000_000)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Proposes as much as the throttle allows for a second. Returns the bytes.
+    fn run_second(throttle: &mut Throttle, now: &mut Nanos, earned_per_ms: u64) -> usize {
+        let mut proposed = 0;
+        for _ in 0..1_000 {
+            *now = *now + Nanos::MILLISECOND;
+            throttle.accounts[0].earn(earned_per_ms, Nanos::MILLISECOND, *now);
+            if throttle.is_open() {
+                throttle.on_proposed(100_000);
+                proposed += 100_000;
+            }
+        }
+        proposed
+    }
+
+    // Rule K10.
+    #[test]
+    fn writes_follow_what_a_peer_earns_after_the_grace_period() {
+        let mut now = Nanos(0);
+        let accounts = vec![Account::new(NodeId(2), Slot::ZERO, now)];
+        let mut throttle = Throttle { accounts, ..Throttle::default() };
+        let rates = [(); 8].map(|()| run_second(&mut throttle, &mut now, 1_000));
+        assert_eq!(rates[..2], [100_000_000; 2]);
+        assert!((1_000_000..=1_100_000).contains(&rates[7]), "{rates:?}");
+        assert_eq!(throttle.slowed_for(), Some(NodeId(2)));
+
+        let starved: usize = (0..20).map(|_| run_second(&mut throttle, &mut now, 0)).sum();
+        assert!(starved > 0, "writes never stop");
+    }
+}

@@ -1,0 +1,189 @@
+//! The memory that all connections hold for their clients: requests that are incomplete or being
+//! executed, queued transactions, and replies that are not sent.
+//!
+//! A connection waits before it takes more than there is, so a crowd of good clients is only
+//! slowed. Waiting alone would let a client that neither sends nor reads block all others. When
+//! memory is short, the connections that have held theirs longest without the server owing them
+//! anything are therefore closed. No client loses a reply because of another one.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
+
+/// Size of what all connections may hold.
+const LIMIT_BYTES: usize = 256 << 20;
+/// What a connection may hold without being counted.
+const UNCOUNTED_BYTES: usize = 16 << 10;
+/// For this long a client may keep memory that others wait for.
+const PATIENCE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The memory of all connections.
+#[derive(Debug, Default)]
+pub(crate) struct ClientMemory {
+    used: AtomicUsize,
+    /// The accounts that wait for their clients or for more memory, by since when and by
+    /// connection.
+    holders: Mutex<Holders>,
+}
+
+type Holders = BTreeMap<(Instant, u64), (usize, Arc<Notify>)>;
+
+impl ClientMemory {
+    fn holders(&self) -> MutexGuard<'_, Holders> {
+        self.holders.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Closes the oldest holders, of at least this age, until they have `bytes` together.
+    fn evict(&self, mut bytes: usize, age: Duration) {
+        let mut holders = self.holders();
+        while bytes > 0
+            && let Some(oldest) = holders.first_entry().filter(|it| it.key().0.elapsed() >= age)
+        {
+            let (held, evicted) = oldest.remove();
+            evicted.notify_one();
+            bytes = bytes.saturating_sub(held);
+        }
+    }
+}
+
+/// The share of one connection, free again when this is dropped.
+#[derive(Debug)]
+pub(crate) struct Account {
+    memory: Arc<ClientMemory>,
+    connection: u64,
+    bytes: usize,
+    /// Since when it has memory without giving back half of it, and the most that it has had in
+    /// this time. A request that needs none, or another byte of a long one, does not end this.
+    kept: Option<(Instant, usize)>,
+    /// Its key among the holders.
+    holds_since: Option<Instant>,
+    evicted: Arc<Notify>,
+}
+
+impl Account {
+    pub(crate) fn new(memory: Arc<ClientMemory>, connection: u64) -> Self {
+        Self {
+            memory,
+            connection,
+            bytes: 0,
+            kept: None,
+            holds_since: None,
+            evicted: Arc::default(),
+        }
+    }
+
+    /// The connection has `bytes` now, which the server is working on.
+    pub(crate) fn set(&mut self, bytes: usize) {
+        if let Some(since) = self.holds_since.take() {
+            self.memory.holders().remove(&(since, self.connection));
+        }
+        self.count(bytes);
+    }
+
+    /// The connection has `bytes` now, until its client acts.
+    pub(crate) fn hold(&mut self, bytes: usize) {
+        self.set(bytes);
+        if bytes <= UNCOUNTED_BYTES {
+            return;
+        }
+        let (since, _) = *self.kept.get_or_insert_with(|| (Instant::now(), bytes));
+        self.holds_since = Some(since);
+        self.memory.holders().insert((since, self.connection), (bytes, Arc::clone(&self.evicted)));
+    }
+
+    fn count(&mut self, bytes: usize) {
+        let bytes = if bytes <= UNCOUNTED_BYTES { 0 } else { bytes };
+        let before = std::mem::replace(&mut self.bytes, bytes);
+        self.kept = self.kept.map(|(since, most)| (since, most.max(bytes)));
+        self.kept.take_if(|(_, most)| bytes <= *most / 2);
+        if bytes < before {
+            self.memory.used.fetch_sub(before - bytes, Ordering::Relaxed);
+        } else if bytes > before {
+            // The replies to writes exist before they are counted, and cannot wait.
+            let used =
+                self.memory.used.fetch_add(bytes - before, Ordering::Relaxed) + bytes - before;
+            if used > LIMIT_BYTES + LIMIT_BYTES / 2 {
+                self.memory.evict(bytes - before, Duration::ZERO);
+            }
+        }
+    }
+
+    /// Whether the connection may have `bytes`. A quarter of the memory is kept for connections
+    /// that hold some already: they must be able to finish.
+    pub(crate) fn fits(&self, bytes: usize) -> bool {
+        let limit = if self.bytes > 0 { LIMIT_BYTES } else { LIMIT_BYTES - LIMIT_BYTES / 4 };
+        bytes <= self.bytes.max(UNCOUNTED_BYTES)
+            || self.memory.used.load(Ordering::Relaxed) + bytes - self.bytes <= limit
+    }
+
+    /// Waits until `bytes` [fit](Account::fits).
+    ///
+    /// # Errors
+    /// This connection was evicted meanwhile.
+    pub(crate) async fn wait_for(&mut self, bytes: usize) -> std::io::Result<()> {
+        while !self.fits(bytes) {
+            self.hold(self.bytes);
+            self.memory.evict(bytes - self.bytes, PATIENCE);
+            tokio::select! {
+                error = self.is_evicted() => return Err(error),
+                () = sleep(POLL_INTERVAL) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until all connections together are within the limit, if this one counts.
+    ///
+    /// # Errors
+    /// As [`Account::wait_for`].
+    pub(crate) async fn wait_for_room(&mut self) -> std::io::Result<()> {
+        let is_exceeded = self.bytes > 0 && self.memory.used.load(Ordering::Relaxed) > LIMIT_BYTES;
+        if is_exceeded { self.wait_for(self.bytes + 1).await } else { Ok(()) }
+    }
+
+    /// Resolves when the connection must be closed.
+    pub(crate) async fn is_evicted(&self) -> std::io::Error {
+        if self.holds_since.is_none() {
+            return std::future::pending().await;
+        }
+        self.evicted.notified().await;
+        tracing::warn!(
+            connection = self.connection,
+            bytes = self.bytes,
+            "client disconnected: it held memory that others need, by unread replies, an \
+             incomplete request or an open transaction"
+        );
+        std::io::ErrorKind::OutOfMemory.into()
+    }
+}
+
+impl Drop for Account {
+    fn drop(&mut self) {
+        self.set(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connection_that_waits_displaces_an_idle_holder_and_no_working_one() {
+        let memory = Arc::<ClientMemory>::default();
+        let [mut working, mut idle, mut waiting] =
+            [1, 2, 3].map(|id| Account::new(Arc::clone(&memory), id));
+        working.set(LIMIT_BYTES / 4);
+        idle.hold(LIMIT_BYTES / 2);
+        assert!(waiting.fits(UNCOUNTED_BYTES) && !waiting.fits(UNCOUNTED_BYTES + 1));
+
+        let began = Instant::now();
+        let evicted = async move { idle.is_evicted().await };
+        let (_, waited) = tokio::join!(evicted, waiting.wait_for(1 << 20));
+        assert!(waited.is_ok() && began.elapsed() >= PATIENCE / 2);
+        assert_eq!(memory.used.load(Ordering::Relaxed), LIMIT_BYTES / 4);
+    }
+}

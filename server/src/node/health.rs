@@ -1,0 +1,202 @@
+//! The health of a server: the problems that its replica cannot see, and the evidence for `/ready`
+//! and `quorate status`.
+//!
+//! The absence of errors shows little: a disk that hangs under an idle cluster causes none. Both
+//! checks therefore need a recent write that has committed and is durable. If clients have sent
+//! none, they start one, a *probe*.
+
+use super::machine::Keyspace;
+use bytes::BytesMut;
+use quorate::{Handle, MediumKind, Problem, Slot, Status};
+use quorate_resp::pubsub::Broker;
+use quorate_resp::tls::Certificates;
+use quorate_resp::users::Users;
+use quorate_store::Command;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::time::sleep;
+
+/// A commit counts as evidence for this long.
+pub(crate) const RECENT_MS: u64 = 1_000;
+/// How long a check waits for its evidence.
+pub(crate) const EVIDENCE_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Interval at which a check looks at the status.
+pub(crate) const EVIDENCE_INTERVAL: Duration = Duration::from_millis(25);
+/// Minimum time between two probes. Any user may request them.
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// Subscribers are disconnected after this many intervals without updates: longer than a failover.
+const INTERVALS_WITHOUT_UPDATES_MAX: u32 = 4;
+
+/// What a server checks besides its replica. The default is nothing.
+#[derive(Debug, Default)]
+pub struct Checked {
+    /// The data directory, unless the log is in memory.
+    pub directory: Option<PathBuf>,
+    /// Certificates, with the keys that name them in the configuration.
+    pub certificates: Vec<(&'static str, Certificates)>,
+    /// The users of the client port.
+    pub users: Arc<Users>,
+    /// The secret of the cluster, if it has one.
+    pub secret: Vec<u8>,
+}
+
+/// The health of one server.
+#[derive(Debug)]
+pub struct Health {
+    pub(crate) replica: Handle,
+    pub(crate) keyspace: Arc<Keyspace>,
+    pub(crate) checked: Checked,
+    /// Device and inode of the directory at the start.
+    directory_id: Option<(u64, u64)>,
+    probed_at: Mutex<Option<Instant>>,
+}
+
+impl Health {
+    /// The health of the server of `replica`.
+    #[must_use]
+    pub fn new(replica: Handle, keyspace: Arc<Keyspace>, checked: Checked) -> Arc<Self> {
+        let directory_id = checked.directory.as_deref().and_then(log_directory_id);
+        Arc::new(Self { replica, keyspace, checked, directory_id, probed_at: Mutex::default() })
+    }
+
+    /// The status of the replica, with the most important problem of the whole server.
+    #[must_use]
+    pub fn status(&self) -> Status {
+        let mut status = self.replica.status();
+        status.app_tag = self.checked.users.digest(&self.checked.secret);
+        let problems = status.problem.take().into_iter().chain(self.own_problems(&status));
+        status.problem = problems.min_by_key(Problem::is_warning);
+        status
+    }
+
+    fn own_problems(&self, status: &Status) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        if let Some(directory) = &self.checked.directory
+            && status.medium != MediumKind::Memory
+            && log_directory_id(directory) != self.directory_id
+        {
+            problems.push(Problem::DirectoryGone { directory: directory.display().to_string() });
+        }
+        for (key, certificates) in &self.checked.certificates {
+            let validity = certificates.validity();
+            if validity.ends_soon() {
+                let seconds_left = validity.seconds_left();
+                problems.push(Problem::CertificateExpires { key: (*key).into(), seconds_left });
+            }
+        }
+        let memory = self.keyspace.memory();
+        if (1..=memory.used).contains(&memory.max) {
+            problems.push(Problem::MemoryFull { bytes: memory.max });
+        }
+        problems
+    }
+
+    /// Starts a write without effect, unless one was started just before.
+    pub fn probe(&self) {
+        let mut probed_at = self.probed_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if probed_at.is_none_or(|at| at.elapsed() >= PROBE_INTERVAL) {
+            *probed_at = Some(Instant::now());
+            let mut command = BytesMut::new();
+            Command::DbSize.encode(&mut command);
+            drop(self.replica.propose(&command));
+        }
+    }
+
+    /// Checks that this replica serves reads and writes, and counts for a majority: it votes, and
+    /// has applied and made durable a recent write. With `of_cluster`, so has every voter.
+    ///
+    /// # Errors
+    /// Why it is not safe to stop another replica.
+    pub(crate) async fn check_ready(&self, of_cluster: bool) -> Result<(), String> {
+        let deadline = Instant::now() + EVIDENCE_TIMEOUT;
+        let slot = evidence_slot(&self.status());
+        loop {
+            let status = self.status();
+            // An election may be about to end, or have ended since the status was published.
+            if status.leader.is_none() && Instant::now() < deadline {
+                sleep(EVIDENCE_INTERVAL).await;
+                continue;
+            }
+            if let Some(problem) = status.problem.as_ref().filter(|problem| !problem.is_warning()) {
+                return Err(problem.to_string());
+            }
+            if !status.votes || status.witness {
+                return Err("this replica is a learner or a witness".into());
+            }
+
+            let own = Problem::VoterBehind { node: status.node, slot };
+            let is_current = status.applied_slot.min(status.durable_slot) >= slot;
+            let missing = missing_evidence(&status, slot)
+                .into_iter()
+                .find(|problem| of_cluster || matches!(problem, Problem::NoCommit { .. }));
+            match missing.or((!is_current).then_some(own)) {
+                None => return Ok(()),
+                Some(problem) if Instant::now() >= deadline => return Err(problem.to_string()),
+                Some(_) => self.probe(),
+            }
+            sleep(EVIDENCE_INTERVAL).await;
+        }
+    }
+
+    /// Logs the problems of the server when they begin, and disconnects the subscribers of a
+    /// replica that gets no updates. They would wait forever, and take the silence for no change.
+    pub async fn watch(self: Arc<Self>, broker: Arc<Broker>) {
+        let mut logged = Vec::new();
+        let mut intervals_without_updates = 0;
+        while !self.replica.is_stopped() {
+            sleep(WATCH_INTERVAL).await;
+            let status = self.replica.status();
+            let problems = self.own_problems(&status);
+            let kind = |problem: &Problem| (std::mem::discriminant(problem), problem.is_warning());
+            for problem in problems.iter().filter(|problem| !logged.contains(&kind(problem))) {
+                tracing::warn!("{problem}");
+            }
+            logged = problems.iter().map(kind).collect();
+
+            let is_stale =
+                status.leader.is_none() || status.problem.is_some_and(|it| it.stops_updates());
+            intervals_without_updates = if is_stale { intervals_without_updates + 1 } else { 0 };
+            if intervals_without_updates >= INTERVALS_WITHOUT_UPDATES_MAX {
+                broker.disconnect_all();
+            }
+        }
+    }
+}
+
+/// The slot that a check which begins with `status` waits for: the newest committed one if that is
+/// recent, else the next.
+pub(crate) fn evidence_slot(status: &Status) -> Slot {
+    let commits = status.peers.iter().filter(|peer| !peer.outdated).map(|peer| peer.commit_slot);
+    let newest = commits.fold(status.commit_slot, Slot::max);
+    if status.last_commit_ms.is_some_and(|age| age <= RECENT_MS) { newest } else { newest.next() }
+}
+
+/// What keeps `status` from showing that `slot` is committed, and durable at every voter.
+pub(crate) fn missing_evidence(status: &Status, slot: Slot) -> Vec<Problem> {
+    let commits = status.peers.iter().map(|peer| peer.commit_slot);
+    if commits.fold(status.commit_slot, Slot::max) < slot {
+        return vec![Problem::NoCommit { seconds: EVIDENCE_TIMEOUT.as_secs() }];
+    }
+
+    let has_slot = |node| match status.peers.iter().find(|peer| peer.node == node) {
+        Some(peer) => {
+            let is_up = peer.link.data_up && peer.votes && !peer.log_failed;
+            is_up && peer.vote.1 >= slot
+        }
+        None => node == status.node && status.durable_slot >= slot,
+    };
+    let voters = status.configuration.iter().flat_map(|members| members.electors());
+    let behind = voters.filter(|voter| !has_slot(voter.node));
+    behind.map(|voter| Problem::VoterBehind { node: voter.node, slot }).collect()
+}
+
+/// Device and inode of a directory, if it has the superblock and a segment of a log.
+fn log_directory_id(directory: &Path) -> Option<(u64, u64)> {
+    let mut names = std::fs::read_dir(directory).ok()?.flatten().map(|file| file.file_name());
+    let has_segment = names.any(|name| name.as_encoded_bytes().starts_with(b"segment-"));
+    let found = std::fs::metadata(directory).ok()?;
+    (has_segment && directory.join("superblock").exists()).then(|| (found.dev(), found.ino()))
+}

@@ -1,0 +1,232 @@
+//! Runs in which disks, links and state machines have a limited rate, and clients offer more.
+//!
+//! Sizes and rates are about a fiftieth of those in production, and all timers have their defaults:
+//! a command of 16 KiB on a disk of 400 KB/s stands for one of 1 MB on a disk of 20 MB/s. Links
+//! begin at 1 Mbit/s.
+//!
+//! Half of the runs have the usual faults as well, and only the usual checks. In the others, the
+//! *calm* ones, load is the only disturbance, and [`check`] demands what `docs/overload.md`
+//! promises.
+
+use crate::machine::{Act, Command};
+use crate::random::Random;
+use crate::shape::{MS, Shape};
+use crate::transport::lock;
+use crate::world::{World, WorldEvent};
+use bytes::BytesMut;
+use quorate_consensus::batch::put_item;
+use quorate_pmem_log::{MediumKind, Profile};
+use quorate_replica::{Failure, Pending};
+use std::future::Future;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+
+/// Random stream for the load.
+const STREAM: u64 = 27;
+/// The key that the burst writes. It is not part of the checked history.
+const BURST_KEY: u8 = 253;
+const BURST_AT: u64 = 1_500 * MS;
+const REQUEST_TIMEOUT: u64 = 5_000 * MS;
+/// Time after the burst until service is normal. Requests wait for up to half of their timeout.
+const RECOVERY_NANOS: u64 = REQUEST_TIMEOUT / 2 + 2_000 * MS;
+/// Latency of a small write that counts as normal.
+const NORMAL_NANOS: u64 = 200 * MS;
+/// Least goodput of a calm run, in percent of the rate of its slowest part. Headers and padding
+/// take their share of that rate.
+const GOODPUT_PERCENT_MIN: u64 = 70;
+
+/// Rates and the burst of a run. Times in nanoseconds.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct LoadShape {
+    /// Time for which a byte occupies a disk.
+    pub(crate) disk_byte_nanos: u64,
+    /// Time for which a byte of a value occupies a state machine.
+    pub(crate) apply_byte_nanos: u64,
+    /// Whether the run has no faults.
+    pub(crate) is_calm: bool,
+    /// The end of the burst; 0 if there is none.
+    burst_until: u64,
+    /// Mean time between two commands of the burst.
+    interval: u64,
+    value_bytes: usize,
+    /// Replicas that receive the burst, from the first on.
+    replicas: u64,
+}
+
+/// The clients of the burst. They do not wait for replies.
+#[derive(Debug, Default)]
+pub(crate) struct Burst {
+    /// The commands in flight, with their numbers.
+    in_flight: Vec<(u32, Pending)>,
+    poll_at: u64,
+    acknowledged: Vec<u32>,
+    /// Number of slots that were committed when the last command was sent.
+    committed: u64,
+    /// Number of elections before the burst.
+    leaderships: Option<u64>,
+}
+
+/// Gives `shape` limited rates and a burst.
+pub(crate) fn draw(seed: u64, shape: &mut Shape) {
+    let random = &mut Random::split(seed, STREAM);
+    // One part is slow, and each of the others may be.
+    let slowest = random.pick(&[2_500, 2_500, 5_000, 8_000]);
+    let mut rates = [slowest, 0, 0];
+    rates[1..].fill_with(|| random.pick(&[0, 0, slowest / 4]));
+    random.shuffle(&mut rates);
+    let [disk_byte_nanos, apply_byte_nanos, link_byte_nanos] = rates;
+
+    let value_bytes = random.pick(&[4 << 10, 16 << 10, 16 << 10, 32 << 10]);
+    let burst_until = BURST_AT + random.between(3_000, 7_000) * MS;
+    shape.load = LoadShape {
+        disk_byte_nanos,
+        apply_byte_nanos,
+        is_calm: random.chance(500_000),
+        burst_until,
+        interval: value_bytes as u64 * slowest / random.pick(&[2, 4, 10]),
+        value_bytes,
+        replicas: random.between(1, shape.nodes as u64),
+    };
+    // Each replica admits one value, however long it takes.
+    let admitted = shape.load.replicas * value_bytes as u64 * slowest;
+    shape.safety_nanos = burst_until + RECOVERY_NANOS + admitted;
+    shape.net.link_byte_nanos = link_byte_nanos;
+    shape.net.tear_bytes = None;
+    shape.net.queue_operations = 4096;
+
+    shape.heartbeat = 25 * MS;
+    shape.election_min = 200 * MS;
+    shape.election_max = 400 * MS;
+    shape.lease = if shape.lease > 0 { shape.election_min } else { 0 };
+    shape.request_timeout = REQUEST_TIMEOUT;
+    shape.command_bytes_max = value_bytes + 64;
+    shape.batch_bytes_max = 4 << 10;
+    shape.ring_bytes = 256 << 10;
+    shape.window_slots_max = 1024;
+    shape.window_bytes_max = 1 << 20;
+    shape.cache_bytes_max = 1 << 20;
+    shape.segment_bytes = 256 << 10;
+    shape.checkpoint_slots = shape.checkpoint_slots.next_multiple_of(40);
+    shape.profile =
+        Profile { kind: MediumKind::File, alignment: 512, sync_thread: true, zero_fill: false };
+    shape.requests_max = 100;
+    shape.think_mean = 100 * MS * (shape.nodes * shape.clients) as u64;
+    if shape.load.is_calm {
+        remove_faults(shape);
+    }
+}
+
+fn remove_faults(shape: &mut Shape) {
+    shape.buggify.fill(0);
+    shape.rates.fill(1_000_000);
+    shape.slow_tasks_ppm = 0;
+    shape.net.loss_ppm = 0;
+    shape.net.duplicate_ppm = 0;
+    shape.net.damage_ppm = 0;
+    shape.net.bursts = false;
+}
+
+impl World {
+    /// Schedules the first command of the burst, if there is one.
+    pub(crate) fn schedule_burst(&mut self) {
+        if self.shape.load.burst_until > 0 {
+            self.schedule(BURST_AT, WorldEvent::Burst);
+        }
+    }
+
+    /// Sends the next command of the burst.
+    pub(crate) fn continue_burst(&mut self) {
+        let load = self.shape.load.clone();
+        if self.now >= load.burst_until {
+            return;
+        }
+        self.burst.committed = self.checks.committed;
+        self.burst.leaderships.get_or_insert(self.checks.leaderships());
+        let wait = self.client_random.exponential(load.interval);
+        self.schedule(self.now + wait, WorldEvent::Burst);
+
+        let node = self.client_random.below(load.replicas) as usize;
+        let Some(process) = &self.replicas[node].process else { return };
+        let number = self.clients.next_number();
+        let command = Command { number, key: BURST_KEY, act: Act::Set(vec![0; load.value_bytes]) };
+        let mut items = BytesMut::new();
+        put_item(&mut items, &command.encode());
+        self.burst.in_flight.push((number, process.handle.propose_items(1, items.freeze())));
+        self.wake(node);
+    }
+
+    /// Takes the replies. The final checks verify them.
+    pub(crate) fn poll_burst(&mut self) {
+        // Hundreds of commands may wait, and most turns answer none.
+        if self.now < self.burst.poll_at {
+            return;
+        }
+        self.burst.poll_at = self.now + 20 * MS;
+        let mut context = Context::from_waker(Waker::noop());
+        self.burst.in_flight.retain_mut(|(number, pending)| {
+            let Poll::Ready(outcome) = Pin::new(pending).poll(&mut context) else { return true };
+            match outcome {
+                Ok(_) => {
+                    self.clients.acknowledged.push(*number);
+                    self.burst.acknowledged.push(*number);
+                }
+                Err(Failure::Rejected(_)) => self.clients.rejected.push(*number),
+                Err(Failure::Unknown(_)) => {}
+            }
+            false
+        });
+    }
+}
+
+/// Checks a calm run, [`RECOVERY_NANOS`] after its burst.
+pub(crate) fn check(world: &mut World) {
+    let checked = check_burst(world).and_then(|()| check_latency(world));
+    if let Err(what) = checked {
+        world.fail(format!("overload: {what}"));
+    }
+}
+
+fn check_burst(world: &World) -> Result<(), String> {
+    if world.burst.leaderships != Some(world.checks.leaderships()) {
+        return Err("the leader was replaced".into());
+    }
+    for process in world.replicas.iter().filter_map(|replica| replica.process.as_ref()) {
+        let repeated = process.node.status().counters.commands_deduplicated;
+        if repeated > 0 {
+            return Err(format!("{repeated} commands entered the log again"));
+        }
+    }
+
+    let load = &world.shape.load;
+    let link = if world.shape.nodes > 1 { world.shape.net.link_byte_nanos } else { 0 };
+    let byte_nanos = load.disk_byte_nanos.max(load.apply_byte_nanos).max(link);
+    let offered_nanos = load.interval / load.value_bytes as u64;
+    // The first value passes the links, a disk and a state machine in turn.
+    let pipeline_bytes = 4 * load.value_bytes as u64;
+    let ledger = lock(&world.ledger);
+    let is_in_time = |number: &&u32| ledger.applied.get(number) <= Some(&world.burst.committed);
+    let bytes =
+        (world.burst.acknowledged.iter().filter(is_in_time).count() * load.value_bytes) as u64;
+    let busy = (bytes + pipeline_bytes) * byte_nanos.max(offered_nanos);
+    let percent = 100 * busy / (load.burst_until - BURST_AT);
+    if percent < GOODPUT_PERCENT_MIN {
+        return Err(format!("goodput is {percent} % of the capacity"));
+    }
+    Ok(())
+}
+
+/// Writes once at each replica.
+fn check_latency(world: &mut World) -> Result<(), String> {
+    for node in 0..world.shape.nodes {
+        let Some(process) = &world.replicas[node].process else { continue };
+        let handle = process.handle.clone();
+        let client = world.clients.add(node);
+        let number = world.clients.write_fresh(client, &handle);
+        world.wake(node);
+        world.run_until(world.now + NORMAL_NANOS);
+        if !world.clients.acknowledged.contains(&number) {
+            return Err(format!("replica {} is still slow after the burst", node + 1));
+        }
+    }
+    Ok(())
+}
