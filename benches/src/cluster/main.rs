@@ -6,6 +6,7 @@ mod failover;
 mod leases;
 mod load;
 mod machine;
+mod overload;
 mod process;
 mod scratch;
 mod throughput;
@@ -39,6 +40,8 @@ enum Command {
     Failover(FailoverArgs),
     /// Compare linearizable reads at the leader with and without leases.
     Leases(LeaseArgs),
+    /// Offer up to ten times the capacity, also with slow disks. Needs `cc`.
+    Overload(OverloadArgs),
     /// Run one replica: this program is also that of its replicas.
     #[command(hide = true)]
     Serve(ServeArgs),
@@ -109,6 +112,18 @@ struct LeaseArgs {
     cluster: ClusterArgs,
 }
 
+#[derive(Clone, Debug, Args)]
+struct OverloadArgs {
+    /// Seconds for each multiple of the capacity.
+    #[arg(long, default_value_t = 20)]
+    seconds: u64,
+    /// Write a plot to this SVG file.
+    #[arg(long, value_name = "PATH")]
+    plot: Option<PathBuf>,
+    #[command(flatten)]
+    cluster: ClusterArgs,
+}
+
 /// Faster than the system's for the pages of the store.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -121,6 +136,7 @@ fn main() -> anyhow::Result<()> {
         Command::Compare(args) => compare::run(args),
         Command::Failover(args) => failover::run(args),
         Command::Leases(args) => leases::run(args),
+        Command::Overload(args) => overload::run(args),
         Command::Helper(helper) => helper.run(),
         Command::Serve(args) => serve::serve(&Config::read(&args.config)?, args.stop_with_stdin),
     }
