@@ -1,8 +1,11 @@
-# A cluster of three replicas. Before the first start, create the secret of the replicas:
+# A cluster of three replicas. Before the first start, create the secret of the replicas and the
+# passwords of the users `app` and `ops`:
 #
-#   kubectl create secret generic quorate --from-literal=secret="$(openssl rand -hex 32)"
+#   kubectl create secret generic quorate --from-literal=secret="$(openssl rand -hex 32)" \
+#       --from-literal=app="$(openssl rand -hex 16)" --from-literal=ops="$(openssl rand -hex 16)"
 #
-# Clients in the same Kubernetes cluster connect to quorate:6379.
+# Clients in the same Kubernetes cluster connect to quorate:6379, as `app`. Prefix the image with
+# your registry.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -33,6 +36,7 @@ data:
 
     [client]
     listen = "0.0.0.0:6379"
+    users = "/data/users"
 
     [metrics]
     listen = "0.0.0.0:9101"
@@ -92,20 +96,30 @@ spec:
         fsGroup: 1000
       affinity:
         podAntiAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {app: quorate}
+          # Preferred, so that it also runs on fewer than three machines.
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {app: quorate}
       containers:
         - name: quorate
-          image: quorate
+          image: quorate:0.1.0
           command: [sh, -euc]
           args:
             - |
               node=$((${HOSTNAME##*-} + 1))
               sed "s/NODE/$node/" /config/replica.toml >/data/replica.toml
+              hash() { printf %s "$(cat /secret/$1)" | sha256sum | cut -c 1-64; }
+              cat >/data/users <<END
+              user default off
+              user app on #$(hash app) ~* &* +@all -@admin -@dangerous
+              user ops on #$(hash ops) ~* &* +@all
+              END
               # Restores the vote after the loss of the volume. Otherwise it changes nothing.
-              until quorate member replace $node $node --addr 127.0.0.1:6379; do sleep 5; done &
+              until QUORATE_AUTH="ops:$(cat /secret/ops)" \
+                  quorate member replace $node $node --addr 127.0.0.1:6379; do sleep 5; done &
               exec quorate serve --config /data/replica.toml
           ports:
             - {name: peer, containerPort: 7101}
@@ -118,10 +132,11 @@ spec:
           readinessProbe:
             httpGet: {path: /ready, port: metrics}
             periodSeconds: 2
-            timeoutSeconds: 2
+            timeoutSeconds: 3
           resources:
-            requests: {cpu: "1", memory: 2Gi}
-            limits: {memory: 2Gi}
+            requests: {cpu: "1", memory: 5Gi}
+            # For 800 MiB of data: see docs/memory.md.
+            limits: {memory: 5Gi}
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
