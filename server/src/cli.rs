@@ -303,7 +303,8 @@ pub struct BackupArgs {
     /// Client address of any replica.
     #[arg(value_name = "HOST:PORT")]
     pub addr: String,
-    /// The backup. An existing file is replaced when the new backup is complete.
+    /// The backup, or `-` for standard output. An existing file is replaced when the new backup is
+    /// complete.
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
 }

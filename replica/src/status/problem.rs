@@ -191,9 +191,12 @@ pub enum Problem {
         peer: NodeId,
     },
     #[error(
-        "the certificate in {key} {}: renew it. The replica loads the new files by itself; until \
-         then, restart no replica",
-        if *.seconds_left < 0 { "has expired".into() } else { format!("expires in {} h", .seconds_left / 3600) }
+        "the certificate in {key} {}: renew it. The replica loads the new files by itself",
+        match *.seconds_left {
+            ..0 => "has expired, so no new connection works".into(),
+            seconds @ ..7200 => format!("expires in {} min", seconds / 60),
+            seconds => format!("expires in {} h", seconds / 3600),
+        }
     )]
     CertificateExpires { key: String, seconds_left: i64 },
     #[error(
@@ -202,8 +205,8 @@ pub enum Problem {
     )]
     MemoryFull { bytes: u64 },
     #[error(
-        "the users of this replica differ from those of replica {peer}: give all replicas the same \
-         file and send each `ACL LOAD`, or repeat the `ACL` command at each"
+        "the users of this replica differ from those of replica {peer}: repeat the `ACL` command at \
+         each. Or send `ACL SAVE` where they are right, copy that file, and send the others `ACL LOAD`"
     )]
     UsersDiffer {
         #[serde(with = "json")]

@@ -343,15 +343,15 @@ fn check_exposure(config: &Config) -> Result<()> {
         missing += &format!(
             "Anything that reaches {peer} could act as a replica. Create a secret, copy it to all \
              replicas, and set `secret_file` in [replica]:\n\n    \
-             (umask 077; openssl rand -hex 32 > /etc/quorate/secret)\n\n"
+             (umask 027; openssl rand -hex 32 > /etc/quorate/secret)\n\n"
         );
     }
     let client = config.client.listen.as_ref().unwrap_or(&own.client);
     if config.client.users.is_none() && is_exposed(&client) {
         missing += &format!(
             "Anything that reaches {client} could read and delete all data. Create users, copy them \
-             to all replicas, and set `users` in [client]:\n\n    \
-             (umask 077; echo \"user admin on >$(openssl rand -hex 16) ~* &* +@all\" > \
+             to all replicas, and set `users` in [client]. The file shows the password:\n\n    \
+             (umask 027; echo \"user admin on >$(openssl rand -hex 16) ~* &* +@all\" > \
              /etc/quorate/users)\n\n"
         );
     }

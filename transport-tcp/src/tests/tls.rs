@@ -52,7 +52,9 @@ fn long_conformance_of_encrypted_connections() {
         for local in &ids {
             let others: Vec<NodeId> = ids.iter().copied().filter(|peer| peer != local).collect();
             let mut options = options(*local, &others, 7);
-            // A replica dials those with lower IDs.
+            // A replica dials those with lower IDs. The certificates of the others must name their
+            // host.
+            options.peers.iter_mut().for_each(|(_, address)| *address = "127.0.0.1:1".into());
             for ((_, address), end) in options.peers.iter_mut().zip(&ends) {
                 *address = end.local_addr().to_string();
             }
@@ -65,9 +67,11 @@ fn long_conformance_of_encrypted_connections() {
 }
 
 #[test]
-fn peers_without_a_certificate_of_the_ca_are_rejected() {
+fn peers_without_a_certificate_of_the_ca_for_their_host_are_rejected() {
     let connect = |a: Option<Tls>, b: Option<Tls>| {
-        let options_a = TcpOptions { tls: a, ..options(A, &[B], 7) };
+        // The certificate of the CA names another host.
+        let options_a =
+            TcpOptions { tls: a, peers: vec![(B, "127.0.0.9:1".into())], ..options(A, &[], 7) };
         let mut a = Running::new(TcpTransport::bind(options_a).unwrap());
         let peers = vec![(A, a.transport.local_addr().to_string())];
         let options_b = TcpOptions { peers, tls: b, ..options(B, &[], 7) };
@@ -84,6 +88,7 @@ fn peers_without_a_certificate_of_the_ca_are_rejected() {
     assert!(error.contains("UnknownCA") || error.contains("connection"), "{error}");
     let error = connect(Some(tls(OTHER)), Some(tls(REPLICA)));
     assert!(error.contains("invalid peer certificate"), "{error}");
+    connect(Some(tls(REPLICA)), Some(tls(REPLICA)));
     connect(Some(tls(REPLICA)), None);
     connect(None, Some(tls(REPLICA)));
 }
