@@ -180,6 +180,8 @@ impl Paxos {
     /// lease and confirms no read.
     pub fn on_receiving(&mut self, now: Nanos, peer: NodeId, is_message: bool) {
         self.advance_clock(now);
+        // The sender needs the heartbeats of this replica before the rest has arrived.
+        self.timers.leave_quiescence(&mut self.state);
         let now = self.state.now;
         let Some(sender) = self.state.peers.get_mut(peer).filter(|peer| peer.linked) else {
             return;

@@ -15,6 +15,7 @@ use crate::transport::lock;
 use crate::world::{World, WorldEvent};
 use bytes::BytesMut;
 use quorate_consensus::batch::put_item;
+use quorate_consensus::buggify::Point;
 use quorate_pmem_log::{MediumKind, Profile};
 use quorate_replica::{Failure, Pending};
 use std::future::Future;
@@ -111,6 +112,8 @@ pub(crate) fn draw(seed: u64, shape: &mut Shape) {
         Profile { kind: MediumKind::File, alignment: 512, sync_thread: true, zero_fill: false };
     shape.requests_max = 100;
     shape.think_mean = 100 * MS * (shape.nodes * shape.clients) as u64;
+    // Resends without a loss are the loop that rule S3 cuts: they would outlast the run.
+    shape.buggify[Point::EarlyResend as usize] = 0;
     if shape.load.is_calm {
         remove_faults(shape);
     }

@@ -140,9 +140,9 @@ fn shrink_keeps_all_faults_of_a_passing_run() {
 #[test]
 #[ignore = "a search, or slow: `.ci/run long`"]
 fn long_a_burst_costs_no_leadership_and_repeats_no_command() {
-    // In the last two, a leader gave up for a disk that was slow, and a follower fetched records
-    // that were waiting in its ring.
-    for seed in (1..20).chain([183, 129]) {
+    // In the last three, a leader gave up for a disk that was slow, a follower fetched records that
+    // were waiting in its ring, and followers stayed quiescent while a long record arrived.
+    for seed in (1..20).chain([183, 129, 305_132_663_450]) {
         assert_eq!(run_as(RunKind::Overload, seed, false).violation, None, "seed {seed}");
     }
 }
