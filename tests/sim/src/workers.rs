@@ -44,7 +44,9 @@ impl World {
         let Some(process) = &self.replicas[node].process else { return };
         let status = process.node.status();
         let (checkpoint, durable) = (status.checkpoints.newest_slot, status.durable_slot);
-        if status.votes && status.checkpoints.received == 0 && checkpoint > durable {
+        // A checkpoint that was received, or taken with a full log, replaces the log (rule K4).
+        let needs_log = status.checkpoints.log_first <= checkpoint;
+        if status.votes && needs_log && checkpoint > durable {
             self.fail(format!("K9: a checkpoint of {checkpoint}, and a log up to {durable}"));
         }
     }
