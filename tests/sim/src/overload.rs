@@ -30,11 +30,12 @@ const BURST_AT: u64 = 1_500 * MS;
 const REQUEST_TIMEOUT: u64 = 5_000 * MS;
 /// Time after the burst until service is normal. Requests wait for up to half of their timeout.
 const RECOVERY_NANOS: u64 = REQUEST_TIMEOUT / 2 + 2_000 * MS;
-/// Latency of a small write that counts as normal.
-const NORMAL_NANOS: u64 = 200 * MS;
-/// Least goodput of a calm run, in percent of the rate of its slowest part. Headers and padding
-/// take their share of that rate.
-const GOODPUT_PERCENT_MIN: u64 = 70;
+/// Latency of a small write that counts as normal. At 1 Mbit/s it may wait for 16 KiB of an
+/// ordinary client, on the way to the leader and back.
+const NORMAL_NANOS: u64 = 500 * MS;
+/// Least goodput of a calm run, in percent of the rate of its slowest part. Headers, padding,
+/// rows and the ordinary clients take their share of that rate.
+const GOODPUT_PERCENT_MIN: u64 = 60;
 
 /// Rates and the burst of a run. Times in nanoseconds.
 #[derive(Clone, Debug, Default)]

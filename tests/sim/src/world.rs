@@ -429,6 +429,7 @@ impl World {
         let over = self.replicas[node].old_lease && !core.holds_lease();
 
         let epoch = subject.epoch;
+        let followed = core.leader_ballot();
         let led = self.checks.leaderships();
         let role = core.role();
         let leads = core.is_leader();
@@ -458,6 +459,8 @@ impl World {
             self.replicas[node].old_lease = false;
             self.coverage.observe(Row::F88);
         }
+        // That leader may fail before the repair is durable.
+        self.replicas[node].damaged.take_if(|(ballot, _)| followed > Some(*ballot));
         lock(&self.net).note_ballots(node, promised, leading);
         self.note_role(node, role, commit, led);
         if let Some(line) = line {
