@@ -55,7 +55,8 @@ pub(crate) fn run(args: &OverloadArgs) -> Result<()> {
 
 /// Writes a program that runs a replica with a slow disk.
 fn with_slow_disk(args: &OverloadArgs, directory: &Path) -> Result<PathBuf> {
-    let (source, library) = (directory.join("slow_disk.c"), directory.join("slow_disk.so"));
+    let source = directory.join("slow_disk.c");
+    let library = directory.join("slow_disk.so");
     std::fs::write(&source, include_str!("slow_disk.c"))?;
     let mut compiler = Command::new("cc");
     compiler.args(["-shared", "-fPIC", &format!("-DBYTES_PER_US={SLOW_DISK_MB_PER_SECOND}"), "-o"]);
@@ -64,7 +65,8 @@ fn with_slow_disk(args: &OverloadArgs, directory: &Path) -> Result<PathBuf> {
 
     let program = args.cluster.program.clone().map_or_else(std::env::current_exe, Ok)?;
     let wrapper = directory.join("quorate");
-    let (library, program) = (library.display(), program.display());
+    let library = library.display();
+    let program = program.display();
     std::fs::write(
         &wrapper,
         format!("#!/bin/sh\nLD_PRELOAD='{library}' exec '{program}' \"$@\"\n"),
@@ -143,7 +145,8 @@ impl Run {
         let ballot = if self.has_kept_ballot { "same" } else { "changed" };
         let (drained, normal) = self.recovery();
         let normal = normal.map_or("never".into(), |seconds| format!("{seconds:.1} s"));
-        let (title, shares) = (&self.title, shares.join(" | "));
+        let title = &self.title;
+        let shares = shares.join(" | ");
         format!("| {title} | {peak:.0}/s | {shares} | {ballot} | {drained:.1} s | {normal} |")
     }
 }

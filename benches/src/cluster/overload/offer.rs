@@ -57,7 +57,8 @@ impl Offer {
 
         let start = Instant::now();
         let send = |replica: usize, due: Instant| {
-            let (idle, request) = (Rc::clone(&idle), Rc::clone(&request));
+            let idle = Rc::clone(&idle);
+            let request = Rc::clone(&request);
             let address = addresses[replica].clone();
             async move {
                 let connection = idle.borrow_mut()[replica].pop();
@@ -73,7 +74,8 @@ impl Offer {
 
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         LocalSet::new().block_on(&runtime, async {
-            let (mut samples, mut in_flight) = (Vec::new(), JoinSet::new());
+            let mut samples = Vec::new();
+            let mut in_flight = JoinSet::new();
             let mut replicas = (0..addresses.len()).cycle();
             let mut due = start;
             for (rate, duration) in phases {
@@ -108,7 +110,8 @@ impl Offer {
         connection.get_ref().set_nodelay(true)?;
         connection.write_all(request).await?;
 
-        let (mut acknowledged, mut line) = (0, Vec::new());
+        let mut acknowledged = 0;
+        let mut line = Vec::new();
         for _ in 0..self.depth {
             line.clear();
             if connection.read_until(b'\n', &mut line).await? == 0 {

@@ -33,7 +33,8 @@ pub(super) fn svg(runs: &[Run]) -> String {
 fn panel(run: &Run) -> String {
     let seconds = run.phase(FACTORS.len()).start + AFTERWARDS.1 as f64;
     let x = |time: f64| LEFT + (RIGHT - LEFT) * time / seconds;
-    let (title, top) = (&run.title, BOTTOM - SCALE);
+    let title = &run.title;
+    let top = BOTTOM - SCALE;
     let mut svg = format!(
         "<text x='8' y='16' font-weight='bold'>{title}</text>\n\
          <path d='M{LEFT} {top}H{RIGHT}M{LEFT} {BOTTOM}H{RIGHT}' stroke='#ccc'/>\n\
