@@ -355,9 +355,15 @@ impl LocalSession {
         }
     }
 
-    /// The session was closed: fails all commands in flight and opens a new session. Returns the
-    /// number of failed requests.
-    pub(crate) fn reopen(&mut self) -> u64 {
+    /// The session table no longer has this session. Returns the number of failed requests.
+    pub(crate) fn on_closed(&mut self) -> u64 {
+        tracing::warn!("the session of this replica was closed; opening another");
+        self.reopen()
+    }
+
+    /// Fails all commands in flight and opens a new session, which closes this one (rule S5).
+    /// Returns the number of failed requests.
+    fn reopen(&mut self) -> u64 {
         let mut failed = 0;
         for submission in self.submissions.drain(..) {
             let Some(reply) = submission.reply else { continue };
@@ -368,7 +374,6 @@ impl LocalSession {
         }
 
         *self = Self::new(next_id(self.id), self.owner, self.request_timeout);
-        tracing::warn!(failed, "the session of this replica was closed; opening another");
         failed
     }
 
@@ -425,7 +430,7 @@ impl LocalSession {
 
     /// The session table was restored from a checkpoint: replies to commands that it covers.
     /// Returns false if this session was open and is not in the table:
-    /// [`LocalSession::reopen`] must follow.
+    /// [`LocalSession::on_closed`] must follow.
     pub(crate) fn on_restored(&mut self, table: &SessionTable, now: Nanos) -> bool {
         let Some(next) = table.next_sequence(self.id) else { return !self.open };
         self.open = true;
@@ -461,6 +466,14 @@ impl LocalSession {
                 failed += 1;
                 let _ = reply.send(Err(Failure::Unknown(Reason::TimedOut)));
             }
+        }
+
+        // Rule S4. The window cannot know the length of replies when it admits commands, so those
+        // that were deferred can be minutes of work.
+        let has_deferred = self.sent_max < self.submissions.len();
+        if has_deferred && self.submissions.back().is_some_and(|newest| newest.reply.is_none()) {
+            tracing::warn!(commands = self.in_flight(), "abandoning commands that have timed out");
+            failed += self.reopen();
         }
         failed
     }
@@ -614,5 +627,22 @@ mod tests {
         assert_eq!(session.on_time(Nanos::from_millis(101)), 1);
         assert_eq!(receiver.try_recv().unwrap(), Err(Failure::Unknown(Reason::TimedOut)));
         assert_eq!(session.in_flight(), 1);
+    }
+
+    // Rule S4.
+    #[test]
+    fn deferred_commands_are_abandoned_when_nobody_waits_for_them() {
+        let mut session = open_session();
+        for at in [0, 50].map(Nanos::from_millis) {
+            session.submit(1, items(&["a"]).into(), oneshot::channel().0, at, at);
+        }
+        send(&mut session);
+        session.on_deferred(Nanos(0));
+
+        session.on_time(Nanos::from_millis(101));
+        assert_eq!((session.id(), session.in_flight()), (9, 2));
+        session.on_time(Nanos::from_millis(151));
+        assert!(session.id() != 9 && session.in_flight() == 0);
+        assert_eq!(send(&mut session).unwrap().session, CONTROL_SESSION);
     }
 }

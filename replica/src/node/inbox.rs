@@ -84,7 +84,7 @@ impl Inbox {
     }
 
     /// Takes requests from the clients' queue, as many as there is room for. A witness rejects them
-    /// and names a replica that serves clients, if `core` knows one.
+    /// and names a replica that serves clients, if `core` has a configuration.
     pub(super) fn fill(
         &mut self,
         env: &Environment,

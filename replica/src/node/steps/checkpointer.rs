@@ -320,7 +320,7 @@ impl Checkpointer<'_> {
     fn complete_restored_commands(&mut self) {
         let Some(ReplicatedState { sessions, .. }) = self.application.state() else { return };
         if !self.clients.local.on_restored(sessions, self.env.now()) {
-            self.metrics.counters.requests_failed += self.clients.local.reopen();
+            self.metrics.counters.requests_failed += self.clients.local.on_closed();
         }
         self.clients.proxy.on_restored(sessions);
     }

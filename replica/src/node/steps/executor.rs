@@ -175,7 +175,7 @@ impl Executor<'_> {
             Outcome::NoSession(session) => {
                 clients.proxy.on_no_session(session);
                 if session == clients.local.id() {
-                    counters.requests_failed += clients.local.reopen();
+                    counters.requests_failed += clients.local.on_closed();
                 }
             }
             Outcome::SessionCommand(command) => {
