@@ -269,3 +269,58 @@ fn client_port_beyond_loopback_needs_a_secret() {
     let error = builder.clients("0.0.0.0:0").start(Sum::default()).unwrap_err();
     assert!(error.to_string().contains("`Builder::secret`"), "{error}");
 }
+
+/// Settings that trust the test CA, and present this certificate of the transport's tests.
+#[cfg(feature = "tls")]
+fn tls_config(name: Option<&str>) -> quorate::tls::TlsConfig {
+    use quorate::tls::rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
+    use quorate::tls::rustls::{self, ClientConfig, ServerConfig, server::WebPkiClientVerifier};
+
+    let path = |name: &str, extension| {
+        let root = env!("CARGO_MANIFEST_DIR");
+        format!("{root}/../transport-tcp/src/tests/certificates/{name}.{extension}")
+    };
+    let chain = |name| vec![CertificateDer::from_pem_file(path(name, "crt")).unwrap()];
+    let key = |name| PrivateKeyDer::from_pem_file(path(name, "key")).unwrap();
+    let mut roots = rustls::RootCertStore::empty();
+    roots.add_parsable_certificates(chain("ca"));
+
+    #[expect(deprecated, reason = "the other provider needs cmake to build")]
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let client = ClientConfig::builder_with_provider(Arc::clone(&provider));
+    let client = client.with_safe_default_protocol_versions().unwrap();
+    let client = client.with_root_certificates(roots.clone());
+    let client = match name {
+        Some(name) => client.with_client_auth_cert(chain(name), key(name)).unwrap(),
+        None => client.with_no_client_auth(),
+    };
+    // The port must refuse an anonymous client even where its settings would accept one.
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
+    let verifier = verifier.allow_unauthenticated().build().unwrap();
+    let server = ServerConfig::builder_with_provider(provider);
+    let server = server.with_safe_default_protocol_versions().unwrap();
+    let server = server.with_client_cert_verifier(verifier);
+    let server = server.with_single_cert(chain("replica"), key("replica")).unwrap();
+    quorate::tls::TlsConfig { client: client.into(), server: server.into() }
+}
+
+#[test]
+#[cfg(feature = "tls")]
+fn client_port_with_tls_demands_a_certificate_of_its_authority() {
+    let config = tls_config(Some("replica"));
+    let builder = Replica::builder(1).members(loopback_addresses(1)).medium(MediumKind::Memory);
+    let builder = builder.tls(quorate::tls::Tls::new(move || config.clone()));
+    let replica = [builder.clients("127.0.0.1:0").start(Sum::default()).unwrap()];
+    let add = |tls: Option<quorate::tls::TlsConfig>, timeout| {
+        let mut options = ClientOptions::new(addresses(&replica));
+        options.tls = tls.map(|config| config.client);
+        options.timeout = timeout;
+        Client::with_options(options).unwrap().propose(b"1").wait()
+    };
+
+    assert_eq!(&add(Some(tls_config(Some("replica"))), quorate_rig::TIMEOUT).unwrap()[..], b"1");
+    for tls in [None, Some(tls_config(None)), Some(tls_config(Some("other")))] {
+        assert!(add(tls, Duration::from_millis(500)).is_err());
+    }
+    assert_eq!(&add(Some(tls_config(Some("replica"))), quorate_rig::TIMEOUT).unwrap()[..], b"2");
+}
