@@ -141,6 +141,18 @@ fn copy(mut texts: BTreeMap<&str, String>) -> Result<(), String> {
         files.push((path, read(path)?));
     }
     files.extend(texts.into_iter().map(|(path, text)| (path, text.into_bytes())));
+
+    // A file that was deleted or moved would still be compiled as a test, or clash with a module.
+    let list = directory.with_file_name("files");
+    let paths: Vec<&str> = files.iter().map(|(path, _)| *path).collect();
+    let previous = fs::read_to_string(&list).unwrap_or_default();
+    for stale in previous.lines().filter(|path| !paths.contains(path)) {
+        // It may be gone already.
+        let _ = fs::remove_file(directory.join(stale));
+    }
+    let listed = fs::create_dir_all(&directory).and_then(|()| fs::write(&list, paths.join("\n")));
+    listed.map_err(|error| format!("{}: {error}", list.display()))?;
+
     for (path, bytes) in files {
         let to = directory.join(path);
         if fs::read(&to).is_ok_and(|there| there == bytes) {
