@@ -153,7 +153,7 @@ impl SharedMemory {
 
 /// The lock that writers in this process hold, shared, for the memory at `address`. The device over
 /// shared memory takes it exclusively while it moves that memory to other pages, where a store
-/// would be lost. Memories share the locks, since the device knows only addresses.
+/// would be lost. Memories share the locks, since the device has only addresses.
 pub(crate) fn writers(address: u64) -> &'static RwLock<()> {
     #[repr(align(64))]
     struct Line(RwLock<()>);

@@ -117,6 +117,9 @@ struct OverloadArgs {
     /// Seconds for each multiple of the capacity.
     #[arg(long, default_value_t = 20)]
     seconds: u64,
+    /// Measure only the rows whose title contains this text.
+    #[arg(long, value_name = "TEXT", default_value = "")]
+    only: String,
     /// Write a plot to this SVG file.
     #[arg(long, value_name = "PATH")]
     plot: Option<PathBuf>,

@@ -179,8 +179,9 @@ impl LeadershipTransfer<'_> {
             monitor.applied.stalled_for(self.state.applied_slot, self.state.commit_slot, now);
         let emitted = self.state.acceptor.emitted();
         let disk = disk.since(monitor.durable_pace.allowance(durable, emitted, now));
-        let (commit_slot, newest) = (self.state.commit_slot, leader.newest_slot());
-        let commit = commit.since(monitor.commit_pace.allowance(commit_slot, newest, now));
+        let newest = leader.newest_slot();
+        let allowance = monitor.commit_pace.allowance(self.state.commit_slot, newest, now);
+        let commit = commit.since(allowance);
         let mut stalled = disk.max(commit);
 
         // After a restart all replicas restore their states, and another leader would be no better.

@@ -33,7 +33,7 @@ pub struct Restored {
     pub state_intact: bool,
 }
 
-/// What a replica knows of itself, its log and its peers. [`Paxos`](super::Paxos) dereferences to
+/// The state of a replica, of its log and of its peers. [`Paxos`](super::Paxos) dereferences to
 /// it.
 #[derive(Clone, Debug)]
 pub struct State {

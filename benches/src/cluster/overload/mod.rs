@@ -42,7 +42,11 @@ pub(crate) fn run(args: &OverloadArgs) -> Result<()> {
     for (args, disk) in [(args, "local".into()), (&slow, format!("{SLOW_DISK_MB_PER_SECOND} MB/s"))]
     {
         for (size, offer) in [("64 B", Offer::SMALL), ("1 MB", Offer::LARGE)] {
-            let run = measure(args, offer, format!("{size}, {disk}"))?;
+            let title = format!("{size}, {disk}");
+            if !title.contains(&args.only) {
+                continue;
+            }
+            let run = measure(args, offer, title)?;
             println!("{}", run.row());
             runs.push(run);
         }
