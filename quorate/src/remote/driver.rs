@@ -146,7 +146,7 @@ impl Driver {
                 )) => {
                     self.nodes[self.address] = Some(node);
                     self.leader = leader.or(self.leader);
-                    self.command_bytes_max = command_bytes_max as usize;
+                    self.set_limit(command_bytes_max as usize);
                     return Some(socket);
                 }
                 Ok(_) => {
@@ -161,6 +161,20 @@ impl Driver {
             if tried % self.nodes.len() == 0 {
                 self.while_serving_callers(tokio::time::sleep(ROUND_PAUSE)).await;
             }
+        }
+    }
+
+    /// Rejects the waiting requests that are longer than this replica accepts.
+    fn set_limit(&mut self, limit: usize) {
+        self.command_bytes_max = limit;
+        let before = self.stream.bytes();
+        self.stream.set_limit(limit);
+        self.release(before);
+
+        for (_, query) in self.queries.extract_if(.., |_, query| query.items.len() > limit) {
+            let length = query.items.len();
+            self.bytes.fetch_sub(length, Ordering::Relaxed);
+            query.reply.send(Err(Failure::Rejected(Reason::TooLarge { length, limit })));
         }
     }
 

@@ -56,6 +56,8 @@ pub(crate) struct Stream {
     flights: BTreeMap<u64, Flight>,
     /// Limit of `flights`. It restarts low when commands were deferred.
     groups_max: usize,
+    /// Limit of the commands in a group.
+    group_bytes: usize,
     /// After a rejection: send nothing until this time, and until nothing is in flight.
     pause: Option<Instant>,
     last_sent: Instant,
@@ -74,6 +76,7 @@ impl Stream {
             sent: 0,
             flights: BTreeMap::new(),
             groups_max: GROUPS_MAX,
+            group_bytes: GROUP_BYTES,
             pause: None,
             last_sent: now,
         }
@@ -110,6 +113,23 @@ impl Stream {
         self.submissions.push_back(submission);
     }
 
+    /// The replica accepts `limit` bytes of commands in a group. Rejects longer commands that were
+    /// submitted before this was known: with a number they would block the session.
+    pub(crate) fn set_limit(&mut self, limit: usize) {
+        self.group_bytes = GROUP_BYTES.min(limit);
+        self.submissions.retain_mut(|submission| {
+            let length = submission.commands.len();
+            if length <= limit || submission.first.is_some() {
+                return true;
+            }
+            self.bytes -= length;
+            if let Some(reply) = submission.reply.take() {
+                reply.send(Err(Failure::Rejected(Reason::TooLarge { length, limit })));
+            }
+            false
+        });
+    }
+
     /// The next group to send, as message `id`; none if nothing is due.
     pub(crate) fn next_group(&mut self, id: u64, now: Instant) -> Option<Bytes> {
         if let Some(at) = self.pause {
@@ -144,10 +164,14 @@ impl Stream {
         let from = self.sent;
         let mut count = 0u32;
         let mut length = 0usize;
+        let first = self.submissions[from].first.unwrap_or(self.next);
         for submission in self.submissions.range_mut(from..) {
             let more = length + submission.commands.len();
-            let full = more > GROUP_BYTES || (count + submission.count) as usize > GROUP_COMMANDS;
-            if count > 0 && full {
+            let full =
+                more > self.group_bytes || (count + submission.count) as usize > GROUP_COMMANDS;
+            // A group has consecutive numbers, and a command in between may have its reply already.
+            let is_next = submission.first.unwrap_or(self.next) == first + u64::from(count);
+            if count > 0 && (full || !is_next) {
                 break;
             }
             if submission.first.is_none() {
@@ -159,7 +183,6 @@ impl Stream {
             self.sent += 1;
         }
 
-        let first = self.submissions[from].first.unwrap_or(self.next);
         let header = GroupHeader {
             session: self.session,
             first_sequence: first,
@@ -205,7 +228,12 @@ impl Stream {
                 self.on_group_end(first, applied, count, now);
             }
             (_, Ok(GroupOutcome::NoSession)) => self.closed = true,
-            (_, Ok(_)) => self.pause = Some(now),
+            // A gap. The replica may have sent further copies, which a filled gap lets pass.
+            (Flight::Group { first, count }, Ok(_)) => {
+                self.mark_uncertain(first, count);
+                self.pause = Some(now);
+            }
+            (Flight::Open, Ok(_)) => self.pause = Some(now),
             (flight, Err(failure)) => {
                 if let (Failure::Unknown(_), Flight::Group { first, count }) = (&failure, flight) {
                     self.mark_uncertain(first, count);
@@ -338,12 +366,11 @@ impl Stream {
             if now < submission.deadline {
                 return true;
             }
-            let Some(reply) = submission.reply.take() else { return true };
             let certain = submission.first.is_none();
-            reply.send(Err(match certain {
-                true => Failure::Rejected(why.clone()),
-                false => Failure::Unknown(why.clone()),
-            }));
+            if let Some(reply) = submission.reply.take() {
+                let failure = if certain { Failure::Rejected } else { Failure::Unknown };
+                reply.send(Err(failure(why.clone())));
+            }
             if certain {
                 *bytes -= submission.commands.len();
             }
@@ -356,6 +383,10 @@ impl Stream {
         SessionCommand::Close { session: self.session }.to_group()
     }
 }
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+mod random_tests;
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a test fails by panicking")]

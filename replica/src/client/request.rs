@@ -12,7 +12,7 @@ use crate::status::{SharedStatus, Status};
 use crate::threads::Parking;
 use bytes::Bytes;
 use crossbeam_queue::ArrayQueue;
-use quorate_consensus::batch::take_item;
+use quorate_consensus::batch::{GROUP_HEADER_BYTES, take_item};
 use quorate_consensus::{Ballot, Change, NodeId, RoleName, Slot};
 use quorate_transport::Wake;
 use std::sync::Arc;
@@ -95,7 +95,7 @@ impl Request {
         match self {
             Self::Propose { commands, .. } => commands.len(),
             Self::Read { queries, .. } => queries.len(),
-            Self::Group { bytes, .. } => bytes.len(),
+            Self::Group { bytes, .. } => bytes.len().saturating_sub(GROUP_HEADER_BYTES),
             Self::Checkpoint { .. }
             | Self::Blocks { .. }
             | Self::Rebuild { .. }
