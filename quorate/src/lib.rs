@@ -83,8 +83,7 @@
 //! the replica to add.
 //!
 //! Replicas authenticate each other with [`Builder::secret`], and encrypt their connections with
-//! `Builder::tls` (feature `tls`). The port of [`Builder::clients`] does neither: keep it inside a
-//! trusted network.
+//! `Builder::tls` (feature `tls`). The port of [`Builder::clients`] uses both, too.
 #![forbid(unsafe_code)]
 // On docs.rs, an item shows the feature that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]

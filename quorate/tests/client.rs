@@ -3,8 +3,8 @@
 
 #![cfg(feature = "client")]
 use quorate::{
-    BytesMut, Client, ClientOptions, Consistency, Context, Failure, MediumKind, Replica, RoleName,
-    StateMachine,
+    BytesMut, Client, ClientOptions, Consistency, Context, Failure, MediumKind, Reason, Replica,
+    RoleName, StateMachine,
 };
 use quorate_rig::{loopback_addresses, until_probed};
 use std::io::{Read, Write};
@@ -323,4 +323,37 @@ fn client_port_with_tls_demands_a_certificate_of_its_authority() {
         assert!(add(tls, Duration::from_millis(500)).is_err());
     }
     assert_eq!(&add(Some(tls_config(Some("replica"))), quorate_rig::TIMEOUT).unwrap()[..], b"2");
+}
+
+#[test]
+fn oversized_requests_before_the_first_connection_do_not_block_the_client() {
+    let replica = cluster(1);
+    let limit = replica[0].handle().command_bytes_max();
+    let zero = |length| vec![b'0'; length];
+    let oversized = zero(limit + 100);
+    // The clients that begin at this address have no welcome when they take their requests.
+    let gate = TcpListener::bind("127.0.0.1:0").unwrap();
+    let addresses = [gate.local_addr().unwrap().to_string(), addresses(&replica).remove(0)];
+    let clients = [(); 8].map(|()| Client::connect(addresses.clone()).unwrap());
+    let requests = clients
+        .each_ref()
+        .map(|client| [client.propose(&oversized), client.query(&oversized, Consistency::Stale)]);
+    drop(gate);
+
+    for request in requests.into_iter().flatten() {
+        let outcome = request.wait();
+        assert!(matches!(outcome, Err(Failure::Rejected(Reason::TooLarge { .. }))), "{outcome:?}");
+    }
+    // The longest command: its length takes four bytes.
+    assert_eq!(clients[0].propose(&zero(limit - 4)).wait().unwrap(), "0");
+}
+
+#[test]
+fn silent_strangers_displace_each_other_and_no_client() {
+    let replica = cluster(1);
+    let connect = |_| TcpStream::connect(replica[0].clients_address().unwrap()).unwrap();
+    let mut strangers: Vec<TcpStream> = (0..300).map(connect).collect();
+    strangers[0].set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+    assert_eq!(strangers[0].read(&mut [0]).unwrap(), 0);
+    assert_eq!(Client::connect(addresses(&replica)).unwrap().propose(b"1").wait().unwrap(), "1");
 }

@@ -6,6 +6,7 @@ use crate::connections::{self, takes_reserved_descriptor};
 use bytes::BytesMut;
 use quorate_consensus::batch::take_item;
 use quorate_replica::{Failure, GroupOutcome, Handle, Reason};
+use std::collections::VecDeque;
 use std::io;
 use std::net::{SocketAddr, TcpListener as StdListener};
 use std::sync::Arc;
@@ -16,10 +17,13 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::task;
 use tokio::time::timeout;
 
-/// Maximum number of connections. Further ones are closed at once.
+/// Maximum number of connections. Further ones are closed after their greeting.
 pub const CLIENTS_MAX: usize = 4096;
+/// Maximum number of connections in their greeting. A further one displaces the oldest.
+const GREETINGS_MAX: usize = 256;
 /// Maximum number of requests of one connection in flight. The replica stops reading its socket at
 /// this limit.
 pub const IN_FLIGHT_MAX: usize = 1024;
@@ -101,12 +105,22 @@ struct Port {
     /// A permit for each byte of [`PORT_REQUEST_BYTES_MAX`].
     request_bytes: Semaphore,
     reply_bytes: AtomicUsize,
+    /// A permit for each of [`CLIENTS_MAX`].
+    places: Arc<Semaphore>,
+    /// Number of failed greetings.
+    refused: AtomicUsize,
 }
 
 impl Port {
     fn new(handle: Handle, guard: Guard) -> Arc<Self> {
-        let request_bytes = Semaphore::new(PORT_REQUEST_BYTES_MAX);
-        Arc::new(Self { handle, guard, request_bytes, reply_bytes: AtomicUsize::new(0) })
+        Arc::new(Self {
+            handle,
+            guard,
+            request_bytes: Semaphore::new(PORT_REQUEST_BYTES_MAX),
+            reply_bytes: AtomicUsize::new(0),
+            places: Arc::new(Semaphore::new(CLIENTS_MAX)),
+            refused: AtomicUsize::new(0),
+        })
     }
 }
 
@@ -163,32 +177,53 @@ impl Drop for Answer {
     }
 }
 
+/// Accepts connections. Only a client that has passed the greeting takes one of the places, so that
+/// strangers cannot occupy them.
 async fn accept(listener: TcpListener, port: Arc<Port>) {
-    let room = Arc::new(Semaphore::new(CLIENTS_MAX));
+    let mut greetings: VecDeque<task::JoinHandle<()>> = VecDeque::new();
     loop {
-        match listener.accept().await {
-            Ok((socket, _)) => {
-                let Ok(place) = Arc::clone(&room).try_acquire_owned() else { continue };
-                if takes_reserved_descriptor(&socket) {
-                    continue;
-                }
-                connections::prepare(&socket);
-                let port = Arc::clone(&port);
-                tokio::spawn(async move {
-                    // A client may disconnect at any time.
-                    let _ = serve(socket, port).await;
-                    drop(place);
-                });
-            }
+        let Ok((socket, peer)) = listener.accept().await else {
             // Usually a lack of memory or of file descriptors, which is temporary.
-            Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            continue;
+        };
+        if takes_reserved_descriptor(&socket) {
+            continue;
         }
+        connections::prepare(&socket);
+
+        greetings.retain(|greeting| !greeting.is_finished());
+        if greetings.len() >= GREETINGS_MAX {
+            greetings.pop_front().inspect(|oldest| oldest.abort());
+        }
+        greetings.push_back(tokio::spawn(greet(socket, peer, Arc::clone(&port))));
+        // A burst of connections must not displace greetings that could proceed.
+        task::yield_now().await;
     }
 }
 
-async fn serve(socket: TcpStream, port: Arc<Port>) -> io::Result<()> {
-    let Greeting { stream, incoming } =
-        timeout(HELLO_TIMEOUT, Greeting::accept(socket, &port.guard)).await??;
+/// Starts to serve a connection, if it passes the greeting and there is a place for it.
+async fn greet(socket: TcpStream, peer: SocketAddr, port: Arc<Port>) {
+    match timeout(HELLO_TIMEOUT, Greeting::accept(socket, &port.guard)).await {
+        Ok(Ok(greeting)) => {
+            let Ok(place) = Arc::clone(&port.places).try_acquire_owned() else { return };
+            tokio::spawn(async move {
+                // A client may disconnect at any time.
+                let _ = serve(greeting, port).await;
+                drop(place);
+            });
+        }
+        Ok(Err(error)) => {
+            let total = port.refused.fetch_add(1, Ordering::Relaxed) + 1;
+            if total.is_power_of_two() {
+                tracing::warn!(%peer, %error, total, "a client has failed its greeting");
+            }
+        }
+        Err(_) => {}
+    }
+}
+
+async fn serve(Greeting { stream, incoming }: Greeting, port: Arc<Port>) -> io::Result<()> {
     let (reader, writer) = tokio::io::split(stream);
     let handle = &port.handle;
     let welcome = ReplicaMessage::Welcome {
@@ -215,8 +250,12 @@ async fn read(
 ) -> io::Result<()> {
     let room = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
     let handle = &answers.port.handle;
-    while let Some(request) = next_request(&mut reader, &mut incoming, &answers.port).await? {
+    loop {
+        // First the place: a long request that waited for it would count for no limit.
         let place = Arc::clone(&room).acquire_owned().await.map_err(io::Error::other)?;
+        let Some(request) = next_request(&mut reader, &mut incoming, &answers.port).await? else {
+            return Ok(());
+        };
         let sender = sender.clone();
         let owner = Arc::clone(&answers);
         let answer = move |id, outcome| {
@@ -240,7 +279,6 @@ async fn read(
             }
         }
     }
-    Ok(())
 }
 
 /// The next request; `None` at the end of the stream.

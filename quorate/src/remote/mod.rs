@@ -5,7 +5,7 @@
 //! command once and stores its first outcome. There are three outcomes: the reply, *rejected* (the
 //! command was not and will not be executed) and *unknown*.
 //!
-//! Connections are neither encrypted nor authenticated: keep the port inside a trusted network.
+//! Connections use the secret and the TLS of the replica: see `handshake.rs`.
 //!
 //! The outcome is *unknown* only if an attempt may still take effect when the deadline passes. Such
 //! a command stays in the session, and is sent again before later ones. It is *rejected* if every

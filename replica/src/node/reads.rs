@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// Maximum number of waiting reads; further ones wait in the request queue.
 const READS_MAX: usize = 65_536;
+/// The same for the size of their queries.
+const QUERY_BYTES_MAX: usize = 64 << 20;
 
 /// Queries of one client request.
 pub(crate) struct Read {
@@ -32,6 +34,8 @@ pub(crate) struct Reads {
     postponed: VecDeque<Read>,
     /// Number of bounded reads so far.
     bounded_arrivals: u64,
+    /// Size of the queries in `linearizable`, `bounded` and `postponed`.
+    bytes: usize,
 }
 
 impl Reads {
@@ -40,7 +44,7 @@ impl Reads {
     }
 
     pub(crate) fn has_room(&self) -> bool {
-        self.len() < READS_MAX
+        self.len() < READS_MAX && self.bytes < QUERY_BYTES_MAX
     }
 
     pub(crate) fn are_idle(&self) -> bool {
@@ -49,11 +53,13 @@ impl Reads {
 
     /// Adds a linearizable read that the core will confirm by `ticket`.
     pub(crate) fn push_linearizable(&mut self, ticket: u64, read: Read) {
+        self.bytes += read.queries.len();
         self.linearizable.push_back((ticket, read));
     }
 
     /// Adds a read that waits for `slot`.
     pub(crate) fn push_bounded(&mut self, slot: Slot, read: Read) {
+        self.bytes += read.queries.len();
         self.bounded_arrivals += 1;
         self.bounded.insert((slot, self.bounded_arrivals), read);
     }
@@ -73,43 +79,49 @@ impl Reads {
         }
         let through = self.ready_through?;
         let is_ready = |(ticket, read): &mut (u64, Read)| *ticket <= through && is_current(read);
-        self.linearizable.pop_front_if(is_ready).map(|(_, read)| read)
+        let (_, read) = self.linearizable.pop_front_if(is_ready)?;
+        self.bytes -= read.queries.len();
+        Some(read)
     }
 
     /// Keeps the reads that a task has left, for [`Reads::resume`].
     pub(crate) fn postpone(&mut self, left: &mut VecDeque<Read>) {
+        self.bytes += query_bytes(left);
         self.postponed.append(left);
     }
 
     pub(crate) fn resume(&mut self, ready: &mut VecDeque<Read>) {
         if !self.postponed.is_empty() {
+            self.bytes -= query_bytes(&self.postponed);
             ready.append(&mut self.postponed);
         }
     }
 
     /// Removes the next bounded read whose slot is applied.
     pub(crate) fn pop_bounded(&mut self, applied: Slot) -> Option<Read> {
-        let first = self.bounded.first_entry()?;
-        (first.key().0 <= applied).then(|| first.remove())
+        let read = self.bounded.first_entry().filter(|first| first.key().0 <= applied)?.remove();
+        self.bytes -= read.queries.len();
+        Some(read)
     }
 
     /// Fails reads that have waited for `timeout`. Returns their number.
     pub(crate) fn expire(&mut self, now: Nanos, timeout: Nanos, reason: &Reason) -> u64 {
         let is_late = |read: &Read| now.since(read.arrived_at) >= timeout;
         let mut failed = 0;
-        while let Some((_, read)) = self.linearizable.pop_front_if(|(_, read)| is_late(read)) {
+        let mut fail = |read: Read, reason| {
             failed += 1;
-            let _ = read.reply.send(Err(Failure::Rejected(reason.clone())));
+            self.bytes -= read.queries.len();
+            let _ = read.reply.send(Err(Failure::Rejected(reason)));
+        };
+        while let Some((_, read)) = self.linearizable.pop_front_if(|(_, read)| is_late(read)) {
+            fail(read, reason.clone());
         }
         while let Some(read) = self.postponed.pop_front_if(|read| is_late(read)) {
-            failed += 1;
-            let _ = read.reply.send(Err(Failure::Rejected(reason.clone())));
+            fail(read, reason.clone());
         }
         for ((slot, _), read) in self.bounded.extract_if(.., |_, read| is_late(read)) {
-            failed += 1;
             let is_applied = slot == Slot::ZERO;
-            let reason = if is_applied { reason.clone() } else { Reason::NotApplied(slot) };
-            let _ = read.reply.send(Err(Failure::Rejected(reason)));
+            fail(read, if is_applied { reason.clone() } else { Reason::NotApplied(slot) });
         }
         failed
     }
@@ -121,7 +133,12 @@ impl Reads {
         for read in linearizable.chain(bounded).chain(self.postponed.drain(..)) {
             let _ = read.reply.send(Err(Failure::Rejected(reason.clone())));
         }
+        self.bytes = 0;
     }
+}
+
+fn query_bytes(reads: &VecDeque<Read>) -> usize {
+    reads.iter().map(|read| read.queries.len()).sum()
 }
 
 #[cfg(test)]
@@ -150,6 +167,22 @@ mod tests {
         assert_eq!(reads.pop_linearizable(Slot(5), |_| true).unwrap().count, 2);
         assert!(reads.pop_linearizable(Slot(5), |_| true).is_none(), "ticket 3 is not confirmed");
         assert_eq!(reads.len(), 1);
+    }
+
+    #[test]
+    fn long_queries_take_room_until_they_are_answered_or_fail() {
+        let queries = Bytes::from(vec![0; QUERY_BYTES_MAX / 2]);
+        let long = || Read { queries: queries.clone(), ..read(1) };
+        let mut reads = Reads::default();
+        reads.push_linearizable(1, long());
+        reads.push_bounded(Slot(1), long());
+        assert!(!reads.has_room());
+
+        let mut ready = reads.pop_bounded(Slot(1)).into_iter().collect();
+        assert!(reads.has_room());
+        reads.postpone(&mut ready);
+        assert!(!reads.has_room());
+        assert_eq!((reads.expire(Nanos(1), Nanos(1), &Reason::TimedOut), reads.bytes), (2, 0));
     }
 
     // Rule T5.
