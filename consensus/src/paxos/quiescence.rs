@@ -127,8 +127,8 @@ impl Idleness<'_> {
     ///
     /// A quiescent replica has no timers, so a row must end that state whenever a timer may be
     /// needed. For a leader, that is any change of a follower. For a follower, it is an active
-    /// leader or a rival. A follower that cannot become quiescent with its leader shows that in a row
-    /// of its own.
+    /// leader or a rival. A follower that cannot become quiescent with its leader shows that in a
+    /// row of its own.
     pub(super) fn update_quiescence(&mut self, from: NodeId, before: Row, row: Row) {
         let is_leading = row.flags.has(RowFlags::LEADING);
         if self.state.is_leader() {
