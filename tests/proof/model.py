@@ -413,16 +413,18 @@ def storage(system, y):
     @system.action
     def damage(do, n, k):
         """A start with a damaged disk. Any entries are gone, or older ones show in their place, and
-        the checkpoint falls back to k. The promise is intact."""
+        the checkpoint falls back to k. An older copy of a file can also bring back an entry that
+        was lost. The promise is intact."""
         entry = do.table("entry", "s", Ballot)
 
         def is_older(s):
-            is_genuine = And(y.led(entry(s)), s <= y.last(entry(s)), entry(s) <= y.disk_entry(n, s))
+            is_genuine = And(y.led(entry(s)), s <= y.last(entry(s)), entry(s) <= y.disk_promised(n))
             return And(k < s, is_genuine, Not(is_configuration(y.proposal(entry(s), s))))
 
         def lost(s):
             gone = If(entry(s) == y.disk_entry(n, s), NONE, y.disk_entry(n, s))
-            uncovered = If(And(s <= y.checkpoint(n), entry(s) == NONE), y.decider(s), NONE)
+            may_lack_decision = Or(entry(s) == NONE, y.disk_entry(n, s) < entry(s))
+            uncovered = If(And(s <= y.checkpoint(n), may_lack_decision), y.decider(s), NONE)
             return If(k < s, larger(gone, uncovered), NONE)
 
         do.need("fault", k <= y.checkpoint(n), every(lambda s: Or(
