@@ -108,6 +108,7 @@ fn cluster_without_ipv4(lab: &Lab) -> Result<()> {
     for host in 1..=REPLICAS {
         let config = format!(
             "[replica]\nnode = {host}\ndirectory = \"/tmp/ipv6\"\ndurability = \"memory\"\n\
+             trusted_network = true\n\
              transport = \"rdma\"\n[client]\nlisten = \"[::]:7000\"\n\
              [timers]\nheartbeat_ms = 100\nelection_timeout_min_ms = 1000\n\
              election_timeout_max_ms = 2000\n[rdma]\nstall_ms = 4000\n{members}"
