@@ -30,6 +30,11 @@ pub(crate) struct Seen {
 }
 
 impl Seen {
+    /// A process starts with the promise on its disk.
+    pub(crate) fn at_start(promised: Ballot) -> Self {
+        Self { promised, ..Self::default() }
+    }
+
     #[must_use]
     pub(crate) fn commit(&self) -> Slot {
         self.commit
@@ -76,7 +81,7 @@ impl Checks {
     /// crashed in this turn, since its messages may already have left.
     pub(crate) fn note_vote(&mut self, subject: &Subject<'_>, seen: &mut Seen) {
         let core = subject.core;
-        if core.promised() > seen.promised {
+        if core.promised() >= seen.promised {
             self.members.note_promise(subject.member, core.promised());
         }
         let vote = core.vote();

@@ -182,7 +182,7 @@ impl World {
 
         let handle = product.handle();
         let started_at = self.now;
-        let seen = checks::Seen::default();
+        let seen = checks::Seen::at_start(restored);
         let checkpoints = product.checkpoint_steps();
         let process = Process {
             node: product,
