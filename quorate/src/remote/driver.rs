@@ -203,7 +203,7 @@ impl Driver {
             is_unflushed |= !out.is_empty();
             if let Some(disconnect) = self.disconnect(received_at) {
                 if matches!(disconnect, Disconnect::Close) {
-                    self.close_session(&mut writer).await;
+                    self.close_session(&mut writer, out).await;
                 }
                 return disconnect;
             }
@@ -243,8 +243,8 @@ impl Driver {
         }
     }
 
-    async fn close_session(&mut self, writer: &mut (impl AsyncWrite + Unpin)) {
-        let mut out = BytesMut::new();
+    /// `out` may be the rest of a frame, whose place other bytes must not take.
+    async fn close_session(&mut self, writer: &mut (impl AsyncWrite + Unpin), mut out: BytesMut) {
         ClientMessage::Group { id: self.next_id, group: self.stream.close() }.encode(&mut out);
         // If this is lost, the session expires.
         let _ = timeout(CONNECT_TIMEOUT, writer.write_all(&out)).await;
@@ -284,9 +284,14 @@ impl Driver {
         self.stream.has_callers() || !self.queries.is_empty()
     }
 
-    /// Whether another request can be taken from the callers' queue.
+    /// Whether another request can be taken from the callers' queue. Commands without callers may
+    /// stay for a whole outage, and nobody would enforce the deadlines in that queue.
     fn has_room(&self) -> bool {
-        !self.closing && self.stream.len() + self.queries.len() < REQUESTS_MAX
+        !self.closing && (!self.is_full() || !self.has_callers())
+    }
+
+    fn is_full(&self) -> bool {
+        self.stream.len() + self.queries.len() >= REQUESTS_MAX
     }
 
     fn take(&mut self, request: Option<Request>) {
@@ -296,12 +301,13 @@ impl Driver {
         };
         let deadline = request.submitted_at + self.options.timeout;
 
-        if request.items.len() > self.command_bytes_max {
-            self.bytes.fetch_sub(request.items.len(), Ordering::Relaxed);
-            let length = request.items.len();
-            let limit = self.command_bytes_max;
-            request.reply.send(Err(Failure::Rejected(Reason::TooLarge { length, limit })));
-            return;
+        let length = request.items.len();
+        let limit = self.command_bytes_max;
+        if length > limit || self.is_full() {
+            self.bytes.fetch_sub(length, Ordering::Relaxed);
+            let reason =
+                if length > limit { Reason::TooLarge { length, limit } } else { Reason::Busy };
+            return request.fail(Failure::Rejected(reason));
         }
 
         match request.query {
@@ -362,7 +368,7 @@ impl Driver {
                 rejected
             };
             if let Some(reason) = rejected {
-                if reason != Reason::Busy {
+                if !matches!(reason, Reason::Busy | Reason::Privileged) {
                     return Some(Disconnect::Next(reason));
                 }
                 self.last_error = reason;

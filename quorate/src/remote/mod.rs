@@ -10,7 +10,7 @@
 //! The outcome is *unknown* only if an attempt may still take effect when the deadline passes. Such
 //! a command stays in the session, and is sent again before later ones. It is *rejected* if every
 //! attempt was certainly refused. Replicated time closes an idle session (rule S8), so the client
-//! sends a keep-alive after a third of the idle limit.
+//! continues in a new one if it has been idle for half of the limit.
 //!
 //! # Why a client has its own session
 //!

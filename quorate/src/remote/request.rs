@@ -20,8 +20,8 @@ pub struct ClientOptions {
     /// Switch to the next replica when a reply is due and nothing arrives for this long. 1.5 s by
     /// default. It doubles with each such switch, until a reply arrives in time.
     pub response_timeout: Duration,
-    /// The cluster closes the session after this long without contact; an idle client sends
-    /// keep-alives. A command that is retried later has an unknown outcome. 10 min by default.
+    /// The cluster closes the session after this long without a command, and the client opens
+    /// another. A command that is retried later has an unknown outcome. 10 min by default.
     pub session_idle: Duration,
     /// The secret of the cluster ([`crate::Builder::secret`]), if it has one. A process that has it
     /// could also act as a replica.

@@ -35,8 +35,25 @@ struct Submission {
 /// A message in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Flight {
+    /// The command that opens or closes the session.
+    Control,
+    Group {
+        first: u64,
+        count: u32,
+    },
+}
+
+/// The life of a session. It is opened once: the cluster remembers closed sessions only for a time,
+/// and would open a forgotten one anew, with other numbers than the client's.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Phase {
+    Opening,
     Open,
-    Group { first: u64, count: u32 },
+    /// Its oldest command can never be applied. The cluster closes the session before a new one
+    /// begins, so that no late copy of a command overtakes a newer command.
+    Closing,
+    /// A new session begins when nothing is in flight.
+    Closed,
 }
 
 /// One session's commands.
@@ -44,9 +61,7 @@ enum Flight {
 pub(crate) struct Stream {
     session: u64,
     idle: Duration,
-    open: bool,
-    /// The cluster closed the session. A new one is opened when nothing is in flight.
-    closed: bool,
+    phase: Phase,
     /// Next sequence number.
     next: u64,
     submissions: VecDeque<Submission>,
@@ -68,8 +83,7 @@ impl Stream {
         Self {
             session: session | 1,
             idle,
-            open: false,
-            closed: false,
+            phase: Phase::Opening,
             next: 1,
             submissions: VecDeque::new(),
             bytes: 0,
@@ -139,25 +153,32 @@ impl Stream {
             self.pause = None;
             self.sent = 0;
         }
-        if self.closed || (!self.open && !self.flights.is_empty()) {
-            return None;
+
+        // In a session that may have expired, a lost connection would leave the outcome unknown.
+        let is_old = now.duration_since(self.last_sent) >= self.idle / 2;
+        let has_only_new = self.submissions.front().is_some_and(|oldest| oldest.first.is_none());
+        if self.phase == Phase::Open && is_old && has_only_new && self.flights.is_empty() {
+            self.replace_session();
         }
 
-        let all_sent = self.sent == self.submissions.len();
-        let is_idle = self.flights.is_empty() && all_sent;
-        let keep_alive = is_idle && now.duration_since(self.last_sent) >= self.idle / 3;
-        if !self.open || keep_alive {
-            self.flights.insert(id, Flight::Open);
-            self.last_sent = now;
-            let idle_ms = self.idle.as_millis() as u64;
-            let session = self.session;
-            return Some(SessionCommand::Open { session, owner: 0, idle_ms }.to_group());
-        }
-        if self.flights.len() >= self.groups_max || all_sent {
-            return None;
-        }
+        let group = match self.phase {
+            Phase::Open if self.flights.len() >= self.groups_max => return None,
+            Phase::Open if self.sent == self.submissions.len() => return None,
+            Phase::Open => self.group(id),
+            Phase::Opening | Phase::Closing if self.flights.is_empty() => self.control(id),
+            Phase::Opening | Phase::Closing | Phase::Closed => return None,
+        };
         self.last_sent = now;
-        Some(self.group(id))
+        Some(group)
+    }
+
+    fn control(&mut self, id: u64) -> Bytes {
+        self.flights.insert(id, Flight::Control);
+        if self.phase == Phase::Closing {
+            return self.close();
+        }
+        let idle_ms = self.idle.as_millis() as u64;
+        SessionCommand::Open { session: self.session, owner: 0, idle_ms }.to_group()
     }
 
     fn group(&mut self, id: u64) -> Bytes {
@@ -211,13 +232,15 @@ impl Stream {
         let flight = self.flights.remove(&id)?;
         let mut rejected = None;
         match (flight, outcome) {
-            (Flight::Open, Ok(GroupOutcome::Applied(_))) => self.open = true,
+            (Flight::Control, Ok(GroupOutcome::Applied(_))) => {
+                self.phase = if self.phase == Phase::Opening { Phase::Open } else { Phase::Closed };
+            }
             (Flight::Group { first, count }, Ok(GroupOutcome::Applied(items))) => {
                 let applied = std::iter::from_fn({
                     let mut rest = &items[..];
                     move || take_item(&mut rest)
                 });
-                let applied = applied.count() as u32;
+                let applied = applied.take(count as usize).count() as u32;
                 self.applied(first, applied, &items);
                 self.on_group_end(first, applied, count, now);
             }
@@ -227,24 +250,41 @@ impl Stream {
                 });
                 self.on_group_end(first, applied, count, now);
             }
-            (_, Ok(GroupOutcome::NoSession)) => self.closed = true,
-            // A gap. The replica may have sent further copies, which a filled gap lets pass.
-            (Flight::Group { first, count }, Ok(_)) => {
+            (_, Ok(GroupOutcome::NoSession)) => self.phase = Phase::Closed,
+            (Flight::Group { first, count }, Ok(GroupOutcome::Gap { expected })) => {
+                // The replica may have sent further copies, which a filled gap lets pass.
                 self.mark_uncertain(first, count);
-                self.pause = Some(now);
+                self.pause = Some(now + RETRY_AFTER);
+                if expected < first {
+                    self.close_if_blocked(first);
+                }
             }
-            (Flight::Open, Ok(_)) => self.pause = Some(now),
+            (Flight::Control, Ok(_)) => self.pause = Some(now),
             (flight, Err(failure)) => {
                 if let (Failure::Unknown(_), Flight::Group { first, count }) = (&failure, flight) {
                     self.mark_uncertain(first, count);
                 }
                 self.pause = Some(now + RETRY_AFTER);
                 let (Failure::Rejected(reason) | Failure::Unknown(reason)) = failure;
+                if let (Reason::Privileged, Flight::Group { first, .. }) = (&reason, flight) {
+                    self.close_if_blocked(first);
+                }
                 rejected = Some(reason);
             }
         }
         self.release_numbers();
         rejected
+    }
+
+    /// The group from `first` on was refused for a reason that lasts: it has a privileged command,
+    /// or the cluster was restored from a state before its predecessors. If it is the oldest one,
+    /// it blocks the session. That is given up when the first caller has timed out.
+    fn close_if_blocked(&mut self, first: u64) {
+        let is_blocked =
+            |oldest: &Submission| oldest.first == Some(first) && oldest.reply.is_none();
+        if self.phase == Phase::Open && self.submissions.front().is_some_and(is_blocked) {
+            self.phase = Phase::Closing;
+        }
     }
 
     /// `applied` commands of a group of `count` have their outcomes. The others were deferred.
@@ -267,7 +307,6 @@ impl Stream {
             }
         }
         self.sent = 0;
-        self.pause = None;
         self.release_numbers();
     }
 
@@ -321,7 +360,7 @@ impl Stream {
         if !self.flights.is_empty() {
             return;
         }
-        if self.closed {
+        if self.phase == Phase::Closed {
             self.replace_session();
         }
 
@@ -355,7 +394,9 @@ impl Stream {
 
         self.submissions.iter_mut().for_each(|submission| submission.first = None);
         self.session = self.session.wrapping_mul(0xd134_2543_de82_ef95).wrapping_add(12) | 1;
-        (self.open, self.closed, self.next, self.sent) = (false, false, 1, 0);
+        self.phase = Phase::Opening;
+        self.next = 1;
+        self.sent = 0;
     }
 
     /// Fails commands after their deadline: *rejected* if they cannot have been executed, else
@@ -525,10 +566,39 @@ mod tests {
     }
 
     #[test]
-    fn idle_client_sends_keep_alives() {
+    fn an_idle_client_is_silent_and_continues_in_a_new_session() {
         let now = Instant::now();
         let mut stream = opened(now);
-        assert!(stream.next_group(2, now + IDLE / 4).is_none());
-        assert_eq!(numbers(&stream.next_group(2, now + IDLE / 3).unwrap()).2, CONTROL_SESSION);
+        let later = now + IDLE / 2;
+        assert!(stream.next_group(2, later).is_none());
+        submit(&mut stream, "a", later + IDLE);
+        assert_eq!(numbers(&stream.next_group(2, later).unwrap()).2, CONTROL_SESSION);
+        stream.on_outcome(2, Ok(GroupOutcome::Applied(Bytes::new())), later);
+        assert_ne!(numbers(&stream.next_group(3, later).unwrap()).2, 7);
+    }
+
+    #[test]
+    fn a_command_that_can_never_be_applied_blocks_the_session_only_until_its_deadline() {
+        let privileged = Err(Failure::Rejected(Reason::Privileged));
+        for refusal in [privileged, Ok(GroupOutcome::Gap { expected: 0 })] {
+            let mut now = Instant::now();
+            let mut stream = opened(now);
+            submit(&mut stream, "a", now + 2 * RETRY_AFTER);
+            stream.next_group(2, now).unwrap();
+            stream.on_connection_lost();
+            for id in 3..6 {
+                stream.expire(now, &Reason::TimedOut);
+                assert_eq!(numbers(&stream.next_group(id, now).unwrap()), (1, 1, 7));
+                stream.on_outcome(id, refusal.clone(), now);
+                now += RETRY_AFTER;
+            }
+
+            submit(&mut stream, "b", now + IDLE);
+            assert_eq!(stream.next_group(6, now), Some(stream.close()));
+            stream.on_outcome(6, Ok(GroupOutcome::Applied(Bytes::new())), now);
+            stream.next_group(7, now).unwrap();
+            stream.on_outcome(7, Ok(GroupOutcome::Applied(Bytes::new())), now);
+            assert_eq!(numbers(&stream.next_group(8, now).unwrap()), (1, 1, stream.session));
+        }
     }
 }

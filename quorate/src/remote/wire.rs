@@ -183,7 +183,7 @@ fn take_node(body: &mut Bytes) -> Option<NodeId> {
 }
 
 /// Reasons with a code, by position. Other reasons are sent as text.
-const REASONS: [Reason; 8] = [
+const REASONS: [Reason; 9] = [
     Reason::Busy,
     Reason::NoLeader,
     Reason::TimedOut,
@@ -192,6 +192,7 @@ const REASONS: [Reason; 8] = [
     Reason::SessionClosed,
     Reason::Malformed,
     Reason::ReplyDropped,
+    Reason::Privileged,
 ];
 
 fn put_reason(out: &mut BytesMut, status: u8, reason: &Reason) {

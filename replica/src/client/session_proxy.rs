@@ -187,13 +187,15 @@ impl SessionProxy {
             self.on_applied(session, table);
         }
 
-        let is_unknown = |key: &&Key| {
-            let sent = self.pending.get(&key.arrival).is_some_and(|group| group.sent);
-            key.first > 0 && sent && table.next_sequence(key.session).is_none()
-        };
-        let unknown: Vec<Key> = self.keys.keys().filter(is_unknown).copied().collect();
-        for key in unknown {
-            self.complete(key, Err(Failure::Unknown(Reason::SessionClosed)));
+        let groups: Vec<Key> = self.keys.keys().filter(|key| key.first > 0).copied().collect();
+        for key in groups {
+            let is_sent = self.pending.get(&key.arrival).is_some_and(|group| group.sent);
+            match table.next_sequence(key.session) {
+                None if is_sent => self.complete(key, Err(Failure::Unknown(Reason::SessionClosed))),
+                // The rest was deferred. A later `NoSession` would deny the applied part.
+                Some(next) if key.first < next => self.complete_from(table, key, next),
+                _ => {}
+            }
         }
         self.resend();
     }
@@ -216,10 +218,10 @@ impl SessionProxy {
         table: &SessionTable,
     ) {
         self.on_applied(header.session, table);
-        while let Some((key, _)) = self.first_from(header.session, 1)
+        while let Some((key, end)) = self.first_from(header.session, 1)
             && key.first < expected
         {
-            self.complete_from(table, key, expected);
+            self.complete_from(table, key, end.min(expected));
         }
         self.on_gap(header, expected);
     }
@@ -401,6 +403,26 @@ mod tests {
         let unknown = closed.try_recv().unwrap().unwrap_err();
         assert_eq!(unknown, Failure::Unknown(Reason::SessionClosed));
         assert!(unsent.try_recv().is_err() && proxy.next_due().is_some());
+    }
+
+    // Rules S7, S9.
+    #[test]
+    fn a_group_gets_the_replies_of_its_applied_part_and_no_others() {
+        let mut proxy = SessionProxy::new(Nanos(0));
+        let mut table = SessionTable::new();
+        table.control(Slot(1), SessionCommand::Open { session: 7, owner: 0, idle_ms: 0 });
+        apply(&mut table, 7, 1, &["a", "b"]);
+        let applied = |texts| Ok(GroupOutcome::Applied(items(texts)));
+
+        let mut long = submit(&mut proxy, 7, 1, &["a", "b", "c"], 0);
+        proxy.on_restored(&table);
+        assert_eq!(long.try_recv().unwrap(), applied(&["a", "b"]));
+
+        let mut long = submit(&mut proxy, 7, 1, &["a", "b", "c"], 0);
+        let mut short = submit(&mut proxy, 7, 1, &["a"], 0);
+        proxy.on_deferred(&group(7, 1, &["a", "b", "c"]).0.header, 3, &table);
+        assert_eq!(long.try_recv().unwrap(), applied(&["a", "b"]));
+        assert_eq!(short.try_recv().unwrap(), applied(&["a"]));
     }
 
     #[test]

@@ -67,7 +67,7 @@ pub trait StateMachine: Send + 'static {
 
     /// Returns a function that recognizes commands which only this process may propose. A group of
     /// a remote client that contains one is rejected with [`crate::Reason::Privileged`], and never
-    /// enters the log.
+    /// enters the log. The commands of that client wait until the privileged one has timed out.
     fn privileged(&self) -> fn(&[u8]) -> bool {
         |_| false
     }

@@ -55,7 +55,8 @@ impl Cluster {
         } else if self.closed.contains(&session) {
             GroupOutcome::NoSession
         } else {
-            GroupOutcome::Gap { expected: commands.len() as u64 + 1 }
+            // It may concern a copy from an earlier place in the log.
+            GroupOutcome::Gap { expected: commands.len() as u64 }
         }
     }
 
@@ -63,7 +64,11 @@ impl Cluster {
         let request = &mut self.requests[at];
         request.is_sent = true;
         if request.group.header.session != CONTROL_SESSION {
-            self.copies.push(request.group.clone());
+            return self.copies.push(request.group.clone());
+        }
+        let command = take_item(&mut &request.group.commands[..]).and_then(SessionCommand::decode);
+        if let Some(SessionCommand::Close { session }) = command {
+            self.closed.push(session);
         }
     }
 }
