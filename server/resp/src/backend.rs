@@ -187,3 +187,12 @@ fn not_leader(leader: Option<&str>) -> String {
         }
     }
 }
+
+/// The frames behind the first `count` ones, which a call has answered.
+pub(crate) fn skip_frames(frames: &Bytes, count: usize) -> Bytes {
+    let mut rest = &frames[..];
+    (0..count).for_each(|_| {
+        quorate_store::frame::take_bytes(&mut rest);
+    });
+    frames.slice_ref(rest)
+}

@@ -154,7 +154,9 @@ impl<'a, B: Backend> Renderer<'a, B> {
                     let reply = take_reply(&mut reply).ok_or(MISSING_REPLY)?;
                     put_receivers(reply, channel, self.backend, &mut writer);
                 }
-                Queued::Local(..) if local_bytes >= LOCAL_REPLY_BYTES_MAX => {
+                Queued::Local(kind, args)
+                    if local_bytes >= LOCAL_REPLY_BYTES_MAX && kind.only_reports(args.args()) =>
+                {
                     writer.error(TOO_MANY_LOCAL_REPLIES);
                 }
                 Queued::Local(kind, args) => {

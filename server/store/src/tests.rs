@@ -228,6 +228,14 @@ fn reply_that_exceeds_the_limit_becomes_an_error() {
     store.apply(1, &exec(&[], &[get("k"), get("k"), Command::DbSize]), &mut reply);
     let expected = format!("*3 {value:?} -ERR the reply exceeds the limit of the server 1");
     assert_eq!(show(&reply), expected);
+
+    // The old value that a write returns has its room before any read.
+    reply.clear();
+    store.apply(1, &exec(&[], &[get("k"), Command::GetDel { key: b"k" }]), &mut reply);
+    assert_eq!(
+        show(&reply),
+        format!("*2 -ERR the reply exceeds the limit of the server {value:?}")
+    );
 }
 
 #[test]

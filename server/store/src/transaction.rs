@@ -43,7 +43,7 @@ impl Store {
         }
 
         let start = reply.len();
-        let max_bytes = budget.reply_bytes;
+        let mut max_bytes = budget.reply_bytes;
         Token::Array(commands.len() as u64).encode(reply);
         for command in commands.iter() {
             let before = reply.len();
@@ -52,6 +52,10 @@ impl Store {
                 Some(command) if command.is_write() => {
                     budget.reply_bytes = usize::MAX;
                     self.write(&command, budget, reply);
+                    if command.returned_key().is_some() {
+                        // `admit` has set this aside.
+                        max_bytes = max_bytes.saturating_add(reply.len() - before);
+                    }
                 }
                 Some(command) => self.read(self.time_ms(), &command, budget, reply),
                 None => put_error(reply, "ERR malformed command"),
@@ -105,7 +109,9 @@ impl Store {
         }
 
         if decoded().any(|command| command.returned_key().is_some()) {
-            budget.spend_bytes(self.returned_bytes_max(decoded()));
+            let returned = self.returned_bytes_max(decoded());
+            budget.spend_bytes(returned);
+            budget.reply_bytes = budget.reply_bytes.saturating_sub(returned);
         }
 
         // The first change in place copies a value that a checkpoint shares, under any name.

@@ -41,7 +41,7 @@ pub(crate) fn run<B: Backend>(
     match local {
         Local::Ping if args.len() > 2 => writer.error(&wrong_arity("ping")),
         Local::Ping => subscriptions::ping(session, args, &mut writer),
-        Local::PubSub => subscriptions::run(args, backend, &mut writer),
+        Local::PubSub => subscriptions::run(session, args, backend, &mut writer),
         Local::Echo => writer.bulk(args.at(1)),
         Local::Select => match parse_integer(args.at(1)) {
             Some(0) => writer.ok(),

@@ -50,6 +50,21 @@ impl Local {
         use Local::{Info, PubSub, Quorate, ReadOnly, ReadWrite, Wait};
         matches!(self, Info | PubSub | Quorate | Wait | ReadOnly | ReadWrite)
     }
+
+    /// Whether the command has no effect and may have a long reply. Only these can be left out of a
+    /// transaction whose replies are too long.
+    pub(crate) fn only_reports(self, args: Args<'_>) -> bool {
+        use Local::{Acl, Client, Command, Config, Echo, Info, Ping, PubSub, Quorate, Script};
+        const REPORTS: [&str; 9] =
+            ["cat", "exists", "get", "getname", "getuser", "help", "info", "list", "users"];
+        let has = |word| args.get(1).is_some_and(|subcommand| is(subcommand, word));
+        match self {
+            Command | Echo | Info | Ping | PubSub => true,
+            Acl | Client | Config | Script => REPORTS.into_iter().any(has),
+            Quorate => has("status") || has("help"),
+            _ => false,
+        }
+    }
 }
 
 /// Commands that control the transaction or the connection. `MULTI` does not queue them.
@@ -127,7 +142,12 @@ impl Spec {
         };
         let has_keys = match (self.name, self.handler) {
             ("quorate|watch", _) => permissions.has_prefix(args.at(2)),
+            ("quorate", _) => !is(argument, "backup"),
             ("dbsize", _) => true,
+            ("publish", _) => permissions.may_be_notified(argument),
+            ("pubsub", _) if is(argument, "numsub") => {
+                args.from(2).iter().all(|channel| permissions.may_be_notified(channel))
+            }
             ("subscribe" | "psubscribe", _) => {
                 (1..args.len()).all(|index| permissions.may_be_notified(args.at(index)))
             }

@@ -299,7 +299,12 @@ fn confirm(reply: &str, name: Option<&[u8]>, count: usize, writer: &mut Writer<'
 }
 
 /// `PUBSUB`: the subscriptions of this replica's clients.
-pub(crate) fn run<B: Backend>(args: Args<'_>, backend: &B, writer: &mut Writer<'_>) {
+pub(crate) fn run<B: Backend>(
+    session: &mut Session,
+    args: Args<'_>,
+    backend: &B,
+    writer: &mut Writer<'_>,
+) {
     let broker = backend.broker();
     match args.at(1) {
         word if is(word, "numpat") => writer.int(broker.count(Kind::Pattern) as i64),
@@ -320,6 +325,8 @@ pub(crate) fn run<B: Backend>(args: Args<'_>, backend: &B, writer: &mut Writer<'
             let pattern = args.get(2).unwrap_or(b"*");
             let mut steps = MATCH_STEPS_MAX;
             let mut channels = broker.names(Kind::Channel);
+            let user = session.user();
+            channels.retain(|name| user.is_some_and(|user| user.permissions.may_be_notified(name)));
             channels.retain(|name| glob::matches_within(pattern, name, false, &mut steps));
             if steps == 0 {
                 return writer.error("ERR the pattern takes too long: use a shorter one");

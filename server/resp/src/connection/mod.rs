@@ -8,7 +8,7 @@ pub(crate) mod event_loop;
 pub(crate) mod handshake;
 pub(crate) mod listener;
 
-use crate::backend::{Backend, Freshness, SubmitError};
+use crate::backend::{Backend, Freshness, SubmitError, skip_frames};
 use crate::batch::{Batch, Slot};
 use crate::commands::{local, quorate_command};
 use crate::connection::event_loop::Socket;
@@ -18,7 +18,6 @@ use crate::session::{Flow, Session};
 use crate::settings::Settings;
 use crate::wire::parser::Parser;
 use bytes::{Buf, Bytes, BytesMut};
-use quorate_store::frame::take_bytes;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -425,13 +424,4 @@ pub(crate) async fn close(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), by
     };
     // A client that is still sending after this time loses the reply.
     let _ = timeout(LINGER, drained).await;
-}
-
-/// The frames behind the first `count` ones.
-fn skip_frames(frames: &Bytes, count: usize) -> Bytes {
-    let mut rest = &frames[..];
-    (0..count).for_each(|_| {
-        take_bytes(&mut rest);
-    });
-    frames.slice_ref(rest)
 }

@@ -175,6 +175,10 @@ impl Call {
         if key_count > args.len() - 3 {
             return Err("ERR Number of keys can't be greater than number of args".into());
         }
+        // They are locked and read before the script calls a command.
+        if !args.from(3).first(key_count).iter().all(|key| user.permissions.has_key(key)) {
+            return Err(crate::users::permissions::NO_KEY.into());
+        }
         let source = match form.by_sha {
             true => {
                 scripts.find(args.at(1)).ok_or("NOSCRIPT No matching script. Please use EVAL.")?

@@ -1,7 +1,7 @@
 //! The keys that a script uses, and the effect of its commands on them.
 
 use super::MEMORY_BYTES_MAX;
-use crate::backend::{Backend, Freshness, SubmitError};
+use crate::backend::{Backend, Freshness, SubmitError, skip_frames};
 use crate::commands::{Handler, Local, accepts, lookup};
 use crate::users::User;
 use crate::wire::errors::ErrorText;
@@ -198,14 +198,25 @@ impl<'a, B: Backend> Workspace<'a, B> {
         Ok(())
     }
 
-    /// Reads the local state. That it is not too old is checked with the transaction.
-    fn read(&mut self, count: usize, queries: Bytes) -> Result<Bytes, ErrorText> {
-        let reply = Handle::current().block_on(self.backend.read(count, queries, Freshness::Stale));
-        reply.map_err(|error| {
-            let text = error.to_string();
-            self.failure = Some(error);
-            text.into()
-        })
+    /// Reads the local state. That it is not too old is checked with the transaction, so the
+    /// queries that long replies have left out can follow in another call.
+    fn read(&mut self, mut count: usize, mut queries: Bytes) -> Result<BytesMut, ErrorText> {
+        let mut all = BytesMut::new();
+        while count > 0 {
+            let read = self.backend.read(count, queries.clone(), Freshness::Stale);
+            let replies = Handle::current().block_on(read).map_err(|error| {
+                let text = error.to_string();
+                self.failure = Some(error);
+                text
+            })?;
+
+            let mut rest = &replies[..];
+            let answered = std::iter::from_fn(|| take_bytes(&mut rest)).count();
+            count = count.checked_sub(answered).filter(|_| answered > 0).ok_or(MALFORMED)?;
+            queries = skip_frames(&queries, answered);
+            all.extend_from_slice(&replies);
+        }
+        Ok(all)
     }
 
     /// Adds keys with the replies to the queries of [`Workspace::load`].

@@ -298,3 +298,12 @@ async fn script_that_succeeds_has_all_its_writes_also_with_large_values() {
     c.check("TTL z", ":-1\r\n").await;
     c.check("MGET a b", "*2\r\n$1\r\n1\r\n$-1\r\n").await;
 }
+
+#[tokio::test]
+async fn keys_are_read_in_several_calls_if_their_values_are_long() {
+    let backend = Single::new(1);
+    let mut c = Client::connect(&backend);
+    c.check("MSET a 1 b 22", "+OK\r\n").await;
+    backend.limit_replies(1);
+    eval(&mut c, "return redis.call('strlen', KEYS[2])", "2 a b", ":2\r\n").await;
+}

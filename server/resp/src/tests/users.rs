@@ -186,6 +186,8 @@ async fn keys_and_single_commands_can_be_denied() {
     app.check("FLUSHALL", &denied("flushall")).await;
     app.check("DEL a", &denied("del")).await;
     app.check("UNLINK a", ":0\r\n").await;
+    ops.check("ACL SETUSER app -@all", "+OK\r\n").await;
+    app.check("INFO", &denied("info")).await;
 
     ops.check("ACL SETUSER app +@all resetkeys ~app:*", "+OK\r\n").await;
     app.check("MSET app:a 1 app:b 2", "+OK\r\n").await;
@@ -194,9 +196,20 @@ async fn keys_and_single_commands_can_be_denied() {
         app.check(command, "-NOPERM No permissions to access a key\r\n").await;
     }
     ops.check("ACL SETUSER app &*", "+OK\r\n").await;
-    for command in ["SUBSCRIBE __keyevent@0__:set", "PSUBSCRIBE __keyspace@0__:*"] {
+    for command in [
+        "SUBSCRIBE __keyevent@0__:set",
+        "PSUBSCRIBE __keyspace@0__:*",
+        "PUBLISH __keyspace@0__:other del",
+        "PUBSUB NUMSUB __keyspace@0__:other",
+        "EVAL return 1 other",
+        "QUORATE BACKUP",
+    ] {
         only(&mut app, command, "-NOPERM No permissions to access a key\r\n").await;
     }
+    ops.check("ACL SETUSER ops &*", "+OK\r\n").await;
+    let subscribed = "*3\r\n$9\r\nsubscribe\r\n$20\r\n__keyspace@0__:other\r\n:1\r\n";
+    only(&mut ops, "SUBSCRIBE __keyspace@0__:other", subscribed).await;
+    app.check("PUBSUB CHANNELS", "*0\r\n").await;
     app.send(b"PSUBSCRIBE __keyspace@0__:app:*\r\n").await;
     app.expect("*3\r\n$10\r\npsubscribe").await;
 }
@@ -209,4 +222,17 @@ async fn a_further_password_ends_no_login() {
     only(&mut app, "AUTH app secret", "+OK\r\n").await;
     ops.check("ACL SETUSER app >next", "+OK\r\n").await;
     app.check("GET a", "$-1\r\n").await;
+}
+
+#[tokio::test]
+async fn long_replies_leave_no_effect_out_of_a_transaction() {
+    let server = Server::new(FILE);
+    let mut ops = server.connect();
+    let reports = format!("COMMAND INFO{}\r\n", " set".repeat(4_000)).repeat(70);
+    let requests =
+        format!("AUTH ops operations\r\nMULTI\r\n{reports}ACL SETUSER app off\r\nEXEC\r\nQUIT\r\n");
+    ops.send(requests.as_bytes()).await;
+    let replies = ops.read_to_end().await;
+    assert!(replies.ends_with(b"\r\n+OK\r\n+OK\r\n") && replies.len() < 18 << 20);
+    only(&mut server.connect(), "AUTH app secret", WRONG).await;
 }

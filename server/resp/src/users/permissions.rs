@@ -118,10 +118,17 @@ impl Permissions {
             if !exists(command, subcommand) {
                 return Err("there is no such command".into());
             }
+            if !allows && ["auth", "hello", "quit", "reset"].contains(&command) {
+                return Err("this command works without a login, so it cannot be denied".into());
+            }
             Selector::Command(command.into(), subcommand.map(Into::into))
         };
 
-        self.rules.retain(|(_, earlier)| selector != Selector::All && *earlier != selector);
+        // `-@all` does not cover what any user may call, such as `INFO`: denials must outlast it.
+        self.rules.retain(|(was_allowed, earlier)| match selector {
+            Selector::All => !allows && !was_allowed,
+            _ => *earlier != selector,
+        });
         if allows || selector != Selector::All {
             self.rules.push((allows, selector));
         }
