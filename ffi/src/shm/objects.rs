@@ -8,6 +8,7 @@ use crate::sys::verbs as sys;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::fd::AsRawFd;
+use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::SeqCst;
 use sys::ibv_access_flags as a;
 use sys::ibv_qp_state as q;
@@ -20,7 +21,6 @@ pub(super) const PIECES_MAX: usize = 32;
 pub(super) struct Objects {
     table: &'static Table,
     writer: &'static Writer,
-    next: u32,
     regions: BTreeMap<u32, Region>,
     queues: BTreeMap<u32, Queue>,
     pairs: BTreeMap<u32, Pair>,
@@ -66,7 +66,6 @@ impl Objects {
         Ok(Self {
             table,
             writer,
-            next: 0,
             regions: BTreeMap::new(),
             queues: BTreeMap::new(),
             pairs: BTreeMap::new(),
@@ -89,10 +88,17 @@ impl Objects {
         }
     }
 
-    /// A number that no other object of this device has.
-    pub(super) fn number(&mut self) -> u32 {
-        self.next += 1;
-        self.next
+    /// A number that no region or queue of this device has. All devices count together, since peers
+    /// compare the domains of a process.
+    pub(super) fn number(&self) -> u32 {
+        static NEXT: AtomicU32 = AtomicU32::new(1);
+        loop {
+            // It wraps around.
+            let number = NEXT.fetch_add(1, SeqCst);
+            if !self.regions.contains_key(&number) && !self.queues.contains_key(&number) {
+                return number;
+            }
+        }
     }
 
     /// Registers a region. Peers can map it if they have any access.

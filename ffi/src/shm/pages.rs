@@ -20,7 +20,9 @@
 
 use super::table::Table;
 use core::ffi::c_void;
-use rustix::fs::{MemfdFlags, ftruncate, memfd_create};
+use rustix::fs::{
+    MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, fstat, ftruncate, memfd_create,
+};
 use rustix::mm::{MapFlags, MremapFlags, ProtFlags, mmap, mremap_fixed};
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -42,8 +44,8 @@ struct Pages {
     length: usize,
     /// `None` until the first move.
     file: Option<OwnedFd>,
-    /// Number of moves so far. It distinguishes files with the same descriptor.
-    moves: u32,
+    /// It distinguishes files with the same descriptor.
+    inode: u32,
     /// Keys of the regions that cover this memory.
     keys: Vec<u32>,
 }
@@ -79,7 +81,7 @@ pub(super) unsafe fn share(
         pages.keys.push(key);
         pages.publish(table, pages.name());
     } else {
-        let mut pages = Pages { address, length, file: None, moves: 0, keys: vec![key] };
+        let mut pages = Pages { address, length, file: None, inode: 0, keys: vec![key] };
         pages.move_to_new_file(table)?;
         shared.push(pages);
     }
@@ -104,10 +106,17 @@ pub(super) fn release(key: u32) {
     });
 }
 
+/// Whether `file` is the one that a peer has published under `name`. After an `exec`, or if the
+/// process ID was used again, its descriptor may be that of any file.
+pub(super) fn has_name(file: &OwnedFd, name: u64) -> bool {
+    fcntl_get_seals(file).is_ok_and(|seals| seals.contains(SealFlags::SHRINK))
+        && fstat(file).is_ok_and(|found| found.st_ino as u32 == (name >> 32) as u32)
+}
+
 impl Pages {
     /// The value of [`super::table::Region::file`].
     fn name(&self) -> u64 {
-        let name = |file: &OwnedFd| u64::from(self.moves) << 32 | file.as_raw_fd() as u64;
+        let name = |file: &OwnedFd| u64::from(self.inode) << 32 | file.as_raw_fd() as u64;
         self.file.as_ref().map_or(0, name)
     }
 
@@ -122,8 +131,10 @@ impl Pages {
     fn move_to_new_file(&mut self, table: &Table) -> io::Result<()> {
         let old = core::ptr::with_exposed_provenance_mut(self.address);
         let length = self.length;
-        let file = memfd_create("quorate-region", MemfdFlags::CLOEXEC)?;
+        let file = memfd_create("quorate-region", MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING)?;
         ftruncate(&file, length as u64)?;
+        fcntl_add_seals(&file, SealFlags::SHRINK)?;
+        let inode = fstat(&file)?.st_ino as u32;
         let rights = ProtFlags::READ | ProtFlags::WRITE;
         let flags = MapFlags::SHARED | MapFlags::POPULATE;
         // SAFETY: a new mapping at an address that the kernel chooses.
@@ -141,8 +152,22 @@ impl Pages {
         unsafe { mremap_fixed(new, length, length, MremapFlags::MAYMOVE, old.cast()) }?;
 
         self.file = Some(file);
-        self.moves += 1;
+        self.inode = inode;
         self.publish(table, self.name());
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_sealed_file_with_the_published_inode_is_mapped() {
+        let file = memfd_create("test", MemfdFlags::ALLOW_SEALING).unwrap();
+        let name = u64::from(fstat(&file).unwrap().st_ino as u32) << 32;
+        assert!(!has_name(&file, name));
+        fcntl_add_seals(&file, SealFlags::SHRINK).unwrap();
+        assert!(has_name(&file, name) && !has_name(&file, name ^ 1 << 32));
     }
 }

@@ -8,7 +8,7 @@ use crate::sys::verbs as sys;
 use memmap2::{MmapOptions, MmapRaw};
 use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::fence;
 use sys::ibv_access_flags as a;
@@ -67,6 +67,9 @@ impl Peer {
             -1 => None,
             channel => Some(take_descriptor(process, channel)?),
         };
+        if channel.as_ref().is_some_and(|channel| !is_eventfd(channel)) {
+            return Err(refused());
+        }
         Ok(Self { number, process, channel, mappings: Vec::new() })
     }
 
@@ -162,6 +165,9 @@ impl Peer {
         let file = take_descriptor(self.process, place.file as u32 as RawFd);
         // After a change, the descriptor may have been that of any other file.
         place.check(table)?;
+        if file.as_ref().is_ok_and(|file| !super::pages::has_name(file, place.file)) {
+            return Err(s::IBV_WC_RETRY_EXC_ERR);
+        }
         let map = file.and_then(|file| MmapOptions::new().populate().map_raw(&file));
         let map = map.map_err(|error| match error.raw_os_error() {
             Some(libc::ESRCH) => s::IBV_WC_RETRY_EXC_ERR,
@@ -207,6 +213,12 @@ impl Mapping {
 pub(super) fn holds((start, bytes): (u64, u64), address: u64, length: u64) -> bool {
     let end = address.checked_add(length);
     address >= start && end.is_some_and(|end| end <= start + bytes)
+}
+
+/// After an `exec` of the peer, the descriptor of its channel may be that of any file.
+fn is_eventfd(file: &OwnedFd) -> bool {
+    let target = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()));
+    target.is_ok_and(|target| target.as_os_str() == "anon_inode:[eventfd]")
 }
 
 /// Makes a completion channel readable.

@@ -89,8 +89,8 @@ pub(super) struct Region {
     /// Address that peers use.
     pub(super) address: AtomicU64,
     pub(super) length: AtomicU64,
-    /// The file with the pages: its descriptor in the owner's process in the low half, and a number
-    /// that changes with the file in the high one. 0 while the memory moves to another file.
+    /// The file with the pages: its descriptor in the owner's process in the low half, and the
+    /// low bits of its inode in the high one. 0 while the memory moves to another file.
     pub(super) file: AtomicU64,
 }
 
@@ -150,7 +150,17 @@ impl Table {
     /// Maps the file, and creates it if it is missing. It stays mapped until the process ends.
     pub(super) fn open(path: &Path) -> io::Result<&'static Self> {
         let file = open_private(path)?;
-        file.set_len(size_of::<Self>() as u64)?;
+        let other_format = || {
+            let why =
+                format!("{} has another format: check the path, or delete it", path.display());
+            io::Error::new(io::ErrorKind::InvalidData, why)
+        };
+        // Any other file keeps its length: it may be mapped, or somebody's data.
+        match file.metadata()?.len() {
+            0 => file.set_len(size_of::<Self>() as u64)?,
+            length if length == size_of::<Self>() as u64 => {}
+            _ => return Err(other_format()),
+        }
         let map: &'static MmapRaw = Box::leak(Box::new(MmapRaw::map_raw(&file)?));
         // SAFETY: the mapping has the length of a `Table`, starts at a page and is never unmapped.
         // Every field is an atomic number, for which all bytes are valid. If another process
@@ -159,8 +169,7 @@ impl Table {
 
         let found = table.format.compare_exchange(0, FORMAT, SeqCst, SeqCst);
         if found.is_err_and(|found| found != FORMAT) {
-            let why = format!("{} has another format: delete it", path.display());
-            return Err(io::Error::new(io::ErrorKind::InvalidData, why));
+            return Err(other_format());
         }
         let random = std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), 0) | 1;
         let _ = table.identity.compare_exchange(0, random, SeqCst, SeqCst);
@@ -289,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_other_users_are_refused() {
+    fn files_of_other_users_or_programs_are_refused() {
         use std::os::unix::fs::{PermissionsExt, symlink};
         let directory = std::env::temp_dir().join(format!("quorate-shm-{}", std::process::id()));
         fs::create_dir_all(&directory).unwrap();
@@ -303,6 +312,9 @@ mod tests {
         let error = open_private(&open).unwrap_err();
         assert!(error.to_string().contains("open to other users: delete it"), "{error}");
         assert!(open_private(&link).is_err());
+
+        fs::write(&private, "data").unwrap();
+        assert!(Table::open(&private).is_err() && fs::read(&private).unwrap() == b"data");
         fs::remove_dir_all(&directory).unwrap();
     }
 

@@ -191,7 +191,8 @@ impl<'d> Chain<'_, 'd> {
         let mut request = sys::ibv_send_wr {
             wr_id: id,
             // `link` sets the pointer to the pieces.
-            num_sge: (self.poster.pieces.len() - first) as i32,
+            num_sge: i32::try_from(self.poster.pieces.len() - first)
+                .expect("a request has few pieces"),
             opcode,
             send_flags,
             ..sys::ibv_send_wr::default()

@@ -106,13 +106,15 @@ impl Directory {
     /// an error nothing remains.
     pub(super) fn create_file(&self, name: &str, bytes: u64, zeros: bool) -> io::Result<File> {
         let path = self.path(name);
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(PRIVATE_FILE)
-            .open(&path)?;
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create_new(true).mode(PRIVATE_FILE);
+        let file = match options.open(&path) {
+            // It may be mapped, and an access behind a truncated end would raise `SIGBUS`.
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                fs::remove_file(&path).and_then(|()| options.open(&path))?
+            }
+            opened => opened?,
+        };
         let made = allocate(&file, bytes)
             .and_then(|()| if zeros { write_zeros(&file, bytes) } else { Ok(()) })
             .and_then(|()| if self.syncs { file.sync_all() } else { Ok(()) })
@@ -279,6 +281,15 @@ fn mount_options<'a>(mounts: &'a str, device: &str) -> Option<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_file_is_replaced_and_never_truncated() {
+        let root = tempfile::tempdir().expect("a temporary directory");
+        let directory = Directory::open(root.path(), MediumKind::Emulated).expect("opens");
+        let files =
+            [8192, 8].map(|bytes| directory.create_file("a", bytes, false).expect("a file"));
+        assert_eq!(files.map(|file| file.metadata().expect("exists").len()), [8192, 8]);
+    }
 
     #[test]
     fn created_files_are_private() {

@@ -74,7 +74,10 @@ impl Mapping {
 
     fn at(start: *mut AtomicU64, length: usize) -> io::Result<Self> {
         let start = NonNull::new(start).ok_or(io::ErrorKind::OutOfMemory)?;
-        Ok(Self { start, length })
+        let mapping = Self { start, length };
+        // A system with 32 bits can map more than a slice may have.
+        isize::try_from(length).map_err(|_| io::ErrorKind::OutOfMemory)?;
+        Ok(mapping)
     }
 
     /// The mapping as words, without a last partial word.
