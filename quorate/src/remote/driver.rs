@@ -101,7 +101,9 @@ impl Driver {
         loop {
             let Some(socket) = self.connect().await else { break };
             let disconnect = self.serve(socket).await;
+            let before = self.stream.bytes();
             self.stream.on_connection_lost();
+            self.release(before);
             self.queries.values_mut().for_each(|query| query.sent = false);
             match disconnect {
                 Disconnect::Next(reason) => {

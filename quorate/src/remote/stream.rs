@@ -75,7 +75,8 @@ pub(crate) struct Stream {
     group_bytes: usize,
     /// After a rejection: send nothing until this time, and until nothing is in flight.
     pause: Option<Instant>,
-    last_sent: Instant,
+    /// When the session was opened, or the last group was sent.
+    active_at: Instant,
 }
 
 impl Stream {
@@ -92,7 +93,7 @@ impl Stream {
             groups_max: GROUPS_MAX,
             group_bytes: GROUP_BYTES,
             pause: None,
-            last_sent: now,
+            active_at: now,
         }
     }
 
@@ -155,7 +156,7 @@ impl Stream {
         }
 
         // In a session that may have expired, a lost connection would leave the outcome unknown.
-        let is_old = now.duration_since(self.last_sent) >= self.idle / 2;
+        let is_old = !self.idle.is_zero() && now.duration_since(self.active_at) >= self.idle / 2;
         let has_only_new = self.submissions.front().is_some_and(|oldest| oldest.first.is_none());
         if self.phase == Phase::Open && is_old && has_only_new && self.flights.is_empty() {
             self.replace_session();
@@ -168,7 +169,7 @@ impl Stream {
             Phase::Opening | Phase::Closing if self.flights.is_empty() => self.control(id),
             Phase::Opening | Phase::Closing | Phase::Closed => return None,
         };
-        self.last_sent = now;
+        self.active_at = now;
         Some(group)
     }
 
@@ -234,6 +235,7 @@ impl Stream {
         match (flight, outcome) {
             (Flight::Control, Ok(GroupOutcome::Applied(_))) => {
                 self.phase = if self.phase == Phase::Opening { Phase::Open } else { Phase::Closed };
+                self.active_at = now;
             }
             (Flight::Group { first, count }, Ok(GroupOutcome::Applied(items))) => {
                 let applied = std::iter::from_fn({
@@ -575,6 +577,18 @@ mod tests {
         assert_eq!(numbers(&stream.next_group(2, later).unwrap()).2, CONTROL_SESSION);
         stream.on_outcome(2, Ok(GroupOutcome::Applied(Bytes::new())), later);
         assert_ne!(numbers(&stream.next_group(3, later).unwrap()).2, 7);
+    }
+
+    #[test]
+    fn a_session_is_used_however_long_it_took_to_open() {
+        for idle in [Duration::ZERO, IDLE] {
+            let now = Instant::now();
+            let mut stream = Stream::new(7, idle, now);
+            submit(&mut stream, "a", now + 2 * IDLE);
+            stream.next_group(1, now).unwrap();
+            stream.on_outcome(1, Ok(GroupOutcome::Applied(Bytes::new())), now + IDLE);
+            assert_eq!(numbers(&stream.next_group(2, now + IDLE).unwrap()), (1, 1, 7));
+        }
     }
 
     #[test]

@@ -218,17 +218,18 @@ impl SessionProxy {
         table: &SessionTable,
     ) {
         self.on_applied(header.session, table);
-        while let Some((key, end)) = self.first_from(header.session, 1)
+        while let Some((key, _)) = self.first_from(header.session, 1)
             && key.first < expected
         {
-            self.complete_from(table, key, end.min(expected));
+            self.complete_from(table, key, expected);
         }
         self.on_gap(header, expected);
     }
 
     /// Completes a group with the replies to its commands before sequence number `end`.
     fn complete_from(&mut self, table: &SessionTable, key: Key, end: u64) {
-        let count = (end - key.first) as u32;
+        let Some(group) = self.pending.get(&key.arrival) else { return };
+        let count = (end - key.first).min(group.header.count.into()) as u32;
         let replies = table.outcomes(key.session, key.first, count);
         let outcome = replies.map_or(GroupOutcome::Forgotten { count }, GroupOutcome::Applied);
         self.complete(key, Ok(outcome));
