@@ -449,9 +449,14 @@ fn missing_bytes_of_short_writes_are_detected_at_the_next_start() {
     cluster.set_strace(1, &[&arguments[..], &["-e", "trace=pwrite64", "-e", &inject]].concat());
     cluster.restart(1);
     let load = Load::start(&cluster.addresses(), 2, 0);
-    load.advance(2_000);
+    // A quorum does not need this replica, and a slow disk takes many records in one write.
+    cluster.wait("short writes", || {
+        (fs::read_to_string(&trace).ok()?.matches("(INJECTED)").count() > 10).then_some(())
+    });
     let mut account = load.stop();
     cluster.converged();
+    cluster
+        .wait("the last sync", || cluster.report(1).filter(|it| it.durable_slot == it.last_slot));
     cluster.kill(1);
     let traced = fs::read_to_string(&trace).expect("the trace of strace");
     let writes: Vec<&str> = traced.lines().filter(|line| line.contains(" pwrite64(")).collect();
