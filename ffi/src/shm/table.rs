@@ -155,7 +155,7 @@ impl Table {
                 format!("{} has another format: check the path, or delete it", path.display());
             io::Error::new(io::ErrorKind::InvalidData, why)
         };
-        // Any other file keeps its length: it may be mapped, or somebody's data.
+        // Any other file keeps its length: it may be mapped, or contain other data.
         match file.metadata()?.len() {
             0 => file.set_len(size_of::<Self>() as u64)?,
             length if length == size_of::<Self>() as u64 => {}

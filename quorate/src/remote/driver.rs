@@ -287,7 +287,7 @@ impl Driver {
     }
 
     /// Whether another request can be taken from the callers' queue. Commands without callers may
-    /// stay for a whole outage, and nobody would enforce the deadlines in that queue.
+    /// stay for a whole outage, and the driver checks no deadline in that queue.
     fn has_room(&self) -> bool {
         !self.closing && (!self.is_full() || !self.has_callers())
     }

@@ -212,7 +212,10 @@ impl<'a, B: Backend> Workspace<'a, B> {
 
             let mut rest = &replies[..];
             let answered = std::iter::from_fn(|| take_bytes(&mut rest)).count();
-            count = count.checked_sub(answered).filter(|_| answered > 0).ok_or(MALFORMED)?;
+            if answered == 0 || answered > count {
+                return Err(MALFORMED.into());
+            }
+            count -= answered;
             queries = skip_frames(&queries, answered);
             all.extend_from_slice(&replies);
         }
