@@ -59,7 +59,7 @@ impl CorePump {
         while self.cores.iter().any(|core| core.applied_slot().0 < goal) {
             while remaining > 0 && self.cores[0].can_propose() {
                 let bytes = payload.clone();
-                let value = Value { kind: ValueKind::Commands, checksum, bytes };
+                let value = Value { kind: ValueKind::Commands, checksum, bytes: bytes.into() };
                 if self.cores[0].propose(value).is_none() {
                     break;
                 }

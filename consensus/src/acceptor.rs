@@ -118,6 +118,7 @@ impl Acceptor {
     }
 
     /// Accepts the value of the next slot under the current ballot.
+    #[inline(always)]
     pub(crate) fn accept(&mut self, slot: Slot, value: Value) {
         requires!(
             always,
@@ -214,6 +215,7 @@ impl Acceptor {
     }
 
     /// The next persist. If there is none, later log records may carry `commit_slot`.
+    #[inline(always)]
     pub(crate) fn poll_persist(&mut self, commit_slot: Slot) -> Option<Persist> {
         let persist = self.queue.pop_front();
         if persist.is_none() {
@@ -239,6 +241,7 @@ impl Acceptor {
         self.window.hash(hasher);
     }
 
+    #[inline(always)]
     fn emit(&mut self, persist: Persist) -> PersistNumber {
         self.queue.push_back(persist);
         self.emitted.0 += 1;

@@ -56,58 +56,58 @@ const ONE_REQUEST: u32 = 1 << 31;
 
 impl GroupHeader {
     /// Appends the header.
+    #[inline]
     pub fn encode(&self, out: &mut BytesMut) {
-        out.put_u64_le(self.session);
-        out.put_u64_le(self.first_sequence);
-        out.put_u64_le(self.acknowledged_below);
-        out.put_u32_le(if self.is_one_request { self.count | ONE_REQUEST } else { self.count });
-        out.put_u32_le(self.length);
+        let count = if self.is_one_request { self.count | ONE_REQUEST } else { self.count };
+        let sizes = u64::from(self.length) << 32 | u64::from(count);
+        let words = [self.session, self.first_sequence, self.acknowledged_below, sizes];
+        out.extend_from_slice(words.map(u64::to_le_bytes).as_flattened());
+    }
+
+    #[inline]
+    fn decode(bytes: &[u8; GROUP_HEADER_BYTES]) -> Self {
+        let word = |index: usize| u64::from_le_bytes(bytes.as_chunks().0[index]);
+        let count = word(3) as u32;
+        Self {
+            session: word(0),
+            first_sequence: word(1),
+            acknowledged_below: word(2),
+            count: count & !ONE_REQUEST,
+            length: (word(3) >> 32) as u32,
+            is_one_request: count & ONE_REQUEST != 0,
+        }
     }
 }
 
-/// A group of commands. Shares the bytes of its batch or message.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Group {
+/// A group of commands in a batch or message.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Group<'a> {
     /// The header.
     pub header: GroupHeader,
     /// The commands, one after the other.
-    pub commands: Bytes,
+    pub commands: &'a [u8],
 }
 
 /// Takes the next group off `bytes`. None at the end, or before invalid bytes.
-pub fn take_group(bytes: &mut Bytes) -> Option<Group> {
-    if bytes.len() < GROUP_HEADER_BYTES {
+#[inline]
+pub fn take_group<'a>(bytes: &mut &'a [u8]) -> Option<Group<'a>> {
+    let (header, rest) = bytes.split_first_chunk()?;
+    let header = GroupHeader::decode(header);
+    if header.count == 0 && header.session == CONTROL_SESSION {
         return None;
     }
-    let session = bytes.get_u64_le();
-    let first_sequence = bytes.get_u64_le();
-    let acknowledged_below = bytes.get_u64_le();
-    let count = bytes.get_u32_le();
-    let header = GroupHeader {
-        session,
-        first_sequence,
-        acknowledged_below,
-        count: count & !ONE_REQUEST,
-        length: bytes.get_u32_le(),
-        is_one_request: count & ONE_REQUEST != 0,
-    };
-
-    if header.length as usize > bytes.len() || (header.count == 0 && session == CONTROL_SESSION) {
-        return None;
-    }
-    let commands = bytes.split_to(header.length as usize);
+    let (commands, rest) = rest.split_at_checked(header.length as usize)?;
+    *bytes = rest;
     Some(Group { header, commands })
 }
 
 /// Whether `bytes` consist of valid groups. A leader checks forwarded commands before it proposes
 /// them.
 #[must_use]
-pub fn groups_are_whole(bytes: &Bytes) -> bool {
-    let mut rest = bytes.clone();
-    while !rest.is_empty() {
-        let Some(group) = take_group(&mut rest) else { return false };
-        let mut commands = &group.commands[..];
-        for _ in 0..group.header.count {
+pub fn groups_are_whole(mut bytes: &[u8]) -> bool {
+    while !bytes.is_empty() {
+        let Some(Group { header, mut commands }) = take_group(&mut bytes) else { return false };
+        for _ in 0..header.count {
             if take_item(&mut commands).is_none() {
                 return false;
             }
@@ -120,12 +120,14 @@ pub fn groups_are_whole(bytes: &Bytes) -> bool {
 }
 
 /// Appends a length-prefixed item: a command or a reply.
+#[inline]
 pub fn put_item(out: &mut BytesMut, item: &[u8]) {
     put_varint(out, item.len() as u64);
-    out.put_slice(item);
+    out.extend_from_slice(item);
 }
 
 /// Takes a length-prefixed item off `bytes`. None if it is incomplete.
+#[inline]
 pub fn take_item<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
     let length = usize::try_from(take_varint(bytes)?).ok()?;
     if length > bytes.len() {
@@ -137,16 +139,23 @@ pub fn take_item<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 /// Appends a LEB128 number.
+#[inline]
 pub fn put_varint(out: &mut BytesMut, mut number: u64) {
     while number >= 0x80 {
-        out.put_u8(number as u8 | 0x80);
+        out.extend_from_slice(&[number as u8 | 0x80]);
         number >>= 7;
     }
-    out.put_u8(number as u8);
+    out.extend_from_slice(&[number as u8]);
 }
 
 /// Takes a LEB128 number of at most 64 bits off `bytes`.
+#[inline]
 pub fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
+    if let [byte @ ..0x80, rest @ ..] = *bytes {
+        *bytes = rest;
+        return Some(u64::from(*byte));
+    }
+
     let mut number = 0u64;
     for (index, &byte) in bytes.iter().enumerate().take(10) {
         let part = u64::from(byte & 0x7f);
@@ -307,14 +316,14 @@ mod tests {
             header.encode(&mut out);
             out.put_slice(&commands);
         }
-        let mut bytes = out.freeze();
-        assert!(groups_are_whole(&bytes));
+        let mut bytes = &out[..];
+        assert!(groups_are_whole(bytes));
         for cut in 1..bytes.len() {
-            let whole = groups_are_whole(&bytes.slice(..cut));
+            let whole = groups_are_whole(&bytes[..cut]);
             assert_eq!(whole, cut == GROUP_HEADER_BYTES + 5, "cut at {cut}");
         }
         let first = take_group(&mut bytes).unwrap();
-        assert_eq!((first.header.session, &first.commands[..]), (7, &b"\x01a\x02bc"[..]));
+        assert_eq!((first.header.session, first.commands), (7, &b"\x01a\x02bc"[..]));
         assert_eq!(take_group(&mut bytes).unwrap().header.session, 8);
         assert_eq!(take_group(&mut bytes), None);
     }

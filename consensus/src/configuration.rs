@@ -300,8 +300,10 @@ impl Configurations {
     }
 
     /// The index of the configuration that decides `slot`.
+    #[inline]
     fn index(&self, slot: Slot) -> usize {
-        self.in_force_from.partition_point(|(from, _)| *from <= slot).max(1) - 1
+        // There is rarely more than one, and nearly every caller asks for the newest.
+        self.in_force_from.iter().rposition(|(from, _)| *from <= slot).unwrap_or(0)
     }
 
     /// The configuration that decides `slot`.

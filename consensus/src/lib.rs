@@ -72,6 +72,7 @@ mod fence;
 pub mod flow;
 mod message;
 mod paxos;
+mod payload;
 pub mod prng;
 mod protocol_version;
 mod role;
@@ -92,6 +93,7 @@ pub use paxos::{
     Change, Gap, LATE_SLOTS, Lag, LogRead, Notice, Paxos, ReadReady, ReconfigurationError, Repair,
     Restored, Shipment, State, TransferError,
 };
+pub use payload::{Payload, ReplyPayload};
 pub use protocol_version::{
     PROTOCOL_FIRST, PROTOCOL_NEWEST, PROTOCOL_RISES_TO, PROTOCOL_WITNESSES,
 };

@@ -28,7 +28,7 @@
 mod image;
 
 use crate::batch::{GroupHeader, SessionCommand, put_item, take_item};
-use crate::{Slot, Value, ensures, old, requires};
+use crate::{ReplyPayload, Slot, Value, ensures, old, requires};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::{Bytes, BytesMut};
 
@@ -73,7 +73,7 @@ struct Outcomes {
     first: u64,
     count: u32,
     /// Length-prefixed replies, one for each command that was executed.
-    replies: Bytes,
+    replies: ReplyPayload,
 }
 
 #[derive(Clone, Debug)]
@@ -171,6 +171,7 @@ impl SessionTable {
     }
 
     /// How many bytes of replies `session` may add before its commands are deferred (rule S7).
+    #[inline]
     #[must_use]
     pub fn room(&self, session: u64) -> usize {
         self.get(session).map_or(0, |session| SESSION_BYTES_MAX.saturating_sub(session.bytes))
@@ -264,6 +265,7 @@ impl SessionTable {
     }
 
     /// Decides about a group, and drops the replies that its session has acknowledged.
+    #[inline]
     pub fn admit(&mut self, slot: Slot, group: &GroupHeader) -> Admission {
         let now_ms = self.now_ms;
         let Some(session) = self.get_mut(group.session) else {
@@ -296,7 +298,8 @@ impl SessionTable {
     ///
     /// # Panics
     /// If `first` is not the next sequence number of the session.
-    pub fn record(&mut self, session: u64, first: u64, count: u32, replies: Bytes) {
+    #[inline]
+    pub fn record(&mut self, session: u64, first: u64, count: u32, replies: ReplyPayload) {
         let Some(session) = self.get_mut(session) else { return };
         requires!(
             always,
@@ -312,10 +315,10 @@ impl SessionTable {
             "the next sequence number follows the applied ones"
         );
 
-        // Short replies share a large buffer. A replica soon acknowledges them, but another client
-        // could keep many such buffers alive.
+        // Replies of medium length share a large buffer. A replica soon acknowledges them, but
+        // another client could keep many such buffers alive.
         let is_shared = session.owner == 0 && replies.len() < Value::LARGE_BYTES;
-        let replies = if is_shared { Bytes::copy_from_slice(&replies) } else { replies };
+        let replies = if is_shared { ReplyPayload::copy_from_slice(&replies) } else { replies };
         self.bytes += session.push(Outcomes { first, count, replies });
     }
 
@@ -334,7 +337,7 @@ impl SessionTable {
             take_item(&mut rest)?;
         }
         let reply = take_item(&mut rest)?;
-        Some(outcome.replies.slice_ref(reply))
+        Some(outcome.replies.slice_ref(reply).into())
     }
 
     /// The first replies to `count` commands from `first` on, as items. None if one of them was not
@@ -345,7 +348,7 @@ impl SessionTable {
         let after = kept.partition_point(|outcome| outcome.first <= first);
         let whole = kept.get(after.checked_sub(1)?)?;
         if (whole.first, whole.count) == (first, count) {
-            return Some(whole.replies.clone());
+            return Some(whole.replies.clone().into());
         }
         let mut items = BytesMut::new();
         for sequence in first..first.checked_add(u64::from(count))? {
@@ -366,6 +369,7 @@ impl Session {
     }
 
     /// Keeps replies. Returns their size.
+    #[inline]
     fn push(&mut self, outcomes: Outcomes) -> usize {
         let bytes = outcomes.bytes();
         self.outcomes.push_back(outcomes);
@@ -374,6 +378,7 @@ impl Session {
     }
 
     /// Drops the replies of the groups that end before `sequence`. Returns their size.
+    #[inline]
     fn drop_below(&mut self, sequence: u64) -> usize {
         let before = self.bytes;
         let is_below = |front: &mut Outcomes| front.first + u64::from(front.count) <= sequence;
@@ -427,7 +432,7 @@ mod tests {
     fn retry_returns_the_first_reply() {
         let mut table = table();
         assert_eq!(table.admit(Slot(2), &group(5, 1, 2)), Admission::Apply { known: 0 });
-        table.record(5, 1, 2, replies(&["one", "two"]));
+        table.record(5, 1, 2, replies(&["one", "two"]).into());
         assert_eq!(table.admit(Slot(3), &group(5, 1, 2)), Admission::Duplicate);
         assert_eq!(table.outcome(5, 1).unwrap(), "one");
         assert_eq!(table.outcome(5, 2).unwrap(), "two");
@@ -450,7 +455,7 @@ mod tests {
         let mut table = table();
         for sequence in 1..=3 {
             table.admit(Slot(2), &group(5, sequence, 1));
-            table.record(5, sequence, 1, replies(&["x"]));
+            table.record(5, sequence, 1, replies(&["x"]).into());
         }
         let mut next = group(5, 4, 1);
         next.acknowledged_below = 3;
@@ -467,7 +472,7 @@ mod tests {
         assert_eq!(table.admit(Slot(3), &group(5, 1, 1)), Admission::NoSession);
         assert_eq!(table.admit(Slot(3), &group(6, 1, 1)), Admission::Apply { known: 0 });
         // Opening an open session changes nothing.
-        table.record(6, 1, 1, replies(&["y"]));
+        table.record(6, 1, 1, replies(&["y"]).into());
         table.control(Slot(4), SessionCommand::Open { session: 6, owner: 1, idle_ms: 0 });
         assert_eq!(table.admit(Slot(5), &group(6, 1, 1)), Admission::Duplicate);
     }
@@ -485,7 +490,7 @@ mod tests {
         }
         for session in [7, 8, 9] {
             assert_eq!(table.admit(Slot(3), &group(session, 1, 1)), Admission::Apply { known: 0 });
-            table.record(session, 1, 1, replies(&["x"]));
+            table.record(session, 1, 1, replies(&["x"]).into());
         }
         table.control(Slot(4), SessionCommand::Close { session: 7 });
         assert_eq!(table.advance(1_500), 1);
@@ -540,7 +545,7 @@ mod tests {
                 table.admit(Slot(2), &group(5, first, texts.len() as u32)),
                 Admission::Apply { .. }
             ));
-            table.record(5, first, texts.len() as u32, replies(texts));
+            table.record(5, first, texts.len() as u32, replies(texts).into());
         }
         assert_eq!(table.outcomes(5, 1, 2), Some(replies(&["a", "b"])));
         assert_eq!(table.outcomes(5, 2, 2), Some(replies(&["b", "c"])));

@@ -1,7 +1,7 @@
 //! Basic types of the protocol: [`NodeId`], [`Ballot`], [`Slot`], [`Value`], [`Entry`].
 
+use crate::Payload;
 use crate::checksum::crc32c;
-use bytes::Bytes;
 use core::fmt;
 
 /// The ID of a cluster member, 1..=65535. 0 is no replica.
@@ -101,8 +101,8 @@ pub struct Value {
     pub kind: ValueKind,
     /// CRC-32C (RFC 3720, appendix B.4) of `bytes`.
     pub checksum: u32,
-    /// The payload. Clones share it.
-    pub bytes: Bytes,
+    /// The payload.
+    pub bytes: Payload,
 }
 
 impl Value {
@@ -113,7 +113,7 @@ impl Value {
     /// A value without content. The CRC-32C of no bytes is 0.
     #[must_use]
     pub const fn noop() -> Self {
-        Self { kind: ValueKind::Noop, checksum: 0, bytes: Bytes::new() }
+        Self { kind: ValueKind::Noop, checksum: 0, bytes: Payload::new() }
     }
 
     /// The value as a witness stores it: length and checksum of commands, and everything else in
@@ -127,7 +127,7 @@ impl Value {
         digest[..4].copy_from_slice(&(self.bytes.len() as u32).to_le_bytes());
         digest[4..].copy_from_slice(&self.checksum.to_le_bytes());
         let checksum = crc32c(&digest);
-        let bytes = Bytes::copy_from_slice(&digest);
+        let bytes = Payload::copy_from_slice(&digest);
         Self { kind: ValueKind::DigestOnly, checksum, bytes }
     }
 
@@ -272,8 +272,8 @@ mod tests {
 
     #[test]
     fn digest_replaces_the_payload_of_commands_only() {
-        let bytes = Bytes::from_static(b"123456789");
-        let value = Value { kind: ValueKind::Commands, checksum: 0xe306_9283, bytes };
+        let bytes = bytes::Bytes::from_static(b"123456789");
+        let value = Value { kind: ValueKind::Commands, checksum: 0xe306_9283, bytes: bytes.into() };
         let digest_only = value.digest_only();
         assert_eq!(digest_only.bytes[..], [9, 0, 0, 0, 0x83, 0x92, 0x06, 0xe3]);
         assert!(digest_only.is_digest_only() && !value.is_digest_only());

@@ -44,6 +44,7 @@ impl Window {
     ///
     /// # Panics
     /// If this would leave a gap.
+    #[inline(always)]
     pub(crate) fn put(&mut self, slot: Slot, ballot: Ballot, value: Value) {
         requires!(
             always,
@@ -109,11 +110,13 @@ impl Window {
     }
 
     /// The values of `first..=last`, which the window must contain.
+    #[inline(always)]
     pub(crate) fn values(&self, first: Slot, last: Slot) -> impl Iterator<Item = &Value> + Clone {
         self.range(first, last).map(|(_, value)| value)
     }
 
     /// The ballots and values of `first..=last`, which the window must contain.
+    #[inline(always)]
     pub(crate) fn range(&self, first: Slot, last: Slot) -> vec_deque::Iter<'_, (Ballot, Value)> {
         let start = (first.0 - self.first.0) as usize;
         let end = (last.0 + 1 - self.first.0) as usize;
@@ -150,7 +153,7 @@ mod tests {
 
     fn value(length: usize) -> Value {
         let bytes = Bytes::from(alloc::vec![7u8; length]);
-        Value { kind: ValueKind::Commands, checksum: 0, bytes }
+        Value { kind: ValueKind::Commands, checksum: 0, bytes: bytes.into() }
     }
 
     fn ballot(round: u64) -> Ballot {

@@ -2,6 +2,7 @@
 //!
 //! * [`cache`]: stores that bypass the CPU cache, for persistent memory. The standard library has
 //!   no intrinsic for them.
+//! * [`crc`]: short checksums without a call.
 //! * `verbs` (feature `rdma`): safe objects over libibverbs, which is loaded at run time; and
 //!   `memory`, which peers may write while this process reads it.
 //! * `provider` (feature `provider`): the same functions in front of a device written in Rust.
@@ -11,6 +12,7 @@
 //! `AUDIT.md` lists the obligations, with the tests that would notice a breach.
 
 pub mod cache;
+pub mod crc;
 #[cfg(feature = "rdma")]
 pub mod memory;
 #[cfg(feature = "provider")]

@@ -52,6 +52,7 @@ impl SharedMemory {
     ///
     /// # Panics
     /// If the range is out of bounds.
+    #[inline]
     pub fn copy_out(&self, offset: usize, into: &mut [u8]) {
         self.check(offset, into.len());
         if !cfg!(target_arch = "x86_64") {
@@ -83,6 +84,7 @@ impl SharedMemory {
     ///
     /// # Panics
     /// If `offset` is not a multiple of 8 or out of bounds.
+    #[inline]
     #[must_use]
     pub fn load(&self, offset: usize) -> u64 {
         u64::from_le(self.word(offset).load(Ordering::Acquire))
@@ -128,12 +130,15 @@ impl SharedMemory {
         }
     }
 
+    #[inline]
     fn word(&self, offset: usize) -> &AtomicU64 {
-        assert!(offset.is_multiple_of(8), "offset {offset} is not a multiple of 8");
-        self.check(offset, size_of::<u64>());
-        &self.words()[offset / 8]
+        match self.words()[..self.length / 8].get(offset / 8) {
+            Some(word) if offset.is_multiple_of(8) => word,
+            _ => self.reject(offset, size_of::<u64>()),
+        }
     }
 
+    #[inline]
     fn words(&self) -> &[AtomicU64] {
         // SAFETY: `from_raw_parts` requires aligned, initialized memory that is valid as long as
         // the slice, and changed only through atomics. The mapping starts at a page, has whole
@@ -141,13 +146,16 @@ impl SharedMemory {
         unsafe { core::slice::from_raw_parts(self.map.as_ptr().cast(), self.map.len() / 8) }
     }
 
+    #[inline]
     fn check(&self, offset: usize, length: usize) {
-        let end = offset.checked_add(length);
-        assert!(
-            end.is_some_and(|end| end <= self.length),
-            "{length} bytes at {offset} of {}",
-            self.length
-        );
+        if offset.checked_add(length).is_none_or(|end| end > self.length) {
+            self.reject(offset, length);
+        }
+    }
+
+    #[cold]
+    fn reject(&self, offset: usize, length: usize) -> ! {
+        panic!("{length} bytes at {offset} of {} are out of bounds or unaligned", self.length)
     }
 }
 
@@ -164,6 +172,11 @@ pub(crate) fn writers(address: u64) -> &'static RwLock<()> {
 /// Whether this architecture has [`copy_racing`].
 pub const CAN_COPY_RACING: bool = cfg!(any(target_arch = "x86_64", target_arch = "aarch64"));
 
+/// Up to this length a loop is faster than the start of `rep movsb`. It copies from the end, so
+/// that the first word of a record, which its reader polls, arrives last.
+#[cfg(all(target_arch = "x86_64", not(address_sanitizer)))]
+const SHORT_COPY_BYTES_MAX: usize = 512;
+
 /// Copies bytes while other threads or devices may access either side, as a device would.
 ///
 /// Rust has no such copy: ordinary accesses must not race, and atomic ones must all have the same
@@ -176,11 +189,42 @@ pub const CAN_COPY_RACING: bool = cfg!(any(target_arch = "x86_64", target_arch =
 /// # Safety
 /// `from` is valid for reads and `to` for writes of `length` bytes, and they do not overlap. A side
 /// that is not shared memory is not accessed concurrently.
+#[inline]
 pub unsafe fn copy_racing(from: *const u8, to: *mut u8, length: usize) {
     // AddressSanitizer does not see into assembly.
     #[cfg(address_sanitizer)]
     // SAFETY: the caller promises both ranges. The race is accepted in this build, which tests run.
     return unsafe { core::ptr::copy(from, to, length) };
+
+    #[cfg(all(target_arch = "x86_64", not(address_sanitizer)))]
+    if (32..=SHORT_COPY_BYTES_MAX).contains(&length) {
+        // SAFETY: the loop reads and writes 32 bytes at the offsets `length - 32`, `length - 64`
+        // and so on while these are positive, and then at 0. All lie within `length` bytes, which
+        // are valid by the caller's promise. SSE2 is part of x86-64. Only the named registers and
+        // the flags change.
+        return unsafe {
+            core::arch::asm!(
+                "sub {at}, 32",
+                "jbe 3f",
+                "2: movups {high}, [{from} + {at} + 16]",
+                "movups {low}, [{from} + {at}]",
+                "movups [{to} + {at} + 16], {high}",
+                "movups [{to} + {at}], {low}",
+                "sub {at}, 32",
+                "ja 2b",
+                "3: movups {high}, [{from} + 16]",
+                "movups {low}, [{from}]",
+                "movups [{to} + 16], {high}",
+                "movups [{to}], {low}",
+                at = inout(reg) length => _,
+                from = in(reg) from,
+                to = in(reg) to,
+                high = out(xmm_reg) _,
+                low = out(xmm_reg) _,
+                options(nostack),
+            );
+        };
+    }
 
     #[cfg(all(target_arch = "x86_64", not(address_sanitizer)))]
     // SAFETY: `rep movsb` reads `length` bytes from rsi and writes them to rdi, both valid by the
@@ -243,6 +287,24 @@ mod tests {
             assert_eq!(found, expected);
             memory.copy_words_out(offset, &mut found[..length]);
             assert_eq!(found[..length], bytes);
+        }
+    }
+
+    #[test]
+    fn copies_of_every_short_length_change_only_their_range() {
+        let memory = SharedMemory::new(640).unwrap();
+        for (offset, length) in (33..36).flat_map(|at| (0..560).map(move |length| (at, length))) {
+            let mut expected = [0xaa; 640];
+            memory.copy_in(0, &expected);
+            expected[offset..][..length].fill_with(|| fastrand::u8(..));
+            memory.copy_in(offset, &expected[offset..][..length]);
+
+            let mut found = [0; 640];
+            memory.copy_words_out(0, &mut found);
+            assert_eq!(found, expected, "{length} bytes in");
+            found.fill(0xaa);
+            memory.copy_out(offset, &mut found[offset..][..length]);
+            assert_eq!(found, expected, "{length} bytes out");
         }
     }
 

@@ -199,6 +199,11 @@ impl Objects {
         }
         chain.signal_last();
         let _ = pair.post(chain);
+
+        let Some(to) = self.remotes.with(random, |it, _| *it) else { return };
+        let write =
+            InlineWrite { id: 5, to, data: &inline, immediate: None, is_signaled: random.bool() };
+        let _ = pair.write_inline(write);
     }
 }
 

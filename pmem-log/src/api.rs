@@ -1,6 +1,6 @@
 //! Options, records and results of the log.
 
-use quorate_consensus::{Ballot, Entry, Incarnation, NodeId, Slot};
+use quorate_consensus::{Ballot, Incarnation, NodeId, Slot};
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -107,13 +107,7 @@ pub struct LogOptions {
 
 /// A record of acceptor state. Promises and entries share one log, so that their order is durable
 /// too.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Record {
-    /// The acceptor promised this ballot.
-    Promise(Ballot),
-    /// The acceptor accepted this entry.
-    Entry(Entry),
-}
+pub type Record = quorate_consensus::Persist;
 
 /// Log sequence number: counts the records appended since the log was opened, from 1. A record is
 /// durable once [`crate::Log::durable`] returns its number or a higher one.

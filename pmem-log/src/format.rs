@@ -2,6 +2,7 @@
 //! `docs/log-format.md`.
 
 use quorate_consensus::{Ballot, Incarnation, Slot, ValueKind};
+use quorate_ffi::crc::crc32c_append;
 
 /// The format version that this program writes and reads. It is stored in the superblock.
 pub(crate) const FORMAT_VERSION: u32 = 3;
@@ -50,7 +51,8 @@ impl Geometry {
     }
 
     pub(crate) fn align_up(&self, position: u64) -> u64 {
-        position.next_multiple_of(self.alignment)
+        debug_assert!(self.alignment.is_power_of_two(), "an alignment of {}", self.alignment);
+        (position + self.alignment - 1) & !(self.alignment - 1)
     }
 
     /// Offset of the first record in a segment.
@@ -65,11 +67,10 @@ impl Geometry {
 
     /// CRC-32C of the log's incarnation, the position and `bytes`. Bytes that were written for
     /// another log or position are never valid here.
+    #[inline(always)]
     pub(crate) fn checksum(&self, position: u64, bytes: &[u8]) -> u32 {
-        let mut seed = [0; 16];
-        seed[..8].copy_from_slice(&self.incarnation.0.to_le_bytes());
-        seed[8..].copy_from_slice(&position.to_le_bytes());
-        crc32c::crc32c_append(crc32c::crc32c(&seed), bytes)
+        let seed = [self.incarnation.0, position].map(u64::to_le_bytes);
+        crc32c_append(crc32c_append(0, seed.as_flattened()), bytes)
     }
 }
 

@@ -45,6 +45,16 @@ impl Index {
     /// Adds the newest record of `slot`, behind all other records.
     pub(crate) fn insert(&mut self, slot: Slot, position: u64) {
         let slot = slot.0;
+        // The usual case: the slot continues the last run.
+        if let Some(mut last) = self.runs.last_entry()
+            && self.open == Some(*last.key())
+            && last.get().last + 1 == slot
+            && slot - *last.key() < RUN_SLOTS_MAX
+        {
+            last.get_mut().last = slot;
+            return;
+        }
+
         let beyond = self.runs.last_key_value().is_none_or(|(_, run)| run.last < slot);
         if !beyond {
             self.carve(slot, slot);

@@ -17,16 +17,18 @@ use crate::sync::pending::Retired;
 use crate::sync::staging::Staging;
 use crate::sync::sync_thread::{Driver, SyncSteps, SyncThread};
 use crate::sync::worker::Wake;
-use bytes::Bytes;
 use quorate_consensus::buggify::Point;
-use quorate_consensus::{Ballot, Buggify, Incarnation, Slot, ensures, requires};
+use quorate_consensus::{Ballot, Buggify, Incarnation, Payload, Slot, ensures, requires};
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 /// Without a sync thread only one flush in this number is timed: a flush takes less time than two
 /// clock reads.
 const FLUSHES_PER_SAMPLE: u64 = 16;
+
+static NO_PAYLOAD: Payload = Payload::new();
 
 /// The durable log of one replica, for use by one thread. See the crate documentation.
 #[derive(Debug)]
@@ -199,7 +201,7 @@ impl Log {
     pub fn append(&mut self, record: &Record, commit_slot: Slot) -> Result<Lsn, LogError> {
         self.check()?;
         let (kind, slot, ballot, checksum, payload) = match record {
-            Record::Promise(ballot) => (Kind::Promise, self.last_slot, *ballot, 0, &Bytes::new()),
+            Record::Promise(ballot) => (Kind::Promise, self.last_slot, *ballot, 0, &NO_PAYLOAD),
             Record::Entry(entry) => {
                 let value = &entry.value;
                 let kind = Kind::Entry(value.kind);
@@ -308,6 +310,19 @@ impl Log {
     /// [`LogError::Poisoned`].
     pub fn trim(&mut self, below: Slot) -> Result<(), LogError> {
         self.trim_keeping(below, 0)
+    }
+
+    /// On a mapped medium, takes the page faults of the current segment and of the next one now,
+    /// and those of later ones in the [`Maintenance`]. Otherwise one in about 20 short records
+    /// meets a fault, which takes longer than a commit by one-sided writes. Both segments occupy
+    /// memory from now on.
+    pub fn prefault(&self) {
+        if let Writer::Direct(_) = self.writer {
+            self.allocator.prefaults.store(true, Ordering::Relaxed);
+            written_directly(&self.segments).touch(self.offset);
+            // An error occurs again, and is reported, when the segment is needed.
+            while let Ok(true) = self.allocator.prepare() {}
+        }
     }
 
     /// Moves segment creation and removal to the caller's thread.
@@ -472,7 +487,7 @@ impl Log {
         slot: Slot,
         ballot: Ballot,
         value_checksum: u32,
-        payload: &Bytes,
+        payload: &Payload,
     ) -> Result<u64, LogError> {
         let number = self.current().number;
         let begins = self.batch.is_none();

@@ -112,9 +112,9 @@ pub trait Area: Send + Sync + Debug {
     /// The size in bytes.
     fn bytes(&self) -> u64;
 
-    /// Prepares a new area for fast writes, for example by taking its page faults. No other thread
-    /// may use the area yet. Its contents remain zeros.
-    fn touch(&self) {}
+    /// Prepares the bytes from this offset on for fast writes, for example by taking their page
+    /// faults. Their contents do not change.
+    fn touch(&self, _from: u64) {}
 
     /// Reads from `offset` until `into` is full.
     ///

@@ -166,7 +166,7 @@ impl Reader<'_> {
             if crc32c::crc32c(&bytes) != header.value_checksum {
                 return Err(damaged("the value does not match its checksum"));
             }
-            let value = Value { kind, checksum: header.value_checksum, bytes };
+            let value = Value { kind, checksum: header.value_checksum, bytes: bytes.into() };
             let walk = Walk { position, last: from.last };
             return Ok((Entry { slot, ballot: header.ballot, value }, walk));
         }

@@ -9,7 +9,7 @@ use crate::sync::group::Failure;
 use crate::sync::pending::{PendingWork, Retired};
 use quorate_consensus::Ballot;
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 const SEGMENT_PREFIX: &str = "segment-";
@@ -50,6 +50,9 @@ pub(crate) struct SegmentAllocator {
     watermark: Option<Watermark>,
     /// The packed promise in the superblock, so that most batches need no lock.
     promised: AtomicU64,
+    /// Whether the pages of new segments are touched in advance. On a volatile medium that takes
+    /// memory earlier, so it needs [`crate::Log::prefault`].
+    pub(crate) prefaults: AtomicBool,
     spares: Mutex<Spares>,
     pending: Mutex<PendingWork>,
 }
@@ -110,6 +113,7 @@ impl SegmentAllocator {
         Ok(Self {
             watermark: is_kept.then(|| superblock.watermark()),
             promised: AtomicU64::new(superblock.current.promised.pack()),
+            prefaults: AtomicBool::new(is_kept),
             medium,
             geometry,
             superblock: Mutex::new(superblock),
@@ -219,7 +223,9 @@ impl SegmentAllocator {
         // Without the lock, the log's thread can create a segment during this long step.
         let Some(Filling { spare, .. }) = spares.filling.take() else { return Ok(false) };
         drop(spares);
-        spare.area.touch();
+        if self.prefaults.load(Ordering::Relaxed) {
+            spare.area.touch(0);
+        }
         self.spares().ready.push(spare);
         Ok(false)
     }

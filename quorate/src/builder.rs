@@ -9,7 +9,7 @@ use quorate_pmem_log::{Log, OpenError};
 use quorate_replica::{LeaderEligibility, Node, NodeError};
 use quorate_transport::Transport;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 /// Default size of a log segment.
 pub const SEGMENT_BYTES: u64 = 64 << 20;
@@ -71,7 +71,8 @@ pub struct Builder {
     pub(crate) adjustments: Adjustments,
     pub(crate) options: Option<NodeOptions>,
     leader_eligible: Option<LeaderEligibility>,
-    pub(crate) front_end: Option<Arc<dyn crate::FrontEnd>>,
+    /// The lock only lets threads share a builder.
+    pub(crate) front_end: Option<Mutex<Box<dyn crate::FrontEnd>>>,
 }
 
 /// What carries the log between the replicas. The last choice of the caller counts.
@@ -397,12 +398,19 @@ impl Builder {
         self
     }
 
-    /// Runs an event loop for your clients on the replica's thread, which saves two thread switches
-    /// per command. Not available for shards.
+    /// Runs your service on the replica's thread, which saves two thread switches per command. Not
+    /// available for shards.
     #[must_use]
-    pub fn front_end(mut self, front_end: Arc<dyn crate::FrontEnd>) -> Self {
-        self.front_end = Some(front_end);
+    pub fn front_end(mut self, front_end: impl crate::FrontEnd) -> Self {
+        self.front_end = Some(Mutex::new(Box::new(front_end)));
         self
+    }
+
+    /// Pins the replica's thread to this processor, where it polls without a pause: see
+    /// [`NodeOptions::dedicated_core`]. Not available for shards.
+    #[must_use]
+    pub fn dedicated_core(self, core: usize) -> Self {
+        self.adjust(move |options| options.dedicated_core = Some(core))
     }
 
     /// Sets all limits and timers at once; [`Builder::adjust`] changes some of them. The builder's
@@ -437,10 +445,11 @@ impl Builder {
             Some(address) => Some(self.listen_for_clients(address, node.handle())?),
             None => None,
         };
+        let front_end = self.front_end.and_then(|front_end| front_end.into_inner().ok());
         Ok(Replica {
             #[cfg(feature = "client")]
             listener,
-            runner: Runner::start_with(node, spin, self.front_end)?,
+            runner: Runner::start_with(node, spin, front_end)?,
         })
     }
 

@@ -114,10 +114,10 @@ pub use quorate_pmem_log::{self as log, Durability, LogOptions, MediumKind};
 pub use quorate_replica::{
     BUCKET_BOUNDS, Buckets, CheckpointStatus, CheckpointTaken, CheckpointView, Commands,
     Consistency, Context, Counters, Failure, FrontEnd, GroupOutcome, Handle, Latencies,
-    LeaderEligibility, NOTIFICATIONS_MAX, Node, NodeError, NodeOptions, Notification, PeerStatus,
-    Pending, Problem, Quantiles, Reason, RecoverError, RecoveredCluster, Recovery, Replay,
-    ReplayError, Replayed, Responder, RestoreError, RestoredBackup, Runner, SPIN, Skip, Stage,
-    StageLatency, StateMachine, StateReader, Status, check_backup, restore,
+    LeaderEligibility, LocalClient, NOTIFICATIONS_MAX, Node, NodeError, NodeOptions, Notification,
+    PeerStatus, Pending, Problem, Quantiles, Reason, RecoverError, RecoveredCluster, Recovery,
+    Replay, ReplayError, Replayed, Reply, Responder, RestoreError, RestoredBackup, Runner, SPIN,
+    Skip, Stage, StageLatency, StateMachine, StateReader, Status, check_backup, restore,
 };
 pub use quorate_transport::{self as transport, Transport};
 #[cfg(feature = "rdma")]

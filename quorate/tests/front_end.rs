@@ -1,59 +1,199 @@
-//! An event loop of the application on the replica's thread.
+//! A service of the application on the replica's thread, and the other means for low latency.
 
-use quorate::{FrontEnd, MediumKind, Replica};
+use quorate::{
+    Builder, Failure, FrontEnd, LocalClient, MediumKind, Pending, Reason, Replica, Reply,
+};
 use quorate_rig::{TIMEOUT, loopback_addresses, machines::Counter};
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
-use std::sync::mpsc::{Sender, channel};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
-/// Each received byte is work, which takes as long as `gate` is locked.
-#[derive(Debug)]
-struct Gated {
-    socket: UnixStream,
-    gate: Mutex<()>,
-    calls: Sender<&'static str>,
+type Outcome = (u64, Result<Reply, Failure>);
+
+fn builder(node: u16, addresses: &[String]) -> Builder {
+    Replica::builder(node).members(addresses).medium(MediumKind::Memory)
 }
 
-impl AsFd for Gated {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.socket.as_fd()
-    }
+/// A socket for the test, and a non-blocking one for its front end.
+fn socket_pair() -> (UnixStream, UnixStream) {
+    let (client, socket) = UnixStream::pair().unwrap();
+    socket.set_nonblocking(true).unwrap();
+    (client, socket)
+}
+
+fn take_byte(mut socket: &UnixStream) -> bool {
+    matches!(socket.read(&mut [0]), Ok(1))
+}
+
+/// Each received byte is work, which takes as long as `gate` is locked.
+#[derive(Clone)]
+struct Gated {
+    socket: Arc<UnixStream>,
+    gate: Arc<Mutex<()>>,
+    calls: Sender<&'static str>,
+    thread: &'static str,
 }
 
 impl FrontEnd for Gated {
-    fn poll(&self, is_readable: bool) -> bool {
-        is_readable && matches!((&self.socket).read(&mut [0]), Ok(1))
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        Some(self.socket.as_fd())
     }
 
-    fn run(&self) {
-        self.calls.send("run").unwrap();
+    fn poll(&mut self, is_readable: bool) -> bool {
+        is_readable && take_byte(&self.socket)
+    }
+
+    fn run(&mut self, _: &mut LocalClient) {
+        self.calls.send(self.thread).unwrap();
         drop(self.gate.lock());
     }
 
-    fn delegate(&self) {
-        self.calls.send("delegate").unwrap();
+    fn standby(&self) -> Option<Box<dyn FrontEnd>> {
+        Some(Box::new(Self { gate: Arc::default(), thread: "standby", ..self.clone() }))
+    }
+}
+
+/// Proposes each list of commands in one pass, with their indices as IDs.
+struct Proposer {
+    socket: UnixStream,
+    commands: Receiver<Vec<Vec<u8>>>,
+    outcomes: Sender<Outcome>,
+}
+
+impl FrontEnd for Proposer {
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        Some(self.socket.as_fd())
+    }
+
+    fn poll(&mut self, is_readable: bool) -> bool {
+        is_readable && take_byte(&self.socket)
+    }
+
+    fn run(&mut self, client: &mut LocalClient) {
+        while let Some(outcome) = client.next_outcome() {
+            let _ = self.outcomes.send(outcome);
+        }
+        for (id, command) in (0..).zip(self.commands.try_recv().unwrap_or_default()) {
+            client.propose(id, &command);
+        }
+    }
+}
+
+/// A replica with a [`Proposer`].
+struct Service {
+    replica: Replica,
+    socket: UnixStream,
+    commands: Sender<Vec<Vec<u8>>>,
+    outcomes: Receiver<Outcome>,
+}
+
+impl Service {
+    fn start(builder: Builder) -> Self {
+        let (socket, theirs) = socket_pair();
+        let (commands, received) = channel();
+        let (sender, outcomes) = channel();
+        let proposer = Proposer { socket: theirs, commands: received, outcomes: sender };
+        let replica = builder.front_end(proposer).start(Counter::default()).unwrap();
+        Self { replica, socket, commands, outcomes }
+    }
+
+    /// Returns the outcomes in the order of their arrival.
+    fn propose(&self, commands: Vec<Vec<u8>>) -> Vec<Outcome> {
+        let count = commands.len();
+        self.commands.send(commands).unwrap();
+        (&self.socket).write_all(&[0]).unwrap();
+        (0..count).map(|_| self.outcomes.recv_timeout(TIMEOUT).unwrap()).collect()
     }
 }
 
 #[test]
-fn turns_continue_and_work_is_delegated_while_the_front_end_blocks() {
-    let (mut client, socket) = UnixStream::pair().unwrap();
-    socket.set_nonblocking(true).unwrap();
+fn turns_continue_and_the_standby_front_end_runs_while_the_front_end_blocks() {
+    let (mut client, socket) = socket_pair();
     let (calls, called) = channel();
-    let front_end = Arc::new(Gated { socket, gate: Mutex::default(), calls });
-    let closed = front_end.gate.lock().unwrap();
-    let builder = Replica::builder(1).members(loopback_addresses(1)).medium(MediumKind::Memory);
-    let replica = builder.front_end(front_end.clone()).start(Counter::default()).unwrap();
+    let gate = Arc::new(Mutex::new(()));
+    let front_end = Gated { socket: socket.into(), gate: gate.clone(), calls, thread: "main" };
+    let closed = gate.lock().unwrap();
+    let builder = builder(1, &loopback_addresses(1)).front_end(front_end);
+    let replica = builder.start(Counter::default()).unwrap();
 
     let mut send = || {
         client.write_all(&[0]).unwrap();
         called.recv_timeout(TIMEOUT).unwrap()
     };
     // On a starved machine the standby thread may be running the turns already.
-    assert!((0..100).any(|_| send() == "run"));
-    assert_eq!([send(), send()], ["delegate"; 2]);
+    assert!((0..100).any(|_| send() == "main"));
+    assert_eq!([send(), send()], ["standby"; 2]);
     drop(closed);
     replica.stop();
+}
+
+#[test]
+fn local_proposals_get_their_own_replies_in_order_at_the_leader_and_at_followers() {
+    let addresses = loopback_addresses(3);
+    let services = [1, 2, 3].map(|node| Service::start(builder(node, &addresses)));
+
+    let mut count = 0;
+    for service in &services {
+        service.replica.handle().barrier().wait().unwrap();
+        for (expected, (id, reply)) in (0..).zip(service.propose(vec![b"add".to_vec(); 1_000])) {
+            count += 1;
+            assert_eq!((id, &*reply.unwrap()), (expected, count.to_string().as_bytes()));
+        }
+    }
+}
+
+#[test]
+fn local_proposals_beyond_the_limits_are_rejected() {
+    let service = Service::start(builder(1, &loopback_addresses(1)).adjust(|options| {
+        options.command_bytes_max = 1_000;
+        options.requests_max = 16;
+    }));
+    service.replica.handle().barrier().wait().unwrap();
+
+    let (_, outcome) = service.propose(vec![vec![0; 1_001]]).remove(0);
+    let is_too_large =
+        matches!(outcome, Err(Failure::Rejected(Reason::TooLarge { limit: 1_000, .. })));
+    assert!(is_too_large, "{outcome:?}");
+
+    let mut outcomes = service.propose(vec![b"add".to_vec(); 20]);
+    outcomes.sort_by_key(|(id, _)| *id);
+    for (expected, (id, outcome)) in (0..).zip(outcomes) {
+        assert_eq!(id, expected);
+        match id {
+            ..16 => assert_eq!(&*outcome.unwrap(), (id + 1).to_string().as_bytes()),
+            _ => assert_eq!(outcome, Err(Failure::Rejected(Reason::Busy))),
+        }
+    }
+}
+
+#[test]
+fn a_local_proposal_without_a_leader_times_out_like_that_of_a_handle() {
+    let alone = builder(1, &loopback_addresses(3));
+    let timeout = Duration::from_millis(200);
+    let service = Service::start(alone.adjust(move |options| options.request_timeout = timeout));
+
+    let pending = service.replica.handle().propose(b"add");
+    let outcomes = service.propose(vec![b"add".to_vec()]);
+    assert_eq!(outcomes, [(0, Err(pending.wait().unwrap_err()))]);
+}
+
+#[test]
+fn spin_wait_returns_the_outcome_before_and_after_its_limit() {
+    let replica = builder(1, &loopback_addresses(1)).start(Counter::default()).unwrap();
+    assert_eq!(replica.handle().propose(b"add").spin_wait(Duration::ZERO).unwrap(), "1");
+    assert_eq!(replica.handle().propose(b"add").spin_wait(TIMEOUT).unwrap(), "2");
+
+    let (responder, pending) = Pending::channel();
+    drop(responder);
+    assert_eq!(pending.spin_wait(TIMEOUT), Err(Failure::Unknown(Reason::Stopped)));
+}
+
+#[test]
+fn an_impossible_dedicated_core_fails_the_start() {
+    let builder = builder(1, &loopback_addresses(1)).dedicated_core(1_000_000);
+    let error = builder.start(Counter::default()).unwrap_err().to_string();
+    assert!(error.contains("`dedicated_core` is 1000000"), "{error}");
 }

@@ -2,19 +2,23 @@
 //! need an allocation each.
 
 use bytes::{Bytes, BytesMut};
-use quorate_consensus::Value;
+use quorate_consensus::{Payload, Value};
 
 /// Size of a chunk. A large value fits none with other bytes.
 const CHUNK_BYTES: usize = Value::LARGE_BYTES;
 
 /// Makes room for `needed` more bytes, by a new chunk if necessary. A larger buffer has at most
 /// twice the size of its contents.
+#[inline]
 pub(crate) fn reserve(arena: &mut BytesMut, needed: usize) {
-    let used = arena.len();
-    if arena.capacity() - used >= needed {
-        return;
+    if arena.capacity() - arena.len() < needed {
+        grow(arena, needed);
     }
+}
 
+#[cold]
+fn grow(arena: &mut BytesMut, needed: usize) {
+    let used = arena.len();
     let capacity = (used + needed).max(2 * used).max(CHUNK_BYTES);
     if capacity > CHUNK_BYTES || !arena.try_reclaim(capacity - used) {
         let before = std::mem::replace(arena, BytesMut::with_capacity(capacity));
@@ -26,6 +30,17 @@ pub(crate) fn reserve(arena: &mut BytesMut, needed: usize) {
 pub(crate) fn take(arena: &mut BytesMut) -> Bytes {
     let contents = if arena.len() < CHUNK_BYTES { arena.split() } else { std::mem::take(arena) };
     contents.freeze()
+}
+
+/// As [`take`], but short contents become an inline payload, and their place is used again.
+#[inline]
+pub(crate) fn take_payload<const INLINE: usize>(arena: &mut BytesMut) -> Payload<INLINE> {
+    if arena.len() > INLINE {
+        return take(arena).into();
+    }
+    let payload = Payload::inline_with(arena.len(), |place| place.copy_from_slice(arena));
+    arena.clear();
+    payload
 }
 
 #[cfg(test)]

@@ -20,8 +20,10 @@ impl Clock {
     /// Reads the clocks of the system. Monotonic time counts from `start`.
     pub(crate) fn read(start: Instant) -> Self {
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let now = Nanos(start.elapsed().as_nanos() as u64);
-        Self { now, wall_ms: wall.as_millis() as u64 }
+        let elapsed = start.elapsed();
+        let now = Nanos(elapsed.as_secs() * 1_000_000_000 + u64::from(elapsed.subsec_nanos()));
+        let wall_ms = wall.as_secs().wrapping_mul(1_000).wrapping_add(wall.subsec_millis().into());
+        Self { now, wall_ms }
     }
 
     /// Wall clock minus monotonic clock, in nanoseconds. Constant while both run correctly.

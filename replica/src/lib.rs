@@ -38,6 +38,7 @@ pub mod threads;
 pub use checkpoint::{CheckpointSteps, IMAGE_PIECE_BYTES};
 pub use client::commands::Commands;
 pub use client::handle::Handle;
+pub use client::local_client::{LocalClient, Reply};
 pub use client::outcome::{Failure, GroupOutcome, Reason};
 pub use client::pending::{Pending, Responder};
 pub use client::request::{Consistency, NOTIFICATIONS_MAX, Notification, REQUEST_BYTES_MAX};

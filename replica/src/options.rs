@@ -83,6 +83,12 @@ pub struct NodeOptions {
     /// polling. The thread yields its core meanwhile, and blocks at once while most waits are
     /// longer.
     pub spin: Duration,
+    /// A processor for the replica's thread alone, by the number that `taskset` uses. The thread is
+    /// pinned to it, and polls there without ever yielding or blocking; `spin` has no effect. This
+    /// gives the lowest latency, and occupies the processor also while the replica is idle.
+    /// Checkpoints run on other processors; name lookups and the setup of connections share it.
+    /// A log in mapped memory occupies two segments from the start, to avoid page faults.
+    pub dedicated_core: Option<usize>,
 }
 
 /// Decides whether a replica may lead; without a function it may. The function runs on the
@@ -184,6 +190,7 @@ impl NodeOptions {
             checkpoint_bytes_per_second: 64 << 20,
             scrub_interval: Duration::from_secs(30),
             spin: SPIN,
+            dedicated_core: None,
         }
     }
 

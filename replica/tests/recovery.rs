@@ -14,7 +14,7 @@ const LOST: u64 = 77;
 
 fn value(text: &str) -> Value {
     let bytes = Bytes::copy_from_slice(text.as_bytes());
-    Value { kind: ValueKind::Commands, checksum: crc32c::crc32c(&bytes), bytes }
+    Value { kind: ValueKind::Commands, checksum: crc32c::crc32c(&bytes), bytes: bytes.into() }
 }
 
 fn voters(count: u16) -> Configuration {

@@ -73,6 +73,8 @@ pub struct ReplicaConfig {
     /// [`NodeOptions::spin`] in microseconds.
     #[serde(default = "default_spin_us")]
     pub spin_us: u64,
+    /// [`NodeOptions::dedicated_core`]: the processor on which the replica's thread polls.
+    pub dedicated_core: Option<usize>,
     /// Join an existing cluster instead of bootstrapping one. The replica is idle until it is added
     /// with `quorate member add`. `members` lists it and some members of that cluster.
     #[serde(default)]
@@ -565,6 +567,7 @@ impl Config {
         options.consensus.protocol = protocol_max.clamp(PROTOCOL_FIRST, PROTOCOL_NEWEST);
         options.consensus.witness = self.replica.witness;
         options.spin = Duration::from_micros(self.replica.spin_us);
+        options.dedicated_core = self.replica.dedicated_core;
         options.join = self.replica.join;
         options.passive = self.replica.followers == Followers::Passive;
 

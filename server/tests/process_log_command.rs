@@ -38,7 +38,7 @@ fn records(last: u64) -> Vec<Record> {
     let entry = |slot: u64| {
         let bytes: bytes::Bytes = format!("value {slot}").into_bytes().into();
         let checksum = crc32c_of(&bytes);
-        let value = Value { kind: ValueKind::Commands, checksum, bytes };
+        let value = Value { kind: ValueKind::Commands, checksum, bytes: bytes.into() };
         Record::Entry(Entry { slot: Slot(slot), ballot: BALLOT, value })
     };
     [Record::Promise(BALLOT)].into_iter().chain((1..=last).map(entry)).collect()

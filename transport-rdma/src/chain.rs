@@ -159,8 +159,7 @@ impl Planner<'_> {
             let pieces = sends.pieces.range(first_piece..first_piece + write.pieces);
             first_piece += write.pieces;
 
-            // The peer's device checks the bounds of the region.
-            let to = Remote { address: grant.address.wrapping_add(write.offset), key: grant.key };
+            let to = grant.at(write.offset);
             let fits = if write.length <= self.inline_bytes_max && write.pieces <= self.pieces_max {
                 self.add_inline(write, pieces, to, batch)
             } else {

@@ -1,22 +1,27 @@
 //! One RDMA connection: it carries a data channel for one connection epoch.
 //!
-//! Writes are queued until [`Link::pump`] posts them in one chain, which costs one doorbell. Small
-//! writes are posted inline. Large ones are copied into registered memory, once for all peers. Only
-//! the last request of a chain is signaled; its completion covers all requests before it.
+//! A short write that finds the queue empty is posted at once, as one inline request. Few of these
+//! are signaled: a completion covers all requests before it.
+//!
+//! Other writes are queued until [`Link::pump`] posts them in one chain, which costs one doorbell
+//! and whose last request is signaled. Large ones are copied into registered memory, once for all
+//! peers.
+//!
+//! Posting reads no clock. [`Link::check_timers`] notes the time of what it finds.
 
 use crate::chain::{Batch, Kind, Planned, Planner};
 use crate::pulse::Pulse;
 use crate::regions::Grant;
 use crate::send_queue::SendQueue;
 use crate::staging::Staging;
-use crate::wakeup::{PROBE_IMMEDIATE, WakeUps};
+use crate::wakeup::{PROBE_IMMEDIATE, WAKEUP_IMMEDIATE, WakeUps};
 use crate::{Statistics, mailbox};
 use bytes::Bytes;
 use quorate_ffi::verbs::{
-    Completion, CompletionQueue, MemoryRegion, Poster, QueuePair, Remote, Source, Status,
-    VerbsError,
+    Completion, CompletionQueue, InlineWrite, MemoryRegion, Poster, QueuePair, Remote, Source,
+    Status, VerbsError,
 };
-use quorate_transport::{OpNumber, RegionId};
+use quorate_transport::{OpNumber, RegionId, Signaling};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
@@ -26,22 +31,28 @@ pub const SEND_DEPTH: u32 = 256;
 const CONTROL_REQUESTS: usize = 2;
 /// Interval between reads of the peer's pulse on an idle connection.
 const PULSE_INTERVAL: Duration = Duration::from_millis(500);
+/// One in this many inline writes is signaled, so that their places in the send queue are reused.
+const SIGNAL_EVERY: u32 = 32;
+/// Time after which unsignaled writes are followed by a signaled request. It bounds the delay of
+/// their completion, and of the timeout for a device that does not respond.
+const SIGNAL_DELAY: Duration = Duration::from_millis(10);
 /// Maximum length of a request.
 const REQUEST_BYTES_MAX: usize = 4 << 20;
 /// Posting fails with this error number when the send queue is full.
 const ENOMEM: i32 = 12;
 
-/// A request in flight.
+/// A request in flight, unless it is an unsignaled inline write outside a chain.
 #[derive(Debug)]
 struct Posted {
     id: u64,
-    /// The queued write that it completes.
-    number: Option<u64>,
+    /// The last write that is complete with it.
+    number: u64,
     bytes: usize,
     /// Number of staging chunks that it reads, from the front of [`Link::chunks`].
     chunks: usize,
     kind: Kind,
-    at: Instant,
+    /// Since when it is known to be the oldest request.
+    oldest_since: Option<Instant>,
 }
 
 /// A write to this region waits for a grant.
@@ -82,10 +93,6 @@ impl Failure {
 pub(crate) struct Shared<'a> {
     pub(crate) staging: &'a mut Staging,
     pub(crate) statistics: &'a mut Statistics,
-    /// A request without a completion for this long ends the epoch.
-    pub(crate) stall_timeout: Duration,
-    /// A recent reading of the clock, for timeouts.
-    pub(crate) now: Instant,
 }
 
 /// Buffers that are reused by every call.
@@ -102,8 +109,14 @@ struct Buffers {
 struct Progress {
     /// ID of the last request posted.
     last_id: u64,
-    /// Number of the last write queued.
+    /// ID of the last request that completed.
+    completed_id: u64,
+    /// Number of the last write queued or posted.
     last_number: u64,
+    /// Number of the last write that was posted as a whole.
+    posted: u64,
+    /// Inline writes since the last signaled request.
+    unsignaled: u32,
     /// The last write that completed, and the last one that was reported as completed.
     completed: u64,
     reported: u64,
@@ -137,8 +150,11 @@ pub(crate) struct Link {
     ends_park: bool,
     /// A write was rejected because the queue was full.
     rejected_write: bool,
-    /// Time of the last post.
-    idle_since: Instant,
+    /// The last request that [`Link::check_timers`] has found, and since when it was the last.
+    idle_since: (u64, Instant),
+    /// Since when writes are known to be unsignaled.
+    unsignaled_since: Option<Instant>,
+    is_pulse_read_due: bool,
     pub(crate) established: Instant,
 }
 
@@ -185,7 +201,9 @@ impl Link {
             pulse: Pulse::new(),
             ends_park: false,
             rejected_write: false,
-            idle_since: now,
+            idle_since: (0, now),
+            unsignaled_since: None,
+            is_pulse_read_due: false,
             established: now,
         }
     }
@@ -209,6 +227,74 @@ impl Link {
         self.progress.last_number += 1;
         self.sends.push(region, offset as u64, pieces, self.progress.last_number);
         OpNumber(self.progress.last_number)
+    }
+
+    /// Posts a short write now. `None` if it must be queued: behind other writes, without a grant,
+    /// or if the device does not take it. A lasting error of the device recurs in [`Link::pump`].
+    #[inline]
+    pub(crate) fn write_inline(
+        &mut self,
+        (region, offset): (RegionId, usize),
+        data: &[u8],
+        signaling: Signaling,
+        statistics: &mut Statistics,
+    ) -> Option<OpNumber> {
+        let depths = self.pair.depths();
+        let fits = (1..=depths.inline_bytes as usize).contains(&data.len());
+        if !fits || !self.sends.is_empty() || self.free_requests() == 0 {
+            return None;
+        }
+        let grant = self.grants.iter().find(|grant| grant.region == region)?;
+
+        // An end that may block needs every completion: see `wakeup.rs`.
+        let is_signaled = signaling == Signaling::Prompt
+            || self.wakeups.may_block()
+            || self.progress.unsignaled + 1 >= SIGNAL_EVERY.min(depths.sends / 4);
+        let wakes = self.wakeups.peer_accepts(self.peer_state());
+        let id = self.progress.last_id + 1;
+        let immediate = wakes.then_some(WAKEUP_IMMEDIATE);
+        let to = grant.at(offset as u64);
+        self.pair.write_inline(InlineWrite { id, to, data, immediate, is_signaled }).ok()?;
+
+        let number = self.progress.last_number + 1;
+        self.progress =
+            Progress { last_id: id, last_number: number, posted: number, ..self.progress };
+        self.progress.unsignaled += 1;
+        if is_signaled {
+            self.track(Kind::Inline, 0, 0);
+            self.on_signaled();
+        }
+        statistics.doorbells += 1;
+        self.on_data_posted(Kind::Inline, data.len(), statistics);
+        if wakes {
+            self.on_wakeup_posted(statistics);
+        }
+        Some(OpNumber(number))
+    }
+
+    /// The number of requests that may still be posted for data.
+    fn free_requests(&self) -> usize {
+        let used = (self.progress.last_id - self.progress.completed_id) as usize;
+        (self.pair.depths().sends as usize).saturating_sub(used + CONTROL_REQUESTS)
+    }
+
+    fn peer_state(&self) -> u64 {
+        self.mailbox.memory().load(mailbox::STATE)
+    }
+
+    /// Whether there is something to post, or a completion to expect. If not, the connection needs
+    /// only an occasional [`Link::poll`], for errors and late wake-ups.
+    #[inline]
+    pub(crate) fn is_active(&self) -> bool {
+        !self.in_flight.is_empty() || self.wakeups.may_block() || self.is_post_due()
+    }
+
+    #[inline]
+    fn is_post_due(&self) -> bool {
+        !self.sends.is_empty()
+            || self.wakeups.state_due()
+            || self.is_pulse_read_due
+            || self.wakeups.unannounced_writes() && self.wakeups.peer_accepts(self.peer_state())
     }
 
     /// Adds a grant of the peer, or replaces an earlier one for the same region.
@@ -247,14 +333,15 @@ impl Link {
     /// Posts as many queued writes as possible, and the control messages that are due, in one
     /// chain.
     pub(crate) fn pump(&mut self, shared: &mut Shared<'_>) -> Result<(), Failure> {
-        let peer_state = self.mailbox.memory().load(mailbox::STATE);
-        let may_wake = self.wakeups.peer_accepts(peer_state);
-        let wakeup_due = may_wake && self.wakeups.unannounced_writes();
-        let idle = self.in_flight.is_empty() && shared.now - self.idle_since >= PULSE_INTERVAL;
-        if self.sends.is_empty() && !wakeup_due && !self.wakeups.state_due() && !idle {
-            return Ok(());
-        }
+        if self.is_post_due() { self.post_chain(shared) } else { Ok(()) }
+    }
 
+    #[inline(never)]
+    fn post_chain(&mut self, shared: &mut Shared<'_>) -> Result<(), Failure> {
+        let may_wake = self.wakeups.peer_accepts(self.peer_state());
+        let wakeup_due = may_wake && self.wakeups.unannounced_writes();
+        let idle = std::mem::take(&mut self.is_pulse_read_due);
+        let requests_max = self.free_requests();
         let depths = self.pair.depths();
         let state = self.wakeups.state().to_le_bytes();
         // The device may read a newer state from here, which is as good.
@@ -271,8 +358,7 @@ impl Link {
             staging: shared.staging,
             chunks: &mut self.chunks,
             sources: &mut self.buffers.sources,
-            requests_max: (depths.sends as usize)
-                .saturating_sub(self.in_flight.len() + CONTROL_REQUESTS),
+            requests_max,
             request_bytes_max: self.request_bytes_max,
             inline_bytes_max: depths.inline_bytes as usize,
             pieces_max: depths.pieces as usize,
@@ -307,6 +393,9 @@ impl Link {
             result.as_ref().map_or_else(|failure| failure.posted, |()| self.buffers.planned.len());
         shared.statistics.doorbells += 1;
         self.record_posted(posted, shared);
+        if result.is_ok() {
+            self.on_signaled();
+        }
         match result {
             // A full send queue is back-pressure: the rest is posted later.
             Err(failure) if failure.source.raw_os_error() != Some(ENOMEM) => {
@@ -319,40 +408,59 @@ impl Link {
 
     /// Moves the first `posted` planned requests to the requests in flight, and drops the others.
     fn record_posted(&mut self, posted: usize, shared: &mut Shared<'_>) {
-        let at = Instant::now();
-        self.idle_since = at;
-        for planned in self.buffers.planned.drain(..posted) {
+        let mut chain = std::mem::take(&mut self.buffers.planned);
+        for planned in chain.drain(..posted) {
             let Planned { kind, bytes, number, chunks, wakes } = planned;
             match kind {
                 Kind::Inline | Kind::Staged => {
                     self.sends.advance(bytes);
-                    self.wakeups.on_write_posted();
-                    shared.statistics.writes += 1;
-                    shared.statistics.inline_writes += u64::from(kind == Kind::Inline);
-                    shared.statistics.bytes += bytes as u64;
+                    self.on_data_posted(kind, bytes, shared.statistics);
                 }
                 Kind::WakeUp => {}
                 Kind::PulseRead => shared.statistics.pulse_reads += 1,
                 Kind::State { .. } => self.wakeups.on_state_posted(),
             }
             if wakes {
-                self.wakeups.on_wakeup_posted();
-                shared.statistics.wakeups += 1;
+                self.on_wakeup_posted(shared.statistics);
             }
 
             self.progress.last_id += 1;
-            self.bytes_in_flight += bytes;
-            let id = self.progress.last_id;
-            self.in_flight.push_back(Posted { id, number, bytes, chunks, kind, at });
+            self.progress.posted = number.unwrap_or(self.progress.posted);
+            self.track(kind, bytes, chunks);
         }
 
         // Data that was not posted is staged again by the next call.
-        let unused: usize = self.buffers.planned.drain(..).map(|planned| planned.chunks).sum();
+        let unused: usize = chain.drain(..).map(|planned| planned.chunks).sum();
+        self.buffers.planned = chain;
         for _ in 0..unused {
             if let Some(chunk) = self.chunks.pop_back() {
                 shared.staging.release(chunk);
             }
         }
+    }
+
+    /// Adds the last request that was posted to the requests in flight.
+    fn track(&mut self, kind: Kind, bytes: usize, chunks: usize) {
+        let Progress { last_id: id, posted: number, .. } = self.progress;
+        self.bytes_in_flight += bytes;
+        self.in_flight.push_back(Posted { id, number, bytes, chunks, kind, oldest_since: None });
+    }
+
+    fn on_signaled(&mut self) {
+        self.progress.unsignaled = 0;
+        self.unsignaled_since = None;
+    }
+
+    fn on_data_posted(&mut self, kind: Kind, bytes: usize, statistics: &mut Statistics) {
+        self.wakeups.on_write_posted();
+        statistics.writes += 1;
+        statistics.inline_writes += u64::from(kind == Kind::Inline);
+        statistics.bytes += bytes as u64;
+    }
+
+    fn on_wakeup_posted(&mut self, statistics: &mut Statistics) {
+        self.wakeups.on_wakeup_posted();
+        statistics.wakeups += 1;
     }
 
     /// Processes completions. An error ends the connection epoch.
@@ -372,9 +480,38 @@ impl Link {
                 break;
             }
         }
+        Ok(())
+    }
 
-        let oldest = self.in_flight.front().map(|posted| shared.now - posted.at);
-        if let Some(age) = oldest.filter(|age| *age >= shared.stall_timeout) {
+    /// Counts a turn of the event loop, which the peer reads as this end's pulse, and makes the
+    /// requests due that depend on time. `now` was read before the last [`Link::poll`].
+    ///
+    /// # Errors
+    /// If the oldest request has had no completion for `stall_timeout`.
+    pub(crate) fn check_timers(
+        &mut self,
+        now: Instant,
+        stall_timeout: Duration,
+    ) -> Result<(), Failure> {
+        let turns = self.pulse.advance();
+        self.mailbox.memory().store(mailbox::PULSE, turns);
+
+        if self.idle_since.0 != self.progress.last_id {
+            self.idle_since = (self.progress.last_id, now);
+        }
+        if self.progress.unsignaled > 0
+            && now - *self.unsignaled_since.get_or_insert(now) >= SIGNAL_DELAY
+        {
+            self.wakeups.repeat_state();
+        }
+        let Some(oldest) = self.in_flight.front_mut() else {
+            self.is_pulse_read_due = now - self.idle_since.1 >= PULSE_INTERVAL;
+            return Ok(());
+        };
+
+        // Not `now`: this process may have been paused between that reading and the post.
+        let age = now - *oldest.oldest_since.get_or_insert_with(Instant::now);
+        if age >= stall_timeout {
             return Err(Failure::unreachable(format!(
                 "no response from the peer's device for {} ms: check that UDP port 4791 (RoCE v2) \
                  is open",
@@ -430,7 +567,8 @@ impl Link {
     /// Removes the completed requests up to `id` from the requests in flight.
     fn retire(&mut self, id: u64, staging: &mut Staging) {
         while let Some(posted) = self.in_flight.pop_front_if(|posted| posted.id <= id) {
-            self.progress.completed = posted.number.unwrap_or(self.progress.completed);
+            self.progress.completed_id = posted.id;
+            self.progress.completed = posted.number;
             self.bytes_in_flight -= posted.bytes;
             for _ in 0..posted.chunks {
                 if let Some(chunk) = self.chunks.pop_front() {
@@ -472,15 +610,11 @@ impl Link {
     }
 
     /// The time at which the connection must be checked even without a completion.
-    pub(crate) fn next_deadline(&self, stall_timeout: Duration) -> Instant {
-        let oldest = self.in_flight.front().map(|posted| posted.at + stall_timeout);
-        oldest.unwrap_or(self.idle_since + PULSE_INTERVAL)
-    }
-
-    /// Counts a turn of the event loop, which the peer reads as this end's pulse.
-    pub(crate) fn count_turn(&mut self) {
-        let turns = self.pulse.advance();
-        self.mailbox.memory().store(mailbox::PULSE, turns);
+    pub(crate) fn next_deadline(&mut self, stall_timeout: Duration) -> Instant {
+        match self.in_flight.front_mut() {
+            Some(oldest) => *oldest.oldest_since.get_or_insert_with(Instant::now) + stall_timeout,
+            None => self.idle_since.1 + PULSE_INTERVAL,
+        }
     }
 
     /// Destroys the connection. After a success the device accesses no memory for it.

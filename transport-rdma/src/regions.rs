@@ -3,11 +3,14 @@
 
 use quorate_consensus::NodeId;
 use quorate_ffi::memory::SharedMemory;
-use quorate_ffi::verbs::{Access, MemoryRegion, ProtectionDomain, VerbsError};
+use quorate_ffi::verbs::{Access, MemoryRegion, ProtectionDomain, Remote, VerbsError};
 use quorate_transport::region::{LentMemory, REGION_BYTES_MAX};
 use quorate_transport::{RegionError, RegionId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+/// This number of regions are searched one by one, and the others in the map.
+const SCANNED_MAX: usize = 8;
 
 /// A region's memory, lent to the TCP transport.
 #[derive(Debug)]
@@ -41,6 +44,11 @@ pub(crate) struct Grant {
 }
 
 impl Grant {
+    /// The target of a write. The peer's device checks the bounds of the region.
+    pub(crate) const fn at(&self, offset: u64) -> Remote {
+        Remote { address: self.address.wrapping_add(offset), key: self.key }
+    }
+
     fn new(region: RegionId, registered: &MemoryRegion) -> Self {
         let memory = registered.memory();
         Self {
@@ -55,6 +63,8 @@ impl Grant {
 #[derive(Debug, Default)]
 pub(crate) struct Regions {
     regions: BTreeMap<RegionId, Region>,
+    /// The memory of the same regions, sorted by ID. Every poll reads it.
+    memories: Vec<(RegionId, Arc<SharedMemory>)>,
     /// Peers for which a fence has failed.
     unfenced: BTreeMap<NodeId, FailedFences>,
 }
@@ -138,11 +148,14 @@ impl Regions {
         let memory = SharedMemory::new(length).map_err(|error| refuse(error.to_string()))?;
         let entry = Region { memory: Arc::clone(&memory), rights: Vec::new() };
         self.regions.insert(region, entry);
+        let index = self.memories.partition_point(|(id, _)| *id < region);
+        self.memories.insert(index, (region, Arc::clone(&memory)));
         Ok(memory)
     }
 
     /// Removes a region. Its remaining grants end first.
     pub(crate) fn unregister(&mut self, region: RegionId) -> Result<(), RegionError> {
+        self.memories.retain(|(id, _)| *id != region);
         self.regions.remove(&region).map(drop).ok_or(RegionError::Missing(region))
     }
 
@@ -300,7 +313,15 @@ impl Regions {
         }
     }
 
+    #[inline]
     pub(crate) fn memory(&self, region: RegionId) -> &SharedMemory {
+        // A replica has two regions per peer, for which a scan is fastest. Shards have thousands.
+        let scanned = self.memories.iter().take(SCANNED_MAX).find(|(id, _)| *id == region);
+        scanned.map_or_else(|| self.search_memory(region), |(_, memory)| memory)
+    }
+
+    #[cold]
+    fn search_memory(&self, region: RegionId) -> &SharedMemory {
         &self.regions.get(&region).expect("the caller reads regions that it registered").memory
     }
 

@@ -8,13 +8,13 @@ use crate::setup::adapter::Adapter;
 use crate::setup::hardware::{Hardware, Open};
 use crate::setup::tasks::Tasks;
 use crate::{RdmaOptions, StartError, Statistics};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use quorate_consensus::NodeId;
 use quorate_ffi::verbs::{AsyncEvent, Library};
 use quorate_transport::integrity::Randomness;
 use quorate_transport::{
-    Event, Level, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId, Transport,
-    Wake,
+    Event, Level, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId, Signaling,
+    Transport, Wake,
 };
 use quorate_transport_tcp::{BindError, TcpTransport};
 use std::hash::{BuildHasher, RandomState};
@@ -23,13 +23,18 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The clock is read on one in this many polls.
-const POLLS_PER_CLOCK: u32 = 16;
-/// While no channel is being set up, TCP and device events are checked at most this often: each
-/// check is a system call, and a completion queue needs none.
-const FULL_POLL_INTERVAL: Duration = Duration::from_micros(25);
+/// Interval of the full polls while all data channels use RDMA or are down. A full poll checks the
+/// sockets, the events of the device and the timers; the first two are system calls.
+const FULL_POLL_INTERVAL: Duration = Duration::from_micros(50);
+/// The same while the sockets are busy, with forwarded commands, a catch-up or an election, and if
+/// a front end waits for clients.
+const BUSY_POLL_INTERVAL: Duration = Duration::from_micros(5);
+/// The sockets count as busy for this number of full polls after their last input.
+const BUSY_SOCKET_POLLS: u32 = 40;
 /// Number of polls without `park` after which the peers are informed that this end does not block.
 const BUSY_POLLS: u32 = 256;
+/// The size of buffers for the copies of short writes.
+const COPIES_CHUNK_BYTES: usize = 64 << 10;
 /// Maximum duration of `park`: peers check that this event loop turns.
 const PARK_MAX: Duration = Duration::from_secs(1);
 
@@ -56,12 +61,19 @@ pub struct RdmaTransport {
     /// Side messages of the TCP transport that are not processed yet.
     pub(crate) side_messages: Vec<(NodeId, Bytes)>,
 
-    polls: u32,
-    /// Time of the last full poll, or of the last step of `park`.
-    now: Instant,
+    /// Whether [`Transport::wake_on`] has added a descriptor.
+    has_source: bool,
+    /// Time of the last full poll.
+    polled_at: Instant,
+    /// Full polls for which the sockets still count as busy.
+    busy_socket_polls: u32,
     polls_since_park: u32,
     /// The next poll must check everything, not only completions.
     pub(crate) full_poll: bool,
+    /// Something may wait for the next flush: a queued write, or bytes for a socket.
+    pub(crate) is_flush_due: bool,
+    /// The copies of short writes that had to be queued.
+    copies: BytesMut,
 }
 
 impl RdmaTransport {
@@ -95,10 +107,13 @@ impl RdmaTransport {
             tcp_events: Vec::new(),
             side_messages: Vec::new(),
 
-            polls: 0,
-            now: Instant::now(),
+            has_source: false,
+            polled_at: Instant::now(),
+            busy_socket_polls: 0,
             polls_since_park: 0,
             full_poll: true,
+            is_flush_due: true,
+            copies: BytesMut::new(),
         };
 
         transport.watch_device().map_err(BindError::Poll)?;
@@ -253,23 +268,24 @@ impl RdmaTransport {
     }
 
     /// Processes completions and posts queued writes on all RDMA connections. Returns whether
-    /// something happened that must end `park`.
-    fn turn_links(&mut self, events: &mut Vec<Event>) -> bool {
+    /// something happened that must end `park`. Timers are checked if there is a time.
+    fn turn_links(&mut self, now: Option<Instant>, events: &mut Vec<Event>) -> bool {
         let mut ends_park = false;
         for index in 0..self.peers.len() {
             let Some(Open { staging, .. }) = self.hardware.get_mut() else { break };
-            let mut shared = Shared {
-                staging,
-                statistics: &mut self.statistics,
-                stall_timeout: self.stall_timeout,
-                now: self.now,
-            };
+            let mut shared = Shared { staging, statistics: &mut self.statistics };
             let peer = &mut self.peers[index];
             let id = peer.id;
             let Some(link) = peer.link_mut() else { continue };
+            if now.is_none() && !link.is_active() {
+                continue;
+            }
 
-            link.count_turn();
-            let result = link.poll(&mut shared).and_then(|()| link.pump(&mut shared));
+            let stall_timeout = self.stall_timeout;
+            let result = link
+                .poll(&mut shared)
+                .and_then(|()| now.map_or(Ok(()), |now| link.check_timers(now, stall_timeout)))
+                .and_then(|()| link.pump(&mut shared));
             ends_park |= link.take_ends_park();
             if let Some(through) = link.take_completed() {
                 events.push(Event::Completed { peer: id, through, level: Level::Accepted });
@@ -279,7 +295,77 @@ impl RdmaTransport {
                 self.fail(index, &failure);
             }
         }
+        self.request_grants();
         ends_park
+    }
+
+    #[inline]
+    fn has_active_link(&self) -> bool {
+        self.peers.iter().filter_map(Peer::link).any(Link::is_active)
+    }
+
+    /// Checks everything: the sockets, the events of the device, the timers and all connections.
+    #[inline(never)]
+    fn poll_fully(&mut self, events: &mut Vec<Event>) {
+        self.begin_poll();
+        let now = Instant::now();
+        self.polled_at = now;
+        self.full_poll = false;
+        self.is_flush_due = true;
+
+        self.tcp.poll(&mut self.tcp_events);
+        let had_events = !self.tcp_events.is_empty();
+        self.process_tcp_events(now, events);
+        let had_input = self.process_side_messages(now, events) || had_events;
+        self.process_device_events(now);
+        self.reopen_device(now);
+        self.negotiate(now, events);
+        self.turn_links(Some(now), events);
+
+        // The end of an epoch and a side message both continue in the next poll.
+        self.full_poll |= had_input || self.depends_on_sockets();
+        self.busy_socket_polls =
+            if had_input { BUSY_SOCKET_POLLS } else { self.busy_socket_polls.saturating_sub(1) };
+    }
+
+    /// Whether every poll must check the sockets: they carry writes or a negotiation, or nothing
+    /// else can arrive. A peer that is down must not slow the commits of the others.
+    fn depends_on_sockets(&self) -> bool {
+        let is_over_tcp =
+            |peer: &Peer| matches!(peer.channel, DataChannel::Tcp(_) | DataChannel::Connecting(_));
+        self.peers.iter().any(is_over_tcp) || self.peers.iter().all(|peer| peer.link().is_none())
+    }
+
+    #[inline(never)]
+    fn flush_all(&mut self) {
+        for index in 0..self.peers.len() {
+            let Some(Open { staging, .. }) = self.hardware.get_mut() else { break };
+            let mut shared = Shared { staging, statistics: &mut self.statistics };
+            let Some(link) = self.peers[index].link_mut() else { continue };
+            if let Err(failure) = link.pump(&mut shared) {
+                self.fail(index, &failure);
+            }
+        }
+        self.request_grants();
+        self.answer_grant_requests();
+        self.tcp.flush();
+        self.is_flush_due = false;
+    }
+
+    /// Queues a copy of a short write.
+    #[inline(never)]
+    fn write_copy(
+        &mut self,
+        peer: NodeId,
+        (region, offset): (RegionId, usize),
+        bytes: &[u8],
+    ) -> Result<OpNumber, PostError> {
+        if self.copies.capacity() < bytes.len() && !self.copies.try_reclaim(COPIES_CHUNK_BYTES) {
+            self.copies = BytesMut::with_capacity(COPIES_CHUNK_BYTES);
+        }
+        self.copies.extend_from_slice(bytes);
+        let copy = self.copies.split().freeze();
+        self.write(peer, region, offset, &[copy])
     }
 
     /// Lets the next completion of any connection end `park`, and makes the peers send wake-ups.
@@ -303,13 +389,13 @@ impl RdmaTransport {
     }
 
     fn is_full_poll_due(&self) -> bool {
-        self.full_poll
-            || self.polls.is_multiple_of(POLLS_PER_CLOCK)
-                && self.now.elapsed() >= FULL_POLL_INTERVAL
+        let is_busy = self.has_source || self.busy_socket_polls > 0;
+        let interval = if is_busy { BUSY_POLL_INTERVAL } else { FULL_POLL_INTERVAL };
+        self.full_poll || Instant::now() >= self.polled_at + interval
     }
 
-    fn next_deadline(&self) -> Option<Instant> {
-        let deadlines = self.peers.iter().filter_map(|peer| match &peer.channel {
+    fn next_deadline(&mut self) -> Option<Instant> {
+        let deadlines = self.peers.iter_mut().filter_map(|peer| match &mut peer.channel {
             DataChannel::Down => None,
             DataChannel::Connecting(negotiation) | DataChannel::Tcp(Some(negotiation)) => {
                 Some(negotiation.deadline)
@@ -387,6 +473,7 @@ impl Transport for RdmaTransport {
     ) -> Result<OpNumber, PostError> {
         let index = self.peer_index(peer).ok_or(PostError::Unknown(peer))?;
         let length = pieces.iter().map(Bytes::len).sum();
+        self.is_flush_due = true;
         match &mut self.peers[index].channel {
             DataChannel::Tcp(_) => self.tcp.write(peer, region, offset, pieces),
             DataChannel::Rdma(_) if length > SEND_QUEUE_BYTES_MAX => {
@@ -402,44 +489,37 @@ impl Transport for RdmaTransport {
         }
     }
 
+    fn write_inline(
+        &mut self,
+        peer: NodeId,
+        region: RegionId,
+        offset: usize,
+        bytes: &[u8],
+        signaling: Signaling,
+    ) -> Result<OpNumber, PostError> {
+        let link = self.peers.iter_mut().find(|entry| entry.id == peer).and_then(Peer::link_mut);
+        let place = (region, offset);
+        let posted =
+            link.and_then(|link| link.write_inline(place, bytes, signaling, &mut self.statistics));
+        posted.map_or_else(|| self.write_copy(peer, place, bytes), Ok)
+    }
+
     fn send(&mut self, peer: NodeId, message: Bytes) -> Result<(), PostError> {
+        self.is_flush_due = true;
+        // The peer may answer.
+        self.busy_socket_polls = BUSY_SOCKET_POLLS;
         self.tcp.send(peer, message)
     }
 
     fn flush(&mut self) {
-        for index in 0..self.peers.len() {
-            let Some(Open { staging, .. }) = self.hardware.get_mut() else { break };
-            let mut shared = Shared {
-                staging,
-                statistics: &mut self.statistics,
-                stall_timeout: self.stall_timeout,
-                now: self.now,
-            };
-            let Some(link) = self.peers[index].link_mut() else { continue };
-            if let Err(failure) = link.pump(&mut shared) {
-                self.fail(index, &failure);
-            }
+        if self.is_flush_due {
+            self.flush_all();
         }
-        self.request_grants();
-        self.answer_grant_requests();
-        self.tcp.flush();
     }
 
     fn poll(&mut self, events: &mut Vec<Event>) {
-        events.append(&mut self.events);
-        self.begin_poll();
-
-        self.polls = self.polls.wrapping_add(1);
-        if self.is_full_poll_due() {
-            let now = Instant::now();
-            self.now = now;
-            self.tcp.poll(&mut self.tcp_events);
-            self.process_tcp_events(now, events);
-            let had_messages = self.process_side_messages(now, events);
-            self.process_device_events(now);
-            self.reopen_device(now);
-            self.negotiate(now, events);
-            self.full_poll |= had_messages;
+        if !self.events.is_empty() {
+            events.append(&mut self.events);
         }
 
         self.polls_since_park = self.polls_since_park.saturating_add(1);
@@ -449,8 +529,21 @@ impl Transport for RdmaTransport {
                 .filter_map(Peer::link_mut)
                 .for_each(|link| link.set_may_block(false));
         }
-        self.turn_links(events);
-        self.request_grants();
+
+        if self.is_full_poll_due() {
+            self.poll_fully(events);
+        } else if self.has_active_link() {
+            self.turn_links(None, events);
+        }
+    }
+
+    fn has_events(&mut self) -> bool {
+        if self.has_active_link() {
+            let mut events = std::mem::take(&mut self.events);
+            self.turn_links(None, &mut events);
+            self.events = events;
+        }
+        self.full_poll || self.is_flush_due || !self.events.is_empty()
     }
 
     /// Returns after a wake-up, TCP traffic or the timeout. A completion alone does not end it,
@@ -472,10 +565,8 @@ impl Transport for RdmaTransport {
             // state of this end to the peers. Its completion ends `park`, so that the caller checks
             // the regions a last time before it blocks.
             let mut events = std::mem::take(&mut self.events);
-            self.now = Instant::now();
-            done |= self.turn_links(&mut events);
+            done |= self.turn_links(Some(Instant::now()), &mut events);
             self.events = events;
-            self.request_grants();
 
             let now = Instant::now();
             let deadline = self.next_deadline().map_or(end, |at| at.min(end));
@@ -497,7 +588,12 @@ impl Transport for RdmaTransport {
     }
 
     fn wake_on(&mut self, source: std::os::fd::BorrowedFd<'_>) -> io::Result<()> {
+        self.has_source = true;
         self.tcp.wake_on(source)
+    }
+
+    fn take_readable(&mut self) -> bool {
+        self.tcp.take_readable()
     }
 
     fn hints(&self) -> bool {

@@ -11,6 +11,9 @@
 //! missed: either the peer's last check finds it, or the peer's state was here before the write
 //! completed.
 //!
+//! An end that does not block needs no completions for this. It reads the peer's state in every
+//! poll. Before it blocks it posts its own state, which is signaled and completes after its writes.
+//!
 //! A peer with a wake-up in flight does not stay blocked, so that the wake-ups in flight never
 //! exceed the receives that the peer has posted for them.
 
@@ -68,6 +71,11 @@ impl WakeUps {
     pub(crate) fn set_may_block(&mut self, may_block: bool) {
         self.state_due |= self.may_block != may_block;
         self.may_block = may_block;
+    }
+
+    /// Makes the state due, although it is unchanged.
+    pub(crate) const fn repeat_state(&mut self) {
+        self.state_due = true;
     }
 
     pub(crate) fn on_received(&mut self) {

@@ -119,6 +119,18 @@ impl Connection {
         OpNumber(self.sent)
     }
 
+    pub(crate) fn write_inline(
+        &mut self,
+        region: RegionId,
+        offset: usize,
+        bytes: &[u8],
+        statistics: &mut Statistics,
+    ) -> OpNumber {
+        let number = self.write(region, offset, bytes.len(), &[], statistics);
+        self.queue.append(bytes);
+        number
+    }
+
     pub(crate) fn send(&mut self, message: Bytes, statistics: &mut Statistics) {
         self.sent += 1;
         let header = self.header(Kind::Message, RegionId(0), 0, message.len(), self.sent);

@@ -53,7 +53,8 @@ impl SendQueue {
         }
     }
 
-    fn append(&mut self, bytes: &[u8]) {
+    /// Copies `bytes` behind what was pushed last.
+    pub(crate) fn append(&mut self, bytes: &[u8]) {
         if self.arena.capacity() - self.arena.len() < bytes.len() {
             self.seal();
             if !self.arena.try_reclaim(ARENA_CHUNK_BYTES) {

@@ -1,6 +1,7 @@
 //! [`TcpTransport`]: the transport contract over sockets.
 
 use crate::channel::{Address, CHANNELS, Dial, Peer};
+use crate::connection::Connection;
 use crate::greeting::Pending;
 use crate::queue::SEND_QUEUE_BYTES_MAX;
 use crate::receiver::ReceiveError;
@@ -16,8 +17,8 @@ use quorate_transport::codec::MESSAGE_BYTES_MAX;
 use quorate_transport::integrity::Randomness;
 use quorate_transport::region::{LentMemory, RegionTable};
 use quorate_transport::{
-    Channel, Event, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId, Transport,
-    Wake,
+    Channel, Event, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId, Signaling,
+    Transport, Wake,
 };
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -360,6 +361,26 @@ impl TcpTransport {
     }
 }
 
+/// The connection for a write of `length` bytes in that many `pieces`, if it has room for it.
+fn data_connection(
+    peers: &mut [Peer],
+    peer: NodeId,
+    length: usize,
+    pieces: usize,
+) -> Result<&mut Connection, PostError> {
+    let entry = peers.iter_mut().find(|entry| entry.id == peer).ok_or(PostError::Unknown(peer))?;
+    if length > WRITE_BYTES_MAX {
+        return Err(PostError::TooLarge { length, limit: WRITE_BYTES_MAX });
+    }
+
+    let connection = &mut entry.channel(Channel::Data).connection;
+    match connection.as_mut().filter(|connection| connection.broken.is_none()) {
+        None => Err(PostError::Down(peer)),
+        Some(connection) if !connection.has_room(length, pieces) => Err(PostError::Full(peer)),
+        Some(connection) => Ok(connection),
+    }
+}
+
 fn check_peers(local: NodeId, given: Vec<(NodeId, String)>) -> Result<Vec<Peer>, BindError> {
     let mut peers = Vec::with_capacity(given.len());
     for (id, address) in given {
@@ -489,22 +510,21 @@ impl Transport for TcpTransport {
         offset: usize,
         pieces: &[Bytes],
     ) -> Result<OpNumber, PostError> {
-        let index = self.peer_index(peer).ok_or(PostError::Unknown(peer))?;
         let length = pieces.iter().map(Bytes::len).sum();
-        if length > WRITE_BYTES_MAX {
-            return Err(PostError::TooLarge { length, limit: WRITE_BYTES_MAX });
-        }
+        let connection = data_connection(&mut self.peers, peer, length, pieces.len())?;
+        Ok(connection.write(region, offset, length, pieces, &mut self.statistics))
+    }
 
-        let connection = &mut self.peers[index].channel(Channel::Data).connection;
-        match connection.as_mut().filter(|connection| connection.broken.is_none()) {
-            None => Err(PostError::Down(peer)),
-            Some(connection) if !connection.has_room(length, pieces.len()) => {
-                Err(PostError::Full(peer))
-            }
-            Some(connection) => {
-                Ok(connection.write(region, offset, length, pieces, &mut self.statistics))
-            }
-        }
+    fn write_inline(
+        &mut self,
+        peer: NodeId,
+        region: RegionId,
+        offset: usize,
+        bytes: &[u8],
+        _: Signaling,
+    ) -> Result<OpNumber, PostError> {
+        let connection = data_connection(&mut self.peers, peer, bytes.len(), 1)?;
+        Ok(connection.write_inline(region, offset, bytes, &mut self.statistics))
     }
 
     fn send(&mut self, peer: NodeId, message: Bytes) -> Result<(), PostError> {

@@ -141,6 +141,15 @@ impl Event {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct OpNumber(pub u64);
 
+/// When the completion of a write is reported.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Signaling {
+    /// As soon as possible: the caller waits for it.
+    Prompt,
+    /// Within some milliseconds, or with that of a later write.
+    Lazy,
+}
+
 /// An error of posting an operation. The operation has no effect.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PostError {
@@ -333,6 +342,22 @@ pub trait Transport: Send {
         pieces: &[Bytes],
     ) -> Result<OpNumber, PostError>;
 
+    /// As [`Transport::write`], for a few hundred bytes that are copied before this returns. The
+    /// write may start without a [`Transport::flush`].
+    ///
+    /// # Errors
+    /// [`PostError`]: nothing was posted.
+    fn write_inline(
+        &mut self,
+        peer: NodeId,
+        region: RegionId,
+        offset: usize,
+        bytes: &[u8],
+        _signaling: Signaling,
+    ) -> Result<OpNumber, PostError> {
+        self.write(peer, region, offset, &[Bytes::copy_from_slice(bytes)])
+    }
+
     /// Posts a message on the control channel.
     ///
     /// # Errors
@@ -344,6 +369,13 @@ pub trait Transport: Send {
 
     /// Appends the events since the last poll. Never blocks.
     fn poll(&mut self, events: &mut Vec<Event>);
+
+    /// Whether [`Transport::poll`] should be called now. A caller that waits for writes asks this
+    /// in a loop, so it must be cheap: what takes a system call to find may wait for the next poll,
+    /// which follows within microseconds in any case.
+    fn has_events(&mut self) -> bool {
+        true
+    }
 
     /// Blocks until there may be events, [`Wake::wake`] is called, or the timeout expires.
     fn park(&mut self, timeout: Duration);

@@ -1,27 +1,21 @@
 //! Checksums and mixing functions shared by rings, rows and frames.
 
 use quorate_consensus::{Incarnation, prng};
+use quorate_ffi::crc::crc32c_append;
 
 pub use quorate_consensus::prng::Prng as Randomness;
+pub use quorate_ffi::crc::crc32c;
 
 /// CRC-32C (RFC 3720, appendix B.4) of `incarnation` followed by `parts`. Bytes of another epoch of
 /// the channel do not match: this implements contract TC5.
+#[inline(always)]
 #[must_use]
-pub fn seeded_crc(incarnation: Incarnation, parts: &[&[u8]]) -> u32 {
-    // Each call of the library costs more than the copy of a row or a header.
-    let mut start = [0; 128];
-    start[..8].copy_from_slice(&incarnation.0.to_le_bytes());
-    let mut length = 8;
-    let mut rest = parts;
-    while let [part, others @ ..] = rest
-        && let Some(place) = start.get_mut(length..length + part.len())
-    {
-        place.copy_from_slice(part);
-        (length, rest) = (length + part.len(), others);
+pub fn seeded_crc<const PARTS: usize>(incarnation: Incarnation, parts: &[&[u8]; PARTS]) -> u32 {
+    let mut crc = crc32c_append(0, &incarnation.0.to_le_bytes());
+    for part in parts {
+        crc = crc32c_append(crc, part);
     }
-
-    let crc = crc32c::crc32c(&start[..length]);
-    rest.iter().fold(crc, |crc, part| crc32c::crc32c_append(crc, part))
+    crc
 }
 
 /// Hashes three words into one: the finalizer of `SplitMix64` (Steele, Lea, Flood, "Fast splittable
@@ -60,7 +54,7 @@ mod tests {
         let incarnation = Incarnation(word64(&bytes, 0));
         for split in 8..bytes.len() {
             let parts = [&bytes[8..split], &bytes[split..255], &bytes[255..]];
-            assert_eq!(seeded_crc(incarnation, &parts), crc32c::crc32c(&bytes), "{split}");
+            assert_eq!(seeded_crc(incarnation, &parts), crc32c(&bytes), "{split}");
         }
     }
 }

@@ -19,5 +19,5 @@ pub mod row;
 
 pub use contract::{
     Channel, Event, Level, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId,
-    Transport, Wake,
+    Signaling, Transport, Wake,
 };

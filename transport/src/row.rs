@@ -14,15 +14,13 @@
 //! higher than the last one. A torn or old row is ignored, and the next one overwrites it.
 
 use crate::integrity::{seeded_crc, word32, word64};
-use crate::{OpNumber, PostError, RegionId, Transport};
-use bytes::{BufMut, BytesMut};
+use crate::{OpNumber, PostError, RegionId, Signaling, Transport};
 use quorate_consensus::buggify::Point;
 use quorate_consensus::{Ballot, Buggify, Incarnation, NodeId, Row, RowFlags, Slot};
 
 /// The size of a row, and of the region [`RegionId::row`].
 pub const ROW_BYTES: usize = 2 * LINE_BYTES;
 const LINE_BYTES: usize = 64;
-const ARENA_CHUNK_BYTES: usize = 16 << 10;
 
 /// Publishes this replica's row to one peer.
 #[derive(Debug)]
@@ -30,7 +28,6 @@ pub struct RowWriter {
     region: RegionId,
     incarnation: Incarnation,
     sequence: u64,
-    arena: BytesMut,
     buggify: Buggify,
 }
 
@@ -42,7 +39,6 @@ impl RowWriter {
             region: RegionId::row(local),
             incarnation: Incarnation(0),
             sequence: 0,
-            arena: BytesMut::new(),
             buggify: Buggify::default(),
         }
     }
@@ -88,22 +84,18 @@ impl RowWriter {
         let lease = u64::from(row.lease_asked) << 32 | u64::from(row.lease_granted);
         let epoch = row.incarnation.0;
         let second = [row.commit_slot.0, row.applied_slot.0, row.ping, row.pong, lease, epoch];
-        if self.arena.capacity() < ROW_BYTES && !self.arena.try_reclaim(ARENA_CHUNK_BYTES) {
-            self.arena = BytesMut::with_capacity(ARENA_CHUNK_BYTES);
-        }
-
-        let clock = [row.clock_ms as u32, (row.clock_ms >> 32) as u32];
-        for (clock, words) in clock.into_iter().zip([first, second]) {
-            self.arena.put_slice(&line(self.incarnation, sequence, clock, words));
-        }
-
-        let piece = self.arena.split().freeze();
-        let op = transport.write(peer, self.region, 0, &[piece])?;
+        let lines = [
+            line(self.incarnation, sequence, row.clock_ms as u32, first),
+            line(self.incarnation, sequence, (row.clock_ms >> 32) as u32, second),
+        ];
+        let bytes = lines.as_flattened();
+        let op = transport.write_inline(peer, self.region, 0, bytes, Signaling::Lazy)?;
         self.sequence = sequence;
         Ok(op)
     }
 }
 
+#[inline(always)]
 fn line(incarnation: Incarnation, sequence: u64, clock: u32, words: [u64; 6]) -> [u8; LINE_BYTES] {
     let mut line = [0; LINE_BYTES];
     line[0..4].copy_from_slice(&clock.to_le_bytes());
@@ -146,13 +138,20 @@ impl RowReader {
         self.sequence = 0;
     }
 
-    /// Returns the row and the ring position that the peer consumed, if the row is valid and new.
-    pub fn poll(&mut self, transport: &dyn Transport) -> Option<(Row, u64)> {
-        // Most polls find nothing, and a word is cheaper to read than the row.
-        if transport.load(self.region, 8) <= self.sequence {
-            return None;
-        }
+    /// Whether a new row may have arrived. Reads one word.
+    #[inline]
+    #[must_use]
+    pub fn is_ready(&self, transport: &dyn Transport) -> bool {
+        transport.load(self.region, 8) > self.sequence
+    }
 
+    /// Returns the row and the ring position that the peer consumed, if the row is valid and new.
+    #[inline]
+    pub fn poll(&mut self, transport: &dyn Transport) -> Option<(Row, u64)> {
+        if self.is_ready(transport) { self.read(transport) } else { None }
+    }
+
+    fn read(&mut self, transport: &dyn Transport) -> Option<(Row, u64)> {
         let mut bytes = [0; ROW_BYTES];
         transport.copy_out(self.region, 0, &mut bytes);
         let (first, second) = bytes.split_at(LINE_BYTES);
@@ -185,6 +184,7 @@ impl RowReader {
         Some((row, word64(first, 40)))
     }
 
+    #[inline(always)]
     fn checks(&self, line: &[u8]) -> bool {
         let crc = seeded_crc(self.incarnation, &[&line[0..4], &line[8..]]);
         crc == word32(line, 4)

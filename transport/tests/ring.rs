@@ -120,8 +120,8 @@ impl Rig {
 
 fn value(length: usize, salt: u64) -> Value {
     let bytes: Vec<u8> = (0..length as u64).map(|i| (i * 31 + salt * 17) as u8).collect();
-    let checksum = crc32c::crc32c(&bytes);
-    Value { kind: ValueKind::Commands, checksum, bytes: Bytes::from(bytes) }
+    let checksum = quorate_transport::integrity::crc32c(&bytes);
+    Value { kind: ValueKind::Commands, checksum, bytes: bytes.into() }
 }
 
 #[test]
@@ -288,12 +288,12 @@ fn payloads_are_shared_with_the_transport_and_copied_once_by_the_reader() {
     let values = [value(20_000, 1), value(70_000, 2)];
     rig.ship(&values).unwrap();
     // The transport still has a reference to the payloads, so they are not unique.
-    assert!(!values[0].bytes.is_unique() && !values[1].bytes.is_unique());
+    assert!(values.iter().all(|value| !value.bytes.as_shared().unwrap().is_unique()));
     rig.turn();
     assert!(rig.take());
     assert_eq!(rig.accept.values, values);
     // The large value has a buffer of its own.
-    let large = rig.accept.values.pop().unwrap().bytes.try_into_mut().unwrap();
+    let large = Bytes::from(rig.accept.values.pop().unwrap().bytes).try_into_mut().unwrap();
     assert_eq!(large.capacity(), 70_000);
 }
 

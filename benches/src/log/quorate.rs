@@ -27,7 +27,7 @@ fn values(values: &[Bytes]) -> Vec<Value> {
     let value = |bytes: &Bytes| Value {
         kind: ValueKind::Commands,
         checksum: crc32c::crc32c(bytes),
-        bytes: bytes.clone(),
+        bytes: bytes.clone().into(),
     };
     values.iter().map(value).collect()
 }

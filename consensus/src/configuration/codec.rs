@@ -82,7 +82,7 @@ impl Configuration {
     #[must_use]
     pub fn to_value(&self) -> Value {
         let bytes = self.encode();
-        Value { kind: ValueKind::Configuration, checksum: crc32c(&bytes), bytes }
+        Value { kind: ValueKind::Configuration, checksum: crc32c(&bytes), bytes: bytes.into() }
     }
 }
 

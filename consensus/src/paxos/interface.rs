@@ -16,6 +16,7 @@ impl Paxos {
     }
 
     /// Starts the reads requested by [`Paxos::read_index`]. Called once for all reads of a turn.
+    #[inline]
     pub fn start_reads(&mut self) {
         self.reads.start_reads(&mut self.state);
     }
@@ -25,9 +26,36 @@ impl Paxos {
         self.reads.ready.pop_front()
     }
 
+    /// Whether [`Paxos::poll_read`] returns something.
+    #[must_use]
+    pub fn has_ready_reads(&self) -> bool {
+        !self.reads.ready.is_empty()
+    }
+
+    /// Whether every persist was reported as durable.
+    #[must_use]
+    pub fn is_durable(&self) -> bool {
+        self.state.acceptor.durable_through() >= self.state.acceptor.emitted()
+    }
+
+    /// Whether a message, a read of the log or a notice waits, also one that is held back.
+    #[inline]
+    #[must_use]
+    pub fn has_rare_effects(&self) -> bool {
+        !self.state.outbox.is_idle() || self.state.outbox.has_notices()
+    }
+
+    /// Whether a row is due for a peer whose data channel is up.
+    #[inline]
+    #[must_use]
+    pub fn has_due_rows(&self) -> bool {
+        self.state.peers.iter().any(|peer| (peer.row_due || peer.heartbeat_due) && peer.linked)
+    }
+
     /// Proposes a value for the next slot. It is persisted here and sent to the followers at the
     /// same time. None if [`State::can_propose`](super::State::can_propose) is false; then nothing
     /// happened.
+    #[inline]
     pub fn propose(&mut self, value: Value) -> Option<Slot> {
         self.replication().propose(value)
     }

@@ -72,6 +72,7 @@ impl Members<'_> {
 
 impl State {
     /// `slot` now holds `value`. A configuration is in force from the next slot on (rule C1).
+    #[inline]
     pub(super) fn note_value(&mut self, slot: Slot, value: &Value) {
         let is_configuration = value.kind == ValueKind::Configuration;
         if !is_configuration && slot > self.configurations.latest_slot() {

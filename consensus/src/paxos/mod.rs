@@ -297,10 +297,12 @@ impl Paxos {
 
     /// Records the current time without handling timers. Call it before methods that take no time,
     /// such as [`Paxos::propose`]: after a quiescent period the last known time is old.
+    #[inline]
     pub fn update_time(&mut self, now: Nanos) {
         self.advance_clock(now);
     }
 
+    #[inline]
     fn advance_clock(&mut self, now: Nanos) {
         if now <= self.state.now {
             return;
@@ -313,6 +315,7 @@ impl Paxos {
     }
 
     /// The latest time for the next call of [`Paxos::on_time`].
+    #[inline]
     #[must_use]
     pub fn poll_timeout(&self) -> Nanos {
         if self.reads.do_reads_need_clock(&self.state) {
@@ -479,6 +482,7 @@ impl Paxos {
     }
 
     /// The next record for the log. Append it together with [`State::log_commit_slot`].
+    #[inline]
     pub fn poll_persist(&mut self) -> Option<Persist> {
         self.state.acceptor.poll_persist(self.state.commit_slot)
     }

@@ -152,6 +152,10 @@ impl Outbox {
         self.notices.pop_front()
     }
 
+    pub(super) fn has_notices(&self) -> bool {
+        !self.notices.is_empty()
+    }
+
     /// Whether no message and no log read waits.
     pub(super) fn is_idle(&self) -> bool {
         self.messages.is_empty() && self.held.is_empty() && self.log_reads.is_empty()

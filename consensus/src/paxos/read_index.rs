@@ -152,10 +152,14 @@ impl Reads {
     }
 
     /// See [`Paxos::start_reads`](super::Paxos::start_reads).
+    #[inline]
     pub(super) fn start_reads(&mut self, state: &mut State) {
-        if !self.has_unconfirmed() {
-            return;
+        if self.has_unconfirmed() {
+            self.start_unconfirmed_reads(state);
         }
+    }
+
+    fn start_unconfirmed_reads(&mut self, state: &mut State) {
         if self.lease.holds_lease(state) {
             let batch = core::mem::take(&mut self.aged);
             return self.release_reads(state, batch, state.commit_slot);
@@ -240,7 +244,14 @@ impl Reads {
     }
 
     /// Releases the reads of the leader's ping if a quorum has answered it.
+    #[inline]
     pub(super) fn confirm_reads(&mut self, state: &mut State) {
+        if self.confirming.is_some() || self.has_unconfirmed() {
+            self.confirm_waiting_reads(state);
+        }
+    }
+
+    fn confirm_waiting_reads(&mut self, state: &mut State) {
         let Role::Leader(leader) = &state.role else { return };
         let Some(Confirming { ping, slot, .. }) = self.confirming else {
             if state.commit_slot >= state.readable_from(leader.barrier) {

@@ -177,6 +177,7 @@ impl Replication<'_> {
     }
 
     /// See [`Paxos::propose`](super::Paxos::propose).
+    #[inline]
     pub(super) fn propose(&mut self, value: Value) -> Option<Slot> {
         if !self.state.can_propose() {
             return None;
@@ -210,6 +211,7 @@ impl Replication<'_> {
     }
 
     /// See [`Paxos::shipped`](super::Paxos::shipped).
+    #[inline]
     pub(super) fn shipped(&mut self, peer: NodeId, last: Slot) {
         let Role::Leader(leader) = &mut self.state.role else { return };
         let ping = leader.ping;
@@ -358,6 +360,7 @@ impl State {
     /// The next record for `peer`, with payloads of about `bytes_max` in total but at least one
     /// value. None if nothing is due. Report a sent record with
     /// [`Paxos::shipped`](super::Paxos::shipped).
+    #[inline(always)]
     #[must_use]
     pub fn next_shipment(&self, peer: NodeId, bytes_max: usize) -> Option<Shipment<'_>> {
         let leader = self.role.leader()?;

@@ -97,7 +97,7 @@ impl SessionTable {
             }
             expected = Some(end);
             // Copies the replies, so that they do not keep the whole buffer in memory.
-            let replies = Bytes::copy_from_slice(&replies);
+            let replies = crate::ReplyPayload::copy_from_slice(&replies);
             session.push(Outcomes { first, count, replies });
         }
 
@@ -137,7 +137,7 @@ mod tests {
                 for reply in ["one", "", "three"] {
                     put_item(&mut replies, reply.as_bytes());
                 }
-                table.record(session, first, 3, replies.freeze());
+                table.record(session, first, 3, replies.freeze().into());
             }
         }
         table.control(Slot(91), SessionCommand::Open { session: 50, owner: 0, idle_ms: 0 });

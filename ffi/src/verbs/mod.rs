@@ -47,7 +47,7 @@ pub use completion::{Completion, CompletionChannel, CompletionQueue, Status};
 pub use device::{AsyncEvent, Device, DeviceLimits, Gid, GidKind, Port, PortState};
 pub use error::{VerbsError, memlock_limit};
 pub use library::Library;
-pub use post::{Chain, PostFailure, Poster, Remote, Source};
+pub use post::{Chain, InlineWrite, PostFailure, Poster, Remote, Source};
 pub use queue_pair::{
     Destination, InitQueuePair, NewQueuePair, Path, QueueDepths, QueuePair, ReceivingQueuePair,
 };

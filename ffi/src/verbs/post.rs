@@ -44,6 +44,41 @@ pub struct Remote {
     pub key: u32,
 }
 
+/// A write with inline data that is posted alone: see [`super::QueuePair::write_inline`].
+#[derive(Clone, Copy, Debug)]
+pub struct InlineWrite<'d> {
+    /// Returns in its completion.
+    pub id: u64,
+    /// The target.
+    pub to: Remote,
+    /// Copied when the request is posted.
+    pub data: &'d [u8],
+    /// Makes it a write with immediate.
+    pub immediate: Option<u32>,
+    /// Whether a success has a completion. It covers all requests before it.
+    pub is_signaled: bool,
+}
+
+impl InlineWrite<'_> {
+    /// Its data as a piece. The caller has checked the length.
+    #[inline]
+    pub(super) fn piece(&self) -> sys::ibv_sge {
+        let addr = self.data.as_ptr().expose_provenance() as u64;
+        sys::ibv_sge { addr, length: self.data.len() as u32, lkey: 0 }
+    }
+
+    /// The request, as a list of one.
+    #[inline]
+    pub(super) fn request(&self, piece: &mut sys::ibv_sge) -> sys::ibv_send_wr {
+        use sys::ibv_send_flags as f;
+        let flags =
+            f::IBV_SEND_INLINE.0 | if self.is_signaled { f::IBV_SEND_SIGNALED.0 } else { 0 };
+        let request =
+            request(self.id, self.to, write_opcode(self.immediate), flags, self.immediate);
+        sys::ibv_send_wr { sg_list: piece, num_sge: 1, ..request }
+    }
+}
+
 /// Builds chains of requests for a queue pair, in reused buffers.
 pub struct Poster {
     requests: Vec<sys::ibv_send_wr>,
@@ -188,22 +223,10 @@ impl<'d> Chain<'_, 'd> {
         send_flags: u32,
         immediate: Option<u32>,
     ) {
-        let mut request = sys::ibv_send_wr {
-            wr_id: id,
-            // `link` sets the pointer to the pieces.
-            num_sge: i32::try_from(self.poster.pieces.len() - first)
-                .expect("a request has few pieces"),
-            opcode,
-            send_flags,
-            ..sys::ibv_send_wr::default()
-        };
-
-        request.__bindgen_anon_1.imm_data = immediate.unwrap_or(0).to_be();
-        request.wr.rdma = sys::ibv_send_wr__bindgen_ty_2__bindgen_ty_1 {
-            remote_addr: remote.address,
-            rkey: remote.key,
-        };
-
+        let mut request = request(id, remote, opcode, send_flags, immediate);
+        // `link` sets the pointer to the pieces.
+        request.num_sge =
+            i32::try_from(self.poster.pieces.len() - first).expect("a request has few pieces");
         self.poster.requests.push(request);
         self.poster.assigned = self.poster.pieces.len();
     }
@@ -247,6 +270,24 @@ impl<'d> Chain<'_, 'd> {
         }
         (inline, most)
     }
+}
+
+/// A request without pieces and without a successor.
+#[inline]
+fn request(
+    id: u64,
+    remote: Remote,
+    opcode: sys::ibv_wr_opcode,
+    send_flags: u32,
+    immediate: Option<u32>,
+) -> sys::ibv_send_wr {
+    let mut request = sys::ibv_send_wr { wr_id: id, opcode, send_flags, ..Default::default() };
+    request.__bindgen_anon_1.imm_data = immediate.unwrap_or(0).to_be();
+    request.wr.rdma = sys::ibv_send_wr__bindgen_ty_2__bindgen_ty_1 {
+        remote_addr: remote.address,
+        rkey: remote.key,
+    };
+    request
 }
 
 const fn write_opcode(immediate: Option<u32>) -> sys::ibv_wr_opcode {

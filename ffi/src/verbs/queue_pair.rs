@@ -2,7 +2,7 @@
 
 use super::completion::{CompletionQueue, QueueInner};
 use super::device::check;
-use super::post::{Chain, PostFailure};
+use super::post::{Chain, InlineWrite, PostFailure};
 use super::region::{DomainInner, ProtectionDomain};
 use super::{Gid, Port, VerbsError};
 use crate::sys::verbs as sys;
@@ -374,6 +374,27 @@ impl QueuePair {
             Err(source) if bad.is_null() => Err(PostFailure { posted: 0, source }),
             Err(source) => Err(PostFailure { posted: chain.index_of(bad), source }),
         }
+    }
+
+    /// Posts one write with inline data, without the buffers of a [`Chain`].
+    ///
+    /// # Errors
+    /// The error of the device: `ENOMEM` when the send queue is full. Nothing was posted.
+    ///
+    /// # Panics
+    /// If the data exceeds [`QueueDepths::inline_bytes`].
+    #[inline]
+    pub fn write_inline(&mut self, write: InlineWrite<'_>) -> io::Result<()> {
+        let QueueDepths { inline_bytes, pieces, .. } = self.0.depths;
+        assert!(write.data.len() <= inline_bytes as usize && pieces > 0, "too much inline data");
+
+        let mut piece = write.piece();
+        let mut request = write.request(&mut piece);
+        let mut bad = null_mut();
+        let post_send = self.0.domain.device.ops().post_send.expect("every provider has post_send");
+        // SAFETY: `post_send` requires a live pair and a list of requests. The only request and its
+        // piece are local variables, and the data is borrowed until the call returns.
+        check(unsafe { post_send(self.0.pair, &raw mut request, &raw mut bad) })
     }
 
     /// Posts a receive without memory, for a write with immediate.

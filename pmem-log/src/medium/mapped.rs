@@ -298,16 +298,18 @@ impl Area for MappedArea {
         Ok(())
     }
 
-    /// Takes the page faults of all pages in advance.
-    fn touch(&self) {
+    fn touch(&self, from: u64) {
         if let Some(prefill) = &self.prefill {
             // An error occurs again, and is reported, in `write`.
-            let _ = prefill.fill_to(self.bytes());
-        }
-        if self.is_persistent() {
-            for word in self.map.words().iter().step_by(PAGE_BYTES / size_of::<AtomicU64>()) {
-                word.store(0, Ordering::Relaxed);
+            if prefill.fill_to(self.bytes()).is_err() {
+                return;
             }
+        }
+        let first = from.next_multiple_of(PAGE_BYTES as u64) / WORD_BYTES;
+        let words = self.map.words().iter().skip(first as usize);
+        for word in words.step_by(PAGE_BYTES / size_of::<AtomicU64>()) {
+            // Unlike a store, this keeps the content. It takes one fault, for writing.
+            let _ = word.compare_exchange(0, 0, Ordering::Relaxed, Ordering::Relaxed);
         }
     }
 

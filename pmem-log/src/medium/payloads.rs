@@ -2,25 +2,39 @@
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Payloads by their offset in the area. They do not overlap, and hide the mapped bytes below them.
 #[derive(Debug, Default)]
-pub(super) struct Payloads(Mutex<BTreeMap<u64, Bytes>>);
+pub(super) struct Payloads {
+    held: Mutex<BTreeMap<u64, Bytes>>,
+    /// Whether `held` may have entries. Most areas have none, and their writes then need no lock.
+    is_used: AtomicBool,
+}
 
 impl Payloads {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Bytes>> {
         // Poison can be ignored: a panic cannot leave the map half-updated.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn insert(&self, offset: u64, payload: Bytes) {
         self.remove(offset, payload.len());
-        self.lock().insert(offset, payload);
+        let mut held = self.lock();
+        held.insert(offset, payload);
+        self.is_used.store(true, Ordering::Release);
     }
 
     /// Removes the bytes of a range. The rest of a payload remains.
+    #[inline]
     pub(super) fn remove(&self, offset: u64, length: usize) {
+        if self.is_used.load(Ordering::Acquire) {
+            self.remove_held(offset, length);
+        }
+    }
+
+    fn remove_held(&self, offset: u64, length: usize) {
         let mut held = self.lock();
         let end = offset + length as u64;
         let next =
@@ -33,6 +47,7 @@ impl Payloads {
                 held.insert(end, payload.slice((end - start) as usize..));
             }
         }
+        self.is_used.store(!held.is_empty(), Ordering::Release);
     }
 
     /// Reads from `offset`. `read_mapped` fills `into` first, unless one payload covers it.

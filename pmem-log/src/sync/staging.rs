@@ -10,7 +10,7 @@
 
 use crate::format::{HEADER_BYTES, WORD_BYTES};
 use crate::medium::Area;
-use bytes::Bytes;
+use quorate_consensus::Payload;
 use std::io;
 
 /// Payloads of at least this size are stored immediately. Copying them costs more than it saves.
@@ -37,7 +37,7 @@ impl Staging {
         area: &dyn Area,
         offset: u64,
         header: &[u8; HEADER_BYTES],
-        payload: &Bytes,
+        payload: &Payload,
     ) -> io::Result<()> {
         if self.bytes.len() >= STAGED_BYTES_MAX {
             self.store(area)?;
@@ -50,12 +50,13 @@ impl Staging {
         let before = self.bytes.len();
         debug_assert_eq!(self.offset + before as u64, offset, "a record is out of place");
         self.bytes.extend_from_slice(header);
-        if payload.len() < LARGE_BYTES {
+        let Some(payload) = payload.as_shared().filter(|bytes| bytes.len() >= LARGE_BYTES) else {
             self.bytes.extend_from_slice(payload);
             let padded = self.bytes.len().next_multiple_of(WORD_BYTES as usize);
-            self.bytes.resize(padded, 0);
+            self.bytes.extend_from_slice(&[0; WORD_BYTES as usize]);
+            self.bytes.truncate(padded);
             return Ok(());
-        }
+        };
 
         let stored = self.store(area);
         let stored = stored.and_then(|()| area.write_shared(offset + HEADER_BYTES as u64, payload));
@@ -93,7 +94,7 @@ mod tests {
         let mut expected = Vec::new();
         for (number, size) in [10, 100, 5000, 8, 4096, 0, 4095].into_iter().enumerate() {
             let header = [number as u8; HEADER_BYTES];
-            let payload = Bytes::from(vec![number as u8 + 100; size]);
+            let payload = Payload::from(vec![number as u8 + 100; size]);
             let offset = 64 + expected.len() as u64;
             staging.put(area.as_ref(), offset, &header, &payload).expect("room");
             let large = size >= LARGE_BYTES;

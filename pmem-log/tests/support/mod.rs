@@ -43,7 +43,7 @@ pub fn entry(slot: u64, round: u64, bytes: usize) -> Entry {
     let text = format!("slot {slot} under {round} ");
     let bytes: Bytes = text.bytes().cycle().take(bytes).collect::<Vec<_>>().into();
     let checksum = crc32c::crc32c(&bytes);
-    let value = Value { kind: ValueKind::Commands, checksum, bytes };
+    let value = Value { kind: ValueKind::Commands, checksum, bytes: bytes.into() };
     Entry { slot: Slot(slot), ballot: ballot(round), value }
 }
 

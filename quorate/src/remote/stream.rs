@@ -464,7 +464,7 @@ mod tests {
     }
 
     fn numbers(group: &Bytes) -> (u64, u32, u64) {
-        let group = take_group(&mut group.clone()).unwrap();
+        let group = take_group(&mut &group[..]).unwrap();
         (group.header.first_sequence, group.header.count, group.header.session)
     }
 

@@ -50,6 +50,11 @@ impl Builder {
     /// # Errors
     /// [`StartError`].
     pub fn host(self) -> Result<Host, StartError> {
+        if self.node_options()?.dedicated_core.is_some() {
+            return Err(StartError::Options(
+                "a host has no dedicated core: omit `dedicated_core`".into(),
+            ));
+        }
         if self.front_end.is_some() {
             return Err(StartError::Options("a host runs no front end: omit `front_end`".into()));
         }

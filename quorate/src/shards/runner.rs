@@ -7,7 +7,7 @@
 use super::links::{Multiplexer, SHARDS_MAX, ShardError, ShardId, ShardTransport};
 use crossbeam_queue::ArrayQueue;
 use quorate_consensus::{Nanos, NodeId};
-use quorate_replica::threads::{Driver, Hosted, Parking, Replicas};
+use quorate_replica::threads::{Driver, Hosted, Parking, Polling, Replicas};
 use quorate_replica::{Clock, Handle, Node, Task, Turn};
 use quorate_transport::Wake;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -139,7 +139,7 @@ impl HostRunner {
             now: Nanos(0),
             stopping: Arc::clone(&stopping),
         };
-        let driver = Driver::start("quorate-host", host, None, start, spin)?;
+        let driver = Driver::start("quorate-host", host, None, start, Polling::Adaptive(spin))?;
         Ok(Self { multiplexer, ready, orders, wakers: Mutex::default(), stopping, start, driver })
     }
 

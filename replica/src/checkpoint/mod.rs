@@ -273,6 +273,7 @@ impl CheckpointSteps {
     }
 
     fn run(&self, bytes_per_second: u64) {
+        crate::threads::placement::leave_dedicated_cores();
         lower_priority();
         loop {
             let maintenance = self.shared.queue().maintenance.clone();
@@ -315,7 +316,7 @@ impl CheckpointSteps {
 
     /// The next result.
     pub(crate) fn poll(&self) -> Option<Done> {
-        if !self.shared.has_results.load(Ordering::Acquire) {
+        if !self.has_results() {
             return None;
         }
 
@@ -326,6 +327,11 @@ impl CheckpointSteps {
             queue.reads -= 1;
         }
         done
+    }
+
+    /// Whether [`CheckpointSteps::poll`] returns something. Needs no lock.
+    pub(crate) fn has_results(&self) -> bool {
+        self.shared.has_results.load(Ordering::Acquire)
     }
 
     pub(crate) fn summary(&self) -> Summary {

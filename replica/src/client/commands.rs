@@ -1,10 +1,12 @@
 //! [`Commands`]: the payload of a proposal.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_consensus::Value;
-use quorate_consensus::batch::{BATCH_HEADER_BYTES, GROUP_HEADER_BYTES};
+use quorate_consensus::batch::{BATCH_HEADER_BYTES, GROUP_HEADER_BYTES, put_item};
+use quorate_consensus::{Payload, Value};
 use std::ops::Deref;
 
+/// The longest prefix of an item.
+pub(crate) const LENGTH_BYTES_MAX: usize = 5;
 /// The headers of a batch with one group.
 const HEADROOM_BYTES: usize = BATCH_HEADER_BYTES + GROUP_HEADER_BYTES;
 
@@ -13,7 +15,7 @@ const HEADROOM_BYTES: usize = BATCH_HEADER_BYTES + GROUP_HEADER_BYTES;
 /// The replica copies them into a batch, unless they are large and come from [`Commands::encode`].
 #[derive(Debug)]
 pub struct Commands {
-    buffer: Bytes,
+    buffer: Payload,
     /// Bytes before the first item.
     headroom: usize,
 }
@@ -28,33 +30,54 @@ impl Commands {
         let mut buffer = BytesMut::with_capacity(HEADROOM_BYTES + capacity);
         buffer.put_bytes(0, HEADROOM_BYTES);
         write(&mut buffer);
-        Self { headroom: HEADROOM_BYTES.min(buffer.len()), buffer: buffer.freeze() }
+        Self { headroom: HEADROOM_BYTES.min(buffer.len()), buffer: buffer.freeze().into() }
+    }
+
+    /// One command. A short one needs no allocation.
+    #[inline]
+    pub(crate) fn single(command: &[u8]) -> Self {
+        if command.len() >= <Payload>::INLINE_BYTES_MAX {
+            return Self::encode(command.len() + LENGTH_BYTES_MAX, |out| put_item(out, command));
+        }
+        let buffer = Payload::inline_with(1 + command.len(), |item| {
+            // A length below 128 is one byte.
+            item[0] = command.len() as u8;
+            item[1..].copy_from_slice(command);
+        });
+        Self { buffer, headroom: 0 }
+    }
+
+    /// Whether [`Commands::prepend_headers`] may succeed.
+    #[inline]
+    pub(crate) fn is_large(&self) -> bool {
+        self.headroom > 0 && self.len() >= Self::LARGE_BYTES
     }
 
     /// Writes `headers` before the items, and returns both. `None` if the items must be copied:
     /// they are small, their buffer is too large to keep, or an earlier batch still uses it.
     pub(crate) fn prepend_headers(&mut self, headers: impl FnOnce() -> BytesMut) -> Option<Bytes> {
-        if self.headroom == 0 || self.len() < Self::LARGE_BYTES || !self.buffer.is_unique() {
+        if !self.is_large() || !self.buffer.as_shared()?.is_unique() {
             return None;
         }
 
-        let mut buffer = BytesMut::from(std::mem::take(&mut self.buffer));
+        let mut buffer = BytesMut::from(Bytes::from(std::mem::take(&mut self.buffer)));
         let is_compact = buffer.capacity() <= 2 * buffer.len();
         buffer[..HEADROOM_BYTES].copy_from_slice(&headers());
-        self.buffer = buffer.freeze();
-        is_compact.then(|| self.buffer.clone())
+        self.buffer = buffer.freeze().into();
+        self.buffer.as_shared().filter(|_| is_compact).cloned()
     }
 }
 
 impl From<Bytes> for Commands {
     fn from(buffer: Bytes) -> Self {
-        Self { buffer, headroom: 0 }
+        Self { buffer: buffer.into(), headroom: 0 }
     }
 }
 
 impl Deref for Commands {
     type Target = [u8];
 
+    #[inline]
     fn deref(&self) -> &[u8] {
         &self.buffer[self.headroom..]
     }

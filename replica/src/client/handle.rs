@@ -1,6 +1,6 @@
 //! The interface for clients in the same process.
 
-use crate::client::commands::Commands;
+use crate::client::commands::{Commands, LENGTH_BYTES_MAX};
 use crate::client::outcome::GroupOutcome;
 use crate::client::pending::Pending;
 use crate::client::request::{Consistency, Notification, Request, Shared};
@@ -12,9 +12,6 @@ use quorate_consensus::{Change, NodeId, Slot, batch};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::{broadcast, oneshot};
-
-/// The longest prefix of an item.
-const LENGTH_BYTES_MAX: usize = 5;
 
 /// Sends requests to the local replica. Clones share the replica. All methods may be called from
 /// any thread, inside or outside an async runtime.
@@ -28,9 +25,7 @@ impl Handle {
     /// and applied here.
     #[must_use]
     pub fn propose(&self, command: &[u8]) -> Pending {
-        let capacity = command.len() + LENGTH_BYTES_MAX;
-        let commands = Commands::encode(capacity, |out| batch::put_item(out, command));
-        self.propose_items(1, commands).single()
+        self.propose_items(1, Commands::single(command)).single()
     }
 
     /// Proposes `count` commands, each a length-prefixed item (see [`batch::put_item`]). They are

@@ -65,6 +65,11 @@ impl LeaseReads {
         let _ = self.start.set(start);
     }
 
+    /// Whether there can be reads under a lease.
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.reader.is_some()
+    }
+
     /// Number of served reads.
     pub(crate) fn served(&self) -> u64 {
         self.served.load(Ordering::Relaxed)
@@ -72,9 +77,6 @@ impl LeaseReads {
 
     /// Called by the replica's thread before anything leaves that shows the new state.
     pub(crate) fn publish(&self, now: Published) {
-        if self.reader.is_none() {
-            return;
-        }
         // The offsets first, so that a client that sees the lease compares its clock with them.
         self.clock_offset.store(now.clock_offset, Ordering::Release);
         self.time_offset.store(now.time_offset, Ordering::Relaxed);

@@ -23,15 +23,15 @@
 
 use crate::arena;
 use crate::client::commands::Commands;
+use crate::client::local_client::{Caller, Callers};
 use crate::client::outcome::{Failure, Reason};
-use crate::client::pending::ReplySender;
-use bytes::{BufMut, Bytes, BytesMut};
-use quorate_consensus::Nanos;
+use bytes::{Bytes, BytesMut};
 use quorate_consensus::batch::{
     CONTROL_SESSION, GROUP_HEADER_BYTES, GroupHeader, SessionCommand, take_item,
 };
 use quorate_consensus::flow::{FlowWindow, RetryTimeout};
 use quorate_consensus::session::SessionTable;
+use quorate_consensus::{Nanos, ReplyPayload};
 use std::collections::VecDeque;
 
 /// Maximum size of the commands in flight.
@@ -72,7 +72,7 @@ struct Submission {
     count: u32,
     commands: Commands,
     /// `None` after a timeout. The commands remain in flight, or the session would have a gap.
-    reply: Option<ReplySender>,
+    reply: Option<Caller>,
     submitted_at: Nanos,
 }
 
@@ -120,6 +120,7 @@ pub(crate) struct LocalSession {
     progressed_at: Nanos,
     probe_timeout: RetryTimeout,
     request_timeout: Nanos,
+    pub(crate) callers: Callers,
 }
 
 impl LocalSession {
@@ -140,6 +141,7 @@ impl LocalSession {
             progressed_at: Nanos(0),
             probe_timeout: RetryTimeout::new(PROBE_AFTER),
             request_timeout,
+            callers: Callers::default(),
         }
     }
 
@@ -162,11 +164,12 @@ impl LocalSession {
     }
 
     /// Assigns sequence numbers to commands, which have waited since `submitted_at`.
+    #[inline]
     pub(crate) fn submit(
         &mut self,
         count: u32,
         commands: Commands,
-        reply: ReplySender,
+        caller: impl Into<Caller>,
         submitted_at: Nanos,
         now: Nanos,
     ) {
@@ -177,7 +180,7 @@ impl LocalSession {
         let first = self.next_sequence;
         self.next_sequence += u64::from(count);
         self.bytes += window_bytes(count, commands.len());
-        let reply = Some(reply);
+        let reply = Some(caller.into());
         self.submissions.push_back(Submission { first, count, commands, reply, submitted_at });
     }
 
@@ -213,6 +216,7 @@ impl LocalSession {
 
     /// Appends the groups that are [due](LocalSession::is_due) to `out`, of about `bytes_max` at
     /// most. [`LocalSession::on_sent`] must follow once they were sent.
+    #[inline]
     pub(crate) fn take_due(&self, out: &mut BytesMut, bytes_max: usize) -> Taken {
         if !self.open {
             self.put_open_command(out);
@@ -221,6 +225,15 @@ impl LocalSession {
         if self.delivery == Delivery::ProbeDue {
             self.header(self.sent_end(), 0, 0).encode(out);
             return Taken::default();
+        }
+
+        if self.sent + 1 == self.sendable() {
+            let next = &self.submissions[self.sent];
+            let header = self.header(next.first, next.count, next.commands.len());
+            arena::reserve(out, GROUP_HEADER_BYTES + next.commands.len());
+            GroupHeader { is_one_request: next.count > 1, ..header }.encode(out);
+            out.extend_from_slice(&next.commands);
+            return Taken { submissions: 1, commands: next.count };
         }
 
         let mut end = self.sent;
@@ -254,7 +267,7 @@ impl LocalSession {
         arena::reserve(out, GROUP_HEADER_BYTES + length);
         let header = self.header(self.submissions[start].first, commands, length);
         GroupHeader { is_one_request: singles == 0, ..header }.encode(out);
-        members.for_each(|member| out.put_slice(&member.commands));
+        members.for_each(|member| out.extend_from_slice(&member.commands));
         Taken { submissions: singles.max(1), commands }
     }
 
@@ -265,7 +278,7 @@ impl LocalSession {
             return None;
         }
 
-        let next = &self.submissions[self.sent];
+        let next = Some(&self.submissions[self.sent]).filter(|next| next.commands.is_large())?;
         let header = self.header(next.first, next.count, next.commands.len());
         let batch = self.submissions[self.sent].commands.prepend_headers(|| {
             let mut headers = BytesMut::from(&stamp_ms.to_le_bytes()[..]);
@@ -369,11 +382,12 @@ impl LocalSession {
             let Some(reply) = submission.reply else { continue };
             let was_sent = submission.first < self.sent_below;
             let failure = if was_sent { Failure::Unknown } else { Failure::Rejected };
-            let _ = reply.send(Err(failure(Reason::SessionClosed)));
+            self.callers.fail(reply, failure(Reason::SessionClosed));
             failed += 1;
         }
 
-        *self = Self::new(next_id(self.id), self.owner, self.request_timeout);
+        let callers = std::mem::take(&mut self.callers);
+        *self = Self { callers, ..Self::new(next_id(self.id), self.owner, self.request_timeout) };
         failed
     }
 
@@ -383,7 +397,7 @@ impl LocalSession {
         &mut self,
         first: u64,
         count: u32,
-        replies: &Bytes,
+        replies: &ReplyPayload,
         now: Nanos,
         mut record: impl FnMut(u64),
     ) {
@@ -410,12 +424,13 @@ impl LocalSession {
             record(now.since(submission.submitted_at).0 / 1_000);
             if let Some(reply) = submission.reply {
                 let own = &start[..start.len() - rest.len()];
-                let _ = reply.send(Ok(replies.slice_ref(own)));
+                self.callers.reply(reply, replies, own);
             }
         }
     }
 
     /// `submission` has left the front of the queue.
+    #[inline]
     fn on_completed(&mut self, submission: &Submission, now: Nanos) {
         self.sent = self.sent.saturating_sub(1);
         self.sent_max = self.sent_max.saturating_add(1);
@@ -439,8 +454,10 @@ impl LocalSession {
             let Some(submission) = self.submissions.pop_front() else { break };
             self.on_completed(&submission, now);
             let replies = table.outcomes(self.id, submission.first, submission.count);
-            if let Some(reply) = submission.reply {
-                let _ = reply.send(replies.ok_or(Failure::Unknown(Reason::ReplyDropped)));
+            let Some(reply) = submission.reply else { continue };
+            match replies.map(ReplyPayload::from) {
+                Some(replies) => self.callers.reply(reply, &replies, &replies),
+                None => self.callers.fail(reply, Failure::Unknown(Reason::ReplyDropped)),
             }
         }
         // The checkpoint may cover the answer to a probe, too.
@@ -464,7 +481,7 @@ impl LocalSession {
             }
             if let Some(reply) = submission.reply.take() {
                 failed += 1;
-                let _ = reply.send(Err(Failure::Unknown(Reason::TimedOut)));
+                self.callers.fail(reply, Failure::Unknown(Reason::TimedOut));
             }
         }
 
@@ -482,7 +499,7 @@ impl LocalSession {
     pub(crate) fn fail_all(&mut self, reason: &Reason) {
         for submission in &mut self.submissions {
             if let Some(reply) = submission.reply.take() {
-                let _ = reply.send(Err(Failure::Unknown(reason.clone())));
+                self.callers.fail(reply, Failure::Unknown(reason.clone()));
             }
         }
     }
@@ -529,14 +546,14 @@ mod tests {
         assert_eq!(session.take_due(&mut out, 1 << 20), taken(2, 3));
         session.on_sent(taken(2, 3), Nanos(0));
         assert!(!session.is_due());
-        let mut groups = out.freeze();
+        let mut groups = &out[..];
         for expected in [(1, 2, true), (3, 1, false)] {
             let header = take_group(&mut groups).unwrap().header;
             assert_eq!((header.first_sequence, header.count, header.is_one_request), expected);
         }
 
-        session.on_applied(1, 2, &items(&["A", "B"]), Nanos(0), |_| {});
-        session.on_applied(3, 1, &items(&["C"]), Nanos(0), |_| {});
+        session.on_applied(1, 2, &items(&["A", "B"]).into(), Nanos(0), |_| {});
+        session.on_applied(3, 1, &items(&["C"]).into(), Nanos(0), |_| {});
         assert_eq!(first_reply.try_recv().unwrap().unwrap(), items(&["A", "B"]));
         assert_eq!(second_reply.try_recv().unwrap().unwrap(), items(&["C"]));
         assert_eq!(session.in_flight(), 0);
@@ -575,13 +592,13 @@ mod tests {
         let mut out = BytesMut::new();
         assert_eq!(session.take_due(&mut out, 1), taken(1, 1), "at least one, whatever the limit");
         session.on_sent(taken(1, 1), Nanos(0));
-        session.on_applied(1, 1, &items(&["A"]), Nanos(0), |_| {});
+        session.on_applied(1, 1, &items(&["A"]).into(), Nanos(0), |_| {});
 
         session.resend(Nanos(0));
         let mut again = BytesMut::new();
         assert_eq!(session.take_due(&mut again, 1 << 20), taken(2, 2));
-        let group = take_group(&mut again.freeze()).unwrap();
-        assert_eq!((group.header.first_sequence, group.commands), (2, items(&["b", "c"])));
+        let group = take_group(&mut &again[..]).unwrap();
+        assert_eq!((group.header.first_sequence, group.commands), (2, &items(&["b", "c"])[..]));
     }
 
     /// Sends what is due. Returns the header of its first group.
@@ -591,7 +608,7 @@ mod tests {
             let taken = session.take_due(&mut out, 1 << 20);
             session.on_sent(taken, Nanos(0));
         }
-        Some(take_group(&mut out.freeze())?.header)
+        Some(take_group(&mut &out[..])?.header)
     }
 
     // Rule S3.

@@ -3,6 +3,7 @@
 pub(crate) mod commands;
 pub(crate) mod handle;
 pub(crate) mod lease_reads;
+pub(crate) mod local_client;
 pub(crate) mod local_session;
 pub(crate) mod outcome;
 pub(crate) mod pending;

@@ -7,7 +7,8 @@ use quorate_consensus::batch;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use tokio::sync::oneshot;
+use std::time::{Duration, Instant};
+use tokio::sync::oneshot::{self, error::TryRecvError};
 
 pub(crate) type ReplySender<T = Bytes> = oneshot::Sender<Result<T, Failure>>;
 
@@ -82,6 +83,30 @@ impl<T> Pending<T> {
             Outcome::Receiving(receiver) => receiver.blocking_recv().unwrap_or(Err(LOST)),
         };
         outcome.and_then(self.finish)
+    }
+
+    /// As [`Pending::wait`], but polls for up to `limit` before it blocks. That saves the wake-up
+    /// of this thread, which takes several times as long as a commit by one-sided writes. The
+    /// thread does not yield meanwhile, so it needs a core that no replica uses.
+    ///
+    /// # Errors
+    /// As [`Pending::wait`].
+    ///
+    /// # Panics
+    /// As [`Pending::wait`], once it blocks.
+    pub fn spin_wait(mut self, limit: Duration) -> Result<T, Failure> {
+        let start = Instant::now();
+        while let Outcome::Receiving(receiver) = &mut self.outcome
+            && !state_machine::is_executing()
+        {
+            match receiver.try_recv() {
+                Ok(outcome) => self.outcome = Outcome::Known(outcome),
+                Err(TryRecvError::Closed) => self.outcome = Outcome::Known(Err(LOST)),
+                Err(TryRecvError::Empty) if start.elapsed() >= limit => break,
+                Err(TryRecvError::Empty) => std::hint::spin_loop(),
+            }
+        }
+        self.wait()
     }
 }
 

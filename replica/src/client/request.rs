@@ -141,7 +141,7 @@ impl Request {
 }
 
 /// Whether `items` consists of exactly `count` items, at least one.
-fn has_items(items: &[u8], count: u32) -> bool {
+pub(crate) fn has_items(items: &[u8], count: u32) -> bool {
     let mut rest = items;
     for _ in 0..count {
         if take_item(&mut rest).is_none() {

@@ -60,8 +60,8 @@ pub(crate) struct SessionProxy {
 
 /// Parses a client's submission: one whole group. Rejects groups that open a session on behalf of a
 /// replica.
-pub(crate) fn parse(bytes: &Bytes) -> Option<Group> {
-    let mut rest = bytes.clone();
+pub(crate) fn parse(bytes: &[u8]) -> Option<Group<'_>> {
+    let mut rest = bytes;
     let group = take_group(&mut rest)?;
     let is_plain = group.header.count > 0 && !group.header.is_one_request;
     if !is_plain || !rest.is_empty() || !groups_are_whole(bytes) {
@@ -305,8 +305,8 @@ impl SessionProxy {
     fn fail(&mut self, arrival: u64, reason: &Reason) {
         let Some(pending) = self.pending.get(&arrival) else { return };
         let failure = if pending.sent { Failure::Unknown } else { Failure::Rejected };
-        let mut bytes = pending.bytes.clone();
-        if let Some(group) = take_group(&mut bytes) {
+        let bytes = pending.bytes.clone();
+        if let Some(group) = take_group(&mut &bytes[..]) {
             self.complete(Key::of(&group, arrival), Err(failure(reason.clone())));
         }
     }
@@ -322,7 +322,7 @@ mod tests {
     use quorate_consensus::session::Admission;
     use tokio::sync::oneshot;
 
-    fn group(session: u64, first: u64, texts: &[&str]) -> (Group, Bytes) {
+    fn group(session: u64, first: u64, texts: &[&str]) -> (Group<'static>, Bytes) {
         let mut commands = BytesMut::new();
         for text in texts {
             put_item(&mut commands, text.as_bytes());
@@ -339,7 +339,7 @@ mod tests {
         header.encode(&mut out);
         out.put_slice(&commands);
         let bytes = out.freeze();
-        (parse(&bytes).unwrap(), bytes)
+        (parse(bytes.to_vec().leak()).unwrap(), bytes)
     }
 
     type Receiver = oneshot::Receiver<Result<GroupOutcome, Failure>>;
@@ -369,7 +369,7 @@ mod tests {
         let (group, _) = group(session, first, texts);
         match table.admit(Slot(9), &group.header) {
             Admission::Apply { known: 0 } => {
-                table.record(session, first, texts.len() as u32, items(texts));
+                table.record(session, first, texts.len() as u32, items(texts).into());
             }
             other => panic!("{other:?}"),
         }
@@ -388,7 +388,7 @@ mod tests {
         table.control(Slot(1), SessionCommand::Open { session: 7, owner: 0, idle_ms: 5 });
         let header = group(7, 1, &["a"]).0.header;
         assert!(matches!(table.admit(Slot(2), &header), Admission::Apply { .. }));
-        table.record(7, 1, 1, Bytes::from_static(b"done"));
+        table.record(7, 1, 1, Bytes::from_static(b"done").into());
 
         let mut covered = submit(&mut proxy, 7, 1, &["a"], 0);
         let mut closed = submit(&mut proxy, 8, 1, &["b"], 0);
@@ -460,7 +460,7 @@ mod tests {
         let mut lost = submit(&mut proxy, 8, 5, &["e"], 0);
         let open = SessionCommand::Open { session: 8, owner: 0, idle_ms: 5 }.to_group();
         let (reply, mut opened) = oneshot::channel();
-        proxy.submit(&parse(&open).unwrap(), open, reply, Nanos(0), Nanos(0));
+        proxy.submit(&parse(&open).unwrap(), open.clone(), reply, Nanos(0), Nanos(0));
         proxy.on_no_session(8);
         assert_eq!(lost.try_recv().unwrap().unwrap(), GroupOutcome::NoSession);
         assert!(opened.try_recv().is_err());

@@ -4,7 +4,7 @@ use super::LinkOptions;
 use quorate_consensus::{Ballot, Incarnation, Nanos, NodeId, Row, RowFlags, Slot};
 use quorate_transport::ring::{RingReader, RingWriter};
 use quorate_transport::row::{ROW_BYTES, RowReader, RowWriter};
-use quorate_transport::{OpNumber, RegionError, RegionId, Transport};
+use quorate_transport::{OpNumber, RegionError, RegionId, Signaling, Transport};
 use std::collections::VecDeque;
 
 /// Minimum time for which a responsive peer reads no record, before the records count as lost.
@@ -116,7 +116,10 @@ impl Channels {
 
         let local = transport.local();
         let buggify = &options.buggify;
-        let ring_writer = RingWriter::new(RegionId::inbox(local), ring_bytes);
+        // The completion of a record is the vote of a passive follower.
+        let signaling = if options.passive { Signaling::Prompt } else { Signaling::Lazy };
+        let ring_writer =
+            RingWriter::new(RegionId::inbox(local), ring_bytes).with_signaling(signaling);
         Ok(Self {
             peer,
             control_up: false,

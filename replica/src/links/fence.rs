@@ -41,6 +41,7 @@ impl Links {
 
     /// Reports new grants to the core. A peer must have sent the bootstrap record before: a write
     /// that is never read must not count as a vote (rule N6).
+    #[inline]
     pub(crate) fn report_grants(&mut self, core: &mut Paxos) {
         if !self.options.passive {
             return;
@@ -55,7 +56,15 @@ impl Links {
     }
 
     /// Serves the fences that the core waits for. Must precede any further event for the core.
+    #[inline]
     pub(crate) fn serve_fences(&mut self, core: &mut Paxos, now: Nanos) {
+        if core.fence_due().is_some() {
+            self.serve_due_fences(core, now);
+        }
+    }
+
+    #[cold]
+    fn serve_due_fences(&mut self, core: &mut Paxos, now: Nanos) {
         while let Some(owner) = core.fence_due() {
             let region = RegionId::inbox(owner);
             match self.transport.revoke(region, owner) {
@@ -122,6 +131,7 @@ impl Links {
     /// Starts a new epoch for channels with a fenced ring, once this replica follows another
     /// leader. If it leads itself, or follows the same leader again, the next record in the ring
     /// ends the epoch (contract TC4).
+    #[inline]
     pub(crate) fn renew_fenced(&mut self, core: &Paxos) {
         if !self.options.passive {
             return;

@@ -6,14 +6,16 @@ use quorate_consensus::{Nanos, NodeId, Paxos};
 use quorate_transport::RegionId;
 
 impl Links {
+    /// Whether the channels are those of the core's membership.
+    pub(crate) fn is_following(&self, core: &Paxos) -> bool {
+        self.membership_version == Some(core.members_version())
+    }
+
     /// Opens channels to new members, and closes those to removed members together with the memory
     /// that they wrote to.
+    #[cold]
     pub(crate) fn follow_membership(&mut self, core: &mut Paxos, now: Nanos) {
-        let version = core.members_version();
-        if self.membership_version == Some(version) {
-            return;
-        }
-        self.membership_version = Some(version);
+        self.membership_version = Some(core.members_version());
 
         let address = |node| core.address(node).map(|at| at.peer.clone()).unwrap_or_default();
         let members: Vec<(NodeId, String)> =

@@ -31,6 +31,8 @@ pub(crate) struct Links {
     /// The peers of that version.
     members: Vec<NodeId>,
     options: LinkOptions,
+    /// [`Transport::hints`], which does not change.
+    has_hints: bool,
     // Buffers that every turn reuses.
     events: Vec<Event>,
     accept: Accept,
@@ -70,6 +72,7 @@ impl Links {
             channels.push(Channels::open(transport.as_mut(), peer, &options)?);
         }
         Ok(Self {
+            has_hints: transport.hints(),
             transport,
             channels,
             membership_version: None,
@@ -105,11 +108,39 @@ impl Links {
         self.channels.iter_mut().find(|channels| channels.peer == peer)
     }
 
-    /// Takes the events of the transport. [`Links::reuse`] returns the buffer.
-    pub(crate) fn poll_events(&mut self) -> Vec<Event> {
-        let mut events = std::mem::take(&mut self.events);
-        self.transport.poll(&mut events);
-        events
+    pub(crate) fn has_hints(&self) -> bool {
+        self.has_hints
+    }
+
+    /// Whether an event, a record or a row may have arrived.
+    #[inline]
+    pub(crate) fn has_input(&mut self) -> bool {
+        if self.transport.has_events() {
+            return true;
+        }
+        let transport = self.transport.as_ref();
+        self.channels.iter().any(|channels| {
+            channels.identification_due && channels.control_up
+                || channels.data_up
+                    && (channels.ring_reader.is_ready(transport)
+                        || channels.row_reader.is_ready(transport))
+        })
+    }
+
+    /// Collects the events of the transport. Returns whether there are any.
+    #[inline]
+    pub(crate) fn poll_events(&mut self) -> bool {
+        self.transport.poll(&mut self.events);
+        !self.events.is_empty()
+    }
+
+    /// Takes these events. [`Links::reuse`] returns the buffer.
+    pub(crate) fn take_events(&mut self) -> Vec<Event> {
+        std::mem::take(&mut self.events)
+    }
+
+    pub(crate) fn is_identification_due(&self) -> bool {
+        self.channels.iter().any(|channels| channels.identification_due)
     }
 
     pub(crate) fn reuse(&mut self, events: Vec<Event>) {
@@ -226,7 +257,7 @@ impl Links {
 
     /// Whether all pending work of the channels will be announced by an event.
     pub(crate) fn are_idle(&self) -> bool {
-        self.transport.hints() && !self.channels.iter().any(Channels::needs_polling)
+        self.has_hints && !self.channels.iter().any(Channels::needs_polling)
     }
 }
 

@@ -15,7 +15,7 @@ impl Links {
     /// Processes the records and rows that peers wrote. Returns whether there were any. Takes
     /// records until they exceed `room` bytes.
     pub(crate) fn receive(&mut self, core: &mut Paxos, now: Nanos, room: usize) -> bool {
-        let hints = self.transport.hints();
+        let hints = self.has_hints;
         let mut busy = false;
         for at in 0..self.channels.len() {
             if self.channels[at].data_up && self.channels[at].data_identified {
@@ -42,6 +42,9 @@ impl Links {
             return false;
         }
         channels.ring_written = false;
+        if !channels.ring_reader.is_ready(self.transport.as_ref()) {
+            return false;
+        }
 
         let peer = channels.peer;
         let end = channels.ring_reader.consumed() + RECEIVED_BYTES_PER_TURN.min(room as u64);
@@ -129,7 +132,7 @@ impl Links {
     /// Starts one-sided writes now, so that the peer works during the rest of this turn. Where a
     /// flush is a system call, one at the end of the turn is cheaper.
     fn ring_doorbell(&mut self) {
-        if !self.transport.hints() {
+        if !self.has_hints {
             self.transport.flush();
         }
     }
@@ -154,6 +157,14 @@ impl Links {
             }
             last
         }))
+    }
+
+    pub(crate) fn is_heartbeat_due(&self, core: &Paxos) -> bool {
+        self.channels.iter().any(|channels| core.heartbeat_due(channels.peer))
+    }
+
+    pub(crate) fn is_credit_due(&self) -> bool {
+        self.channels.iter().any(|channels| channels.is_credit_due(self.options.ring_bytes))
     }
 
     /// Sends the heartbeats that are due. Precedes the records, which may take long to write.

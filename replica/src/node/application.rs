@@ -12,10 +12,9 @@ use super::reads::Read;
 use crate::state::replicated_state::{AppliedCommands, Outcomes, Position, ReplicatedState};
 use crate::state::state_machine::{self, CheckpointView, StateMachine, catch};
 use crate::status::Problem;
-use bytes::Bytes;
 use quorate_consensus::batch::{GroupHeader, SessionCommand, take_item};
 use quorate_consensus::session::SessionTable;
-use quorate_consensus::{Entry, Nanos, Paxos, Settings, Slot, Value};
+use quorate_consensus::{Entry, Nanos, Paxos, ReplyPayload, Settings, Slot, Value};
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
@@ -55,6 +54,8 @@ pub(crate) struct Application {
 /// The replicated state with the buffers of its tasks.
 pub(super) struct Machine {
     pub(super) state: ReplicatedState<dyn StateMachine>,
+    /// The value to apply. The window cannot lend it, since turns may continue during the task.
+    pub(super) value: Value,
     pub(super) outcomes: Vec<Outcome>,
     pub(super) reads: VecDeque<Read>,
 }
@@ -93,8 +94,8 @@ impl Summary {
 
 /// The task that runs.
 pub(super) struct Running {
-    /// The value that is applied; `None` for reads and checkpoints.
-    pub(super) value: Option<(Slot, Value)>,
+    /// The slot that is applied; `None` for reads and checkpoints.
+    pub(super) slot: Option<Slot>,
     pub(super) since: Nanos,
 }
 
@@ -109,13 +110,10 @@ pub struct Task {
 
 /// What a task does.
 pub(super) enum Work {
-    Apply(Slot, Value),
+    /// Applies [`Machine::value`].
+    Apply(Slot),
     /// Answers [`Machine::reads`] at this slot and time, until `bytes_left` of replies are spent.
-    Read {
-        slot: Slot,
-        time_ms: u64,
-        bytes_left: usize,
-    },
+    Read { slot: Slot, time_ms: u64, bytes_left: usize },
     /// Takes the view for a checkpoint, and then contains it.
     View(View),
 }
@@ -130,7 +128,7 @@ pub(super) enum Outcome {
         first: u64,
         count: u32,
         duplicates: u32,
-        replies: Bytes,
+        replies: ReplyPayload,
     },
     Duplicate(u32),
     /// The session table contains the replies, or this one does, if the session may be closed.
@@ -194,15 +192,15 @@ impl Task {
     /// The size of the value that this task applies; 0 for other work.
     #[must_use]
     pub fn value_bytes(&self) -> usize {
-        if let Work::Apply(_, value) = &self.work { value.bytes.len() } else { 0 }
+        if let Work::Apply(_) = self.work { self.machine.value.bytes.len() } else { 0 }
     }
 
     /// Runs the state machine. A panic of the state machine ends the task, not the thread.
     pub fn run(&mut self) {
-        let Machine { state, outcomes, reads } = &mut *self.machine;
+        let Machine { state, value, outcomes, reads } = &mut *self.machine;
         let work = || {
             match &mut self.work {
-                Work::Apply(slot, value) => state.apply(*slot, value, outcomes),
+                Work::Apply(slot) => state.apply(*slot, value, outcomes),
                 Work::Read { slot, time_ms, bytes_left } => {
                     while let Some(read) = reads.pop_front_if(|_| *bytes_left > 0) {
                         let replies = state.query(*slot, *time_ms, &read.queries);
@@ -230,6 +228,7 @@ impl Application {
             position: state.position.clone(),
             machine: Some(Box::new(Machine {
                 state,
+                value: Value::noop(),
                 outcomes: Vec::new(),
                 reads: VecDeque::new(),
             })),
@@ -272,18 +271,26 @@ impl Application {
     }
 
     /// What is wrong with the state machine, for the operator.
-    pub(super) fn problem(&self, now: Nanos) -> Option<Problem> {
+    pub(super) fn problem(&self, core: Option<&Paxos>, now: Nanos) -> Option<Problem> {
         if let Some(cause) = self.failure.clone() {
             return Some(Problem::StateMachineFailed { cause });
         }
         let task = self.task.as_ref().filter(|task| now.since(task.since) >= SLOW_TASK)?;
         let seconds = now.since(task.since).0 / 1_000_000_000;
-        Some(Problem::StateMachineSlow { subject: self.subject(task), seconds })
+        Some(Problem::StateMachineSlow { subject: self.subject(core?, task), seconds })
+    }
+
+    /// The value of `slot`, if that is the next one to apply, and is in memory.
+    pub(super) fn committed_value<'a>(&'a self, core: &'a Paxos, slot: Slot) -> Option<&'a Value> {
+        let replayed = || self.replay.front().map(|entry| (entry.slot, &entry.value));
+        let next = core.next_to_apply().or_else(replayed);
+        next.filter(|(next, _)| *next == slot).map(|(_, value)| value)
     }
 
     /// What a task works on.
-    pub(super) fn subject(&self, task: &Running) -> String {
-        let Some((slot, value)) = &task.value else { return "a query or a checkpoint".into() };
+    pub(super) fn subject(&self, core: &Paxos, task: &Running) -> String {
+        let Some(slot) = task.slot else { return "a query or a checkpoint".into() };
+        let Some(value) = self.committed_value(core, slot) else { return format!("slot {slot}") };
         let mut item = &value.bytes[value.bytes.len().saturating_sub(self.position.get())..];
         match take_item(&mut item) {
             Some(command) => format!("slot {slot}, command {}", (self.describe)(command)),
@@ -312,6 +319,7 @@ impl Application {
 
     /// Whether too many committed values wait for a slow state machine, or for a rebuild. This
     /// replica then neither proposes nor receives further ones, so that its memory is bounded.
+    #[inline]
     pub(super) fn is_backlogged(
         &self,
         core: &Paxos,

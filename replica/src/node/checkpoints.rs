@@ -162,6 +162,12 @@ impl Checkpoints {
         self.steps.set_maintenance(log.maintenance(Arc::new(move || worker.wake())));
     }
 
+    /// Whether the worker has results, or a checkpoint waits for the log.
+    #[inline]
+    pub(super) fn is_poll_due(&self) -> bool {
+        self.steps.has_results() || self.taking.as_ref().is_some_and(|it| it.waiting.is_some())
+    }
+
     pub(super) fn take_due_restore(&mut self) -> Option<Slot> {
         self.due_restore.take()
     }

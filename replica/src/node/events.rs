@@ -55,6 +55,7 @@ impl Running<'_> {
     }
 
     /// Logs the notices of the core, and notifies the application.
+    #[inline]
     pub(super) fn process_notices(&mut self) {
         while let Some(notice) = self.core.poll_notice() {
             if let Some(notification) = self.on_notice(notice) {
@@ -63,6 +64,7 @@ impl Running<'_> {
         }
     }
 
+    #[cold]
     fn on_notice(&mut self, notice: Notice) -> Option<Notification> {
         match notice {
             Notice::Leading(ballot) => {

@@ -20,7 +20,7 @@ impl Parts {
         let local = self
             .log_problem()
             .or_else(|| self.divergence())
-            .or_else(|| self.application.problem(self.env.now()));
+            .or_else(|| self.application.problem(phase.core(), self.env.now()));
         local.or_else(|| match phase {
             Phase::Bootstrapping(bootstrap) => Some(self.bootstrap_state(bootstrap)),
             Phase::Running { core, .. } => self

@@ -1,8 +1,9 @@
 //! Requests of clients, and commands that followers forward to the leader.
 
 use super::environment::Environment;
+use crate::client::local_client::{LocalOutcome, Proposal};
 use crate::client::outcome::{Failure, Reason};
-use crate::client::request::{Request, Shared};
+use crate::client::request::{REQUEST_BYTES_MAX, Request, Shared};
 use crate::options::NodeOptions;
 use crate::status::Counters;
 use bytes::Bytes;
@@ -21,7 +22,63 @@ const FORWARDED_BYTES_MAX: usize = 96 << 20;
 pub(crate) struct Inbox {
     /// Requests from the queue, with the time of their arrival.
     waiting: VecDeque<(Request, Nanos)>,
+    pub(super) proposals: Proposals,
     pub(super) forwarded: Forwarded,
+    /// Whether a command may have arrived after the clock of this turn was read.
+    pub(super) has_late_arrivals: bool,
+}
+
+/// Proposals of the front end, with the limits of the request queue.
+#[derive(Default)]
+pub(crate) struct Proposals {
+    /// With the time of their arrival, which the next turn sets.
+    waiting: VecDeque<(Proposal, Option<Nanos>)>,
+    bytes: usize,
+}
+
+impl Proposals {
+    /// Takes the proposals of a pass. Those beyond a limit get their outcome at once.
+    #[inline]
+    pub(super) fn take(
+        &mut self,
+        new: &mut VecDeque<Proposal>,
+        env: &Environment,
+        core: Option<&Paxos>,
+        mut reject: impl FnMut(u64, Reason),
+    ) {
+        let NodeOptions { command_bytes_max: limit, requests_max, .. } = env.options;
+        while let Some(proposal) = new.pop_front() {
+            let length = proposal.commands.len();
+            if length > limit {
+                reject(proposal.id, Reason::TooLarge { length, limit });
+            } else if env.role.is_witness() {
+                reject(proposal.id, witness_reason(core, &env.options));
+            } else if self.waiting.len() >= requests_max || self.bytes + length > REQUEST_BYTES_MAX
+            {
+                reject(proposal.id, Reason::Busy);
+            } else {
+                self.bytes += length;
+                self.waiting.push_back((proposal, None));
+            }
+        }
+    }
+
+    /// The arrival of the oldest proposal.
+    pub(super) fn oldest(&self) -> Option<Nanos> {
+        self.waiting.front().and_then(|(_, arrived)| *arrived)
+    }
+
+    #[inline]
+    pub(super) fn pop(&mut self) -> Option<Proposal> {
+        let (proposal, _) = self.waiting.pop_front()?;
+        self.bytes -= proposal.commands.len();
+        Some(proposal)
+    }
+
+    fn set_arrival(&mut self, now: Nanos) {
+        let arrivals = self.waiting.iter_mut().rev().map(|(_, arrived)| arrived);
+        arrivals.take_while(|arrived| arrived.is_none()).for_each(|arrived| *arrived = Some(now));
+    }
 }
 
 /// Command groups that followers forwarded to this replica as leader.
@@ -65,11 +122,17 @@ impl Forwarded {
 
 impl Inbox {
     pub(crate) fn len(&self) -> usize {
-        self.waiting.len()
+        self.waiting.len() + self.proposals.waiting.len()
     }
 
     pub(crate) fn is_idle(&self) -> bool {
-        self.waiting.is_empty() && self.forwarded.is_empty()
+        self.len() == 0 && self.forwarded.is_empty()
+    }
+
+    /// Whether a proposal of the front end is older than all other requests.
+    pub(super) fn is_proposal_next(&self) -> bool {
+        let Some(proposed) = self.proposals.oldest() else { return false };
+        self.waiting.front().is_none_or(|(_, arrived)| proposed <= *arrived)
     }
 
     /// Removes the oldest request if `condition` holds, and releases its bytes in the queue.
@@ -85,22 +148,32 @@ impl Inbox {
 
     /// Takes requests from the clients' queue, as many as there is room for. A witness rejects them
     /// and names a replica that serves clients, if `core` has a configuration.
+    #[inline]
     pub(super) fn fill(
         &mut self,
         env: &Environment,
         core: Option<&Paxos>,
         counters: &mut Counters,
     ) {
+        if !self.proposals.waiting.is_empty() {
+            self.proposals.set_arrival(env.now());
+        }
+        if !env.shared.requests.is_empty() {
+            self.take_requests(env, core, counters);
+        }
+    }
+
+    #[inline(never)]
+    fn take_requests(&mut self, env: &Environment, core: Option<&Paxos>, counters: &mut Counters) {
         let shared = &env.shared;
+        self.has_late_arrivals = true;
         // To pop from an empty queue costs a memory fence.
-        while self.len() < WAITING_MAX && !shared.requests.is_empty() {
+        while self.waiting.len() < WAITING_MAX && !shared.requests.is_empty() {
             let Some(request) = shared.requests.pop() else { break };
             if env.role.is_witness() && !matches!(request, Request::Checkpoint { .. }) {
                 shared.request_bytes.fetch_sub(request.length(), Ordering::Relaxed);
                 counters.requests_failed += 1;
-                let ask = core.and_then(|core| serving_replica(core, &env.options));
-                let ask = ask.unwrap_or_else(|| "a voter of its cluster".into());
-                request.fail(Failure::Rejected(Reason::Witness { ask }));
+                request.fail(Failure::Rejected(witness_reason(core, &env.options)));
             } else {
                 self.waiting.push_back((request, env.now()));
             }
@@ -108,12 +181,24 @@ impl Inbox {
     }
 
     /// Fails requests that have waited for `timeout`. Returns their number.
-    pub(super) fn expire(&mut self, env: &Environment, timeout: Nanos, reason: &Reason) -> u64 {
+    pub(super) fn expire(
+        &mut self,
+        env: &Environment,
+        timeout: Nanos,
+        reason: &Reason,
+        outcomes: &mut VecDeque<LocalOutcome>,
+    ) -> u64 {
         let is_late = |_: &Request, arrived| env.now().since(arrived) >= timeout;
         let mut failed = 0;
         while let Some((request, _)) = self.pop_if(&env.shared, is_late) {
             failed += 1;
             request.fail(Failure::Rejected(reason.clone()));
+        }
+        while self.proposals.oldest().is_some_and(|arrived| env.now().since(arrived) >= timeout)
+            && let Some(proposal) = self.proposals.pop()
+        {
+            failed += 1;
+            outcomes.push_back((proposal.id, Err(Failure::Rejected(reason.clone()))));
         }
         failed
     }
@@ -125,6 +210,12 @@ impl Inbox {
         }
         shared.reject_queued();
     }
+}
+
+#[cold]
+fn witness_reason(core: Option<&Paxos>, options: &NodeOptions) -> Reason {
+    let ask = core.and_then(|core| serving_replica(core, options));
+    Reason::Witness { ask: ask.unwrap_or_else(|| "a voter of its cluster".into()) }
 }
 
 /// The leader, else a voter, with its address if that is known.

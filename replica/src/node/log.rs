@@ -8,7 +8,7 @@ use crate::options::NodeOptions;
 use quorate_consensus::buggify::Point;
 use quorate_consensus::flow::FlowWindow;
 use quorate_consensus::{Entry, Nanos, Paxos, Persist, Repair, Run, Settings, Slot};
-use quorate_pmem_log::{Damage, Log, LogError, Lsn, Record, Recovered};
+use quorate_pmem_log::{Damage, Log, LogError, Lsn, Recovered};
 use std::sync::Arc;
 
 /// Payload bytes per read while accepted entries are restored.
@@ -87,6 +87,17 @@ impl ReplicaLog {
         self.unappended.is_none() && !self.is_full() && !self.has_failed()
     }
 
+    /// Whether records become durable between two flushes.
+    pub(super) fn has_sync_thread(&self) -> bool {
+        self.unsynced.is_some()
+    }
+
+    /// Whether all that the core has emitted is durable, and reported as such.
+    #[inline]
+    pub(super) fn is_settled(&self, core: &Paxos) -> bool {
+        core.is_durable() && self.is_idle()
+    }
+
     /// The log failed: this replica does not vote until its restart.
     pub(super) fn fail(&mut self, error: &LogError, clients: &mut Clients, core: &mut Paxos) {
         tracing::error!(%error, "the log failed");
@@ -142,11 +153,11 @@ impl ReplicaLog {
             return Ok(None);
         }
 
-        let (record, bytes) = match &persist {
-            Persist::Promise(ballot) => (Record::Promise(*ballot), 0),
-            Persist::Entry(entry) => (Record::Entry(entry.clone()), entry.value.bytes.len()),
+        let bytes = match &persist {
+            Persist::Promise(_) => 0,
+            Persist::Entry(entry) => entry.value.bytes.len(),
         };
-        if let Err(error) = self.log.append(&record, core.log_commit_slot()) {
+        if let Err(error) = self.log.append(&persist, core.log_commit_slot()) {
             self.unappended = Some(persist);
             return if matches!(error, LogError::WouldBlock) { Ok(None) } else { Err(error) };
         }

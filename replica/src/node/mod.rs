@@ -37,7 +37,8 @@ pub use error::NodeError;
 
 use crate::checkpoint::CheckpointSteps;
 use crate::client::handle::Handle;
-use crate::client::outcome::Reason;
+use crate::client::local_client::LocalClient;
+use crate::client::outcome::{Failure, Reason};
 use crate::client::request::Shared;
 use crate::clock::Clock;
 use crate::options::NodeOptions;
@@ -64,6 +65,8 @@ pub struct Turn {
 pub struct Node {
     parts: Parts,
     phase: Phase,
+    /// Whether the last turn has left nothing to do.
+    is_settled: bool,
 }
 
 /// A replica bootstraps at most once in the life of its directory, and then runs.
@@ -104,7 +107,7 @@ impl Node {
     ) -> Result<Self, NodeError> {
         let mut parts = Parts::open(options, transport, log, recovered, machine)?;
         let phase = parts.start()?;
-        Ok(Self { parts, phase })
+        Ok(Self { parts, phase, is_settled: false })
     }
 
     /// The interface for clients in this process.
@@ -136,6 +139,10 @@ impl Node {
         checkpoints.drive(&log.log, env.options.checkpoint_bytes_per_second);
     }
 
+    pub(crate) fn options(&self) -> &NodeOptions {
+        &self.parts.env.options
+    }
+
     pub(crate) fn count_park(&mut self) {
         self.parts.metrics.counters.parks += 1;
     }
@@ -151,6 +158,44 @@ impl Node {
                 Some(Running { parts: &mut self.parts, core, record })
             }
         }
+    }
+
+    /// Whether a turn may find work. If not, the next one can wait until [`Turn::next`]. Reads one
+    /// word of each ring, row and queue, and no clock.
+    ///
+    /// A caller that polls like this must still run a turn every few microseconds: the transport
+    /// may check its sockets only there. It may block only after a turn that was not busy.
+    #[inline]
+    pub fn has_work(&mut self) -> bool {
+        !self.is_settled
+            || self.parts.links.has_input()
+            || !self.parts.env.shared.requests.is_empty()
+            || self.parts.checkpoints.steps.has_results()
+    }
+
+    /// Takes the proposals of `client` for the next turn, and passes it the outcomes that have
+    /// arisen since the last call. Returns whether there were any outcomes.
+    #[inline]
+    pub fn exchange(&mut self, client: &mut LocalClient) -> bool {
+        let Parts { inbox, env, clients, metrics, .. } = &mut self.parts;
+        let outcomes = &mut clients.local.callers.outcomes;
+        if !client.proposals.is_empty() {
+            self.is_settled = false;
+            inbox.proposals.take(&mut client.proposals, env, self.phase.core(), |id, reason| {
+                metrics.counters.requests_failed += 1;
+                outcomes.push_back((id, Err(Failure::Rejected(reason))));
+            });
+        }
+
+        if outcomes.is_empty() {
+            return false;
+        }
+        if client.outcomes.is_empty() {
+            std::mem::swap(&mut client.outcomes, outcomes);
+        } else {
+            client.outcomes.append(outcomes);
+        }
+        true
     }
 
     /// Runs one turn and all its tasks on the caller's thread.
@@ -172,6 +217,7 @@ impl Node {
         let has_jumped = self.parts.env.set_clock(clock);
         let counters = &mut self.parts.metrics.counters;
         counters.steps += 1;
+        self.parts.inbox.has_late_arrivals = false;
         self.parts.application.renew_budget(counters.commands_applied);
         if let Some(mut running) = self.running() {
             running.read_clock(has_jumped);
@@ -196,9 +242,16 @@ impl Node {
         busy
     }
 
+    /// Whether [`Node::next_task`] may return one.
+    #[inline]
+    pub fn has_task(&mut self) -> bool {
+        self.running().is_some_and(|running| running.has_task())
+    }
+
     /// The next work for the state machine. `None` while another task runs, or if there is none.
+    #[inline]
     pub fn next_task(&mut self) -> Option<Task> {
-        self.running()?.executor().next_task()
+        self.running().filter(Running::has_task)?.executor().next_task()
     }
 
     /// Takes the state machine back after [`Task::run`], and replies to clients.
@@ -222,23 +275,30 @@ impl Node {
         if let Some(mut running) = self.running() {
             running.sample(&[Stage::Shipped]);
             // The lease confirms reads after the next look at the clock.
-            busy |= running.core.poll_timeout() <= now + Nanos(1);
-            next = running.next_turn();
+            let timeout = running.core.poll_timeout();
+            busy |= timeout <= now + Nanos(1);
+            next = running.next_turn(timeout);
+            self.is_settled = running.is_settled();
         }
-        self.report();
+        self.report(busy);
         Turn { busy, next }
     }
 
     /// Processes the events of the transport. Returns whether there were any.
     fn receive_events(&mut self) -> bool {
-        let mut events = self.parts.links.poll_events();
-        let busy = !events.is_empty();
-        for event in events.drain(..) {
-            self.on_event(event);
+        let busy = self.parts.links.poll_events();
+        if busy {
+            let mut events = self.parts.links.take_events();
+            for event in events.drain(..) {
+                self.on_event(event);
+            }
+            self.parts.links.reuse(events);
         }
 
         let Parts { links, log, .. } = &mut self.parts;
-        links.reuse(events);
+        if !links.is_identification_due() {
+            return busy;
+        }
         let identity = &log.recovered.identity;
         match &self.phase {
             Phase::Bootstrapping(bootstrap) => {
@@ -249,6 +309,7 @@ impl Node {
         busy
     }
 
+    #[inline(never)]
     fn on_event(&mut self, event: Event) {
         let Parts { links, env, outbox, clients, .. } = &mut self.parts;
         let now = env.now();

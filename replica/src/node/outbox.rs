@@ -5,9 +5,10 @@ use super::clients::Clients;
 use super::inbox::Forwarded;
 use crate::arena;
 use crate::client::local_session::Taken;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::BytesMut;
 use quorate_consensus::batch::BATCH_HEADER_BYTES;
-use quorate_consensus::{Ballot, Nanos, NodeId, Slot, Value, ValueKind};
+use quorate_consensus::{Ballot, Nanos, NodeId, Payload, Slot, Value, ValueKind};
+use quorate_transport::integrity::crc32c;
 use std::collections::VecDeque;
 
 /// Batches under construction and in flight.
@@ -44,8 +45,9 @@ pub(super) struct Batch {
 }
 
 impl Batch {
-    fn new(bytes: Bytes, local: Option<Taken>, proxied: u64) -> Self {
-        let checksum = crc32c::crc32c(&bytes);
+    #[inline]
+    fn new(bytes: Payload, local: Option<Taken>, proxied: u64) -> Self {
+        let checksum = crc32c(&bytes);
         Self { value: Value { kind: ValueKind::Commands, checksum, bytes }, local, proxied }
     }
 
@@ -68,10 +70,12 @@ impl Outbox {
     ) -> Batch {
         // Rule T1.
         self.stamp_ms = self.stamp_ms.max(time_ms);
-        let mut sources = [Source::Local, Source::Followers, Source::Proxy];
+        let mut all = [Source::Local, Source::Followers, Source::Proxy];
+        let mut sources = &all[..1];
         if !forwarded.is_empty() || clients.proxy.is_due() {
             self.turns += 1;
-            sources.rotate_left(self.turns % 3);
+            all.rotate_left(self.turns % 3);
+            sources = &all;
         }
 
         let mut local = None;
@@ -83,7 +87,7 @@ impl Outbox {
                     if self.buffer.is_empty()
                         && let Some((bytes, taken)) = clients.local.take_in_place(self.stamp_ms)
                     {
-                        return Batch::new(bytes, Some(taken), 0);
+                        return Batch::new(bytes.into(), Some(taken), 0);
                     }
                     if self.has_room(clients.local.due_bytes(), bytes_max) {
                         let room = bytes_max.saturating_sub(self.buffer.len());
@@ -109,24 +113,25 @@ impl Outbox {
             }
         }
         self.put(&[]);
-        Batch::new(arena::take(&mut self.buffer), local, proxied)
+        Batch::new(arena::take_payload(&mut self.buffer), local, proxied)
     }
 
     /// A batch with a time stamp and no command.
     pub(super) fn next_tick(&mut self, time_ms: u64) -> Batch {
         self.stamp_ms = self.stamp_ms.max(time_ms);
         self.put(&[]);
-        Batch::new(arena::take(&mut self.buffer), None, 0)
+        Batch::new(arena::take_payload(&mut self.buffer), None, 0)
     }
 
     /// Appends groups to the batch, behind its time stamp.
+    #[inline(always)]
     fn put(&mut self, groups: &[u8]) {
         let is_first = self.buffer.is_empty();
         arena::reserve(&mut self.buffer, usize::from(is_first) * BATCH_HEADER_BYTES + groups.len());
         if is_first {
-            self.buffer.put_u64_le(self.stamp_ms);
+            self.buffer.extend_from_slice(&self.stamp_ms.to_le_bytes());
         }
-        self.buffer.put_slice(groups);
+        self.buffer.extend_from_slice(groups);
     }
 
     /// Whether `length` more bytes fit the batch. An empty batch accepts any length.
@@ -150,6 +155,7 @@ impl Outbox {
 mod tests {
     use super::*;
     use crate::client::local_session::LocalSession;
+    use bytes::Bytes;
 
     // Rule T1.
     #[test]

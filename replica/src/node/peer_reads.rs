@@ -55,6 +55,10 @@ impl PeerReads {
         }
     }
 
+    pub(super) fn is_idle(&self) -> bool {
+        self.misses.is_empty()
+    }
+
     pub(super) fn next_retry(&self) -> Option<Nanos> {
         self.misses.iter().filter_map(|miss| miss.retry_at).min()
     }

@@ -14,6 +14,9 @@ use std::collections::BTreeMap;
 /// Interval at which the status is published.
 const REPORT_INTERVAL: Nanos = Nanos::from_millis(50);
 
+/// How long the status waits for a turn without work.
+const REPORT_DELAY_MAX: Nanos = Nanos::from_millis(2);
+
 /// Counters and distributions since the start.
 pub(super) struct Metrics {
     pub(super) counters: Counters,
@@ -58,8 +61,15 @@ impl Metrics {
     }
 
     /// Notes the time for those of `stages` that the sampled batch has reached.
+    #[inline]
     pub(super) fn sample(&mut self, stages: &[Stage], core: &Paxos, env: &Environment) {
-        let Some(slot) = self.stages.slot() else { return };
+        if let Some(slot) = self.stages.slot() {
+            self.note_stages(slot, stages, core, env);
+        }
+    }
+
+    #[inline(never)]
+    fn note_stages(&mut self, slot: Slot, stages: &[Stage], core: &Paxos, env: &Environment) {
         let now = env.precise_now();
         for &stage in stages {
             let reached = match stage {
@@ -122,17 +132,25 @@ pub(super) fn initial_status(options: &NodeOptions, log: &Log, metrics: &Metrics
 }
 
 impl Node {
-    /// Publishes the status if it is due.
-    pub(super) fn report(&mut self) {
-        let is_due = self.parts.env.now().since(self.parts.metrics.reported_at) >= REPORT_INTERVAL;
-        if is_due || self.parts.metrics.counters.steps <= 1 {
-            let now = self.parts.env.now();
-            let before = std::mem::replace(&mut self.parts.metrics.reported_at, now);
-            if let Some(core) = self.phase.core() {
-                self.parts.metrics.commits.sample(core, before, now);
-            }
-            self.parts.env.shared.status.set(self.status());
+    /// Publishes the status if it is due. A turn with work leaves it to one without, for a while.
+    #[inline]
+    pub(super) fn report(&mut self, busy: bool) {
+        let age = self.parts.env.now().since(self.parts.metrics.reported_at);
+        let delay = if busy { REPORT_DELAY_MAX } else { Nanos(0) };
+        if age >= REPORT_INTERVAL + delay || self.parts.metrics.counters.steps <= 1 {
+            self.publish_status();
         }
+    }
+
+    #[inline(never)]
+    fn publish_status(&mut self) {
+        let now = self.parts.env.now();
+        let before = std::mem::replace(&mut self.parts.metrics.reported_at, now);
+        if let Some(core) = self.phase.core() {
+            self.parts.metrics.commits.sample(core, before, now);
+        }
+        self.parts.metrics.histograms.merge_small_values();
+        self.parts.env.shared.status.set(self.status());
     }
 
     /// The current status.

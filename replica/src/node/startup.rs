@@ -54,6 +54,9 @@ impl Parts {
     ) -> Result<Self, NodeError> {
         options.check().map_err(NodeError::Options)?;
         options.check_log(log.durability(), log.value_bytes_max()).map_err(NodeError::Options)?;
+        if options.dedicated_core.is_some() {
+            log.prefault();
+        }
         let role = options.role();
         let machine = if role.is_witness() { Box::new(WitnessMachine) } else { machine };
 
@@ -143,6 +146,8 @@ impl Parts {
         self.divergence.rollback.at_start = (restored.promised, last.max(restored.commit_slot));
 
         let mut core = Paxos::new(settings, restored, self.env.now());
+        self.application.check_eligibility(&self.env, &self.divergence);
+        core.set_leader_eligible(self.application.leader_eligible);
         if let Some(first) = members_from {
             tracing::warn!(
                 %first,

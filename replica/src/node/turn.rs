@@ -2,6 +2,9 @@
 //!
 //! [`crate::Node::begin_turn`] calls the methods from `read_clock` to `send`, in the order of this
 //! file. Then the state machine runs its tasks, and the turn ends.
+//!
+//! A step runs only if it is due, and the condition for that stands here, before the call. A commit
+//! takes three turns, of which each needs few steps (decision 39).
 
 use super::divergence::Agreement;
 use super::parts::{Parts, Running};
@@ -27,7 +30,9 @@ impl Running<'_> {
         if has_jumped {
             self.core.on_clock_anomaly();
         }
-        self.proposer().adjust_time();
+        if self.parts.time.is_due(self.parts.env.now()) {
+            self.proposer().adjust_time();
+        }
     }
 
     /// Passes everything that has arrived to the core: records and rows, finished fsyncs, results
@@ -43,9 +48,15 @@ impl Running<'_> {
         let mut busy = links.receive(self.core, env.now(), room);
 
         // The log comes before the checkpoints: one of them may wait for this fsync (rule K9).
-        busy |= self.appender().poll_durable();
-        busy |= self.checkpointer().poll_checkpoints();
-        busy |= self.appender().salvage();
+        if self.parts.log.has_sync_thread() && !self.parts.log.is_settled(self.core) {
+            busy |= self.appender().poll_durable();
+        }
+        if self.parts.checkpoints.is_poll_due() {
+            busy |= self.checkpointer().poll_checkpoints();
+        }
+        if self.core.next_to_salvage().is_some() {
+            busy |= self.appender().salvage();
+        }
         busy
     }
 
@@ -60,9 +71,16 @@ impl Running<'_> {
         // An election may have begun, and no other event may precede its fence (rule B2).
         self.parts.links.serve_fences(self.core, now);
 
-        if !self.parts.begin_checks() {
-            return;
+        if self.parts.begin_checks() {
+            self.run_checks();
         }
+    }
+
+    #[inline(never)]
+    fn run_checks(&mut self) {
+        let now = self.parts.env.now();
+        // An idle log can fail, too: its sync thread also removes segments.
+        self.appender().poll_durable();
         let Parts { application, env, divergence, log, .. } = self.parts;
         application.report_to(self.core, env, divergence, log);
         self.parts.expire_requests(self.core.leader().is_some());
@@ -83,15 +101,35 @@ impl Running<'_> {
     /// that this turn's commits have freed. They precede the effects, so that a command leaves in
     /// the turn in which it arrived.
     pub(super) fn send(&mut self) -> bool {
-        self.admission().admit_requests();
+        if self.parts.inbox.len() > 0 {
+            self.admission().admit_requests();
+        }
+        // Once for all reads of this turn, so that they share a confirmation.
+        self.core.start_reads();
         // A new member needs its channels before anything is sent to it.
-        self.parts.links.follow_membership(self.core, self.parts.env.now());
-        self.proposer().send_commands();
+        if !self.parts.links.is_following(self.core) {
+            self.parts.links.follow_membership(self.core, self.parts.env.now());
+        }
+        if self.has_commands_or_new_route() {
+            self.proposer().send_commands();
+        }
 
         let mut busy = self.process_effects();
-        busy |= self.executor().skip_committed();
+        if self.parts.env.role.is_witness() {
+            busy |= self.executor().skip_committed();
+        }
         self.sample(&[Stage::Persisted, Stage::Voted, Stage::Committed]);
         busy
+    }
+
+    /// Whether there may be something to propose or to forward, or another replica to send it to.
+    #[inline]
+    fn has_commands_or_new_route(&self) -> bool {
+        let Parts { outbox, application, .. } = &*self.parts;
+        self.parts.has_commands()
+            || application.summary.deadline_ms.is_some()
+            || outbox.leader.is_none()
+            || outbox.leader != self.core.leader_ballot()
     }
 
     /// Carries out what the core has decided. Returns whether there was anything.
@@ -103,17 +141,24 @@ impl Running<'_> {
         self.publish_lease();
 
         // Heartbeats go first: large records take long to write.
-        let flags = self.row_flags();
-        let Parts { links, log, env, .. } = self.parts;
-        links.send_heartbeats(self.core, env.clock, flags);
+        if self.core.has_due_rows() && self.parts.links.is_heartbeat_due(self.core) {
+            let flags = self.row_flags();
+            self.parts.links.send_heartbeats(self.core, self.parts.env.clock, flags);
+        }
+        let Parts { links, log, .. } = self.parts;
         // Delaying records for the spare follower saves system calls, which only TCP makes.
         // With `file` no follower is spare for long: the faster fsync changes with each write.
-        let thrifty = links.transport.hints() && log.log.medium() != MediumKind::File;
-        let mut busy = links.ship(self.core, thrifty);
+        let thrifty = links.has_hints() && log.log.medium() != MediumKind::File;
+        let mut busy = self.core.is_leader() && links.ship(self.core, thrifty);
 
         // Records were shipped first, so that the followers' logs work in parallel with this one.
-        busy |= self.appender().append();
-        busy |= self.appender().flush();
+        if !self.parts.log.is_settled(self.core) {
+            busy |= self.appender().append();
+            busy |= self.appender().flush();
+        } else {
+            // The next record may carry the commit slot of this turn.
+            self.core.poll_persist();
+        }
 
         // On a mapped medium the flush is done now. It can have completed a quorum, an election or
         // a repair, so both steps from above are due again before the rows leave.
@@ -121,13 +166,17 @@ impl Running<'_> {
         self.process_notices();
 
         // Rows follow the flush, since they carry the durable vote (rule A5).
-        let flags = self.row_flags();
+        if self.core.has_due_rows() || self.parts.links.is_credit_due() {
+            let flags = self.row_flags();
+            self.parts.links.send_rows(self.core, self.parts.env.clock, flags);
+        }
         let Parts { links, log, env, .. } = self.parts;
-        links.send_rows(self.core, env.clock, flags);
-        // Messages do not wait for the reads of the log, which then add their replies.
-        links.send_messages(self.core);
-        log.peer_reads.serve(&log.log, self.core, env.now());
-        links.send_messages(self.core);
+        if self.core.has_rare_effects() || !log.peer_reads.is_idle() {
+            // Messages do not wait for the reads of the log, which then add their replies.
+            links.send_messages(self.core);
+            log.peer_reads.serve(&log.log, self.core, env.now());
+            links.send_messages(self.core);
+        }
         // Last, since it resets channels on which the calls above may still have sent.
         links.renew_fenced(self.core);
         busy
@@ -147,7 +196,11 @@ impl Running<'_> {
     }
 
     /// Publishes the lease and the commit slot for reads on other threads (rule R14).
+    #[inline]
     fn publish_lease(&self) {
+        if !self.parts.env.shared.lease_reads.is_enabled() {
+            return;
+        }
         let Parts { checkpoints, log, divergence, env, time, .. } = &*self.parts;
         let is_readable =
             !checkpoints.is_restoring() && !log.has_failed() && divergence.is_trusted();
@@ -159,17 +212,42 @@ impl Running<'_> {
         });
     }
 
+    #[inline]
     pub(super) fn sample(&mut self, stages: &[Stage]) {
         self.parts.metrics.sample(stages, self.core, &self.parts.env);
     }
 
+    /// Whether the state machine may have work.
+    #[inline]
+    pub(super) fn has_task(&self) -> bool {
+        self.core.applied_slot() < self.core.commit_slot()
+            || self.core.has_ready_reads()
+            || !self.parts.clients.reads.are_idle()
+            || self.parts.checkpoints.needs_view
+    }
+
+    /// Whether another turn would do nothing, until input arrives or its time has come.
+    #[inline]
+    pub(super) fn is_settled(&self) -> bool {
+        let Parts { inbox, log, links, .. } = &*self.parts;
+        inbox.len() == 0
+            && !self.parts.has_commands()
+            && !self.has_task()
+            && !self.core.has_rare_effects()
+            && !self.core.has_due_rows()
+            && self.core.next_to_salvage().is_none()
+            && log.is_settled(self.core)
+            && links.is_following(self.core)
+    }
+
     /// When the next turn is due, unless an event arrives before.
-    pub(super) fn next_turn(&self) -> Nanos {
+    #[inline]
+    pub(super) fn next_turn(&self, core_timeout: Nanos) -> Nanos {
         let Parts { env, log, application, outbox, time, .. } = &*self.parts;
         let now = env.now();
         let is_idle = self.core.is_quiescent() && self.parts.is_idle();
         let next = now + if is_idle { IDLE_INTERVAL } else { CHECK_INTERVAL };
-        let next = next.min(self.core.poll_timeout());
+        let next = next.min(core_timeout);
         let next = log.peer_reads.next_retry().map_or(next, |retry| retry.min(next));
 
         // The leader commits a time stamp at each deadline of the state machine.
@@ -186,6 +264,14 @@ impl Running<'_> {
 }
 
 impl Parts {
+    /// Whether commands wait to be proposed or forwarded.
+    #[inline]
+    fn has_commands(&self) -> bool {
+        self.clients.local.is_due()
+            || self.clients.proxy.is_due()
+            || !self.inbox.forwarded.is_empty()
+    }
+
     /// Whether the periodic checks are due. If so, their next interval begins.
     pub(super) fn begin_checks(&mut self) -> bool {
         let now = self.env.now();
@@ -209,9 +295,11 @@ impl Parts {
         *failed += self.clients.local.on_time(now);
         // A request that is admitted late would be executed after its caller has given up. Under an
         // overload that would be every request.
-        *failed += match has_leader && self.clients.is_congested() {
-            true => self.inbox.expire(&self.env, Nanos(timeout.0 / 2), &Reason::Busy),
-            false => self.inbox.expire(&self.env, timeout, &reason),
+        let is_congested = has_leader && self.clients.is_congested();
+        let outcomes = &mut self.clients.local.callers.outcomes;
+        *failed += match is_congested {
+            true => self.inbox.expire(&self.env, Nanos(timeout.0 / 2), &Reason::Busy, outcomes),
+            false => self.inbox.expire(&self.env, timeout, &reason, outcomes),
         };
         *failed += self.clients.proxy.expire(now, timeout, &reason);
         *failed += self.clients.reads.expire(now, timeout, &reason);

@@ -5,12 +5,13 @@
 use crate::checkpoint::Head;
 use crate::state::replies::{DueCommands, PREPARED, Replies, next_items};
 use crate::state::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use quorate_consensus::batch::{
     CONTROL_SESSION, Group, GroupHeader, NewCluster, SessionCommand, take_group, take_item,
 };
 use quorate_consensus::session::{Admission, SessionTable};
-use quorate_consensus::{Configuration, Slot, Value, ValueKind, prng};
+use quorate_consensus::{Configuration, Payload, ReplyPayload, Slot, Value, ValueKind, prng};
+use quorate_transport::integrity::crc32c;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -51,10 +52,10 @@ impl Position {
 
 /// Where a group is in the log.
 #[derive(Clone, Copy)]
-struct Place {
+struct Place<'a> {
     slot: Slot,
-    /// Length of the value in that slot.
-    value_bytes: usize,
+    /// The value in that slot.
+    value: &'a Payload,
     /// Bytes of the value behind the group.
     bytes_after: usize,
 }
@@ -103,7 +104,7 @@ pub(crate) struct AppliedCommands<'a> {
     /// Commands before them in the group that had been applied before.
     pub(crate) duplicates: u32,
     /// One item per command, but none for those that were skipped.
-    pub(crate) replies: &'a Bytes,
+    pub(crate) replies: &'a ReplyPayload,
 }
 
 impl<M: StateMachine + ?Sized> ReplicatedState<M> {
@@ -133,13 +134,14 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
     pub(crate) fn apply(&mut self, slot: Slot, value: &Value, outcomes: &mut impl Outcomes) {
         self.extend_digest(slot.0 << 32 | u64::from(value.checksum));
         self.position.set(0);
-        if value.kind != ValueKind::Commands || value.bytes.len() < 8 {
+        let (ValueKind::Commands, Some((stamp, mut bytes))) =
+            (value.kind, value.bytes.split_first_chunk())
+        else {
             return;
-        }
+        };
 
         self.sessions.shrink();
-        let mut bytes = value.bytes.clone();
-        let stamp = bytes.get_u64_le();
+        let stamp = u64::from_le_bytes(*stamp);
         if stamp > self.time_ms {
             self.time_ms = stamp;
             self.sessions.advance(stamp);
@@ -148,7 +150,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
 
         self.room = VALUE_REPLY_BYTES_MAX;
         while let Some(group) = take_group(&mut bytes) {
-            let place = Place { slot, value_bytes: value.bytes.len(), bytes_after: bytes.len() };
+            let place = Place { slot, value: &value.bytes, bytes_after: bytes.len() };
             self.apply_group(place, &group, outcomes);
         }
     }
@@ -170,7 +172,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
 
     fn apply_commands(
         &mut self,
-        Place { slot, value_bytes, bytes_after }: Place,
+        Place { slot, value, bytes_after }: Place,
         group: &Group,
         duplicates: u32,
         outcomes: &mut impl Outcomes,
@@ -185,9 +187,9 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
 
         let context = Context { slot, time_ms: self.time_ms, reply_bytes_max: REPLY_BYTES_MAX };
         let position = |rest: usize| self.position.set(bytes_after + rest);
-        let due = DueCommands { group, duplicates, value_bytes, room };
+        let due = DueCommands { group, duplicates, value, room };
         let (replies, count) = self.replies.apply(&mut *self.machine, &context, due, position);
-        self.extend_digest(u64::from(crc32c::crc32c(&replies)));
+        self.extend_digest(u64::from(crc32c(&replies)));
         self.room = self.room.saturating_sub(replies.len());
 
         let commands = AppliedCommands { session, first, count, duplicates, replies: &replies };
@@ -200,7 +202,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
 
     fn apply_session_commands(&mut self, slot: Slot, group: &Group, outcomes: &mut impl Outcomes) {
         outcomes.before_session_commands(&self.sessions);
-        let mut commands = &group.commands[..];
+        let mut commands = group.commands;
         while let Some(item) = take_item(&mut commands) {
             if let Some(command) = SessionCommand::decode(item) {
                 self.sessions.control(slot, command);
@@ -300,7 +302,7 @@ mod tests {
         header.encode(&mut bytes);
         bytes.put_slice(&commands);
         let bytes = bytes.freeze();
-        Value { kind: ValueKind::Commands, checksum: crc32c::crc32c(&bytes), bytes }
+        Value { kind: ValueKind::Commands, checksum: crc32c(&bytes), bytes: bytes.into() }
     }
 
     // Rules S1, S2.

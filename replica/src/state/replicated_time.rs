@@ -83,7 +83,12 @@ impl ReplicatedTime {
 
     /// Milliseconds since 1970.
     pub(crate) fn at(&self, now: Nanos) -> u64 {
-        u64::try_from((i128::from(now.0) + self.offset) / NANOS_PER_MS).unwrap_or_default()
+        let nanos = i128::from(now.0) + self.offset;
+        // A division with 128 bits is a call.
+        match u64::try_from(nanos) {
+            Ok(nanos) => nanos / NANOS_PER_MS as u64,
+            Err(_) => u64::try_from(nanos / NANOS_PER_MS).unwrap_or_default(),
+        }
     }
 
     pub(crate) fn offset(&self) -> i128 {

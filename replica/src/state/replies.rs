@@ -15,8 +15,8 @@
 use crate::arena;
 use crate::state::state_machine::{Context, StateMachine};
 use bytes::{Bytes, BytesMut};
-use quorate_consensus::Value;
 use quorate_consensus::batch::{Group, GroupHeader, put_item, take_item};
+use quorate_consensus::{Payload, ReplyPayload, Value};
 
 /// Size of the replies to a request from which on its further commands are skipped.
 pub(crate) const REQUEST_REPLY_BYTES_MAX: usize = 16 << 20;
@@ -35,11 +35,11 @@ pub(crate) struct Replies {
 
 /// The part of a group that is due.
 pub(crate) struct DueCommands<'a> {
-    pub(crate) group: &'a Group,
+    pub(crate) group: &'a Group<'a>,
     /// Commands at its start that were applied before.
     pub(crate) duplicates: u32,
-    /// Length of the value that contains the group.
-    pub(crate) value_bytes: usize,
+    /// The value that contains the group.
+    pub(crate) value: &'a Payload,
     /// Size of the replies from which on further requests are deferred; above 0.
     pub(crate) room: usize,
 }
@@ -70,10 +70,14 @@ impl Replies {
 
     /// Takes the replies added since the last call.
     pub(crate) fn take(&mut self) -> Bytes {
+        self.release_large_buffer();
+        arena::take(&mut self.items)
+    }
+
+    fn release_large_buffer(&mut self) {
         if self.next.capacity() > READ_BYTES_MAX {
             self.next = BytesMut::new();
         }
-        arena::take(&mut self.items)
     }
 
     /// Applies commands. Returns their replies, and the number of commands that were not deferred.
@@ -82,25 +86,25 @@ impl Replies {
         &mut self,
         machine: &mut M,
         context: &Context,
-        DueCommands { group, duplicates, value_bytes, room }: DueCommands<'_>,
+        DueCommands { group, duplicates, value, room }: DueCommands<'_>,
         position: impl Fn(usize),
-    ) -> (Bytes, u32) {
+    ) -> (ReplyPayload, u32) {
         let GroupHeader { count, is_one_request, .. } = group.header;
         self.reserve(16 * count as usize);
-        let shared_bytes_min = Value::LARGE_BYTES.max(value_bytes - value_bytes / 8);
+        let shared_bytes_min = Value::LARGE_BYTES.max(value.len() - value.len() / 8);
         let bytes_max = if is_one_request { REQUEST_REPLY_BYTES_MAX } else { room };
 
-        let mut commands = &group.commands[..];
+        let mut commands = group.commands;
         let mut index = 0;
         while index < count && self.items.len() < bytes_max {
-            if (index as usize).is_multiple_of(PREPARED) {
+            if count > 1 && (index as usize).is_multiple_of(PREPARED) {
                 machine.prepare(next_items(commands, &mut [&[]; PREPARED]));
             }
             position(commands.len());
             if let Some(command) = take_item(&mut commands).filter(|_| index >= duplicates) {
                 self.add(|reply| {
                     if command.len() >= shared_bytes_min {
-                        machine.apply_shared(context, group.commands.slice_ref(command), reply);
+                        machine.apply_shared(context, value.slice_ref(command).into(), reply);
                     } else {
                         machine.apply(context, command, reply);
                     }
@@ -108,7 +112,9 @@ impl Replies {
             }
             index += 1;
         }
-        (self.take(), if is_one_request { count } else { index } - duplicates)
+        self.release_large_buffer();
+        let replies = arena::take_payload(&mut self.items);
+        (replies, if is_one_request { count } else { index } - duplicates)
     }
 }
 

@@ -47,7 +47,7 @@ pub trait StateMachine: Send + 'static {
 
     /// Called with the next commands before [`StateMachine::apply`] gets them one by one. A state
     /// machine with a large state can read here what they will need: the processor then waits for
-    /// memory once instead of once per command.
+    /// memory once instead of once per command. Not called for a lone command.
     fn prepare(&self, _commands: &[&[u8]]) {}
 
     /// The same before [`StateMachine::query`].

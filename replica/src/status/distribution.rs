@@ -43,10 +43,14 @@ pub struct Buckets {
 
 impl Buckets {
     pub(crate) fn record(&mut self, value: u64) {
-        self.sum = self.sum.saturating_add(value);
+        self.record_many(value, 1);
+    }
+
+    fn record_many(&mut self, value: u64, times: u64) {
+        self.sum = self.sum.saturating_add(value.saturating_mul(times));
         let bucket = BUCKET_BOUNDS.partition_point(|bound| *bound < value);
         if let Some(count) = self.counts.get_mut(bucket) {
-            *count += 1;
+            *count += times;
         }
     }
 
@@ -84,6 +88,9 @@ impl Buckets {
 pub(crate) struct Distribution {
     histogram: Histogram<u64>,
     buckets: Buckets,
+    /// Counts of the smallest values that are not in the two above yet. Only where a commit takes
+    /// microseconds does the cost of recording it matter.
+    small: [u64; 16],
 }
 
 impl Distribution {
@@ -91,17 +98,39 @@ impl Distribution {
         // One microsecond to one hour at two digits: 20 KiB, never growing.
         let histogram =
             Histogram::new_with_max(3_600_000_000, 2).expect("the bounds are legal constants");
-        Self { histogram, buckets: Buckets::default() }
+        Self { histogram, buckets: Buckets::default(), small: [0; _] }
     }
 
     /// Adds a value. 0 counts as 1.
+    #[inline]
     pub(crate) fn record(&mut self, value: u64) {
-        let value = value.max(1);
-        self.histogram.saturating_record(value);
-        self.buckets.record(value);
+        match usize::try_from(value).ok().and_then(|value| self.small.get_mut(value)) {
+            Some(count) => *count += 1,
+            None => self.record_many(value, 1),
+        }
+    }
+
+    #[inline(never)]
+    fn record_many(&mut self, value: u64, times: u64) {
+        self.histogram.saturating_record_n(value, times);
+        self.buckets.record_many(value, times);
+    }
+
+    /// Saves [`Distribution::quantiles`] a copy.
+    pub(crate) fn merge_small_values(&mut self) {
+        let counts = (0u64..).zip(std::mem::take(&mut self.small));
+        for (value, times) in counts.filter(|(_, times)| *times > 0) {
+            self.record_many(value.max(1), times);
+        }
     }
 
     pub(crate) fn quantiles(&self) -> Quantiles {
+        if self.small.iter().any(|count| *count > 0) {
+            let mut merged = self.clone();
+            merged.merge_small_values();
+            return merged.quantiles();
+        }
+
         let histogram = &self.histogram;
         if histogram.is_empty() {
             return Quantiles::default();

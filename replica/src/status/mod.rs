@@ -318,6 +318,11 @@ impl Histograms {
         Self { request: empty(), commit: empty(), batch: empty(), log_fsync: empty() }
     }
 
+    pub(crate) fn merge_small_values(&mut self) {
+        let Self { request, commit, batch, log_fsync } = self;
+        [request, commit, batch, log_fsync].into_iter().for_each(Distribution::merge_small_values);
+    }
+
     pub(crate) fn latencies(&self) -> Latencies {
         Latencies {
             request: self.request.quantiles(),

@@ -12,13 +12,16 @@
 
 use super::front_end::FrontEnd;
 use super::handover::{Handover, State};
+use super::placement::Dedicated;
 use super::spin::Spin;
+use crate::client::local_client::LocalClient;
 use crate::clock::Clock;
 use crate::node::Turn;
 use crate::options::nanos;
 use crate::state::state_machine;
 use quorate_transport::Wake;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::thread::{JoinHandle, Thread};
 use std::time::{Duration, Instant};
@@ -30,10 +33,71 @@ const WATCHES_MAX: u32 = 50;
 /// Time that tasks may take in one turn, before others have their turn.
 const TASKS_PER_TURN: Duration = Duration::from_millis(10);
 
+/// Polls without work after which a turn runs in any case, for the timers and the sockets. They
+/// take a few microseconds.
+const POLLS_PER_TURN: u32 = 64;
+
+/// How the main thread waits for work.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Polling {
+    /// See [`crate::NodeOptions::spin`].
+    Adaptive(Duration),
+    /// See [`crate::NodeOptions::dedicated_core`].
+    OnCore(usize),
+}
+
+/// A front end, and the buffers for its proposals and their outcomes.
+struct Service {
+    front_end: Box<dyn FrontEnd>,
+    client: LocalClient,
+    /// Whether the next pass is due.
+    has_work: bool,
+}
+
+impl Service {
+    fn new(front_end: Box<dyn FrontEnd>) -> Self {
+        Self { front_end, client: LocalClient::default(), has_work: false }
+    }
+
+    /// Follows a turn. Returns whether a pass is due.
+    #[inline]
+    fn poll(&mut self, replicas: &mut impl Replicas) -> bool {
+        self.has_work |= replicas.exchange(&mut self.client);
+        self.has_work |= self.front_end.poll(replicas.take_readable());
+        self.has_work
+    }
+
+    fn run(&mut self) {
+        self.has_work = false;
+        self.front_end.run(&mut self.client);
+    }
+
+    /// Follows a pass. Proposals that are rejected at once make the next one due.
+    #[inline]
+    fn submit(&mut self, replicas: &mut impl Replicas) {
+        self.has_work = replicas.exchange(&mut self.client);
+    }
+}
+
 /// What the threads run: one replica, or many.
 pub trait Replicas: Send + 'static {
     /// Work for a state machine.
     type Task: Send;
+
+    /// See [`crate::Node::has_work`].
+    fn has_work(&mut self) -> bool {
+        true
+    }
+
+    /// Whether [`Replicas::next_task`] may return one.
+    fn has_task(&mut self) -> bool {
+        true
+    }
+
+    /// See [`crate::Node::exchange`].
+    fn exchange(&mut self, _client: &mut LocalClient) -> bool {
+        false
+    }
 
     /// Runs a turn up to the tasks. Returns whether there was anything to do.
     fn begin_turn(&mut self, clock: Clock) -> bool;
@@ -73,12 +137,10 @@ pub trait Replicas: Send + 'static {
 struct Shared<R: Replicas> {
     /// `None` once the replicas have stopped. Only the thread that holds the lock runs turns.
     replicas: Mutex<Option<R>>,
-    front_end: Option<Arc<dyn FrontEnd>>,
     handover: Handover,
     waker: Arc<dyn Wake>,
     /// Start of the monotonic clock.
     start: Instant,
-    spin: Duration,
 }
 
 /// The threads of one replica, or of many. Dropping it does not stop them.
@@ -89,41 +151,65 @@ pub struct Driver {
 }
 
 impl Driver {
-    /// Starts the threads. For `spin`, see [`crate::NodeOptions::spin`].
+    /// Starts the threads.
     ///
     /// # Errors
-    /// When the system cannot create a thread.
+    /// When the system cannot create a thread, or the core is not available.
     pub fn start<R: Replicas>(
         name: &str,
         replicas: R,
-        front_end: Option<Arc<dyn FrontEnd>>,
+        front_end: Option<Box<dyn FrontEnd>>,
         start: Instant,
-        spin: Duration,
+        polling: Polling,
     ) -> std::io::Result<Self> {
         let shared = Arc::new(Shared {
             waker: replicas.waker(),
             replicas: Mutex::new(Some(replicas)),
-            front_end,
             handover: Handover::new(),
             start,
-            spin,
         });
         let standby = Arc::clone(&shared);
         let thread = std::thread::Builder::new().name(format!("{name}-standby"));
-        let standby = thread.spawn(move || standby.stand_by())?;
+        let service = front_end.as_ref().and_then(|front_end| front_end.standby());
+        let standby = thread.spawn(move || {
+            let service = service.map(Service::new);
+            // Without this thread, the next slow task would stop the votes.
+            if let Err(panic) = catch_unwind(AssertUnwindSafe(|| standby.stand_by(service))) {
+                standby.discard();
+                std::panic::resume_unwind(panic);
+            }
+        })?;
 
         let watcher = standby.thread().clone();
         let thread = std::thread::Builder::new().name(name.into());
+        let (placed, placement) = sync_channel(1);
         let main = thread.spawn(move || {
+            let core = match polling {
+                Polling::Adaptive(_) => Ok(None),
+                Polling::OnCore(core) => Dedicated::claim(core).map(Some),
+            };
+            let run = || match core {
+                Ok(_claim) => {
+                    let _ = placed.send(Ok(()));
+                    shared.run(&watcher, front_end.map(Service::new), polling);
+                }
+                Err(error) => drop(placed.send(Err(error))),
+            };
             // A panic here is a defect of this library. It must not keep the files of the replicas.
-            let outcome = catch_unwind(AssertUnwindSafe(|| shared.run(&watcher)));
+            let outcome = catch_unwind(AssertUnwindSafe(run));
             shared.discard();
             watcher.unpark();
             if let Err(panic) = outcome {
                 std::panic::resume_unwind(panic);
             }
         })?;
-        Ok(Self { main: Some(main), standby: Some(standby) })
+
+        let mut driver = Self { main: Some(main), standby: Some(standby) };
+        if let Ok(Err(error)) = placement.recv() {
+            driver.join();
+            return Err(error);
+        }
+        Ok(driver)
     }
 
     /// Whether the main thread runs.
@@ -160,8 +246,11 @@ impl<R: Replicas> Shared<R> {
 
     /// The main thread. It holds the replicas, except during a task or a pass of the front end. The
     /// standby thread may stop and drop them meanwhile.
-    fn run(&self, standby: &Thread) {
-        let mut spin = Spin::new(nanos(self.spin));
+    fn run(&self, standby: &Thread, mut service: Option<Service>, polling: Polling) {
+        let mut spin = match polling {
+            Polling::Adaptive(limit) => Some(Spin::new(nanos(limit))),
+            Polling::OnCore(_) => None,
+        };
         let mut held = self.lock();
         while let Some(replicas) = held.as_mut() {
             let clock = Clock::read(self.start);
@@ -173,7 +262,9 @@ impl<R: Replicas> Shared<R> {
                 replicas.complete(task);
                 busy = true;
                 // Many short tasks would not alert the standby thread, and still delay the votes.
-                if self.start.elapsed() > Duration::from_nanos(clock.now.0) + TASKS_PER_TURN {
+                if !replicas.has_task()
+                    || self.start.elapsed() > Duration::from_nanos(clock.now.0) + TASKS_PER_TURN
+                {
                     break;
                 }
             }
@@ -186,30 +277,50 @@ impl<R: Replicas> Shared<R> {
             }
 
             // The front end follows the turn, so that it writes the replies of these tasks.
-            let mut busy = turn.busy;
-            if let Some(front_end) = self.front_end_with_work(replicas) {
-                held = self.execute(held, standby, || front_end.run());
-                busy = true;
+            let mut is_due = service.as_mut().is_some_and(|service| service.poll(replicas));
+            if !is_due {
+                match &mut spin {
+                    None => {}
+                    Some(spin) if turn.busy => spin.on_work(clock.now),
+                    Some(spin) => {
+                        if !spin.continues(clock.now) {
+                            replicas.park(self.until(turn), &|| false);
+                            continue;
+                        }
+                        // The awaited client or peer may need this core.
+                        std::thread::yield_now();
+                    }
+                }
+                if spin.as_ref().is_none_or(Spin::has_credit) {
+                    is_due = Self::poll_until_work(replicas, service.as_mut());
+                }
             }
 
-            if busy {
-                spin.on_work(clock.now);
-            } else if spin.continues(clock.now) {
-                // The awaited client or peer may need this core.
-                std::thread::yield_now();
-            } else if let Some(replicas) = held.as_mut() {
-                replicas.park(self.until(turn), &|| false);
+            if let Some(service) = service.as_mut().filter(|_| is_due) {
+                held = self.execute(held, standby, || service.run());
+                held.iter_mut().for_each(|replicas| service.submit(replicas));
+                spin.iter_mut().for_each(|spin| spin.on_work(clock.now));
             }
         }
     }
 
-    fn until(&self, turn: Turn) -> Duration {
-        Duration::from_nanos(turn.next.0).saturating_sub(self.start.elapsed())
+    /// Polls until a turn or a pass of the front end is due. Returns whether it is the pass.
+    #[inline(never)]
+    fn poll_until_work(replicas: &mut R, mut service: Option<&mut Service>) -> bool {
+        for _ in 0..POLLS_PER_TURN {
+            if replicas.has_work() {
+                break;
+            }
+            if service.as_mut().is_some_and(|service| service.front_end.poll(false)) {
+                return true;
+            }
+            std::hint::spin_loop();
+        }
+        false
     }
 
-    fn front_end_with_work(&self, replicas: &mut R) -> Option<&dyn FrontEnd> {
-        let front_end = self.front_end.as_deref()?;
-        front_end.poll(replicas.take_readable()).then_some(front_end)
+    fn until(&self, turn: Turn) -> Duration {
+        Duration::from_nanos(turn.next.0).saturating_sub(self.start.elapsed())
     }
 
     /// Runs a task without holding the replicas, so that the standby thread can take them.
@@ -231,7 +342,7 @@ impl<R: Replicas> Shared<R> {
     }
 
     /// The standby thread. It ends after the replicas.
-    fn stand_by(&self) {
+    fn stand_by(&self, mut service: Option<Service>) {
         let mut idle_looks = 0;
         loop {
             std::thread::park_timeout(WATCH_INTERVAL);
@@ -242,7 +353,7 @@ impl<R: Replicas> Shared<R> {
             let had_task = !matches!(self.handover.state(), State::Idle | State::Dormant);
             idle_looks = if had_task { 0 } else { idle_looks + 1 };
             if self.handover.look() == State::TakenOver {
-                self.take_over();
+                self.take_over(&mut service);
             } else if idle_looks > WATCHES_MAX && self.handover.sleep() {
                 // The next task ends this, or the end of the main thread.
                 std::thread::park();
@@ -260,7 +371,7 @@ impl<R: Replicas> Shared<R> {
     }
 
     /// Runs turns until the main thread has ended its task.
-    fn take_over(&self) {
+    fn take_over(&self, service: &mut Option<Service>) {
         let has_ended = || self.handover.state() != State::TakenOver;
         while !has_ended() {
             // If the lock is taken, the main thread is back.
@@ -274,9 +385,14 @@ impl<R: Replicas> Shared<R> {
                 return self.discard();
             }
 
-            if let Some(front_end) = self.front_end_with_work(replicas) {
-                // A connection must not occupy this thread, too.
-                front_end.delegate();
+            if let Some(service) = service
+                && service.poll(replicas)
+            {
+                // No outcome may stay here, since this thread may not run another turn.
+                while service.has_work {
+                    service.run();
+                    service.submit(replicas);
+                }
             } else if !turn.busy {
                 replicas.park(self.until(turn), &has_ended);
             }

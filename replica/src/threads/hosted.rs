@@ -1,6 +1,7 @@
 //! A replica on the threads of a [`super::Driver`].
 
 use super::driver::Replicas;
+use crate::client::local_client::LocalClient;
 use crate::client::request::Shared;
 use crate::clock::Clock;
 use crate::node::{Node, Task, Turn};
@@ -52,6 +53,21 @@ impl Hosted {
 
 impl Replicas for Hosted {
     type Task = Task;
+
+    #[inline]
+    fn has_work(&mut self) -> bool {
+        self.node.has_work()
+    }
+
+    #[inline]
+    fn has_task(&mut self) -> bool {
+        self.node.has_task()
+    }
+
+    #[inline]
+    fn exchange(&mut self, client: &mut LocalClient) -> bool {
+        self.node.exchange(client)
+    }
 
     fn begin_turn(&mut self, clock: Clock) -> bool {
         self.node.begin_turn(clock)

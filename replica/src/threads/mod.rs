@@ -12,10 +12,11 @@ mod handover;
 mod hosted;
 pub(crate) mod lease;
 mod parking;
+pub(crate) mod placement;
 pub(crate) mod runner;
 mod spin;
 
-pub use driver::{Driver, Replicas};
+pub use driver::{Driver, Polling, Replicas};
 pub use hosted::Hosted;
 pub use parking::Parking;
 

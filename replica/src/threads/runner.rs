@@ -1,11 +1,10 @@
 //! A replica with threads of its own.
 
-use super::driver::Driver;
+use super::driver::{Driver, Polling};
 use super::front_end::FrontEnd;
 use super::hosted::Hosted;
 use crate::client::handle::Handle;
 use crate::node::Node;
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A replica on its own threads. Dropping it stops them.
@@ -27,19 +26,22 @@ impl Runner {
     /// The same as [`Runner::start`], with an event loop that runs between the turns.
     ///
     /// # Errors
-    /// Also when the transport cannot wait for the descriptor of the front end.
+    /// Also when the transport cannot wait for the descriptor of the front end, or if the dedicated
+    /// core is not available.
     pub fn start_with(
         mut node: Node,
         spin: Duration,
-        front_end: Option<Arc<dyn FrontEnd>>,
+        front_end: Option<Box<dyn FrontEnd>>,
     ) -> std::io::Result<Self> {
-        if let Some(front_end) = &front_end {
-            node.transport().wake_on(front_end.as_fd())?;
+        if let Some(descriptor) = front_end.as_ref().and_then(|front_end| front_end.descriptor()) {
+            node.transport().wake_on(descriptor)?;
         }
+        let polling =
+            node.options().dedicated_core.map_or(Polling::Adaptive(spin), Polling::OnCore);
         let handle = node.handle();
         let name = format!("quorate-{}", handle.status().node);
         let start = Instant::now();
-        let driver = Driver::start(&name, Hosted::new(node, start), front_end, start, spin)?;
+        let driver = Driver::start(&name, Hosted::new(node, start), front_end, start, polling)?;
         Ok(Self { handle, driver })
     }
 

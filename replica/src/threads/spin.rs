@@ -29,6 +29,11 @@ impl Spin {
         Self { limit, credit: limit, since: None }
     }
 
+    /// Whether polling has paid recently.
+    pub(crate) fn has_credit(&self) -> bool {
+        self.credit > 0
+    }
+
     /// The turn at `now` had work.
     pub(crate) fn on_work(&mut self, now: Nanos) {
         if let Some(since) = self.since.take() {

@@ -130,8 +130,10 @@ fn documented_example_parses() {
 
     // The example and the tables have every key, with the same defaults.
     let tables = ["replica", "client", "metrics", "timers", "limits", "rdma", "checkpoints"];
-    // A copy of the example must not hold back the protocol version of a cluster.
-    let keys = tables.into_iter().flat_map(keys).filter(|key| key != "protocol_max");
+    // A copy of the example must not hold back the protocol version of a cluster, or occupy a core.
+    let is_in_example = |key: &String| key != "protocol_max" && key != "dedicated_core";
+    assert!(page.contains("\n| `dedicated_core` |"));
+    let keys = tables.into_iter().flat_map(keys).filter(is_in_example);
     for key in keys {
         let line = example.lines().find_map(|line| line.strip_prefix(&format!("{key} = ")));
         let value = line.unwrap_or_else(|| panic!("`{key}` is not in the example"));

@@ -151,6 +151,7 @@ impl Manifest {
                 tls_key: None,
                 tls_ca: None,
                 spin_us: crate::config::default_spin_us(),
+                dedicated_core: None,
                 join: false,
                 witness: false,
                 segment_bytes: quorate::SEGMENT_BYTES,

@@ -4,7 +4,7 @@ use crate::admin::code;
 use crate::config::OnFollower;
 use crate::node::health::Health;
 use quorate::{
-    Bytes, Commands, Consistency, Failure, Handle, LATE_SLOTS, NodeId, Pending, Reason,
+    Bytes, Commands, Consistency, Failure, Handle, LATE_SLOTS, NodeId, Reason,
     ReconfigurationError, RoleName, Slot,
 };
 use quorate_resp::pubsub::Broker;
@@ -89,8 +89,8 @@ impl ReplicaBackend {
         Err(SubmitError::NotLeader { leader: address })
     }
 
-    async fn outcome(pending: Pending) -> Result<Bytes, SubmitError> {
-        pending.await.map_err(|failure| match failure {
+    fn submit_error(failure: Failure) -> SubmitError {
+        match failure {
             Failure::Unknown(reason) => SubmitError::Unknown(reason.to_string()),
             Failure::Rejected(Reason::Busy) => SubmitError::Busy,
             Failure::Rejected(Reason::NoLeader) => SubmitError::NoLeader,
@@ -99,7 +99,7 @@ impl ReplicaBackend {
                 SubmitError::TooLarge { bytes: length, limit }
             }
             Failure::Rejected(reason) => SubmitError::Rejected(reason.to_string()),
-        })
+        }
     }
 }
 
@@ -116,7 +116,8 @@ impl Backend for ReplicaBackend {
     async fn write(&self, count: usize, commands: Commands) -> Result<Bytes, SubmitError> {
         self.check_loaded().await?;
         self.check_leader()?;
-        Self::outcome(self.handle.propose_items(count as u32, commands)).await
+        let outcome = quorate_resp::propose_items(&self.handle, count as u32, commands).await;
+        outcome.map_err(Self::submit_error)
     }
 
     async fn read(
@@ -134,7 +135,8 @@ impl Backend for ReplicaBackend {
                 Consistency::Linearizable
             }
         };
-        Self::outcome(self.handle.query_items(count as u32, queries, consistency)).await
+        let outcome = self.handle.query_items(count as u32, queries, consistency).await;
+        outcome.map_err(Self::submit_error)
     }
 
     fn cluster_protocol(&self) -> ClusterProtocol {

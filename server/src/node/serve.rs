@@ -287,7 +287,7 @@ fn start_replica(
     checked: &mut Checked,
 ) -> Result<Replica> {
     let mut builder = network(config)
-        .front_end(event_loop)
+        .front_end(event_loop.front_end())
         .medium(config.replica.durability)
         .directory(&config.replica.directory)
         .segment_bytes(config.replica.segment_bytes)

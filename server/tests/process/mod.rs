@@ -516,6 +516,7 @@ pub fn config(ports: &Ports, home: &Path, node: u16, durability: &str) -> Config
             tls_key: None,
             tls_ca: None,
             spin_us: quorate_server::config::default_spin_us(),
+            dedicated_core: None,
             join: false,
             witness: false,
             segment_bytes: 16 << 20,

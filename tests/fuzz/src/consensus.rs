@@ -1,6 +1,6 @@
 //! Formats of the core: command batches, session commands, the bootstrap record.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, BytesMut};
 use quorate_consensus::batch::{
     CONTROL_SESSION, Group, GroupHeader, SessionCommand, groups_are_whole, put_item, take_group,
     take_item,
@@ -12,10 +12,9 @@ use quorate_consensus::{
 
 /// Decodes groups as forwarded by a peer and applies them to a session table.
 pub fn batch_groups(data: &[u8]) {
-    let bytes = Bytes::copy_from_slice(data);
-    let whole = groups_are_whole(&bytes);
+    let whole = groups_are_whole(data);
     let mut table = SessionTable::new();
-    let mut rest = bytes.clone();
+    let mut rest = data;
     let mut slot = Slot::ZERO;
     let mut taken = 0;
 
@@ -38,7 +37,7 @@ pub fn batch_groups(data: &[u8]) {
 
 fn apply(table: &mut SessionTable, slot: Slot, group: &Group, whole: bool) {
     let header = &group.header;
-    let mut items = &group.commands[..];
+    let mut items = group.commands;
     if header.session == CONTROL_SESSION {
         while let Some(item) = take_item(&mut items) {
             if let Some(command) = SessionCommand::decode(item) {
@@ -63,7 +62,7 @@ fn apply(table: &mut SessionTable, slot: Slot, group: &Group, whole: bool) {
 
     let first = header.first_sequence + u64::from(known);
     let replies = replies.freeze();
-    table.record(header.session, first, header.count - known, replies.clone());
+    table.record(header.session, first, header.count - known, replies.clone().into());
 
     if whole && let Some(outcome) = table.outcome(header.session, first) {
         assert_eq!(

@@ -85,7 +85,7 @@ fn messages() -> Vec<Message> {
     let slot = Slot(11);
     let value = |kind, text: &'static [u8]| {
         let bytes = Bytes::from_static(text);
-        Value { kind, checksum: crc32c::crc32c(&bytes), bytes }
+        Value { kind, checksum: crc32c::crc32c(&bytes), bytes: bytes.into() }
     };
     let entries = vec![
         Entry { slot, ballot, value: value(ValueKind::Commands, b"a batch of commands") },

@@ -480,8 +480,8 @@ impl Cluster {
             Action::Command(node) => {
                 let ballot = state.node(*node).paxos.promised();
                 let slot = state.node(*node).paxos.last_slot().next();
-                let bytes = format!("{ballot} {slot}").into();
-                let value = Value { kind: ValueKind::Commands, checksum: 0, bytes };
+                let bytes = format!("{ballot} {slot}").into_bytes();
+                let value = Value { kind: ValueKind::Commands, checksum: 0, bytes: bytes.into() };
                 let mut done = false;
                 state.commands += 1;
                 self.at(state, *node, |node, _| done = node.paxos.propose(value).is_some());

@@ -25,7 +25,11 @@ struct Three {
 }
 
 fn value(text: &'static str) -> Value {
-    Value { kind: ValueKind::Commands, checksum: 0, bytes: Bytes::from_static(text.as_bytes()) }
+    Value {
+        kind: ValueKind::Commands,
+        checksum: 0,
+        bytes: Bytes::from_static(text.as_bytes()).into(),
+    }
 }
 
 impl Three {

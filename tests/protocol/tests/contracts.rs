@@ -76,7 +76,7 @@ fn a_log_is_appended_and_trimmed() {
     let (mut log, _) = Log::open(&options, Incarnation(1), Arc::new(|| {})).unwrap();
     let payload = bytes::Bytes::from(vec![0; 300_000]);
     for slot in 1..=20 {
-        let value = Value { kind: ValueKind::Commands, checksum: 0, bytes: payload.clone() };
+        let value = Value { kind: ValueKind::Commands, checksum: 0, bytes: payload.clone().into() };
         let entry = Entry { slot: Slot(slot), ballot: ballot_of(1, 1), value };
         let lsn = log.append(&Record::Entry(entry), Slot::ZERO).unwrap();
         log.wait_durable(lsn).unwrap();
@@ -97,7 +97,7 @@ fn ballot_of(round: u64, node: u16) -> Ballot {
 
 /// The only value that a ballot proposes for a slot (rule P7).
 fn value_of(ballot: Ballot, slot: u64) -> Value {
-    let bytes = format!("{ballot} {slot}").into();
+    let bytes = format!("{ballot} {slot}").into_bytes().into();
     Value { kind: ValueKind::Commands, checksum: 0, bytes }
 }
 
@@ -338,7 +338,7 @@ fn groups_are_applied_once(groups: &[(u64, u64, u32)], stamps: &[u64]) {
         } else {
             let known = (*due - first) as u32;
             assert_eq!(admitted, Admission::Apply { known });
-            table.record(session, *due, count - known, bytes::Bytes::new());
+            table.record(session, *due, count - known, bytes::Bytes::new().into());
             *due = end;
         }
         assert_eq!(table.next_sequence(session), Some(*due));

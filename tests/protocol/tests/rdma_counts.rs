@@ -12,7 +12,7 @@ use quorate_replica::NodeOptions;
 use quorate_rig::machines::Counter;
 use quorate_rig::{Driven, Turns};
 use quorate_transport::{
-    Event, LinkStatus, OpNumber, PostError, RegionError, RegionId, Transport, Wake,
+    Event, LinkStatus, OpNumber, PostError, RegionError, RegionId, Signaling, Transport, Wake,
 };
 use quorate_transport_rdma::{RdmaTransport, Statistics};
 use std::cell::RefCell;
@@ -39,6 +39,15 @@ struct Counting {
 }
 
 impl Counting {
+    fn count_write(&self, region: RegionId) {
+        let mut seen = self.seen.lock().unwrap();
+        if region == RegionId::row(self.below.local()) {
+            seen.rows += 1;
+        } else {
+            seen.records += 1;
+        }
+    }
+
     fn counted<T>(&mut self, act: impl FnOnce(&mut RdmaTransport) -> T) -> T {
         let mut result = None;
         let below = &mut self.below;
@@ -95,15 +104,20 @@ impl Transport for Counting {
         offset: usize,
         pieces: &[Bytes],
     ) -> Result<OpNumber, PostError> {
-        {
-            let mut seen = self.seen.lock().unwrap();
-            if region == RegionId::row(self.below.local()) {
-                seen.rows += 1;
-            } else {
-                seen.records += 1;
-            }
-        }
+        self.count_write(region);
         self.counted(|below| below.write(peer, region, offset, pieces))
+    }
+
+    fn write_inline(
+        &mut self,
+        peer: NodeId,
+        region: RegionId,
+        offset: usize,
+        bytes: &[u8],
+        signaling: Signaling,
+    ) -> Result<OpNumber, PostError> {
+        self.count_write(region);
+        self.counted(|below| below.write_inline(peer, region, offset, bytes, signaling))
     }
 
     fn send(&mut self, peer: NodeId, message: Bytes) -> Result<(), PostError> {
@@ -274,6 +288,10 @@ fn counted(fabric: &'static Fabric, passive: bool) -> (Cluster, usize) {
             assert_eq!(after.allocations, before.allocations, "the transport allocates");
             assert_eq!(after.messages, before.messages, "a batch needs no message");
             assert_eq!(after.below.wakeups, before.below.wakeups, "no replica blocks");
+            if value_bytes < 512 && !(passive && node == leader) {
+                let completions = per_batch(|seen| seen.below.completions);
+                assert!(completions < 0.25, "few writes are signaled: {completions} per batch");
+            }
             total += after.below.writes - before.below.writes;
             if node == leader {
                 // A write of 64 bytes pads a ring at the end of its memory.
@@ -283,7 +301,8 @@ fn counted(fabric: &'static Fabric, passive: bool) -> (Cluster, usize) {
                 assert!(writes <= 2 * (BATCHES + laps), "{writes} writes");
                 assert_eq!(after.below.writes - before.below.writes, writes, "one request each");
                 assert_eq!(after.rows, before.rows, "the next record reports what is chosen");
-                assert!(doorbells <= 2.0, "one doorbell to each follower");
+                let per_write = doorbells * BATCHES as f64 / writes as f64;
+                assert!(per_write < 1.25, "one doorbell each, and few for states");
                 // The headers differ per follower. The payload is staged once.
                 let headers = 2.0 * 256.0;
                 let once = if value_bytes > 512 { value_bytes as f64 + headers } else { 0.0 };
@@ -291,12 +310,14 @@ fn counted(fabric: &'static Fabric, passive: bool) -> (Cluster, usize) {
             } else {
                 assert_eq!(after.records, before.records, "a follower ships nothing");
                 assert_eq!(after.rows - before.rows, BATCHES, "one row back");
-                assert!(doorbells <= 1.0, "one doorbell a batch");
+                assert!(doorbells < 1.25, "one doorbell a batch, and few for states");
                 assert!(copied <= (value_bytes + 256) as f64, "copied out once: {copied}");
             }
         }
         // The device counted the same operations and no others.
-        assert_eq!(device_after.writes - device_before.writes, total);
+        // After 10 ms without a signaled request, a link writes its state.
+        let states = device_after.writes - device_before.writes - total;
+        assert!(states <= BATCHES / 4, "{states} further writes");
         assert_eq!(device_after.immediates, device_before.immediates);
         let counts =
             cluster.driven.node(leader).status().peers.iter().filter(|peer| peer.passive).count();

@@ -2,8 +2,9 @@
 //! treat an outcome as unknown unless the error excludes that it took effect.
 
 use crate::application::Application;
+use crate::front_end::Proposal;
 use crate::machine::{APPLICATION_KEY, Act, Command, LOCK_KEY, Ledger, decode_answer, key_name};
-use crate::random::Random;
+use crate::random::{Random, mix};
 use crate::sessions::Sessions;
 use crate::shape::Shape;
 use bytes::{Buf, Bytes, BytesMut};
@@ -100,6 +101,8 @@ pub(crate) struct Clients {
     pub(crate) leased_reads: (u64, u64),
     /// Clients with their own sessions.
     pub(crate) sessions: Sessions,
+    /// The last random request, if it is for the front end of its replica and not for the handle.
+    pub(crate) local_proposal: Option<Proposal>,
     /// Number of requests so far.
     pub(crate) requests: u32,
     /// Number of completed linearizable reads.
@@ -112,6 +115,15 @@ pub(crate) struct Clients {
     pub(crate) violation: Option<String>,
     /// Trace lines since the last call; `None` if tracing is off.
     pub(crate) trace_lines: Option<Vec<String>>,
+}
+
+/// The commands as items.
+fn encode(commands: &[Command]) -> Bytes {
+    let mut items = BytesMut::new();
+    for command in commands {
+        put_item(&mut items, &command.encode());
+    }
+    items.freeze()
 }
 
 impl Clients {
@@ -210,16 +222,27 @@ impl Clients {
             }
         } else {
             let count = if random.chance(150_000) { random.between(2, 4) } else { 1 };
-            let commands = (0..count).map(|_| self.draw(shape, random, count)).collect();
-            self.write(client, handle, commands);
+            let commands: Vec<_> = (0..count).map(|_| self.draw(shape, random, count)).collect();
+            let pending = self.propose(handle, count as u32, encode(&commands));
+            self.note(client, pending, Request::Writes(commands));
         }
+    }
+
+    /// Proposes through the handle or the front end. The choice uses no random stream.
+    fn propose(&mut self, handle: &Handle, count: u32, items: Bytes) -> Pending {
+        if mix(self.tick).is_multiple_of(2) {
+            return handle.propose_items(count, items);
+        }
+        let (proposal, pending) = Proposal::new(count, items);
+        self.local_proposal = Some(proposal);
+        pending
     }
 
     fn send_invalid(&mut self, client: usize, handle: &Handle, shape: &Shape, random: &mut Random) {
         let pending = match random.below(3) {
-            0 => handle.propose_items(1, Bytes::from(vec![0; shape.command_bytes_max + 1])),
-            1 => handle.propose_items(3, Bytes::from_static(&[200, 1, 2])),
-            _ => handle.propose_items(0, Bytes::new()),
+            0 => self.propose(handle, 1, Bytes::from(vec![0; shape.command_bytes_max + 1])),
+            1 => self.propose(handle, 3, Bytes::from_static(&[200, 1, 2])),
+            _ => self.propose(handle, 0, Bytes::new()),
         };
         self.note(client, pending, Request::Invalid);
     }
@@ -252,11 +275,7 @@ impl Clients {
     }
 
     fn write(&mut self, client: usize, handle: &Handle, commands: Vec<Command>) {
-        let mut items = BytesMut::new();
-        for command in &commands {
-            put_item(&mut items, &command.encode());
-        }
-        let pending = handle.propose_items(commands.len() as u32, items.freeze());
+        let pending = handle.propose_items(commands.len() as u32, encode(&commands));
         self.note(client, pending, Request::Writes(commands));
     }
 

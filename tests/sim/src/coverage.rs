@@ -2,9 +2,9 @@
 //! observed.
 //!
 //! Rows F01 to F124 are those of the project's reliability catalogue, rows FW are kinds of
-//! one-sided writes, and rows FP are faults of passive followers. Each *simulated* row must be
-//! injected and observed in a run of many seeds (`--covered`). The other rows name the test that
-//! covers them, or the reason why none does.
+//! one-sided writes, rows FP are faults of passive followers, and rows FL are the paths for low
+//! latency. Each *simulated* row must be injected and observed in a run of many seeds
+//! (`--covered`). The other rows name the test that covers them, or the reason why none does.
 
 use CoveredBy::{Elsewhere, Simulated};
 
@@ -252,6 +252,8 @@ rows! {
     FP16 Elsewhere(
         "`transport-rdma/src/tests/epochs.rs::grants_for_an_epoch_exist_over_rdma_only`"
     ) "a channel changes to TCP, where grants do not end with an epoch",
+    FL1 Simulated "a command is proposed on the replica's thread",
+    FL2 Simulated "a turn is skipped because a poll finds no work",
 }
 
 /// Number of injections and observations per row.

@@ -41,6 +41,7 @@ mod event;
 mod expiry;
 mod faults;
 mod focus;
+mod front_end;
 mod machine;
 mod medium;
 mod members;

@@ -751,6 +751,11 @@ impl Net {
         events.append(&mut self.endpoints[node].inbox);
     }
 
+    /// Whether events wait for `node`.
+    pub(crate) fn has_events(&self, node: usize) -> bool {
+        !self.endpoints[node].inbox.is_empty()
+    }
+
     /// Registered memory of `node`.
     pub(crate) fn regions(&mut self, node: usize) -> &mut RegionTable {
         &mut self.endpoints[node].regions

@@ -2,6 +2,7 @@
 
 use crate::checks::{Seen, Subject};
 use crate::coverage::Row;
+use crate::front_end::FrontEnd;
 use crate::medium::SimMedium;
 use crate::shape::Shape;
 use crate::spy::Spy;
@@ -20,6 +21,8 @@ pub(crate) struct Process {
     pub(crate) node: Node,
     /// Handle for clients.
     pub(crate) handle: Handle,
+    /// Proposes for clients on the replica's thread.
+    pub(crate) front_end: FrontEnd,
     /// Steps of its sync thread.
     pub(crate) steps: SyncSteps,
     /// Whether a step of the sync thread is scheduled.

@@ -4,6 +4,7 @@
 use crate::application::Instance;
 use crate::checks;
 use crate::coverage::Row;
+use crate::front_end::FrontEnd;
 use crate::machine::SimMachine;
 use crate::medium::Survival;
 use crate::process::{Process, options};
@@ -187,6 +188,7 @@ impl World {
         let process = Process {
             node: product,
             handle,
+            front_end: FrontEnd::default(),
             steps,
             syncing: false,
             sync_nanos: 0,

@@ -6,6 +6,7 @@
 
 use crate::random::Random;
 use crate::shape::Shape;
+use quorate_consensus::Nanos;
 use quorate_replica::{Clock, Node, Task, Turn};
 
 /// The slow tasks of one process.
@@ -14,6 +15,8 @@ pub(crate) struct Tasks {
     random: Random,
     /// The task that the state machine is working on, and the time of its end.
     running: Option<(Task, u64)>,
+    /// [`Turn::next`] of the last turn.
+    next: Nanos,
 }
 
 /// What happened to the slow task in a turn.
@@ -29,7 +32,7 @@ pub(crate) enum SlowTask {
 
 impl Tasks {
     pub(crate) fn new(random: Random) -> Self {
-        Self { random, running: None }
+        Self { random, running: None, next: Nanos(0) }
     }
 
     /// When the running task ends, in the time of the world.
@@ -37,8 +40,27 @@ impl Tasks {
         self.running.as_ref().map(|(_, end)| *end)
     }
 
+    /// The result of a turn that need not run, as the main thread decides while it polls. The main
+    /// thread runs a turn soon in any case; here work that `has_work` misses waits for a timer.
+    pub(crate) fn skip(&self, node: &mut Node, clock: Clock) -> Option<Turn> {
+        let is_idle = self.running.is_none() && clock.now < self.next && !node.has_work();
+        is_idle.then_some(Turn { busy: false, next: self.next })
+    }
+
     /// Runs a turn of `node`. `now` is the time of the world.
     pub(crate) fn turn(
+        &mut self,
+        node: &mut Node,
+        clock: Clock,
+        now: u64,
+        shape: &Shape,
+    ) -> (Turn, SlowTask) {
+        let (turn, slow_task) = self.run_turn(node, clock, now, shape);
+        self.next = turn.next;
+        (turn, slow_task)
+    }
+
+    fn run_turn(
         &mut self,
         node: &mut Node,
         clock: Clock,

@@ -144,6 +144,10 @@ impl Transport for SimTransport {
         lock(&self.net).take_inbox(self.node, events);
     }
 
+    fn has_events(&mut self) -> bool {
+        lock(&self.net).has_events(self.node)
+    }
+
     fn park(&mut self, _timeout: Duration) {}
 
     fn waker(&self) -> Arc<dyn Wake> {

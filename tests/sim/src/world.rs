@@ -346,7 +346,12 @@ impl World {
 
         let Some(process) = &mut self.replicas[node].process else { return };
         lock(&self.net).now = self.now;
-        let turn = attempt(|| process.tasks.turn(&mut process.node, clock, self.now, &self.shape));
+        // A stale clock was read by a turn that has begun.
+        let skipped = process.tasks.skip(&mut process.node, clock).filter(|_| stale.is_none());
+        let turn = match skipped {
+            Some(turn) => Ok((turn, SlowTask::None)),
+            None => attempt(|| process.tasks.turn(&mut process.node, clock, self.now, &self.shape)),
+        };
         let task_end = process.tasks.end().unwrap_or(u64::MAX);
         self.with_net(|_| {});
         let (turn, slow_task) = match turn {
@@ -359,7 +364,10 @@ impl World {
             SlowTask::None | SlowTask::Ended => {}
         }
 
-        self.observe(node);
+        match skipped {
+            Some(_) => self.coverage.meet(Row::FL2),
+            None => self.observe(node),
+        }
 
         if self.replicas[node].medium.control().is_dead() {
             let (survival, back_at) = self.replicas[node]
@@ -378,6 +386,7 @@ impl World {
             return;
         }
 
+        self.exchange(node);
         self.poll_clients(node);
         self.poll_burst();
         self.poll_operator(node);
@@ -606,6 +615,20 @@ impl World {
         }
     }
 
+    /// Runs the front end of `node`: submits a new local proposal, and delivers outcomes.
+    fn exchange(&mut self, node: usize) {
+        let Some(process) = &mut self.replicas[node].process else { return };
+        if let Some(proposal) = self.clients.local_proposal.take() {
+            process.front_end.propose(proposal);
+            self.coverage.inject(Row::FL1);
+        }
+        match process.front_end.exchange(&mut process.node) {
+            Ok(true) => self.coverage.observe(Row::FL1),
+            Ok(false) => {}
+            Err(what) => self.fail(format!("replica {}: {what}", node + 1)),
+        }
+    }
+
     fn poll_clients(&mut self, node: usize) {
         let ledger = Arc::clone(&self.ledger);
         let free = self.clients.poll(node, &lock(&ledger));
@@ -640,6 +663,7 @@ impl World {
         let at = self.replica_state(node);
         let clock = self.replicas[node].clock(self.now, self.shape.rates[node]);
         self.clients.send_random(client, &handle, &self.shape, &mut self.client_random, at, clock);
+        self.exchange(node);
         self.after_clients(Vec::new());
         self.wake(node);
         // A request that is rejected at once has its answer already.

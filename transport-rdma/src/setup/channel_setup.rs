@@ -6,7 +6,7 @@
 //! uses RDMA.
 
 use crate::link::{Cause, Failure};
-use crate::peer::{DataChannel, Peer};
+use crate::peer::DataChannel;
 use crate::setup::handshake::{Message, Offer, Purpose};
 use crate::setup::negotiation::Negotiation;
 use crate::transport::RdmaTransport;
@@ -19,6 +19,7 @@ impl RdmaTransport {
     /// Sends a handshake message. If it is lost, its TCP connection is ending as well.
     pub(crate) fn send_message(&mut self, index: usize, message: &Message) {
         let peer = self.peers[index].id;
+        self.is_flush_due = true;
         if let Err(error) = self.tcp.send_side_message(peer, message.encode()) {
             tracing::debug!(%peer, %error, "handshake message not sent");
         }
@@ -286,9 +287,6 @@ impl RdmaTransport {
             }
             self.step_negotiation(index, now, events);
         }
-
-        let is_settled = |peer: &Peer| matches!(peer.channel, DataChannel::Rdma(_));
-        self.full_poll = !self.peers.iter().all(is_settled);
     }
 
     fn retry_rdma(&mut self, index: usize, now: Instant) {

@@ -86,7 +86,7 @@ pub fn decode(message: Bytes) -> Result<Message, DecodeError> {
 
 /// The checksum of a message. `bytes` end with its fixed part.
 pub(super) fn checksum(bytes: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&bytes[..4]), &bytes[8..])
+    quorate_ffi::crc::crc32c_append(crate::integrity::crc32c(&bytes[..4]), &bytes[8..])
 }
 
 /// A position in the fixed part, and one in the payloads behind it.
@@ -270,14 +270,18 @@ impl Cursor {
             let length = self.u32()? as usize;
             let checksum = self.u32()?;
             let bytes = self.payload(length)?;
-            if crc32c::crc32c(&bytes) != checksum {
+            if crate::integrity::crc32c(&bytes) != checksum {
                 return Err(DecodeError::ValueChecksum(slot));
             }
 
             // A large value must not keep the whole message in memory.
             let is_shared = length >= Value::LARGE_BYTES && self.message.len() > 2 * length;
             let bytes = if is_shared { Bytes::copy_from_slice(&bytes) } else { bytes };
-            entries.push(Entry { slot, ballot, value: Value { kind, checksum, bytes } });
+            entries.push(Entry {
+                slot,
+                ballot,
+                value: Value { kind, checksum, bytes: bytes.into() },
+            });
         }
 
         Ok(entries)

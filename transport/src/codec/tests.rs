@@ -21,8 +21,8 @@ fn blobs() -> impl Strategy<Value = Bytes> {
 fn values() -> impl Strategy<Value = Value> {
     (0u8..4, blobs()).prop_map(|(kind, bytes)| Value {
         kind: ValueKind::from_u8(kind).unwrap(),
-        checksum: crc32c::crc32c(&bytes),
-        bytes,
+        checksum: crate::integrity::crc32c(&bytes),
+        bytes: bytes.into(),
     })
 }
 
@@ -232,8 +232,8 @@ fn invalid_counts_are_rejected_before_an_allocation() {
 #[test]
 fn the_error_of_a_damaged_value_contains_its_slot() {
     let bytes = Bytes::from_static(b"hello");
-    let checksum = crc32c::crc32c(&bytes);
-    let value = Value { kind: ValueKind::Commands, checksum, bytes };
+    let checksum = crate::integrity::crc32c(&bytes);
+    let value = Value { kind: ValueKind::Commands, checksum, bytes: bytes.into() };
     let entry = Entry { slot: Slot(9), ballot: Ballot::ZERO, value };
     let message = Message::Values { ballot: Ballot::ZERO, entries: vec![entry] };
     let mut bytes = BytesMut::from(&encoded(&message)[..]);
@@ -252,7 +252,11 @@ fn a_message_above_the_size_limit_is_not_encoded() {
 #[test]
 fn values_are_slices_of_the_message() {
     let bytes = Bytes::from(vec![7; 1000]);
-    let value = Value { kind: ValueKind::Commands, checksum: crc32c::crc32c(&bytes), bytes };
+    let value = Value {
+        kind: ValueKind::Commands,
+        checksum: crate::integrity::crc32c(&bytes),
+        bytes: bytes.into(),
+    };
     let entry = Entry { slot: Slot(1), ballot: Ballot::ZERO, value };
     let message = encoded(&Message::Values { ballot: Ballot::ZERO, entries: vec![entry] });
     let range = message.as_ptr_range();
@@ -263,7 +267,11 @@ fn values_are_slices_of_the_message() {
 #[test]
 fn large_value_shares_a_message_only_if_it_is_half_of_it() {
     let bytes = Bytes::from(vec![7; Value::LARGE_BYTES]);
-    let value = Value { kind: ValueKind::Commands, checksum: crc32c::crc32c(&bytes), bytes };
+    let value = Value {
+        kind: ValueKind::Commands,
+        checksum: crate::integrity::crc32c(&bytes),
+        bytes: bytes.into(),
+    };
     for count in [1, 2] {
         let sent = vec![Entry { slot: Slot(1), ballot: Ballot::ZERO, value: value.clone() }; count];
         let message = encoded(&Message::Values { ballot: Ballot::ZERO, entries: sent.clone() });

@@ -4,10 +4,10 @@ use super::{
     HEADER_BYTES, PAD_MAGIC, RECORD_MAGIC, RECORD_VALUES_MAX, TABLE_ENTRY_BYTES, check_ring_length,
     record_bytes, trailer_at,
 };
-use crate::integrity::{mix, seeded_crc, word32, word64};
+use crate::integrity::{crc32c, mix, seeded_crc, word32, word64};
 use crate::{RegionId, Transport};
-use bytes::{Bytes, BytesMut};
-use quorate_consensus::{Accept, Ballot, Incarnation, Nanos, Slot, Value, ValueKind};
+use bytes::BytesMut;
+use quorate_consensus::{Accept, Ballot, Incarnation, Nanos, Payload, Slot, Value, ValueKind};
 
 /// A record whose trailer is valid and whose checksums are not is corrupt after this time. Until
 /// then its middle may still arrive: fabrics with adaptive routing deliver packets out of order,
@@ -27,6 +27,8 @@ pub struct RingReader {
     incarnation: Incarnation,
     /// Absolute position of the next record.
     position: u64,
+    /// Its offset in the ring.
+    offset: usize,
     /// Sequence of the next record.
     sequence: u64,
     /// Time of the first mismatch of the next record.
@@ -80,6 +82,7 @@ impl RingReader {
             ring_length,
             incarnation: Incarnation(0),
             position: 0,
+            offset: 0,
             sequence: 1,
             mismatch_since: None,
             table: Vec::new(),
@@ -91,6 +94,7 @@ impl RingReader {
     pub fn reset(&mut self, incarnation: Incarnation) {
         self.incarnation = incarnation;
         self.position = 0;
+        self.offset = 0;
         self.sequence = 1;
         self.mismatch_since = None;
     }
@@ -108,6 +112,13 @@ impl RingReader {
         self.mismatch_since.is_some()
     }
 
+    /// Whether the next record may have arrived. Reads one word.
+    #[inline]
+    #[must_use]
+    pub fn is_ready(&self, transport: &dyn Transport) -> bool {
+        transport.load(self.region, self.offset + 8) == self.sequence
+    }
+
     /// Reads the next record into `into`, if it is complete.
     ///
     /// The storage of `into.values` is reused. The payload is copied once, and the copy is
@@ -115,6 +126,7 @@ impl RingReader {
     ///
     /// # Errors
     /// [`RingError`]: the caller must reset the channel; see [`Transport::reset`].
+    #[inline]
     pub fn poll(
         &mut self,
         transport: &dyn Transport,
@@ -123,6 +135,9 @@ impl RingReader {
     ) -> Result<bool, RingError> {
         // There is at most one pad before a record.
         for _ in 0..2 {
+            if !self.is_ready(transport) {
+                break;
+            }
             match self.step(transport, now, into)? {
                 Step::Nothing => return Ok(false),
                 Step::Pad => {}
@@ -132,18 +147,14 @@ impl RingReader {
         Ok(false)
     }
 
+    #[inline(never)]
     fn step(
         &mut self,
         transport: &dyn Transport,
         now: Nanos,
         into: &mut Accept,
     ) -> Result<Step, RingError> {
-        let offset = (self.position % self.ring_length as u64) as usize;
-        // Most polls find nothing, and a word is cheaper to read than the header.
-        if transport.load(self.region, offset + 8) != self.sequence {
-            return Ok(Step::Nothing);
-        }
-
+        let offset = self.offset;
         let mut header = [0; HEADER_BYTES];
         transport.copy_out(self.region, offset, &mut header);
         // Rejects old laps, old epochs and incomplete headers.
@@ -239,15 +250,16 @@ impl RingReader {
         Ok(())
     }
 
-    fn copy_payload(&mut self, transport: &dyn Transport, offset: usize, length: usize) -> Bytes {
-        if length == 0 {
-            return Bytes::new();
+    fn copy_payload(&mut self, transport: &dyn Transport, offset: usize, length: usize) -> Payload {
+        if length <= <Payload>::INLINE_BYTES_MAX {
+            let copy = |place: &mut [u8]| transport.copy_out(self.region, offset, place);
+            return Payload::inline_with(length, copy);
         }
 
         if length >= OWN_MEMORY_BYTES {
             let mut own = BytesMut::with_capacity(length);
             transport.append_out(self.region, offset, length, &mut own);
-            return own.freeze();
+            return own.freeze().into();
         }
 
         self.arena.clear();
@@ -256,7 +268,7 @@ impl RingReader {
         }
 
         transport.append_out(self.region, offset, length, &mut self.arena);
-        self.arena.split().freeze()
+        self.arena.split().freeze().into()
     }
 
     /// Copies the values that begin at `offset`. Returns `false` if a checksum does not match.
@@ -272,7 +284,7 @@ impl RingReader {
             let length = word32(entry, 4) as usize;
             let checksum = word32(entry, 8);
             let bytes = self.copy_payload(transport, offset, length);
-            if crc32c::crc32c(&bytes) != checksum {
+            if crc32c(&bytes) != checksum {
                 return false;
             }
             values.push(Value { kind, checksum, bytes });
@@ -291,6 +303,10 @@ impl RingReader {
 
     fn advance(&mut self, length: usize) {
         self.position += length as u64;
+        self.offset += length;
+        if self.offset == self.ring_length {
+            self.offset = 0;
+        }
         self.sequence += 1;
         self.mismatch_since = None;
     }

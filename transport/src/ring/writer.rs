@@ -5,14 +5,17 @@ use super::{
     TABLE_ENTRY_BYTES, TRAILER_BYTES, check_ring_length, record_bytes, trailer_at,
 };
 use crate::integrity::{mix, seeded_crc};
-use crate::{OpNumber, PostError, RegionId, Transport};
+use crate::{OpNumber, PostError, RegionId, Signaling, Transport};
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_consensus::buggify::Point;
 use quorate_consensus::{Ballot, Buggify, Incarnation, NodeId, Slot, Value};
 
-/// The size of buffers for headers and trailers.
+/// The size of buffers for the copied parts of long records.
 const ARENA_CHUNK_BYTES: usize = 64 << 10;
-const ZEROS: [u8; 8] = [0; 8];
+/// A record up to this length is written in one piece.
+const INLINE_BYTES_MAX: usize = 512;
+/// A shorter payload is copied, which is cheaper than a piece of its own.
+const SHARED_BYTES_MIN: usize = 256;
 
 /// Writes records to the ring of this replica at one peer.
 ///
@@ -24,10 +27,15 @@ pub struct RingWriter {
     incarnation: Incarnation,
     /// Absolute position of the next record.
     tail: u64,
+    /// Its offset in the ring.
+    offset: usize,
     /// Absolute position up to which the reader has returned the space.
     consumed: u64,
     /// Sequence of the next record.
     sequence: u64,
+    signaling: Signaling,
+    /// The buffer for a short record.
+    short: Box<[u8; INLINE_BYTES_MAX]>,
     arena: BytesMut,
     /// The pieces of the current record. Empty between calls, to reuse the storage.
     pieces: Vec<Bytes>,
@@ -70,11 +78,30 @@ pub enum ShipError {
     Post(#[from] PostError),
 }
 
-/// The space for the next record.
-struct Place {
-    offset: usize,
-    /// The largest size of the record.
-    budget: usize,
+/// The contents of a record.
+#[derive(Clone, Copy)]
+struct Size {
+    count: usize,
+    /// Bytes of all payloads.
+    payload: usize,
+}
+
+impl Size {
+    const fn table_end(self) -> usize {
+        HEADER_BYTES + self.count * TABLE_ENTRY_BYTES
+    }
+
+    /// The number of bytes to write.
+    const fn end(self) -> usize {
+        trailer_at(self.count, self.payload) + TRAILER_BYTES
+    }
+
+    /// Whether a record may grow to this size, if the ring has `budget` bytes for it.
+    const fn fits(self, budget: usize) -> bool {
+        self.count <= RECORD_VALUES_MAX
+            && self.payload <= RECORD_BYTES_SOFT_MAX
+            && record_bytes(self.count, self.payload) <= budget
+    }
 }
 
 impl RingWriter {
@@ -91,8 +118,11 @@ impl RingWriter {
             ring_length,
             incarnation: Incarnation(0),
             tail: 0,
+            offset: 0,
             consumed: 0,
             sequence: 1,
+            signaling: Signaling::Lazy,
+            short: Box::new([0; INLINE_BYTES_MAX]),
             arena: BytesMut::new(),
             pieces: Vec::new(),
             buggify: Buggify::default(),
@@ -105,10 +135,17 @@ impl RingWriter {
         Self { buggify, ..self }
     }
 
+    /// Sets when the completion of a record is reported. [`Signaling::Lazy`] by default.
+    #[must_use]
+    pub fn with_signaling(self, signaling: Signaling) -> Self {
+        Self { signaling, ..self }
+    }
+
     /// Restarts in a new epoch of the data channel, with position 0 and sequence 1.
     pub fn reset(&mut self, incarnation: Incarnation) {
         self.incarnation = incarnation;
         self.tail = 0;
+        self.offset = 0;
         self.consumed = 0;
         self.sequence = 1;
     }
@@ -142,7 +179,8 @@ impl RingWriter {
     /// Ships the longest run from the start of `values` that fits one record and the credit. The
     /// caller repeats the call with the rest.
     ///
-    /// The payloads are not copied, and keep the checksums that the proposer computed.
+    /// The payloads keep the checksums that the proposer computed. A short record is written in one
+    /// piece. Long payloads are not copied.
     ///
     /// # Errors
     /// [`ShipError`]: no value was shipped.
@@ -153,69 +191,118 @@ impl RingWriter {
         ballot: Ballot,
         first: Slot,
         commit: Slot,
-        values: impl IntoIterator<Item = &'v Value>,
+        values: impl IntoIterator<Item = &'v Value, IntoIter: Clone>,
     ) -> Result<Shipped, ShipError> {
-        let mut values = values.into_iter().peekable();
-        let length = values.peek().ok_or(ShipError::Empty)?.bytes.len();
+        let values = values.into_iter();
+        let mut rest = values.clone();
+        let length = rest.next().ok_or(ShipError::Empty)?.bytes.len();
         if self.buggify.has(Point::NoCredit) {
             return Err(ShipError::NoCredit { needed: record_bytes(1, length), free: self.free() });
         }
 
-        let place = self.place(transport, peer, length)?;
-        self.pieces.clear();
-        self.reserve_arena();
-        let start = self.arena.len();
-        self.arena.put_bytes(0, HEADER_BYTES);
-        let mut count = 0;
-        let mut payload = 0;
-
-        // The header is the first piece, and is completed last.
-        self.pieces.push(Bytes::new());
-        for value in values {
-            let grown = payload + value.bytes.len();
-            let full = count == RECORD_VALUES_MAX
-                || count > 0 && self.buggify.has(Point::ShortRecord)
-                || record_bytes(count + 1, grown) > place.budget
-                || grown > RECORD_BYTES_SOFT_MAX;
-            if count > 0 && full {
+        let budget = self.make_room(transport, peer, length)?;
+        let mut size = Size { count: 1, payload: length };
+        for value in rest {
+            let grown = Size { count: size.count + 1, payload: size.payload + value.bytes.len() };
+            if !grown.fits(budget) || self.buggify.has(Point::ShortRecord) {
                 break;
             }
-            self.push_value(value);
-            (count, payload) = (count + 1, grown);
+            size = grown;
         }
 
-        let head = &mut self.arena[start..];
-        head[0..4].copy_from_slice(&RECORD_MAGIC.to_le_bytes());
-        head[4..8].copy_from_slice(&(payload as u32).to_le_bytes());
-        head[16..24].copy_from_slice(&ballot.pack().to_le_bytes());
-        head[24..32].copy_from_slice(&first.0.to_le_bytes());
-        head[32..40].copy_from_slice(&commit.0.to_le_bytes());
-        head[40..44].copy_from_slice(&(count as u32).to_le_bytes());
-        self.seal_header(start);
-        self.pieces[0] = self.arena.split().freeze();
-        self.push_trailer(count, payload);
-        let posted = transport.write(peer, self.region, place.offset, &self.pieces);
-        self.pieces.clear();
-        let op = posted?;
-        self.advance(record_bytes(count, payload));
-        Ok(Shipped { op, count })
+        let values = values.take(size.count);
+        let fields = [ballot.pack(), first.0, commit.0, size.count as u64];
+        let header = self.header(RECORD_MAGIC, size.payload, fields);
+        let op = if size.end() <= INLINE_BYTES_MAX {
+            self.write_short(transport, peer, &header, size, values)
+        } else {
+            self.write_long(transport, peer, &header, size, values)
+        }?;
+        self.advance(record_bytes(size.count, size.payload));
+        Ok(Shipped { op, count: size.count })
     }
 
-    /// Finds space for a record whose first value has `length` bytes. If the record does not fit
-    /// before the end of the ring, a pad is sent, and the record starts at offset 0.
+    /// Assembles a record in one buffer, which the transport copies.
+    #[inline]
+    fn write_short<'v>(
+        &mut self,
+        transport: &mut dyn Transport,
+        peer: NodeId,
+        header: &[u8; HEADER_BYTES],
+        size: Size,
+        values: impl Iterator<Item = &'v Value>,
+    ) -> Result<OpNumber, PostError> {
+        let trailer = self.trailer(size);
+        let record = &mut self.short[..size.end()];
+        // The zeros before the trailer are a part of this word; payloads overwrite the rest.
+        record[size.end() - 2 * TRAILER_BYTES..].copy_from_slice([[0; 8], trailer].as_flattened());
+        record[..HEADER_BYTES].copy_from_slice(header);
+
+        let mut at = size.table_end();
+        for (index, value) in values.enumerate() {
+            let entry_at = HEADER_BYTES + index * TABLE_ENTRY_BYTES;
+            record[entry_at..][..TABLE_ENTRY_BYTES].copy_from_slice(&table_entry(value));
+            record[at..][..value.bytes.len()].copy_from_slice(&value.bytes);
+            at += value.bytes.len();
+        }
+        seal(self.incarnation, &mut record[..size.table_end()]);
+        transport.write_inline(peer, self.region, self.offset, record, self.signaling)
+    }
+
+    /// Writes a record in pieces: long payloads, and what lies between them.
+    #[inline(never)]
+    fn write_long<'v>(
+        &mut self,
+        transport: &mut dyn Transport,
+        peer: NodeId,
+        header: &[u8; HEADER_BYTES],
+        size: Size,
+        values: impl Iterator<Item = &'v Value> + Clone,
+    ) -> Result<OpNumber, PostError> {
+        let copied = values.clone().filter(|value| own_piece(value).is_none());
+        let copied_bytes: usize = copied.map(|value| value.bytes.len()).sum();
+        self.reserve_arena(size.end() - size.payload + copied_bytes);
+        self.arena.extend_from_slice(header);
+        for value in values.clone() {
+            self.arena.extend_from_slice(&table_entry(value));
+        }
+        seal(self.incarnation, &mut self.arena);
+
+        for value in values {
+            let Some(piece) = own_piece(value) else {
+                self.arena.extend_from_slice(&value.bytes);
+                continue;
+            };
+            if !self.arena.is_empty() {
+                self.pieces.push(self.arena.split().freeze());
+            }
+            self.pieces.push(piece.clone());
+        }
+        let padding = size.end() - TRAILER_BYTES - size.table_end() - size.payload;
+        self.arena.put_bytes(0, padding);
+        self.arena.extend_from_slice(&self.trailer(size));
+        self.pieces.push(self.arena.split().freeze());
+
+        let posted = transport.write(peer, self.region, self.offset, &self.pieces);
+        self.pieces.clear();
+        posted
+    }
+
+    /// Returns the space for a record whose first value has `length` bytes. If the record does not
+    /// fit before the end of the ring, a pad is sent, and the record starts at offset 0.
     ///
     /// The pad is sent even if the record must then wait for credit. Otherwise a record larger than
     /// half of the ring might never fit.
-    fn place(
+    #[inline]
+    fn make_room(
         &mut self,
         transport: &mut dyn Transport,
         peer: NodeId,
         length: usize,
-    ) -> Result<Place, ShipError> {
+    ) -> Result<usize, ShipError> {
         let ring_length = self.ring_length;
-        let too_large = ShipError::TooLarge { length, ring_length };
         if length > ring_length || record_bytes(1, length) > ring_length {
-            return Err(too_large);
+            return Err(ShipError::TooLarge { length, ring_length });
         }
 
         let needed = record_bytes(1, length);
@@ -232,72 +319,79 @@ impl RingWriter {
             return Err(ShipError::NoCredit { needed, free: self.free() });
         }
 
-        Ok(Place { offset: self.offset(), budget })
+        Ok(budget)
     }
 
+    #[cold]
     fn pad(&mut self, transport: &mut dyn Transport, peer: NodeId) -> Result<(), PostError> {
         let to_end = self.to_end();
-        self.reserve_arena();
-        let start = self.arena.len();
-        self.arena.put_bytes(0, HEADER_BYTES);
-        let head = &mut self.arena[start..];
-        head[0..4].copy_from_slice(&PAD_MAGIC.to_le_bytes());
-        head[4..8].copy_from_slice(&(to_end as u32).to_le_bytes());
-        self.seal_header(start);
-        let header = self.arena.split().freeze();
-        transport.write(peer, self.region, self.offset(), &[header])?;
+        let mut header = self.header(PAD_MAGIC, to_end, [0; 4]);
+        seal(self.incarnation, &mut header);
+        transport.write_inline(peer, self.region, self.offset, &header, Signaling::Lazy)?;
         self.advance(to_end);
         Ok(())
     }
 
-    /// Completes a header: the common fields, and the checksum over everything from `start` on.
-    fn seal_header(&mut self, start: usize) {
-        let (header, table) = self.arena[start..].split_at_mut(HEADER_BYTES);
-        header[8..16].copy_from_slice(&self.sequence.to_le_bytes());
-        header[48..56].copy_from_slice(&self.tail.to_le_bytes());
-        let crc = seeded_crc(self.incarnation, &[&header[..60], table]);
-        header[60..64].copy_from_slice(&crc.to_le_bytes());
+    /// The header of the next record, without its checksum. `fields` are its bytes 16 to 48.
+    #[inline]
+    fn header(&self, magic: u32, length: usize, fields: [u64; 4]) -> [u8; HEADER_BYTES] {
+        let start = (length as u64) << 32 | u64::from(magic);
+        let [ballot, first, commit, count] = fields;
+        let words = [start, self.sequence, ballot, first, commit, count, self.tail, 0];
+        let mut header = [0; HEADER_BYTES];
+        header.copy_from_slice(words.map(u64::to_le_bytes).as_flattened());
+        header
     }
 
-    fn push_value(&mut self, value: &Value) {
-        self.arena.put_u32_le(u32::from(value.kind as u8));
-        self.arena.put_u32_le(value.bytes.len() as u32);
-        self.arena.put_u32_le(value.checksum);
-        if !value.bytes.is_empty() {
-            self.pieces.push(value.bytes.clone());
-        }
+    #[inline]
+    fn trailer(&self, size: Size) -> [u8; TRAILER_BYTES] {
+        mix(self.incarnation.0, self.sequence, size.payload as u64).to_le_bytes()
     }
 
-    fn push_trailer(&mut self, count: usize, payload: usize) {
-        let end = HEADER_BYTES + count * TABLE_ENTRY_BYTES + payload;
-        self.arena.put_slice(&ZEROS[..trailer_at(count, payload) - end]);
-        self.arena.put_u64_le(mix(self.incarnation.0, self.sequence, payload as u64));
-        self.pieces.push(self.arena.split().freeze());
-    }
-
+    #[inline]
     fn advance(&mut self, length: usize) {
         self.tail += length as u64;
+        self.offset += length;
+        if self.offset == self.ring_length {
+            self.offset = 0;
+        }
         self.sequence += 1;
         debug_assert!(self.in_flight() <= self.ring_length as u64, "shipped beyond the credit");
     }
 
-    fn reserve_arena(&mut self) {
-        let largest = HEADER_BYTES + 8 * TABLE_ENTRY_BYTES + 2 * TRAILER_BYTES;
-        if self.arena.capacity() < largest && !self.arena.try_reclaim(ARENA_CHUNK_BYTES) {
-            self.arena = BytesMut::with_capacity(ARENA_CHUNK_BYTES);
+    fn reserve_arena(&mut self, needed: usize) {
+        let chunk = needed.max(ARENA_CHUNK_BYTES);
+        if self.arena.capacity() < needed && !self.arena.try_reclaim(chunk) {
+            self.arena = BytesMut::with_capacity(chunk);
         }
-        self.arena.clear();
-    }
-
-    fn offset(&self) -> usize {
-        (self.tail % self.ring_length as u64) as usize
     }
 
     fn to_end(&self) -> usize {
-        self.ring_length - self.offset()
+        self.ring_length - self.offset
     }
 
     fn free(&self) -> usize {
         self.ring_length - self.in_flight() as usize
     }
+}
+
+/// The payload of `value`, if it is long enough to be written without a copy.
+fn own_piece(value: &Value) -> Option<&Bytes> {
+    value.bytes.as_shared().filter(|bytes| bytes.len() >= SHARED_BYTES_MIN)
+}
+
+#[inline]
+fn table_entry(value: &Value) -> [u8; TABLE_ENTRY_BYTES] {
+    let fields = [u32::from(value.kind as u8), value.bytes.len() as u32, value.checksum];
+    let mut entry = [0; TABLE_ENTRY_BYTES];
+    entry.copy_from_slice(fields.map(u32::to_le_bytes).as_flattened());
+    entry
+}
+
+/// Stores the checksum of a header and the table behind it.
+#[inline]
+fn seal(incarnation: Incarnation, head: &mut [u8]) {
+    let (header, table) = head.split_at_mut(HEADER_BYTES);
+    let crc = seeded_crc(incarnation, &[&header[..60], table]);
+    header[60..].copy_from_slice(&crc.to_le_bytes());
 }

@@ -1,6 +1,6 @@
 //! Child processes that run this program.
 
-use super::{baselines, one_sided};
+use super::baselines;
 use crate::process::Process;
 use anyhow::Result;
 use clap::Subcommand;
@@ -15,15 +15,19 @@ pub(crate) enum Helper {
     Follower { directory: PathBuf, listen: String },
     /// Discard a TCP stream.
     Sink { listen: String },
-    /// Run a replica over shared memory.
-    OneSided(one_sided::ReplicaArgs),
+    /// Follow over shared memory.
+    OneSided { cluster: Vec<String> },
 }
 
 impl Helper {
-    pub(super) fn start(arguments: &[&str]) -> Result<Process> {
+    pub(super) fn command(arguments: &[&str]) -> Result<Command> {
         let mut command = Command::new(std::env::current_exe()?);
         command.args(["--log", "error", "helper"]).args(arguments).stdout(Stdio::piped());
-        Ok(Process::start(command)?)
+        Ok(command)
+    }
+
+    pub(super) fn start(arguments: &[&str]) -> Result<Process> {
+        Ok(Process::start(Self::command(arguments)?)?)
     }
 
     pub(crate) fn run(&self) -> Result<()> {
@@ -39,7 +43,7 @@ impl Helper {
             }
             Self::Follower { directory, listen } => baselines::follow(directory, listen),
             Self::Sink { listen } => baselines::discard(listen),
-            Self::OneSided(args) => one_sided::run_replica(args),
+            Self::OneSided { cluster } => quorate_benches_commit::follow(cluster),
         }
     }
 }

@@ -10,7 +10,7 @@ const TIMEOUT: Duration = Duration::from_millis(100);
 /// A group that waits for its outcome at a replica.
 struct Request {
     id: u64,
-    group: Group,
+    group: Group<'static>,
     /// Whether it has left that replica, and may take effect.
     is_sent: bool,
 }
@@ -23,7 +23,7 @@ struct Cluster {
     closed: Vec<u64>,
     applied: Vec<Bytes>,
     /// Every group that was ever sent. A copy of each may enter the log at any time.
-    copies: Vec<Group>,
+    copies: Vec<Group<'static>>,
     requests: Vec<Request>,
 }
 
@@ -31,12 +31,12 @@ impl Cluster {
     /// Applies a group, and defers the commands behind its first `count`.
     fn apply(&mut self, Group { header, commands }: &Group, count: u64) {
         let session = self.sessions.entry(header.session).or_default();
-        let mut rest = &commands[..];
+        let mut rest = *commands;
         for number in header.first_sequence..header.first_sequence + count {
             let Some(command) = take_item(&mut rest) else { break };
             if number == session.len() as u64 + 1 && !self.closed.contains(&header.session) {
-                session.push(commands.slice_ref(command));
-                self.applied.push(commands.slice_ref(command));
+                session.push(Bytes::copy_from_slice(command));
+                self.applied.push(Bytes::copy_from_slice(command));
             }
         }
     }
@@ -64,7 +64,7 @@ impl Cluster {
         let request = &mut self.requests[at];
         request.is_sent = true;
         if request.group.header.session != CONTROL_SESSION {
-            return self.copies.push(request.group.clone());
+            return self.copies.push(request.group);
         }
         let command = take_item(&mut &request.group.commands[..]).and_then(SessionCommand::decode);
         if let Some(SessionCommand::Close { session }) = command {
@@ -93,8 +93,8 @@ impl Run {
 
     fn transmit(&mut self) {
         self.last_id += 1;
-        if let Some(mut bytes) = self.stream.next_group(self.last_id, self.now) {
-            let group = take_group(&mut bytes).unwrap();
+        if let Some(bytes) = self.stream.next_group(self.last_id, self.now) {
+            let group = take_group(&mut &*bytes.to_vec().leak()).unwrap();
             self.cluster.requests.push(Request { id: self.last_id, group, is_sent: false });
         }
     }
@@ -125,7 +125,7 @@ impl Run {
             35..55 if has_request => cluster.send(request),
             55..75 if !cluster.copies.is_empty() => {
                 let age = any_of(cluster.copies.len().min(6));
-                let copy = cluster.copies[cluster.copies.len() - 1 - age].clone();
+                let copy = cluster.copies[cluster.copies.len() - 1 - age];
                 cluster.apply(&copy, 1 + any_of(8) as u64);
             }
             75..88 if has_request => self.answer(request, any_of(4) == 0),
@@ -144,7 +144,7 @@ impl Run {
         for _ in 0..1_000 {
             self.transmit();
             while let Some(request) = self.cluster.requests.first() {
-                let group = request.group.clone();
+                let group = request.group;
                 self.cluster.send(0);
                 if group.header.session != CONTROL_SESSION {
                     self.cluster.apply(&group, group.header.count.into());

@@ -3,9 +3,10 @@
 use super::checkpointer::Checkpointer;
 use super::comparer::Comparer;
 use crate::checkpoint::Job;
+use crate::client::local_client::{Caller, Proposal};
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
-use crate::client::request::{Consistency, Request};
+use crate::client::request::{Consistency, Request, has_items};
 use crate::client::session_proxy;
 use crate::links::Links;
 use crate::node::application::Application;
@@ -72,15 +73,69 @@ impl Admission<'_> {
 impl Admission<'_> {
     /// Processes the waiting requests, as many as there is room for.
     pub(crate) fn admit_requests(&mut self) {
-        while let Some((request, arrived)) = self.next_request() {
-            self.process_request(request, arrived);
+        while self.inbox.len() > 0 {
+            // The older one of the two queues goes first, unless it has to wait for room.
+            if self.inbox.is_proposal_next() && self.admit_proposal() {
+                continue;
+            }
+            if let Some((request, arrived)) = self.next_request() {
+                self.process_request(request, arrived);
+            } else if !self.admit_proposal() {
+                break;
+            }
         }
-        // Once for all reads of this turn, so that they share a confirmation.
-        self.core.start_reads();
+    }
+
+    /// Admits or rejects the oldest proposal of the front end, if there is room for it.
+    fn admit_proposal(&mut self) -> bool {
+        let Some(arrived_at) = self.inbox.proposals.oldest() else { return false };
+        if !self.clients.local.has_room() && !self.has_failed() {
+            return false;
+        }
+        let Some(Proposal { id, is_single, count, commands }) = self.inbox.proposals.pop() else {
+            return false;
+        };
+
+        let caller = Caller::Local { id, is_single };
+        let is_malformed = !is_single && !has_items(&commands, count);
+        let mut refusal =
+            if is_malformed { Some(Reason::Malformed) } else { self.unusable_state() };
+        if refusal.is_none() {
+            self.core.wake_up(self.env.now());
+            refusal = self.log.shortage().map(|cause| Reason::LogFull(cause.to_owned()));
+        }
+        match refusal {
+            None => self.clients.local.submit(count, commands, caller, arrived_at, self.env.now()),
+            Some(reason) => {
+                self.metrics.counters.requests_failed += 1;
+                self.clients.local.callers.fail(caller, Failure::Rejected(reason));
+            }
+        }
+        true
+    }
+
+    /// After a failure, every request fails at once.
+    fn has_failed(&self) -> bool {
+        self.log.has_failed() || self.application.has_failed()
+    }
+
+    /// Why this replica executes no command or query; `None` if it does.
+    #[inline]
+    fn unusable_state(&self) -> Option<Reason> {
+        if self.log.has_failed() {
+            Some(Reason::LogFailed)
+        } else if self.application.has_failed() {
+            Some(Reason::StateMachineFailed)
+        } else if !self.divergence.is_trusted() {
+            Some(Reason::Diverged)
+        } else {
+            None
+        }
     }
 
     /// Removes the oldest request, if there is room for it.
     fn next_request(&mut self) -> Option<(Request, Nanos)> {
+        let has_failed = self.has_failed();
         self.inbox.pop_if(&self.env.shared, |request, _| {
             let has_room = match request {
                 Request::Propose { .. } => self.clients.local.has_room(),
@@ -92,8 +147,7 @@ impl Admission<'_> {
                 | Request::Transfer { .. }
                 | Request::Change { .. } => true,
             };
-            // After a failure, every request fails at once.
-            has_room || self.log.has_failed() || self.application.has_failed()
+            has_room || has_failed
         })
     }
 
@@ -103,19 +157,16 @@ impl Admission<'_> {
     /// still takes the requests that only need the protocol, so that an operator can move the
     /// leadership away from it or remove it. A full log rejects new commands before they get a
     /// sequence number, and continues to serve reads.
+    #[inline(never)]
     fn process_request(&mut self, request: Request, arrived_at: Nanos) {
         if !request.is_well_formed() {
             return self.reject(request, Reason::Malformed);
         }
-        if self.log.has_failed() {
-            return self.reject(request, Reason::LogFailed);
-        }
-        if self.application.has_failed() && !request.is_for_leader() {
-            return self.reject(request, Reason::StateMachineFailed);
-        }
-        let is_rebuild = matches!(request, Request::Rebuild { .. });
-        if !self.divergence.is_trusted() && !request.is_for_leader() && !is_rebuild {
-            return self.reject(request, Reason::Diverged);
+        match self.unusable_state() {
+            None => {}
+            Some(Reason::StateMachineFailed | Reason::Diverged) if request.is_for_leader() => {}
+            Some(Reason::Diverged) if matches!(request, Request::Rebuild { .. }) => {}
+            Some(reason) => return self.reject(request, reason),
         }
         if !matches!(request, Request::Read { .. }) {
             // The quiescent leader may have failed.
@@ -137,6 +188,7 @@ impl Admission<'_> {
             }
             Request::Group { bytes, reply } => {
                 if let Some(group) = session_proxy::parse(&bytes) {
+                    let bytes = bytes.clone();
                     self.clients.proxy.submit(&group, bytes, reply, arrived_at, self.env.now());
                 }
             }
@@ -156,7 +208,7 @@ impl Admission<'_> {
 
     fn has_privileged_command(&self, group: &Bytes) -> bool {
         let Some(group) = session_proxy::parse(group) else { return false };
-        let mut rest = &group.commands[..];
+        let mut rest = group.commands;
         let mut commands = std::iter::from_fn(|| take_item(&mut rest));
         group.header.session != CONTROL_SESSION && commands.any(self.application.is_privileged)
     }
@@ -232,10 +284,11 @@ impl Admission<'_> {
             return;
         }
 
-        let mut rest = groups.clone();
+        let mut rest = &groups[..];
         let counts = std::iter::from_fn(|| Some(u64::from(take_group(&mut rest)?.header.count)));
         let commands = counts.sum();
         self.inbox.forwarded.push(groups, commands);
+        self.inbox.has_late_arrivals = true;
         self.core.on_forwarded(from);
     }
 }

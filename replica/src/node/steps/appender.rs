@@ -61,6 +61,7 @@ impl Appender<'_> {
         if self.log.has_failed() {
             return false;
         }
+        let was_full = self.log.is_full();
         let mut busy = false;
         let mut bytes = 0;
         while bytes < APPENDED_BYTES_PER_TURN {
@@ -70,7 +71,7 @@ impl Appender<'_> {
                     bytes += appended;
                 }
                 Ok(None) => {
-                    if !self.log.is_full() {
+                    if was_full && !self.log.is_full() {
                         self.core.set_leader_eligible(self.application.leader_eligible);
                     }
                     return busy;

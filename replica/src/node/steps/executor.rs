@@ -53,11 +53,8 @@ impl Executor<'_> {
             return None;
         };
 
-        let value = match &work {
-            Work::Apply(slot, value) => Some((*slot, value.clone())),
-            Work::Read { .. } | Work::View(_) => None,
-        };
-        self.application.task = Some(Running { value, since: self.env.now() });
+        let slot = if let Work::Apply(slot) = work { Some(slot) } else { None };
+        self.application.task = Some(Running { slot, since: self.env.now() });
         Some(Task { machine, work, result: Ok(self.application.summary) })
     }
 
@@ -66,11 +63,11 @@ impl Executor<'_> {
             return Some(Work::View(Ok(None)));
         }
         let bytes_left = self.application.read_bytes_left;
-        if bytes_left > 0 {
+        if bytes_left > 0 && self.has_reads() {
             self.take_ready_reads(&mut machine.reads);
         }
         if machine.reads.is_empty() {
-            return self.next_committed().map(|(slot, value)| Work::Apply(slot, value));
+            return self.next_committed(&mut machine.value).map(Work::Apply);
         }
         let time_ms = self.time.at(self.env.now());
         Some(Work::Read { slot: self.core.applied_slot(), time_ms, bytes_left })
@@ -84,7 +81,7 @@ impl Executor<'_> {
         match result {
             Ok(summary) => self.application.summary = summary,
             Err(panic) => {
-                let subject = running.map(|running| self.application.subject(&running));
+                let subject = running.map(|running| self.application.subject(self.core, &running));
                 // Its destructor may panic, too.
                 let _ = catch(|| drop(machine));
                 self.fail_application(&subject.unwrap_or_default(), &panic);
@@ -99,7 +96,10 @@ impl Executor<'_> {
                 self.application.read_bytes_left = bytes_left;
                 self.clients.reads.postpone(&mut machine.reads);
             }
-            Work::Apply(slot, _) => {
+            Work::Apply(slot) => {
+                if machine.value.bytes.as_shared().is_some() {
+                    machine.value = Value::noop();
+                }
                 // Must precede the replies, see `Handle::applied_slot`.
                 self.note_applied(slot);
                 self.divergence
@@ -150,7 +150,7 @@ impl Executor<'_> {
             }
             Outcome::Duplicate(count) => counters.commands_deduplicated += u64::from(count),
             Outcome::Recorded(session, kept) => {
-                if !is_local(session) {
+                if !is_local(session) && !clients.proxy.is_empty() {
                     clients.proxy.on_applied(session, kept.as_deref().unwrap_or(sessions));
                 }
             }
@@ -197,8 +197,9 @@ const VALUE_BYTES_MIN: usize = 64;
 const REPLAY_BYTES: usize = 4 << 20;
 
 impl Executor<'_> {
-    /// The next committed value to apply, if this turn may still apply one.
-    pub(crate) fn next_committed(&mut self) -> Option<(Slot, Value)> {
+    /// Copies the next committed value to `value` and returns its slot, if this turn may still
+    /// apply one.
+    fn next_committed(&mut self, value: &mut Value) -> Option<Slot> {
         let application = &mut self.application;
         let budget_is_spent = application.bytes_left == 0
             || self.metrics.counters.commands_applied >= application.commands_end;
@@ -209,13 +210,13 @@ impl Executor<'_> {
             return None;
         }
 
-        let next = self.core.next_to_apply();
-        let (slot, value) = match next.map(|(slot, value)| (slot, value.clone())) {
-            Some(next) => next,
+        let slot = self.core.applied_slot().next();
+        if self.core.next_to_apply().is_none() {
             // After a restart, committed entries are in the log and not in memory.
-            None => self.next_in_log()?,
-        };
-        if !is_supported(&value, self.env.options.consensus.protocol) {
+            self.load_from_log(slot)?;
+        }
+        *value = self.application.committed_value(self.core, slot)?.clone();
+        if !is_supported(value, self.env.options.consensus.protocol) {
             self.stop_applying(slot);
             return None;
         }
@@ -227,12 +228,11 @@ impl Executor<'_> {
             let micros = self.env.now().since(proposed_at).0 / 1_000;
             self.metrics.histograms.commit.record(micros);
         }
-        Some((slot, value))
+        Some(slot)
     }
 
-    /// The next committed value, from the log.
-    fn next_in_log(&mut self) -> Option<(Slot, Value)> {
-        let next = self.core.applied_slot().next();
+    /// Puts the entry of `next` at the front of the replay, if it is committed and in the log.
+    fn load_from_log(&mut self, next: Slot) -> Option<()> {
         let commit = self.core.commit_slot();
         if next > commit {
             return None;
@@ -241,7 +241,7 @@ impl Executor<'_> {
             self.read_committed(next, commit);
         }
 
-        let Entry { slot, value, .. } = self.application.replay.pop_front()?;
+        let Entry { value, .. } = self.application.replay.front()?;
         if value.is_digest_only() && !self.env.role.is_witness() {
             self.log.leave_quorum(
                 &NodeError::Role { witness: false }.to_string(),
@@ -250,7 +250,7 @@ impl Executor<'_> {
             );
             return None;
         }
-        Some((slot, value))
+        Some(())
     }
 
     /// Reads committed entries from slot `first` of the log, if it has them.
@@ -290,17 +290,22 @@ impl Executor<'_> {
         let summary = &self.application.summary;
         self.env.shared.lease_reads.on_applied(slot, summary.time_ms, summary.outdated_at_ms());
         self.core.on_applied(slot);
+        self.application.replay.pop_front_if(|entry| entry.slot <= slot);
     }
 
     /// A witness has no state machine: skips committed values. Returns whether there were any.
     pub(crate) fn skip_committed(&mut self) -> bool {
         let mut busy = false;
-        let is_due = self.env.role.is_witness() && !self.checkpoints.is_restoring();
-        while is_due && let Some((slot, _)) = self.next_committed() {
+        let is_due = !self.checkpoints.is_restoring();
+        while is_due && let Some(slot) = self.next_committed(&mut Value::noop()) {
             self.note_applied(slot);
             busy = true;
         }
         busy
+    }
+
+    fn has_reads(&self) -> bool {
+        !self.clients.reads.are_idle() || self.core.has_ready_reads()
     }
 
     /// Moves the reads whose slot is applied to `ready`.

@@ -36,10 +36,8 @@ pub(crate) struct Proposer<'a> {
 
 impl Proposer<'_> {
     /// Adjusts replicated time by the newest applied time stamp and the wall clocks of all voters.
+    #[inline(never)]
     pub(crate) fn adjust_time(&mut self) {
-        if !self.time.is_due(self.env.now()) {
-            return;
-        }
         self.links.compare_clocks(self.env.now());
         let offset = |node| {
             let is_own = node == self.env.options.consensus.node;
@@ -71,6 +69,7 @@ impl Proposer<'_> {
         }
     }
 
+    #[cold]
     fn on_leader_change(&mut self, leader: Option<Ballot>) {
         self.outbox.leader = leader;
         self.env.shared.leader.store(leader.map_or(0, |ballot| ballot.node.0), Ordering::Relaxed);
@@ -95,7 +94,8 @@ impl Proposer<'_> {
             let short = self.env.buggify(Point::ShortBatch);
             let bytes_max = if short { 1 } else { self.env.options.batch_bytes_max };
             // The turn may have begun long before these commands arrived.
-            let now = self.env.precise_now();
+            let now =
+                if self.inbox.has_late_arrivals { self.env.precise_now() } else { self.env.now() };
             let time_ms = self.time.at(now);
             let received_at = self.clients.local.due_since().unwrap_or(self.env.now());
             let forwarded = &mut self.inbox.forwarded;
@@ -174,6 +174,7 @@ impl Proposer<'_> {
     }
 
     /// Forwards waiting commands to `target`. What cannot be sent now remains due.
+    #[inline(never)]
     fn forward(&mut self, target: NodeId) {
         if !self.links.is_control_up(target) {
             return;

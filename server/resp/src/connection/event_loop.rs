@@ -3,10 +3,11 @@
 //! Each connection is a task. A socket event or a reply puts it into a queue, which the replica's
 //! thread empties between two turns. What that thread has no time for runs on the runtime.
 
+use super::local_writes::LocalWrites;
 use async_task::{Runnable, Task};
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Registry, Token};
-use quorate::FrontEnd;
+use quorate::{FrontEnd, LocalClient};
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
@@ -47,6 +48,8 @@ pub struct EventLoop {
     /// Tasks that can continue, at most one per connection.
     ready: Mutex<VecDeque<Runnable>>,
     runtime: Handle,
+    /// Whether the runtime has several threads.
+    has_spare_cores: bool,
 }
 
 #[derive(Debug)]
@@ -66,7 +69,7 @@ struct Readiness {
     task: Option<Waker>,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -84,8 +87,15 @@ impl EventLoop {
             poller: Mutex::new(Poller { poll, events, has_more: false }),
             sockets: Mutex::default(),
             ready: Mutex::default(),
+            has_spare_cores: runtime.metrics().num_workers() > 1,
             runtime,
         }))
+    }
+
+    /// The front end with which a replica runs this loop.
+    #[must_use]
+    pub fn front_end(self: Arc<Self>) -> impl FrontEnd {
+        Connections { event_loop: self, writes: LocalWrites::default(), is_standby: false }
     }
 
     /// Runs `future` in this loop, until it ends or the result is dropped.
@@ -128,15 +138,8 @@ impl EventLoop {
         let registration = Registration { event_loop: Arc::clone(self), index };
         Ok(Socket { registration, stream, must_yield: false, read_bytes: READ_BYTES_MAX })
     }
-}
 
-impl AsFd for EventLoop {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.registry.as_fd()
-    }
-}
-
-impl FrontEnd for EventLoop {
+    /// Collects socket events. Returns whether there is work.
     fn poll(&self, is_readable: bool) -> bool {
         POLLS.set(true);
         let mut sockets = lock(&self.sockets);
@@ -159,10 +162,11 @@ impl FrontEnd for EventLoop {
         *has_more || !lock(&self.ready).is_empty()
     }
 
+    /// Runs tasks for one time slice.
     fn run(&self) {
         let _timers = self.runtime.enter();
-        let has_spare_cores = self.runtime.metrics().num_workers() > 1;
-        let end = Instant::now() + if has_spare_cores { SHARED_TIME_SLICE } else { TIME_SLICE };
+        let slice = if self.has_spare_cores { SHARED_TIME_SLICE } else { TIME_SLICE };
+        let end = Instant::now() + slice;
 
         while let Some(task) = self.next_task() {
             task.run();
@@ -170,16 +174,56 @@ impl FrontEnd for EventLoop {
                 break;
             }
         }
-        if has_spare_cores {
+        if self.has_spare_cores {
             self.delegate();
         }
     }
 
+    /// Passes the tasks that can continue to the runtime.
     fn delegate(&self) {
         let count = lock(&self.ready).len();
         for task in (0..count).map_while(|_| self.next_task()) {
             self.runtime.spawn(async move { task.run() });
         }
+    }
+}
+
+/// An event loop as the front end of the replica's thread, or of its standby thread.
+struct Connections {
+    event_loop: Arc<EventLoop>,
+    writes: LocalWrites,
+    is_standby: bool,
+}
+
+impl FrontEnd for Connections {
+    fn descriptor(&self) -> Option<BorrowedFd<'_>> {
+        Some(self.event_loop.registry.as_fd())
+    }
+
+    fn poll(&mut self, is_readable: bool) -> bool {
+        self.event_loop.poll(is_readable)
+    }
+
+    fn run(&mut self, client: &mut LocalClient) {
+        self.writes.deliver(client);
+        if self.is_standby {
+            self.event_loop.delegate();
+        } else {
+            self.writes.collect(client, || self.event_loop.run());
+        }
+    }
+
+    fn standby(&self) -> Option<Box<dyn FrontEnd>> {
+        let event_loop = Arc::clone(&self.event_loop);
+        Some(Box::new(Self { event_loop, writes: self.writes.clone(), is_standby: true }))
+    }
+}
+
+impl Drop for Connections {
+    /// The replica has stopped. The runtime sends the errors of the writes that were waiting.
+    fn drop(&mut self) {
+        self.writes.abandon();
+        self.event_loop.delegate();
     }
 }
 

@@ -7,6 +7,7 @@
 pub(crate) mod event_loop;
 pub(crate) mod handshake;
 pub(crate) mod listener;
+pub(crate) mod local_writes;
 
 use crate::backend::{Backend, Freshness, SubmitError, skip_frames};
 use crate::batch::{Batch, Slot};

@@ -128,7 +128,7 @@ pub fn value_of(text: &str) -> Value {
     let mix = |sum: u32, byte: &u8| (sum ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
     let checksum = text.as_bytes().iter().fold(0x811c_9dc5, mix);
     let bytes = Bytes::copy_from_slice(text.as_bytes());
-    Value { kind: ValueKind::Commands, checksum, bytes }
+    Value { kind: ValueKind::Commands, checksum, bytes: bytes.into() }
 }
 
 /// A cluster under test.

@@ -1,0 +1,16 @@
+//! A commit over shared memory, through the public interface: a leader and one follower with a
+//! core each, an empty state machine, and commands of 64 bytes.
+//!
+//! The client is a [`quorate::FrontEnd`] of the leader. [`measure`] takes its latency, and
+//! [`run_lockstep`] is the program whose instructions `.ci/instructions` counts.
+#![forbid(unsafe_code)]
+
+mod cluster;
+mod latency;
+mod lockstep;
+
+pub use cluster::{Mode, two_cores};
+pub use latency::{Latency, Load, follow, measure};
+pub use lockstep::run_lockstep;
+
+const COMMAND: [u8; 64] = [7; 64];

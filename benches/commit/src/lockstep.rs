@@ -1,0 +1,192 @@
+//! Two replicas of one process whose threads alternate, so that a count of their instructions does
+//! not depend on timing.
+//!
+//! The front ends pass a baton. A commit is then exactly: a turn of the leader that proposes, a
+//! turn of the follower, a turn of the leader that commits, and a pass of the leader's front end.
+//!
+//! `.ci/instructions` relies on two names: it ignores everything below `keep_in_step`, and starts a
+//! new profile of a thread at each call of `next_phase`. The phases are: the start, the counted
+//! commits, the idle polls.
+
+use crate::COMMAND;
+use crate::cluster::{Cluster, FOLLOWER, LEADER, Mode, Nothing};
+use anyhow::{Context, Result, ensure};
+use quorate::{Failure, FrontEnd, LocalClient, Nanos, NodeOptions};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::time::Duration;
+
+/// Commits before the count, in which buffers reach their final size.
+const WARM_UP_COMMITS: u64 = 2_000;
+const IDLE_POLLS: u64 = 20_000;
+const TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Runs `commits` commits in lockstep, and then idle polls.
+///
+/// # Errors
+/// If a replica cannot start, a command fails, or the replicas do not use shared memory.
+pub fn run_lockstep(mode: Mode, commits: u64) -> Result<()> {
+    let (cluster, _directory) = Cluster::create(mode)?;
+    let shared = Arc::new(Shared::default());
+    let (report, results) = channel();
+    let start = |node| -> Result<_> {
+        let stepper = Stepper {
+            node,
+            shared: Arc::clone(&shared),
+            phase: Phase::Starting,
+            commits_total: WARM_UP_COMMITS + commits,
+            commits: 0,
+            polls: 0,
+            report: report.clone(),
+        };
+        Ok(cluster.builder(node)?.adjust(slow_timers).front_end(stepper).start(Nothing)?)
+    };
+
+    let (leader, _follower) = (start(LEADER)?, start(FOLLOWER)?);
+    cluster.wait_until_connected(&leader)?;
+    shared.has_started.store(true, Ordering::Relaxed);
+    let wait = || results.recv_timeout(TIMEOUT).context("the replicas made no progress");
+    let outcome = (0..2).try_for_each(|_| wait()?.context("a command failed"));
+    // A replica that waits for the baton could not stop.
+    shared.release();
+    outcome?;
+
+    ensure!(cluster.is_connected(&leader), "the connection over shared memory broke");
+    Ok(())
+}
+
+/// Keeps timers from firing between two commits, which take long under a profiler.
+fn slow_timers(options: &mut NodeOptions) {
+    options.consensus.heartbeat_interval = Nanos::from_millis(1_000);
+    options.consensus.commit_notice_delay = Nanos::from_millis(1_000);
+    options.consensus.election_timeout_min = Nanos::from_millis(3_000);
+    options.consensus.election_timeout_max = Nanos::from_millis(3_100);
+    options.request_timeout = TIMEOUT;
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
+enum Baton {
+    #[default]
+    Leader,
+    Follower,
+    /// Both threads run freely.
+    Released,
+}
+
+#[derive(Default)]
+struct Shared {
+    has_started: AtomicBool,
+    /// The leader's number of commits, as of its last poll.
+    commits: AtomicU64,
+    baton: Mutex<Baton>,
+    passed: Condvar,
+}
+
+impl Shared {
+    /// Passes the baton from `own` to `other`, and blocks until it returns.
+    fn pass(&self, own: Baton, other: Baton) {
+        let mut baton = self.baton.lock().unwrap_or_else(PoisonError::into_inner);
+        if *baton == own {
+            *baton = other;
+            self.passed.notify_all();
+        }
+        drop(self.passed.wait_while(baton, |baton| *baton == other));
+    }
+
+    fn release(&self) {
+        *self.baton.lock().unwrap_or_else(PoisonError::into_inner) = Baton::Released;
+        self.passed.notify_all();
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Starting,
+    WarmingUp,
+    Committing,
+    Idle,
+    Done,
+}
+
+/// The front end of either replica. That of the leader is also the client.
+struct Stepper {
+    node: u16,
+    shared: Arc<Shared>,
+    phase: Phase,
+    commits_total: u64,
+    commits: u64,
+    /// Since the last proposal, or since the start of the phase `Idle`.
+    polls: u64,
+    report: Sender<Result<(), Failure>>,
+}
+
+impl Stepper {
+    /// Returns whether the first command is due.
+    #[inline(never)]
+    fn keep_in_step(&mut self) -> bool {
+        self.polls += 1;
+        match self.phase {
+            Phase::Starting if self.shared.has_started.load(Ordering::Relaxed) => {
+                self.phase = Phase::WarmingUp;
+                return self.node == LEADER;
+            }
+            Phase::WarmingUp | Phase::Committing if self.node == LEADER => self.step_leader(),
+            Phase::WarmingUp | Phase::Committing => {
+                self.shared.pass(Baton::Follower, Baton::Leader);
+                self.update_phase(self.shared.commits.load(Ordering::Relaxed));
+            }
+            Phase::Idle if self.polls == IDLE_POLLS => {
+                self.next_phase(Phase::Done);
+                drop(self.report.send(Ok(())));
+            }
+            Phase::Starting | Phase::Idle | Phase::Done => {}
+        }
+        false
+    }
+
+    fn step_leader(&mut self) {
+        self.shared.commits.store(self.commits, Ordering::Relaxed);
+        self.update_phase(self.commits);
+        if self.phase == Phase::Idle {
+            self.shared.release();
+        } else if self.polls != 2 {
+            // The second poll follows the turn that commits: the follower has nothing to do then.
+            self.shared.pass(Baton::Leader, Baton::Follower);
+        }
+    }
+
+    fn update_phase(&mut self, commits: u64) {
+        if self.phase == Phase::WarmingUp && commits >= WARM_UP_COMMITS {
+            self.next_phase(Phase::Committing);
+        }
+        if commits == self.commits_total {
+            self.polls = 0;
+            self.next_phase(Phase::Idle);
+        }
+    }
+
+    #[inline(never)]
+    fn next_phase(&mut self, phase: Phase) {
+        self.phase = std::hint::black_box(phase);
+    }
+}
+
+impl FrontEnd for Stepper {
+    fn poll(&mut self, _: bool) -> bool {
+        self.keep_in_step()
+    }
+
+    fn run(&mut self, client: &mut LocalClient) {
+        if let Some((_, outcome)) = client.next_outcome() {
+            self.commits += 1;
+            if let Err(failure) = outcome {
+                drop(self.report.send(Err(failure)));
+            }
+        }
+        if self.commits < self.commits_total {
+            client.propose(self.commits, &COMMAND);
+            self.polls = 0;
+        }
+    }
+}

@@ -1,0 +1,41 @@
+//! Measures a commit over shared memory: see [`USAGE`].
+#![forbid(unsafe_code)]
+
+use anyhow::{Result, bail};
+use quorate_benches_commit::{Latency, Load, follow, measure, run_lockstep};
+use std::process::Command;
+use std::time::Duration;
+
+const USAGE: &str = "usage: quorate-benches-commit COMMAND
+
+  latency MODE SECONDS [RATE]  Measure in a closed loop, or at RATE commands per second
+  lockstep MODE COMMITS        Alternate the replicas, for .ci/instructions
+
+MODE is memory, emulated or passive.";
+
+fn main() -> Result<()> {
+    let arguments: Vec<String> = std::env::args().skip(1).collect();
+    match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        ["latency", mode, seconds] => print_latency(mode, seconds, Load::ClosedLoop),
+        ["latency", mode, seconds, rate] => {
+            print_latency(mode, seconds, Load::FixedRate(rate.parse()?))
+        }
+        ["lockstep", mode, commits] => run_lockstep(mode.parse()?, commits.parse()?),
+        ["follow", ..] => follow(&arguments[1..]),
+        _ => bail!(USAGE),
+    }
+}
+
+fn print_latency(mode: &str, seconds: &str, load: Load) -> Result<()> {
+    let mut follower = Command::new(std::env::current_exe()?);
+    follower.arg("follow");
+    let time = Duration::try_from_secs_f64(seconds.parse()?)?;
+
+    let Latency { p50_us, p99_us, p999_us, commands_per_second } =
+        measure(mode.parse()?, load, time, follower)?;
+    println!(
+        "{mode}: p50 {p50_us:.2} µs, p99 {p99_us:.2} µs, p99.9 {p999_us:.2} µs, \
+         {commands_per_second:.0} commands/s"
+    );
+    Ok(())
+}
