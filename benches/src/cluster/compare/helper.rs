@@ -1,6 +1,6 @@
 //! Child processes that run this program.
 
-use super::baselines;
+use super::{baselines, one_sided};
 use crate::process::Process;
 use anyhow::Result;
 use clap::Subcommand;
@@ -15,6 +15,8 @@ pub(crate) enum Helper {
     Follower { directory: PathBuf, listen: String },
     /// Discard a TCP stream.
     Sink { listen: String },
+    /// Lead over shared memory.
+    OneSidedLeader { mode: String, nanos: u64, rate: u32 },
     /// Follow over shared memory.
     OneSided { cluster: Vec<String> },
 }
@@ -43,6 +45,7 @@ impl Helper {
             }
             Self::Follower { directory, listen } => baselines::follow(directory, listen),
             Self::Sink { listen } => baselines::discard(listen),
+            Self::OneSidedLeader { mode, nanos, rate } => one_sided::lead(mode, *nanos, *rate),
             Self::OneSided { cluster } => quorate_benches_commit::follow(cluster),
         }
     }

@@ -61,9 +61,32 @@ fn measure_tail(run: &mut Comparison, name: &str, rate: u32) -> Result<()> {
     Ok(())
 }
 
-/// Starts new replicas for each turn: spinning ones would disturb the turn of the peer.
+/// Starts new processes for each turn: spinning replicas would disturb the turn of the peer, and a
+/// process can use only one device over shared memory.
 fn commit_latency(mode: Mode, load: Load, time: Duration) -> Result<Latency> {
-    quorate_benches_commit::measure(mode, load, time, Helper::command(&["one-sided"])?)
+    let rate = match load {
+        Load::ClosedLoop => 0,
+        Load::FixedRate(rate) => rate.get(),
+    };
+    let (nanos, rate) = (time.as_nanos().to_string(), rate.to_string());
+    let output = Helper::start(&["one-sided-leader", mode.name(), &nanos, &rate])?.output()?;
+    let [p50_us, p99_us, p999_us, commands_per_second] =
+        serde_json::from_str(&output).context("the leader has no result")?;
+    Ok(Latency { p50_us, p99_us, p999_us, commands_per_second })
+}
+
+/// Runs the leader of one turn, and prints its result. A `rate` of 0 means a closed loop.
+pub(super) fn lead(mode: &str, nanos: u64, rate: u32) -> Result<()> {
+    let load = NonZeroU32::new(rate).map_or(Load::ClosedLoop, Load::FixedRate);
+    let follower = Helper::command(&["one-sided"])?;
+    let Latency { p50_us, p99_us, p999_us, commands_per_second } = quorate_benches_commit::measure(
+        mode.parse()?,
+        load,
+        Duration::from_nanos(nanos),
+        follower,
+    )?;
+    println!("{}", serde_json::to_string(&[p50_us, p99_us, p999_us, commands_per_second])?);
+    Ok(())
 }
 
 fn p50(latency: Latency) -> Sample {
