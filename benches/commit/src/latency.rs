@@ -11,7 +11,8 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-/// Commands that are due in this first part of a run are not recorded.
+/// This first part of a run is a closed loop, and is not recorded. The replicas' queues grow to
+/// their final size in it: with huge pages, the first use of memory can take milliseconds.
 const WARM_UP_NANOS: u64 = 100_000_000;
 const LATENCY_NANOS_MAX: u64 = 60_000_000_000;
 
@@ -131,7 +132,7 @@ impl FrontEnd for Client {
                 Ok(_) => self.latencies.saturating_record(now - due),
                 Err(failure) => drop(self.report.send(Err(failure))),
             }
-            if self.interval_nanos.is_none() {
+            if self.interval_nanos.is_none() || due < WARM_UP_NANOS {
                 self.schedule(Some(now));
             }
         }
@@ -139,7 +140,8 @@ impl FrontEnd for Client {
         while let Some(due) = self.next_nanos.filter(|due| *due <= now) {
             client.propose(due, &COMMAND);
             self.in_flight += 1;
-            self.schedule(self.interval_nanos.map(|interval| due + interval));
+            let interval_nanos = self.interval_nanos.filter(|_| due >= WARM_UP_NANOS);
+            self.schedule(interval_nanos.map(|interval| due + interval));
         }
 
         if self.in_flight == 0 && self.next_nanos.is_none() {
