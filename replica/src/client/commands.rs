@@ -64,7 +64,7 @@ impl Commands {
         let is_compact = buffer.capacity() <= 2 * buffer.len();
         buffer[..HEADROOM_BYTES].copy_from_slice(&headers());
         self.buffer = buffer.freeze().into();
-        self.buffer.as_shared().filter(|_| is_compact).cloned()
+        if is_compact { self.buffer.as_shared().cloned() } else { None }
     }
 }
 

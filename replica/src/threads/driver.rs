@@ -296,7 +296,7 @@ impl<R: Replicas> Shared<R> {
                 }
             }
 
-            if let Some(service) = service.as_mut().filter(|_| is_due) {
+            if is_due && let Some(service) = &mut service {
                 held = self.execute(held, standby, || service.run());
                 held.iter_mut().for_each(|replicas| service.submit(replicas));
                 spin.iter_mut().for_each(|spin| spin.on_work(clock.now));
