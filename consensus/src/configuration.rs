@@ -9,6 +9,7 @@ use crate::protocol_version::{PROTOCOL_FIRST, PROTOCOL_WITNESSES};
 use crate::{Incarnation, NodeId, Slot, ensures, invariant};
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::cmp::Ordering;
 
 /// A member of a configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, PartialOrd, Ord, Default, Hash)]
@@ -185,6 +186,22 @@ impl Configuration {
     /// The highest slot that a quorum has reached, or `at_least` if that is higher. `reached`
     /// returns the last slot of a member.
     pub fn quorum_slot(&self, at_least: Slot, mut reached: impl FnMut(Member) -> Slot) -> Slot {
+        // Usually the vote that has just arrived completes a quorum, or one is still missing.
+        let mut ahead = 0;
+        let mut lowest = Slot(u64::MAX);
+        for slot in self.electors().map(&mut reached).filter(|slot| *slot > at_least) {
+            ahead += 1;
+            lowest = lowest.min(slot);
+        }
+        match ahead.cmp(&self.quorum()) {
+            Ordering::Less => at_least,
+            Ordering::Equal if self.witnesses.is_empty() => lowest,
+            Ordering::Equal | Ordering::Greater => self.search_quorum_slot(at_least, reached),
+        }
+    }
+
+    #[inline(never)]
+    fn search_quorum_slot(&self, at_least: Slot, mut reached: impl FnMut(Member) -> Slot) -> Slot {
         // With at most a dozen electors, counting for each candidate is faster than sorting, and
         // does not allocate.
         let mut best = at_least;
@@ -516,6 +533,21 @@ pub(crate) mod tests {
         assert_eq!(of(3).quorum_slot(Slot::ZERO, slot_of(&reached)), Slot(7));
         assert_eq!(of(2).quorum_slot(Slot::ZERO, slot_of(&reached)), Slot(3));
         assert_eq!(of(1).quorum_slot(Slot::ZERO, |_| Slot(4)), Slot(4));
+    }
+
+    #[test]
+    fn counting_electors_ahead_agrees_with_the_search() {
+        let mut with_witnesses = Configuration { min_data_copies: 2, ..of(5) };
+        with_witnesses.witnesses = with_witnesses.voters.split_off(3);
+        for known in (1..=5).map(of).chain([with_witnesses]) {
+            // Each number holds five slots and the lower bound, as digits in base 4.
+            for number in 0..4u64.pow(6) {
+                let reached = core::array::from_fn(|digit| number >> (2 * digit) & 3);
+                let at_least = Slot(number >> 10);
+                let searched = known.search_quorum_slot(at_least, slot_of(&reached));
+                assert_eq!(known.quorum_slot(at_least, slot_of(&reached)), searched);
+            }
+        }
     }
 
     #[test]

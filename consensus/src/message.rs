@@ -108,6 +108,8 @@ impl RowFlags {
     pub const FOLLOWING: u64 = 1 << 26;
     /// The sender is catching up from a log or a checkpoint, and has recently made progress.
     pub const CATCHING_UP: u64 = 1 << 27;
+    /// The sender leads, and counts its completed writes as votes of the receiver (rule B8).
+    pub const COUNTING_WRITES: u64 = 1 << 28;
 
     pub(crate) const PRIORITY_SHIFT: u32 = 8;
     pub(crate) const PROTOCOL_SHIFT: u32 = 16;

@@ -336,6 +336,7 @@ impl Paxos {
         if self.state.acceptor.persisted(number) {
             match &self.state.role {
                 Role::Leader(_) => self.replication().advance_commit(),
+                _ if self.is_vote_implied() => {}
                 _ => self.state.mark_row_due_to_leader(),
             }
         }

@@ -422,6 +422,14 @@ impl State {
             && state.awaited_slot <= self.commit_slot
     }
 
+    /// Whether this replica leads, and the votes of `peer` reach it as completed writes (rule B8).
+    /// A leader without passive followers reports no completions, whatever its peers offer.
+    pub(super) fn counts_writes_to(&self, peer: NodeId) -> bool {
+        let Some(leader) = self.role.leader() else { return false };
+        leader.progress(peer).is_some_and(|progress| progress.passive && !progress.behind_reported)
+            && self.peers.get(peer).is_some_and(|peer| peer.written.0 == leader.ballot)
+    }
+
     /// The last slot of this replica's durable vote.
     #[must_use]
     pub fn durable_slot(&self) -> Slot {

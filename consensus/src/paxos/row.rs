@@ -17,6 +17,19 @@ impl Paxos {
             && self.state.has_valid_votes()
     }
 
+    /// Whether the leader learns the new votes of this replica without a row (rule B8).
+    #[inline]
+    pub(super) fn is_vote_implied(&self) -> bool {
+        let ballot = self.state.acceptor.accepted_ballot();
+        let is_counting = |leader: &Peer| {
+            leader.row.flags.has(RowFlags::COUNTING_WRITES)
+                && leader.row_is_current
+                && leader.row.promised == ballot
+        };
+        self.state.peers.get(ballot.node).is_some_and(is_counting)
+            && self.is_passive_for(ballot.node)
+    }
+
     /// Sets the tag that the rows of this replica carry for the application.
     pub fn set_app_tag(&mut self, app_tag: u32) {
         if self.timers.own_row.app_tag != app_tag {
@@ -65,6 +78,7 @@ impl Paxos {
             | flag(RowFlags::NOT_ELIGIBLE, !self.state.is_leader_eligible())
             | flag(RowFlags::WITNESS, self.state.settings.witness)
             | flag(RowFlags::PASSIVE, self.is_passive_for(peer))
+            | flag(RowFlags::COUNTING_WRITES, self.state.counts_writes_to(peer))
             | flag(RowFlags::FOLLOWING, self.state.other_leader().is_some())
             | flag(RowFlags::QUIESCENT, self.is_quiescent())
             | flag(RowFlags::PROBE_REQUESTED, self.timers.needs_probe(&self.state));

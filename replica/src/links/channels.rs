@@ -13,7 +13,7 @@ const STALL_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 /// two of them the peer polled its ring at least once.
 const STALL_PINGS: u32 = 3;
 
-/// Maximum number of writes whose completion is tracked. The rows of the peer cover the others.
+/// Maximum number of writes whose completion is tracked. The newest one covers those left out.
 const SHIPPED_MAX: usize = 4096;
 
 /// Write access of a peer to its ring in the current epoch of the data channel.
@@ -161,9 +161,10 @@ impl Channels {
 
     /// The write `op` carries a record whose last slot is `slot`.
     pub(super) fn note_shipped(&mut self, op: OpNumber, ballot: Ballot, slot: Slot) {
-        if self.shipped.len() < SHIPPED_MAX {
-            self.shipped.push_back(ShippedRecord { op, ballot, slot });
+        if self.shipped.len() == SHIPPED_MAX {
+            self.shipped.pop_back();
         }
+        self.shipped.push_back(ShippedRecord { op, ballot, slot });
     }
 
     /// All writes up to `last` completed. Returns the ballot and slot of the newest record.

@@ -362,6 +362,31 @@ pub fn completed_writes_count_after_confirmation_only() {
     assert_eq!(three.written(A, B, &newer), newer.last());
 }
 
+/// Rule B8: a vote needs no row while the leader counts completed writes, and only then.
+pub fn counted_vote_needs_no_row() {
+    let mut three = Three::led_by_a();
+    let vote_needs_row = |three: &mut Three, text| {
+        three.row(A, B);
+        three.row(B, A);
+        three.propose(A, text);
+        let record = three.ship(A, B);
+        three.read(B, A, &record);
+        three.settle(B);
+        assert_eq!(three.core(B).vote().1, record.last());
+        (three.core(B).row_due(A), record)
+    };
+
+    let (needs_row, record) = vote_needs_row(&mut three, "first");
+    assert!(needs_row, "this leader may never report a completion");
+    three.written(A, B, &record);
+    let (needs_row, record) = vote_needs_row(&mut three, "second");
+    assert!(!needs_row);
+    assert_eq!(three.written(A, B, &record), record.last());
+
+    three.core(B).on_ring_closed(A);
+    assert!(vote_needs_row(&mut three, "third").0, "the writes count no more");
+}
+
 /// All scenarios.
 pub fn all() {
     completed_write_survives_a_leader_change();
@@ -370,4 +395,5 @@ pub fn all() {
     next_ballot_of_the_same_leader_needs_a_fence();
     record_of_the_next_ballot_needs_no_fence();
     completed_writes_count_after_confirmation_only();
+    counted_vote_needs_no_row();
 }

@@ -37,3 +37,9 @@ fn record_of_the_next_ballot_needs_no_fence() {
 fn completed_writes_count_after_confirmation_only() {
     passive::completed_writes_count_after_confirmation_only();
 }
+
+// Rule B8.
+#[test]
+fn counted_vote_needs_no_row() {
+    passive::counted_vote_needs_no_row();
+}
