@@ -56,6 +56,46 @@ impl FrontEnd for Gated {
     }
 }
 
+type Pass = Box<dyn FnMut(&mut LocalClient) + Send>;
+
+/// Runs one pass on the main thread, and then `standby` on the other one while it has work.
+struct Scripted {
+    pass: Pass,
+    standby: Mutex<Option<Pass>>,
+    has_run: bool,
+}
+
+impl Scripted {
+    fn new(pass: Pass, standby: Option<Pass>) -> Self {
+        Self { pass, standby: Mutex::new(standby), has_run: false }
+    }
+}
+
+impl FrontEnd for Scripted {
+    fn poll(&mut self, _: bool) -> bool {
+        !self.has_run
+    }
+
+    fn run(&mut self, client: &mut LocalClient) {
+        self.has_run = true;
+        (self.pass)(client);
+    }
+
+    fn standby(&self) -> Option<Box<dyn FrontEnd>> {
+        let pass = self.standby.lock().unwrap().take()?;
+        Some(Box::new(Self::new(pass, None)))
+    }
+}
+
+/// Starts a replica whose main thread blocks until the argument of `standby` is dropped.
+fn start_on_standby(standby: impl FnOnce(Sender<()>) -> Pass) -> Replica {
+    let (release, released) = channel::<()>();
+    let main = Box::new(move |_: &mut LocalClient| _ = released.recv_timeout(TIMEOUT));
+    let front_end = Scripted::new(main, Some(standby(release)));
+    let builder = builder(1, &loopback_addresses(1)).front_end(front_end);
+    builder.adjust(|options| options.command_bytes_max = 1_000).start(Counter::default()).unwrap()
+}
+
 /// Proposes each list of commands in one pass, with their indices as IDs.
 struct Proposer {
     socket: UnixStream,
@@ -128,6 +168,39 @@ fn turns_continue_and_the_standby_front_end_runs_while_the_front_end_blocks() {
     assert_eq!([send(), send()], ["standby"; 2]);
     drop(closed);
     replica.stop();
+}
+
+#[test]
+fn the_standby_front_end_gets_a_rejection_although_the_main_thread_is_back() {
+    let (sender, outcomes) = channel();
+    let _replica = start_on_standby(|release| {
+        let mut release = Some(release);
+        Box::new(move |client| {
+            if let Some(release) = release.take() {
+                client.propose(7, &[0; 1_001]);
+                drop(release);
+                std::thread::sleep(Duration::from_millis(100));
+            }
+            client.next_outcome().into_iter().for_each(|outcome| sender.send(outcome).unwrap());
+        })
+    });
+    let outcome = outcomes.recv_timeout(TIMEOUT).unwrap();
+    assert!(matches!(outcome, (7, Err(Failure::Rejected(_)))), "{outcome:?}");
+}
+
+#[test]
+fn a_panic_of_the_standby_front_end_stops_the_replica() {
+    let (sender, panicking) = channel();
+    let replica = start_on_standby(|release| {
+        Box::new(move |_| {
+            sender.send(release.clone()).unwrap();
+            panic!("the front end has a defect")
+        })
+    });
+    let _release = panicking.recv_timeout(TIMEOUT).unwrap();
+    let failure = replica.handle().propose(b"add").wait().unwrap_err();
+    let (Failure::Rejected(reason) | Failure::Unknown(reason)) = failure;
+    assert_eq!(reason, Reason::Stopped);
 }
 
 #[test]

@@ -73,7 +73,8 @@ impl Cluster {
     pub(crate) fn create(mode: Mode) -> Result<(Self, TempDir)> {
         let directory = TempDir::with_prefix_in("quorate-benches-", "/dev/shm")?;
         let bind = || TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
-        let (first, second) = (bind()?, bind()?);
+        let first = bind()?;
+        let second = bind()?;
         let members = [first.local_addr()?.to_string(), second.local_addr()?.to_string()];
         Ok((Self { mode, directory: directory.path().into(), members }, directory))
     }

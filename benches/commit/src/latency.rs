@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// This first part of a run is a closed loop, and is not recorded. The replicas' queues grow to
-/// their final size in it: with huge pages, the first use of memory can take milliseconds.
+/// their usual size in it.
 const WARM_UP_NANOS: u64 = 100_000_000;
 const LATENCY_NANOS_MAX: u64 = 60_000_000_000;
 
@@ -31,6 +31,7 @@ pub enum Load {
 #[expect(missing_docs, reason = "the names are the quantiles and units")]
 pub struct Latency {
     pub p50_us: f64,
+    pub p95_us: f64,
     pub p99_us: f64,
     pub p999_us: f64,
     pub commands_per_second: f64,
@@ -88,6 +89,7 @@ fn lead(cluster: &Cluster, load: Load, time: Duration) -> Result<Latency> {
     let quantile_us = |quantile| latencies.value_at_quantile(quantile) as f64 / 1e3;
     Ok(Latency {
         p50_us: quantile_us(0.5),
+        p95_us: quantile_us(0.95),
         p99_us: quantile_us(0.99),
         p999_us: quantile_us(0.999),
         commands_per_second: latencies.len() as f64 / time.as_secs_f64(),
@@ -140,7 +142,7 @@ impl FrontEnd for Client {
         while let Some(due) = self.next_nanos.filter(|due| *due <= now) {
             client.propose(due, &COMMAND);
             self.in_flight += 1;
-            let interval_nanos = self.interval_nanos.filter(|_| due >= WARM_UP_NANOS);
+            let interval_nanos = if due < WARM_UP_NANOS { None } else { self.interval_nanos };
             self.schedule(interval_nanos.map(|interval| due + interval));
         }
 

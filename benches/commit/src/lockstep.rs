@@ -43,7 +43,8 @@ pub fn run_lockstep(mode: Mode, commits: u64) -> Result<()> {
         Ok(cluster.builder(node)?.adjust(slow_timers).front_end(stepper).start(Nothing)?)
     };
 
-    let (leader, _follower) = (start(LEADER)?, start(FOLLOWER)?);
+    let leader = start(LEADER)?;
+    let _follower = start(FOLLOWER)?;
     cluster.wait_until_connected(&leader)?;
     shared.has_started.store(true, Ordering::Relaxed);
     let wait = || results.recv_timeout(TIMEOUT).context("the replicas made no progress");

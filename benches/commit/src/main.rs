@@ -31,10 +31,10 @@ fn print_latency(mode: &str, seconds: &str, load: Load) -> Result<()> {
     follower.arg("follow");
     let time = Duration::try_from_secs_f64(seconds.parse()?)?;
 
-    let Latency { p50_us, p99_us, p999_us, commands_per_second } =
+    let Latency { p50_us, p95_us, p99_us, p999_us, commands_per_second } =
         measure(mode.parse()?, load, time, follower)?;
     println!(
-        "{mode}: p50 {p50_us:.2} µs, p99 {p99_us:.2} µs, p99.9 {p999_us:.2} µs, \
+        "{mode}: p50 {p50_us:.2} µs, p95 {p95_us:.2} µs, p99 {p99_us:.2} µs, p99.9 {p999_us:.2} µs, \
          {commands_per_second:.0} commands/s"
     );
     Ok(())

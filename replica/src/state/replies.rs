@@ -101,7 +101,9 @@ impl Replies {
                 machine.prepare(next_items(commands, &mut [&[]; PREPARED]));
             }
             position(commands.len());
-            if let Some(command) = take_item(&mut commands).filter(|_| index >= duplicates) {
+            if let Some(command) = take_item(&mut commands)
+                && index >= duplicates
+            {
                 self.add(|reply| {
                     if command.len() >= shared_bytes_min {
                         machine.apply_shared(context, value.slice_ref(command).into(), reply);

@@ -41,7 +41,8 @@ impl FrontEnd {
 
         let mut rest = &items[..];
         let first = take_item(&mut rest);
-        let single = first.filter(|_| count == 1 && rest.is_empty() && id.is_multiple_of(2));
+        let is_single = count == 1 && rest.is_empty() && id.is_multiple_of(2);
+        let single = if is_single { first } else { None };
         self.waiting.insert(id, (responder, single.is_some()));
         match single {
             Some(command) => self.client.propose(id, command),

@@ -5,7 +5,7 @@ use crate::Statistics;
 use bytes::Bytes;
 use quorate_cards::fake::Fabric;
 use quorate_consensus::NodeId;
-use quorate_transport::Transport;
+use quorate_transport::{Event, Transport};
 use std::time::{Duration, Instant};
 
 /// The read of the peer's pulse ends `park` after 500 ms. If it took nearly as long, a wake-up was
@@ -159,4 +159,23 @@ fn the_last_write_of_a_chain_is_the_wakeup() {
     pair.b.transport.park(Duration::from_secs(60));
     assert!(start.elapsed() < MISSED, "it ended `park`");
     assert_eq!(pair.b.transport.load(REGION, 64), 2);
+}
+
+#[test]
+fn a_slow_poller_receives_a_message_within_a_few_polls() {
+    let mut pair = Pair::carried_by(Fabric::new(8), "rdma");
+    // Long enough for the sockets to count as quiet.
+    for number in 1..2_000 {
+        pair.exchange(number);
+    }
+
+    pair.a.transport.send(B, Bytes::from_static(b"message")).unwrap();
+    pair.a.transport.flush();
+    let mut events = Vec::new();
+    for _ in 0..5 {
+        // The turns of a replica with a slow state machine.
+        std::thread::sleep(Duration::from_millis(10));
+        pair.b.transport.poll(&mut events);
+    }
+    assert!(events.iter().any(|event| matches!(event, Event::Control { .. })), "{events:?}");
 }

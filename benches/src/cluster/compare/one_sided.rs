@@ -2,6 +2,7 @@
 //! that does only the necessary work. The replicas are in `benches/commit`.
 
 use super::{Comparison, Helper, Missing};
+use crate::process::Process;
 use anyhow::{Context, Result, ensure};
 use quorate_benches_commit::{Latency, Load, Mode, two_cores};
 use quorate_benches_report::{Sample, Turn, Unit, Work, median};
@@ -44,7 +45,7 @@ pub(super) fn measure(run: &mut Comparison) -> Result<()> {
     measure_tail(run, "half of peak", (median(rates) / 2.0) as u32)
 }
 
-/// Records p99 and p99.9 at a fixed rate, each against the median of the same turn.
+/// Records p95, p99 and p99.9 at a fixed rate, each against the median of the same turn.
 fn measure_tail(run: &mut Comparison, name: &str, rate: u32) -> Result<()> {
     let load = Load::FixedRate(NonZeroU32::new(rate).context("the peak rate is 0")?);
     let turn = |_| commit_latency(Mode::Memory, load, run.args.time);
@@ -56,6 +57,7 @@ fn measure_tail(run: &mut Comparison, name: &str, rate: u32) -> Result<()> {
         let work = Work::new(ROW, &format!("shm {quantile}, {name}"), "p50", Unit::Microseconds);
         run.record(work, latencies.iter().map(turn).collect(), conditions);
     };
+    record("p95", |latency| latency.p95_us);
     record("p99", |latency| latency.p99_us);
     record("p99.9", |latency| latency.p999_us);
     Ok(())
@@ -68,24 +70,29 @@ fn commit_latency(mode: Mode, load: Load, time: Duration) -> Result<Latency> {
         Load::ClosedLoop => 0,
         Load::FixedRate(rate) => rate.get(),
     };
-    let (nanos, rate) = (time.as_nanos().to_string(), rate.to_string());
-    let output = Helper::start(&["one-sided-leader", mode.name(), &nanos, &rate])?.output()?;
-    let [p50_us, p99_us, p999_us, commands_per_second] =
+    let nanos = time.as_nanos().to_string();
+    let mut leader =
+        Helper::command(&["one-sided-leader", mode.name(), &nanos, &rate.to_string()])?;
+    // As docs/latency.md advises. The first use of a huge page can take milliseconds.
+    leader.env("MIMALLOC_ALLOW_THP", "0");
+    let output = Process::start(leader)?.output()?;
+    let [p50_us, p95_us, p99_us, p999_us, commands_per_second] =
         serde_json::from_str(&output).context("the leader has no result")?;
-    Ok(Latency { p50_us, p99_us, p999_us, commands_per_second })
+    Ok(Latency { p50_us, p95_us, p99_us, p999_us, commands_per_second })
 }
 
 /// Runs the leader of one turn, and prints its result. A `rate` of 0 means a closed loop.
 pub(super) fn lead(mode: &str, nanos: u64, rate: u32) -> Result<()> {
     let load = NonZeroU32::new(rate).map_or(Load::ClosedLoop, Load::FixedRate);
     let follower = Helper::command(&["one-sided"])?;
-    let Latency { p50_us, p99_us, p999_us, commands_per_second } = quorate_benches_commit::measure(
-        mode.parse()?,
-        load,
-        Duration::from_nanos(nanos),
-        follower,
-    )?;
-    println!("{}", serde_json::to_string(&[p50_us, p99_us, p999_us, commands_per_second])?);
+    let Latency { p50_us, p95_us, p99_us, p999_us, commands_per_second } =
+        quorate_benches_commit::measure(
+            mode.parse()?,
+            load,
+            Duration::from_nanos(nanos),
+            follower,
+        )?;
+    println!("{}", serde_json::to_string(&[p50_us, p95_us, p99_us, p999_us, commands_per_second])?);
     Ok(())
 }
 
@@ -110,7 +117,8 @@ impl Floor {
             return Err(missing("x86-64", "use another machine").into());
         }
 
-        let (source, program) = (directory.join("floor.c"), directory.join("floor"));
+        let source = directory.join("floor.c");
+        let program = directory.join("floor");
         std::fs::write(&source, include_str!("../../../commit/floor.c"))?;
         let mut compiler = Command::new("cc");
         compiler.args(["-O2", "-msse4.2", "-mclwb", "-mprfchw", "-o"]).args([&program, &source]);
