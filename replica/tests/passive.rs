@@ -1,4 +1,4 @@
-//! Passive followers (rules B1 to B7): three replicas over an in-memory transport whose writes
+//! Passive followers (rules B1 to B8): three replicas over an in-memory transport whose writes
 //! complete before they are visible.
 
 use quorate_consensus::{Incarnation, Nanos, NodeId, Slot};

@@ -464,7 +464,7 @@ impl State {
     }
 }
 
-/// Passive followers: completed writes into their rings count as their votes (rules B1 to B7).
+/// Passive followers: completed writes into their rings count as their votes (rules B1 to B8).
 ///
 /// The argument is in `docs/decisions/0023-what-a-write-completion-may-count-for.md`. The
 /// follower's rows allow the leader to count completed writes. [`Fence`](crate::fence::Fence)
