@@ -36,7 +36,8 @@ impl Timers {
         self.quiescence.active = false;
         self.quiescence.skip_heartbeat = true;
         self.own_row.next_heartbeat = state.now;
-        for peer in state.peers.iter_mut() {
+        // Only a peer with a link was silent on purpose.
+        for peer in state.peers.iter_mut().filter(|peer| peer.linked) {
             peer.last_contact = peer.last_contact.map(|_| state.now);
             peer.heartbeat_rate = HeartbeatRate::default();
         }
