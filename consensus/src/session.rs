@@ -43,6 +43,8 @@ pub const SESSION_BYTES_MAX: usize = 16 << 20;
 /// Size of all replies in the table between two slots. Beyond it the session with the most loses
 /// them: its retries find that the commands were applied, but not their replies.
 pub const TABLE_BYTES_MAX: usize = 64 << 20;
+/// The idle limit of the session of a leader's epoch. Time does not end it, but the next barrier.
+pub const EPOCH_IDLE_MS: u64 = u64::MAX;
 /// What the replies to a group count for besides their length.
 const OUTCOMES_OVERHEAD_BYTES: usize = 128;
 
@@ -162,6 +164,12 @@ impl SessionTable {
         let ending: alloc::vec::Vec<u64> = ending.collect();
         ending.iter().for_each(|number| self.close(*number));
         ending.len()
+    }
+
+    /// A no-op was chosen, which only a new leader proposes: closes the sessions of earlier epochs
+    /// (rule S11).
+    pub fn end_epoch(&mut self) {
+        self.close_where(|session| session.idle_ms == EPOCH_IDLE_MS);
     }
 
     /// The size of the replies in the table.

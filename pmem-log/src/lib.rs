@@ -75,8 +75,9 @@ pub use api::{
 };
 pub use boot::Boot;
 pub use checkpoint::{
-    BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, BlockStream, Checkpoint, CheckpointError, CheckpointId,
-    CheckpointReader, CheckpointReceiver, CheckpointStore, CheckpointWriter, Finished,
+    BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, BlockEncoder, BlockStream, Checkpoint, CheckpointError,
+    CheckpointId, CheckpointReader, CheckpointReceiver, CheckpointStore, CheckpointWriter,
+    Finished,
 };
 pub use error::{Fault, LogError, OpenError};
 pub use inspect::{

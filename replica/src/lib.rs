@@ -38,8 +38,9 @@ pub mod threads;
 pub use checkpoint::{CheckpointSteps, IMAGE_PIECE_BYTES};
 pub use client::commands::Commands;
 pub use client::handle::Handle;
+pub use client::leadership::Leadership;
 pub use client::local_client::{LocalClient, Reply};
-pub use client::outcome::{Failure, GroupOutcome, Reason};
+pub use client::outcome::{Committed, Failure, GroupOutcome, Reason};
 pub use client::pending::{Pending, Responder};
 pub use client::request::{Consistency, NOTIFICATIONS_MAX, Notification, REQUEST_BYTES_MAX};
 pub use client::session_proxy::GROUPS_MAX;
@@ -50,6 +51,7 @@ pub use offline::replay::{Replay, ReplayError, Replayed};
 pub use offline::restore::{RestoreError, RestoredBackup, check_backup, restore};
 pub use offline::skip::Skip;
 pub use options::{LeaderEligibility, NodeOptions, REQUESTS_MAX, SPIN};
+pub use state::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile};
 pub use state::state_machine::{
     CheckpointView, Context, REPLY_BYTES_MAX, StateMachine, StateReader,
 };

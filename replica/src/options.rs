@@ -1,7 +1,7 @@
 //! Options of a replica, with the default of each value.
 
 use crate::role::ReplicaRole;
-use quorate_consensus::{Address, Incarnation, Nanos, NodeId, Settings};
+use quorate_consensus::{Address, Incarnation, Nanos, NodeId, Settings, Slot};
 use quorate_pmem_log::Durability;
 use quorate_transport::codec::MESSAGE_BYTES_MAX;
 use std::sync::Arc;
@@ -70,6 +70,11 @@ pub struct NodeOptions {
     pub checkpoints_kept: usize,
     /// Log bytes to keep for lagging replicas, in addition to what the checkpoints need.
     pub log_tail_bytes: u64,
+    /// The first slot that the log keeps for the application from the start of the replica on: see
+    /// [`crate::Handle::retain_log`].
+    pub retain_log_from: Option<Slot>,
+    /// The size to which the log may grow for that. Beyond it the oldest entries are trimmed.
+    pub retained_log_bytes_max: u64,
     /// As leader, slow writes to three quarters of the rate at which a replica catches up, if it
     /// needs more than 5 s. Without this, a replica that is slower than the writes never finishes.
     pub slow_writes_for_catch_up: bool,
@@ -186,6 +191,8 @@ impl NodeOptions {
             checkpoint_interval: Duration::from_secs(3600),
             checkpoints_kept: 2,
             log_tail_bytes: 64 << 20,
+            retain_log_from: None,
+            retained_log_bytes_max: 4 << 30,
             slow_writes_for_catch_up: true,
             checkpoint_bytes_per_second: 64 << 20,
             scrub_interval: Duration::from_secs(30),

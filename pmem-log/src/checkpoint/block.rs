@@ -18,6 +18,9 @@ const CERTIFICATE_MAGIC: [u8; 8] = *b"QCKPT\0\0\0";
 const VERSION: u8 = 1;
 const LAST: u8 = 1;
 
+/// What is wrong with an intact block whose checksum of the image does not fit the earlier ones.
+pub(super) const OTHER_IMAGE: &str = "it continues another image";
+
 /// The header of a block.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct BlockHeader {
@@ -139,7 +142,7 @@ impl Progress {
         // A CRC is linear: the checksum of the image detects the same damage as that of the block.
         if crc32c::crc32c_append(self.crc, payload) != header.image_crc {
             return Err(match crc32c::crc32c(payload) == header.crc {
-                true => "it continues another image",
+                true => OTHER_IMAGE,
                 false => "its contents do not match their checksum",
             });
         }

@@ -21,6 +21,7 @@
 //! never have to move. It also states from which slot on the log is valid (rule K4).
 
 mod block;
+mod encoder;
 mod parts;
 mod reader;
 mod stream;
@@ -36,13 +37,15 @@ use std::io;
 use std::sync::Arc;
 
 pub use block::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES};
+pub use encoder::BlockEncoder;
 pub use reader::CheckpointReader;
 pub use stream::BlockStream;
 pub use writer::{CheckpointReceiver, CheckpointWriter, Finished};
 
 pub(crate) use parts::is_checkpoint;
 
-/// The identity of a checkpoint. Checkpoints with the same ID have the same image on every replica.
+/// The identity of a checkpoint. Checkpoints with the same ID have the same state on every replica,
+/// but their bytes may differ.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct CheckpointId {
     /// The last slot that is applied in the image.
@@ -95,6 +98,12 @@ pub enum CheckpointError {
         block: u64,
         /// A description of the damage.
         what: &'static str,
+    },
+    /// Received blocks are intact, but belong to another image of the same state.
+    #[error("the checkpoint at slot {slot} has other bytes at this source")]
+    OtherImage {
+        /// The checkpoint's slot.
+        slot: Slot,
     },
     /// A read failed.
     #[error("the checkpoint at slot {slot} cannot be read: {what}")]

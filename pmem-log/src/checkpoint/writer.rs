@@ -1,6 +1,6 @@
 //! Writing checkpoints, from a stream of bytes or from the blocks of a peer.
 
-use super::block::{BLOCK_BYTES, BlockHeader, HEADER_BYTES, Progress};
+use super::block::{BLOCK_BYTES, BlockHeader, HEADER_BYTES, OTHER_IMAGE, Progress};
 use super::parts::Parts;
 use super::{Checkpoint, CheckpointError, CheckpointId, reader};
 use crate::medium::Medium;
@@ -149,8 +149,8 @@ impl CheckpointReceiver {
     ///
     /// # Errors
     /// [`CheckpointError::Damaged`] if a block is not valid. The blocks before it are kept, and a
-    /// valid copy is accepted later. [`CheckpointError::Full`] and [`CheckpointError::Failed`] are
-    /// permanent.
+    /// valid copy is accepted later. The same holds for [`CheckpointError::OtherImage`].
+    /// [`CheckpointError::Full`] and [`CheckpointError::Failed`] are permanent.
     pub fn take(&mut self, mut blocks: &[u8]) -> Result<(), CheckpointError> {
         let slot = self.progress.id.slot;
         while !blocks.is_empty() {
@@ -201,7 +201,10 @@ fn put(
     let mut after = *progress;
     let slot = progress.id.slot;
     let index = progress.next;
-    after.take(block).map_err(|what| CheckpointError::Damaged { slot, block: index, what })?;
+    after.take(block).map_err(|what| match what {
+        OTHER_IMAGE => CheckpointError::OtherImage { slot },
+        _ => CheckpointError::Damaged { slot, block: index, what },
+    })?;
     let written = parts.write(index, block).and_then(|()| {
         if after.next.is_multiple_of(BLOCKS_PER_SYNC) { parts.persist() } else { Ok(()) }
     });

@@ -178,7 +178,7 @@ impl Stream {
         if self.phase == Phase::Closing {
             return self.close();
         }
-        let idle_ms = self.idle.as_millis() as u64;
+        let idle_ms = self.idle.as_millis().min(u128::from(EPOCH_IDLE_MS - 1)) as u64;
         SessionCommand::Open { session: self.session, owner: 0, idle_ms }.to_group()
     }
 

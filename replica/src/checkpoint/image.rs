@@ -1,23 +1,121 @@
 //! The format of a checkpoint: head, sessions, then the state machine.
 //! `pmem-log/checkpoint-format.md` specifies it.
 
-use crate::state::state_machine::CheckpointView;
+use crate::state::durable::{Durable, empty_view};
+use crate::state::omissions::Omissions;
+use crate::state::state_machine::{CheckpointView, StateMachine};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_consensus::session::SessionTable;
 use quorate_consensus::{Configurations, Slot};
 use quorate_pmem_log::CheckpointId;
+use quorate_transport::integrity::crc32c;
 use std::io::{self, Read};
 
 /// Approximate size of a piece that is serialized and written at once.
 pub const IMAGE_PIECE_BYTES: usize = 1 << 20;
 
-const MAGIC: &[u8; 8] = b"QIMAGE02";
 /// Maximum size of a section: a session with the maximum number of replies.
 const SECTION_BYTES_MAX: usize = 1 << 30;
 const HEAD: u8 = 1;
 const SESSION: u8 = 2;
 /// The bytes of the state machine follow, up to the end.
 const MACHINE: u8 = 3;
+const OMISSIONS: u8 = 4;
+
+/// What an image has of the state machine.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Contents {
+    /// The pieces of a [`CheckpointView`].
+    View,
+    /// Nothing: a durable state machine has committed this slot (rule K12).
+    Marker,
+    /// The files of a durable state machine's snapshot.
+    Files,
+}
+
+impl Contents {
+    fn magic(self) -> &'static [u8; 8] {
+        match self {
+            Self::View => b"QIMAGE02",
+            Self::Marker => b"QMARKER1",
+            Self::Files => b"QFILES01",
+        }
+    }
+
+    /// Checks that an image can be restored into a state machine that is durable or not.
+    fn check(self, is_durable: bool) -> io::Result<()> {
+        match (self, is_durable) {
+            (Self::View, false) | (Self::Files, true) => Ok(()),
+            (Self::View, true) => Err(malformed("it is of a state machine in memory")),
+            (Self::Marker | Self::Files, false) => {
+                Err(malformed("it is of a durable state machine"))
+            }
+            (Self::Marker, true) => Err(malformed("its state is in the application's storage")),
+        }
+    }
+}
+
+/// The replicated state beside the state machine.
+pub(crate) struct Preamble {
+    pub(crate) head: Head,
+    pub(crate) sessions: SessionTable,
+    pub(crate) omissions: Omissions,
+}
+
+impl Preamble {
+    /// A preamble of a state without sessions.
+    pub(crate) fn empty(id: CheckpointId, configurations: Configurations) -> Self {
+        let sessions = SessionTable::new();
+        let session_times = sessions.times();
+        let contents = Contents::View;
+        let head = Head { id, time_ms: 0, session_times, entered: 0, configurations, contents };
+        Self { head, sessions, omissions: Omissions::default() }
+    }
+
+    /// Restores `machine` from the rest of the image.
+    pub(crate) fn restore(
+        &self,
+        machine: &mut dyn StateMachine,
+        image: &mut dyn Read,
+    ) -> io::Result<()> {
+        self.head.contents.check(machine.as_durable().is_some())?;
+        machine.restore(image)?;
+        let Some(durable) = machine.as_durable() else { return Ok(()) };
+        match Self::stored_in(durable)? {
+            Some(stored) if stored.head.has_state_of(&self.head) => Ok(()),
+            _ => Err(malformed("its files lack the position of the commit before the snapshot")),
+        }
+    }
+
+    /// The position that a durable state machine has committed.
+    pub(crate) fn stored_in(durable: &mut Durable) -> io::Result<Option<Self>> {
+        durable.machine.position()?.as_deref().map(Self::from_position).transpose()
+    }
+
+    /// An image with nothing behind this preamble.
+    pub(crate) fn into_bytes(self) -> BytesMut {
+        let mut source = Source::new(self, empty_view());
+        let mut out = BytesMut::new();
+        while source.next(&mut out) {}
+        out
+    }
+
+    /// The position of a durable state machine: that image, and its CRC-32C.
+    pub(crate) fn into_position(self) -> BytesMut {
+        let mut out = self.into_bytes();
+        out.put_u32_le(crc32c(&out));
+        out
+    }
+
+    fn from_position(position: &[u8]) -> io::Result<Self> {
+        match position.split_last_chunk() {
+            Some((mut image, crc)) if crc32c(image) == u32::from_le_bytes(*crc) => {
+                read_preamble(&mut image)
+            }
+            _ => Err(malformed("the position is not the one that was committed")),
+        }
+    }
+}
 
 /// The first section of a checkpoint.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -31,12 +129,18 @@ pub(crate) struct Head {
     pub(crate) entered: u64,
     /// The membership as of the slot.
     pub(crate) configurations: Configurations,
+    pub(crate) contents: Contents,
 }
 
 impl Head {
+    /// Whether both are heads of the same state, in any cluster.
+    pub(crate) fn has_state_of(&self, other: &Self) -> bool {
+        (self.id.slot, self.id.digest) == (other.id.slot, other.id.digest)
+    }
+
     /// Appends the beginning of an image: everything before the sessions.
     pub(crate) fn put(&self, out: &mut BytesMut) {
-        out.put_slice(MAGIC);
+        out.put_slice(self.contents.magic());
         put_section(out, HEAD, &self.encode());
     }
 
@@ -57,7 +161,7 @@ impl Head {
         out
     }
 
-    fn decode(mut bytes: Bytes) -> Option<Self> {
+    fn decode(mut bytes: Bytes, contents: Contents) -> Option<Self> {
         if bytes.len() < 56 {
             return None;
         }
@@ -70,13 +174,14 @@ impl Head {
         let session_times = (bytes.get_u64_le(), bytes.get_u64_le());
         let entered = bytes.get_u64_le();
         let configurations = Configurations::decode(&bytes)?;
-        Some(Self { id, time_ms, session_times, entered, configurations })
+        Some(Self { id, time_ms, session_times, entered, configurations, contents })
     }
 }
 
 /// A view of the replicated state at one slot, serialized piece by piece.
 pub(crate) struct Source {
     head: Option<Head>,
+    omissions: Omissions,
     sessions: SessionTable,
     /// The last serialized session; `None` after all of them.
     after: Option<u64>,
@@ -84,14 +189,18 @@ pub(crate) struct Source {
 }
 
 impl Source {
-    pub(crate) fn new(head: Head, sessions: SessionTable, view: Box<dyn CheckpointView>) -> Self {
-        Self { head: Some(head), sessions, after: Some(0), view }
+    pub(crate) fn new(preamble: Preamble, view: Box<dyn CheckpointView>) -> Self {
+        let Preamble { head, sessions, omissions } = preamble;
+        Self { head: Some(head), omissions, sessions, after: Some(0), view }
     }
 
     /// Appends the next piece; returns whether there is more.
     pub(crate) fn next(&mut self, out: &mut BytesMut) -> bool {
         if let Some(head) = self.head.take() {
             head.put(out);
+            if !self.omissions.is_empty() {
+                put_section(out, OMISSIONS, &self.omissions.encode());
+            }
             return true;
         }
 
@@ -121,25 +230,32 @@ fn put_section(out: &mut BytesMut, tag: u8, bytes: &[u8]) {
 pub(crate) fn read_head(image: &mut dyn Read) -> io::Result<Head> {
     let mut magic = [0; 8];
     image.read_exact(&mut magic)?;
-    if magic != *MAGIC {
-        return Err(malformed("it was written by another version"));
-    }
+    let all = [Contents::View, Contents::Marker, Contents::Files];
+    let contents = all.into_iter().find(|contents| *contents.magic() == magic);
+    let contents = contents.ok_or_else(|| malformed("it was written by another version"))?;
     let (tag, section) = read_section(image)?;
-    let head = (tag == HEAD).then(|| Head::decode(section)).flatten();
+    let head = (tag == HEAD).then(|| Head::decode(section, contents)).flatten();
     head.ok_or_else(|| malformed("its head is invalid"))
 }
 
 /// Reads everything before the bytes of the state machine.
-pub(crate) fn read_state(image: &mut dyn Read) -> io::Result<(Head, SessionTable)> {
+pub(crate) fn read_preamble(image: &mut dyn Read) -> io::Result<Preamble> {
     let head = read_head(image)?;
     let mut sessions = SessionTable::restored(head.session_times);
+    let mut omissions = Omissions::default();
     loop {
         match read_section(image)? {
+            (OMISSIONS, section) => {
+                let decoded = Omissions::decode(section);
+                omissions = decoded.ok_or_else(|| malformed("its omitted commands are invalid"))?;
+            }
             (SESSION, section) => {
                 let taken = sessions.take_next(section);
                 taken.ok_or_else(|| malformed("a session is invalid"))?;
             }
-            (MACHINE, section) if section.is_empty() => return Ok((head, sessions)),
+            (MACHINE, section) if section.is_empty() => {
+                return Ok(Preamble { head, sessions, omissions });
+            }
             _ => return Err(malformed("it has a section that this version does not support")),
         }
     }
@@ -188,6 +304,7 @@ mod tests {
             time_ms: 78,
             session_times: (78, 0),
             entered: 90,
+            contents: Contents::View,
             configurations: {
                 let voter = |node| Member { node: NodeId(node), incarnation: Incarnation(9) };
                 let voters = Configuration::of_voters(1, (1..=3).map(voter).collect());
@@ -203,7 +320,9 @@ mod tests {
             sessions.control(Slot(1), open);
         }
         let view = Box::new(Text(vec!["the ", "machine"]));
-        let mut source = Source::new(head(), sessions, view);
+        let mut omissions = Omissions::default();
+        omissions.note((Slot(3), 4), false);
+        let mut source = Source::new(Preamble { head: head(), sessions, omissions }, view);
         let mut out = BytesMut::new();
         while source.next(&mut out) {}
         out.to_vec()
@@ -213,7 +332,8 @@ mod tests {
     fn an_image_is_read_back() {
         let image = image();
         let mut input = &image[..];
-        let (read, sessions) = read_state(&mut input).unwrap();
+        let Preamble { head: read, sessions, omissions } = read_preamble(&mut input).unwrap();
+        assert!(omissions.is_executed((Slot(3), 3)) && !omissions.is_executed((Slot(3), 4)));
         assert_eq!((read, sessions.len(), input), (head(), 300, &b"the machine"[..]));
     }
 
@@ -221,13 +341,13 @@ mod tests {
     fn truncated_and_damaged_images_do_not_panic() {
         let image = image();
         for cut in 0..image.len() - "the machine".len() {
-            read_state(&mut &image[..cut]).unwrap_err();
+            assert!(read_preamble(&mut &image[..cut]).is_err());
         }
 
         for at in 0..200 {
             let mut changed = image.clone();
             changed[at] ^= 0x80;
-            let _ = read_state(&mut &changed[..]);
+            let _ = read_preamble(&mut &changed[..]);
         }
     }
 }

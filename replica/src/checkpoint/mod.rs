@@ -25,13 +25,15 @@
 //!   write at the same time.
 
 mod image;
+mod snapshot;
 mod worker;
 
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
+use crate::state::durable::Snapshot;
 use crate::state::state_machine::StateMachine;
+use crate::status::CheckpointTaken;
 use bytes::Bytes;
-use quorate_consensus::session::SessionTable;
 use quorate_consensus::{Message, Nanos, NodeId, Slot};
 use quorate_pmem_log::{
     Checkpoint, CheckpointError, CheckpointId, CheckpointStore, Maintenance, ScrubPiece,
@@ -44,7 +46,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 pub use image::IMAGE_PIECE_BYTES;
-pub(crate) use image::{Head, Source, read_head, read_state};
+pub(crate) use image::{Contents, Head, Preamble, Source, read_head, read_preamble};
 use worker::Worker;
 
 /// Maximum number of queued reads. Further ones are dropped; peers repeat them.
@@ -69,7 +71,12 @@ pub(crate) enum Job {
     Take { id: CheckpointId, source: Source, replaces_log: bool, now: Nanos },
     /// Write blocks that a peer sent. When the checkpoint is complete, the log up to its slot
     /// becomes unusable. With `replaces_own` the other checkpoints are not used again either.
-    Write { id: CheckpointId, blocks: Bytes, replaces_own: bool, now: Nanos },
+    /// `count` is the number of blocks in the whole image at that peer.
+    Write { id: CheckpointId, count: u64, blocks: Bytes, replaces_own: bool, now: Nanos },
+    /// Serve this snapshot of a durable state machine to peers and backups.
+    OpenSnapshot { preamble: Preamble, snapshot: Box<dyn Snapshot> },
+    /// Drop that snapshot.
+    CloseSnapshot,
     /// Verify entries of the log.
     ScrubLog(ScrubPiece),
     /// Verify blocks of the checkpoint at `slot` or, if that is gone, of the next newer one.
@@ -97,6 +104,10 @@ pub(crate) enum Done {
     /// Blocks were written. The result contains the checkpoint if it is complete, else `next` is
     /// the next block.
     Written { id: CheckpointId, next: u64, result: Result<Option<Checkpoint>, CheckpointError> },
+    /// The snapshot is served, with this number of blocks, or has failed.
+    SnapshotOpened(Result<(CheckpointTaken, u64), String>),
+    /// The snapshot is dropped.
+    SnapshotClosed,
     /// Entries were verified: the result of [`ScrubPiece::verify`].
     ScrubbedLog(Result<Slot, Slot>),
     /// Blocks were verified. `next` is the slot and the block at which the scrub continues, if any.
@@ -104,13 +115,18 @@ pub(crate) enum Done {
     /// The reply to a peer.
     Blocks { to: NodeId, message: Message },
     /// The state machine, restored or unchanged.
-    Restored { machine: Box<dyn StateMachine>, result: Result<Option<Restored>, String> },
+    Restored { machine: Box<dyn StateMachine>, result: Result<Option<Preamble>, String> },
 }
 
-/// The replicated state beside the state machine, as restored.
-pub(crate) struct Restored {
-    pub(crate) head: Head,
-    pub(crate) sessions: SessionTable,
+/// What the stored checkpoints of a replica are for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Purpose {
+    /// Restarts, peers and backups.
+    All,
+    /// Peers and backups: no restart reads a volatile log (rule K8).
+    OnDemand,
+    /// Restarts: peers and backups get the snapshot of a durable state machine (rule K13).
+    Restarts,
 }
 
 /// Contents of the store.
@@ -190,11 +206,10 @@ impl std::fmt::Debug for CheckpointSteps {
 }
 
 impl CheckpointSteps {
-    /// Also returns the head of the newest readable checkpoint. With `on_demand`, checkpoints are
-    /// taken for peers and backups only (rule K8).
+    /// Also returns the head of the newest readable checkpoint.
     pub(crate) fn new(
         store: CheckpointStore,
-        on_demand: bool,
+        purpose: Purpose,
         wake: Arc<dyn Wake>,
     ) -> (Self, Option<Head>) {
         let read = |found| read_head(&mut store.reader(found).ok()?).ok();
@@ -202,7 +217,7 @@ impl CheckpointSteps {
 
         let (queue, has_results) = Default::default();
         let shared = Arc::new(Shared { queue, has_results, stopped: Condvar::new(), wake });
-        let worker = Worker::new(store, on_demand, Arc::clone(&shared));
+        let worker = Worker::new(store, purpose, Arc::clone(&shared));
         (Self { shared, worker: Arc::new(Mutex::new(worker)) }, head)
     }
 

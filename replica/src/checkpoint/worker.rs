@@ -1,9 +1,12 @@
 //! The steps of the checkpoint worker.
 
-use super::image::{IMAGE_PIECE_BYTES, read_state};
-use super::{Done, Job, READER_TIMEOUT, Restored, Shared, Source};
+use super::image::{IMAGE_PIECE_BYTES, read_head, read_preamble};
+use super::snapshot::OpenSnapshot;
+use super::{Contents, Done, Job, Preamble, Purpose, READER_TIMEOUT, Shared, Source};
 use crate::client::outcome::{Failure, Reason};
+use crate::state::durable::Snapshot;
 use crate::state::state_machine::StateMachine;
+use crate::status::CheckpointTaken;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::{Ballot, Message, Nanos, NodeId, Slot};
 use quorate_pmem_log::{
@@ -37,8 +40,8 @@ struct Pin {
 
 pub(super) struct Worker {
     store: CheckpointStore,
-    /// Whether checkpoints are taken for peers and backups only, and no restart reads them.
-    on_demand: bool,
+    purpose: Purpose,
+    snapshot: Option<OpenSnapshot>,
     shared: Arc<Shared>,
     taking: Option<Taking>,
     receiving: Option<CheckpointReceiver>,
@@ -58,10 +61,11 @@ fn catch<T>(call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
 }
 
 impl Worker {
-    pub(super) fn new(store: CheckpointStore, on_demand: bool, shared: Arc<Shared>) -> Self {
+    pub(super) fn new(store: CheckpointStore, purpose: Purpose, shared: Arc<Shared>) -> Self {
         let worker = Self {
             store,
-            on_demand,
+            purpose,
+            snapshot: None,
             shared,
             taking: None,
             receiving: None,
@@ -108,12 +112,27 @@ impl Worker {
                 self.scrub(slot, first);
                 0
             }
-            Job::Write { id, blocks, replaces_own, now } => {
+            Job::Write { id, count, blocks, replaces_own, now } => {
                 self.now = self.now.max(now);
-                let result = self.receive(id, &blocks, replaces_own);
+                let result = self.receive(id, count, &blocks, replaces_own);
                 let next = self.receiving.as_ref().map_or(0, CheckpointReceiver::next);
                 self.report(Done::Written { id, next, result });
                 blocks.len() as u64
+            }
+            Job::OpenSnapshot { preamble, snapshot } => {
+                let opened = self.open_snapshot(preamble, snapshot);
+                self.report(Done::SnapshotOpened(opened.map_err(|error| error.to_string())));
+                0
+            }
+            Job::CloseSnapshot => {
+                self.close_snapshot();
+                self.report(Done::SnapshotClosed);
+                0
+            }
+            Job::Read { to, at_least, want, bytes_max, .. }
+                if self.purpose == Purpose::Restarts =>
+            {
+                self.read_snapshot(to, at_least, want, bytes_max)
             }
             Job::Read { to, cluster, at_least, want, bytes_max, now } => {
                 self.now = self.now.max(now);
@@ -178,6 +197,9 @@ impl Worker {
         log_from: Slot,
     ) -> Result<Checkpoint, CheckpointError> {
         let installed = self.store.install(finished, log_from)?;
+        if self.purpose == Purpose::Restarts {
+            self.discard_files_below(installed.id.slot);
+        }
         let pinned = self.pinned();
         if let Err(error) = self.store.prune(&pinned) {
             tracing::warn!(%error, "an old checkpoint cannot be removed; retrying later");
@@ -185,10 +207,20 @@ impl Worker {
         Ok(installed)
     }
 
+    /// Lets the next pruning remove received files: each is a copy of the state (rule K13).
+    fn discard_files_below(&mut self, slot: Slot) {
+        for older in self.store.installed().to_vec() {
+            let head = self.store.reader(&older).ok().and_then(|mut it| read_head(&mut it).ok());
+            if older.id.slot < slot && head.is_some_and(|head| head.contents == Contents::Files) {
+                self.store.mark_damaged(older.id.slot);
+            }
+        }
+    }
+
     /// Removes checkpoints in memory before the next one is written: each is a copy of the state.
     fn make_room(&mut self) {
         let pinned = self.pinned();
-        if self.on_demand
+        if self.purpose == Purpose::OnDemand
             && let Err(error) = self.store.remove_unpinned(&pinned)
         {
             tracing::warn!(%error, "an old checkpoint cannot be removed; retrying later");
@@ -199,6 +231,7 @@ impl Worker {
     fn receive(
         &mut self,
         id: CheckpointId,
+        count: u64,
         blocks: &[u8],
         replaces_own: bool,
     ) -> Result<Option<Checkpoint>, CheckpointError> {
@@ -207,16 +240,25 @@ impl Worker {
                 let own: Vec<Slot> = self.store.installed().iter().map(|own| own.id.slot).collect();
                 own.into_iter().for_each(|slot| self.store.mark_damaged(slot));
             }
+            if self.purpose == Purpose::Restarts
+                && self.store.installed().iter().any(|marker| marker.id.slot == id.slot)
+            {
+                self.store.mark_damaged(id.slot);
+            }
             self.start_receiving(id)?;
         }
         let Some(receiver) = &mut self.receiving else { return Ok(None) };
 
         // After a crash between the last block and the certificate, all blocks are here already,
         // and no source has another one.
-        if !receiver.is_whole()
-            && let Err(error) = receiver.take(blocks)
-        {
-            if receiver.is_poisoned()
+        let taken = match receiver.is_whole() {
+            true => Ok(()),
+            false if receiver.next() >= count => Err(CheckpointError::OtherImage { slot: id.slot }),
+            false => receiver.take(blocks),
+        };
+        if let Err(error) = taken {
+            // Rule K6: the transfer of another image starts again.
+            if (receiver.is_poisoned() || matches!(error, CheckpointError::OtherImage { .. }))
                 && let Some(receiver) = self.receiving.take()
             {
                 receiver.abandon();
@@ -272,17 +314,8 @@ impl Worker {
             let slot = checkpoint.id.slot;
             match self.store.blocks(&checkpoint, first, bytes_max) {
                 Ok(bytes) => {
-                    let moved = bytes.len() as u64;
                     self.pin(Some(to), slot);
-                    let digest = checkpoint.id.digest;
-                    let blocks = checkpoint.blocks;
-                    let bytes = bytes.into();
-                    // The replica adds its ballot.
-                    let ballot = Ballot::ZERO;
-                    let message =
-                        Message::SnapshotReply { slot, digest, blocks, first, ballot, bytes };
-                    self.report(Done::Blocks { to, message });
-                    return moved;
+                    return self.send_blocks(to, checkpoint.id, checkpoint.blocks, first, bytes);
                 }
                 // The peer asks again.
                 Err(error @ CheckpointError::Full { .. }) => {
@@ -296,16 +329,84 @@ impl Worker {
             }
         }
 
-        let message = Message::SnapshotReply {
-            slot: Slot::ZERO,
-            digest: 0,
-            blocks: 0,
-            first: 0,
-            ballot: Ballot::ZERO,
-            bytes: Bytes::new(),
+        self.send_no_blocks(to)
+    }
+
+    /// The same for the snapshot of a durable state machine.
+    fn read_snapshot(
+        &mut self,
+        to: NodeId,
+        at_least: Slot,
+        want: Option<(CheckpointId, u64)>,
+        bytes_max: usize,
+    ) -> u64 {
+        let Some(OpenSnapshot { encoder, .. }) = &self.snapshot else {
+            return self.send_no_blocks(to);
         };
+        let id = encoder.id();
+        let count = encoder.count();
+        let first = match want {
+            Some((wanted, first)) if wanted == id && first < count => first,
+            _ if id.slot >= at_least => 0,
+            _ => return self.send_no_blocks(to),
+        };
+        match self.snapshot_blocks(id.slot, first, bytes_max) {
+            Ok(bytes) => self.send_blocks(to, id, count, first, bytes),
+            Err(_) => self.send_no_blocks(to),
+        }
+    }
+
+    /// Replies with `bytes`, the blocks from `first` on of an image that has `blocks`.
+    fn send_blocks(
+        &self,
+        to: NodeId,
+        CheckpointId { slot, digest, .. }: CheckpointId,
+        blocks: u64,
+        first: u64,
+        bytes: Vec<u8>,
+    ) -> u64 {
+        let moved = bytes.len() as u64;
+        // The replica adds its ballot.
+        let ballot = Ballot::ZERO;
+        let bytes = bytes.into();
+        let message = Message::SnapshotReply { slot, digest, blocks, first, ballot, bytes };
         self.report(Done::Blocks { to, message });
-        0
+        moved
+    }
+
+    fn send_no_blocks(&self, to: NodeId) -> u64 {
+        let none = CheckpointId { slot: Slot::ZERO, digest: 0, cluster: 0 };
+        self.send_blocks(to, none, 0, 0, Vec::new())
+    }
+
+    fn open_snapshot(
+        &mut self,
+        preamble: Preamble,
+        snapshot: Box<dyn Snapshot>,
+    ) -> io::Result<(CheckpointTaken, u64)> {
+        let open = catch(|| OpenSnapshot::open(preamble, snapshot))?;
+        let encoder = &self.snapshot.insert(open).encoder;
+        Ok((CheckpointTaken { slot: encoder.id().slot, bytes: encoder.bytes() }, encoder.count()))
+    }
+
+    /// Blocks of the snapshot at `slot`. A snapshot that cannot be read is not used again.
+    fn snapshot_blocks(&mut self, slot: Slot, first: u64, bytes_max: usize) -> io::Result<Vec<u8>> {
+        let Some(open) = self.snapshot.as_mut().filter(|open| open.encoder.id().slot == slot)
+        else {
+            return Err(io::Error::other("it was not read for too long, and is gone"));
+        };
+        let blocks = catch(|| open.blocks(first, bytes_max));
+        if let Err(error) = &blocks {
+            tracing::error!(%error, "the snapshot of the state machine cannot be read");
+            self.close_snapshot();
+        }
+        blocks
+    }
+
+    fn close_snapshot(&mut self) {
+        let snapshot = self.snapshot.take();
+        // The panic hook has reported a panic of its destructor.
+        let _ = crate::state::state_machine::catch(|| drop(snapshot));
     }
 
     /// Verifies blocks of the oldest checkpoint from `slot` on.
@@ -338,6 +439,10 @@ impl Worker {
     /// Reads blocks for a backup; none after the last one.
     fn export(&mut self, slot: Slot, first: u64) -> Result<Bytes, Failure> {
         let unreadable = |what: String| Failure::Rejected(Reason::CheckpointUnreadable(what));
+        if self.purpose == Purpose::Restarts {
+            let blocks = self.snapshot_blocks(slot, first, IMAGE_PIECE_BYTES);
+            return blocks.map(Bytes::from).map_err(|error| unreadable(error.to_string()));
+        }
         let found = self.store.installed().iter().find(|found| found.id.slot == slot).copied();
         let found = found.ok_or_else(|| unreadable("a newer one replaced it".into()))?;
         if first >= found.blocks {
@@ -391,6 +496,7 @@ impl Worker {
 
     /// Restores the state machine from the newest checkpoint that is valid and that it accepts.
     fn restore(&mut self, mut machine: Box<dyn StateMachine>, at_least: Slot) {
+        self.close_snapshot();
         let mut result = Ok(None);
         while let Some(checkpoint) = self.store.installed().last().copied()
             && checkpoint.id.slot >= at_least
@@ -415,6 +521,11 @@ impl Worker {
                     result = Ok(Some(restored));
                     break;
                 }
+                // The checkpoint is intact, and the next start needs it.
+                Err(error) if self.purpose == Purpose::Restarts => {
+                    result = Err(format!("the checkpoint at slot {slot}: {error}"));
+                    break;
+                }
                 Err(error) => {
                     tracing::error!(%slot, %error, "the state machine rejects a checkpoint");
                     self.store.mark_damaged(slot);
@@ -429,15 +540,15 @@ impl Worker {
         &self,
         machine: &mut dyn StateMachine,
         checkpoint: &Checkpoint,
-    ) -> io::Result<Restored> {
+    ) -> io::Result<Preamble> {
         let reader = self.store.reader(checkpoint).map_err(io::Error::other)?;
         let mut image = BufReader::with_capacity(64 << 10, reader);
-        let (head, sessions) = read_state(&mut image)?;
-        if head.id != checkpoint.id {
+        let preamble = read_preamble(&mut image)?;
+        if preamble.head.id != checkpoint.id {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "it belongs to another slot"));
         }
-        machine.restore(&mut image)?;
-        Ok(Restored { head, sessions })
+        preamble.restore(machine, &mut image)?;
+        Ok(preamble)
     }
 
     /// Publishes a result, after the new contents of the store.
@@ -464,20 +575,11 @@ impl Worker {
 #[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 mod tests {
     use super::*;
-    use crate::checkpoint::{CheckpointSteps, Head};
-    use crate::state::state_machine::CheckpointView;
-    use quorate_consensus::session::SessionTable;
+    use crate::checkpoint::CheckpointSteps;
+    use crate::state::durable::empty_view;
     use quorate_consensus::{Configuration, Configurations, Incarnation, Member};
     use quorate_pmem_log::MappedMedium;
     use quorate_transport::Wake;
-
-    struct Empty;
-
-    impl CheckpointView for Empty {
-        fn next_piece(&mut self, _: &mut BytesMut) -> bool {
-            false
-        }
-    }
 
     struct NoWake;
 
@@ -492,23 +594,16 @@ mod tests {
     fn source(slot: u64) -> Source {
         let voter = |node| Member { node: NodeId(node), incarnation: Incarnation(9) };
         let voters = Configuration::of_voters(1, (1..=3).map(voter).collect());
-        let head = Head {
-            id: id(slot),
-            time_ms: 0,
-            session_times: (0, 0),
-            entered: 0,
-            configurations: Configurations::new(voters),
-        };
-        Source::new(head, SessionTable::restored((0, 0)), Box::new(Empty))
+        Source::new(Preamble::empty(id(slot), Configurations::new(voters)), empty_view())
     }
 
     /// A worker whose jobs return the slots of the installed checkpoints.
     struct Rig(CheckpointSteps);
 
     impl Rig {
-        fn new(keep: usize, on_demand: bool) -> Self {
+        fn new(keep: usize, purpose: Purpose) -> Self {
             let store = CheckpointStore::open(Arc::new(MappedMedium::memory()), keep).unwrap();
-            Self(CheckpointSteps::new(store, on_demand, Arc::new(NoWake)).0)
+            Self(CheckpointSteps::new(store, purpose, Arc::new(NoWake)).0)
         }
 
         fn installed(&self) -> Vec<u64> {
@@ -551,7 +646,7 @@ mod tests {
 
     #[test]
     fn a_checkpoint_in_transfer_is_kept_for_30_seconds() {
-        let rig = Rig::new(2, false);
+        let rig = Rig::new(2, Purpose::All);
         rig.take(10, 1_000);
         rig.read(2, 10, 2_000);
         rig.take(20, 3_000);
@@ -575,7 +670,7 @@ mod tests {
     // Rule K8.
     #[test]
     fn a_checkpoint_in_memory_is_removed_before_the_next_one_unless_it_is_being_read() {
-        let rig = Rig::new(1, true);
+        let rig = Rig::new(1, Purpose::OnDemand);
         rig.take(10, 1_000);
         rig.read(2, 10, 1_000);
         assert_eq!(rig.take(20, 1_000), [10, 20]);
@@ -587,7 +682,10 @@ mod tests {
 
         let blocks = Bytes::new();
         let now = Nanos(0);
-        assert!(rig.begin(Job::Write { id: id(40), blocks, replaces_own: false, now }).is_empty());
+        assert!(
+            rig.begin(Job::Write { id: id(40), count: 1, blocks, replaces_own: false, now })
+                .is_empty()
+        );
     }
 
     // Rule K6.
@@ -605,13 +703,19 @@ mod tests {
         // The receiver crashes before it writes the certificate.
         let here = memory();
         store(&here).receive(id(12)).unwrap().take(&blocks).unwrap();
-        let (steps, _) = CheckpointSteps::new(store(&here), false, Arc::new(NoWake));
+        let (steps, _) = CheckpointSteps::new(store(&here), Purpose::All, Arc::new(NoWake));
         let begun = steps.summary().partial;
         assert_eq!(begun, Some((id(12), checkpoint.blocks)), "all blocks are here");
 
         // The source has no further block, and starts again.
         let now = Nanos::from_millis(1);
-        steps.submit(Job::Write { id: id(12), blocks: blocks.into(), replaces_own: false, now });
+        steps.submit(Job::Write {
+            id: id(12),
+            count: 1,
+            blocks: blocks.into(),
+            replaces_own: false,
+            now,
+        });
         steps.step();
         let Some(Done::Written { result, .. }) = steps.poll() else { panic!("nothing was done") };
         assert_eq!(result.unwrap().map(|installed| installed.id), Some(id(12)));

@@ -1,7 +1,7 @@
 //! The interface for clients in the same process.
 
 use crate::client::commands::{Commands, LENGTH_BYTES_MAX};
-use crate::client::outcome::GroupOutcome;
+use crate::client::outcome::{Committed, GroupOutcome};
 use crate::client::pending::Pending;
 use crate::client::request::{Consistency, Notification, Request, Shared};
 use crate::clock::Clock;
@@ -103,8 +103,29 @@ impl Handle {
         lease_reads.read(|| clock.or_else(|| lease_reads.clock()), count, queries)
     }
 
+    /// Reads the commands that took effect from slot `first` on, from about 1 MiB of this replica's
+    /// log. If that slot is not applied yet, it waits for it; after the request timeout it resolves
+    /// without commands. To follow the log, call it again with [`Committed::next`].
+    ///
+    /// Fails with [`crate::Reason::Trimmed`] if the slot is gone: see [`Handle::retain_log`].
+    #[must_use]
+    pub fn read_log(&self, first: Slot) -> Pending<Committed> {
+        let (reply, receiver) = oneshot::channel();
+        self.shared.submit(Request::ReadLog { first, reply });
+        Pending::receiving(receiver)
+    }
+
+    /// Keeps this replica's log from slot `first` on, until the next call or its stop, and up to
+    /// [`crate::NodeOptions::retained_log_bytes_max`]. `None` ends that.
+    ///
+    /// A replica that has to fetch the state from a peer never had the slots before it.
+    pub fn retain_log(&self, first: Option<Slot>) {
+        self.shared.retained_from.store(first.map_or(u64::MAX, |first| first.0), Ordering::Relaxed);
+    }
+
     /// Takes a checkpoint now. Resolves when it is durable; at once if nothing was applied since
-    /// the newest one.
+    /// the newest one. A durable state machine takes a snapshot instead, which must be read within
+    /// 5 s.
     #[must_use]
     pub fn checkpoint(&self) -> Pending<CheckpointTaken> {
         let (reply, receiver) = oneshot::channel();

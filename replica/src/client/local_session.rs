@@ -26,11 +26,9 @@ use crate::client::commands::Commands;
 use crate::client::local_client::{Caller, Callers};
 use crate::client::outcome::{Failure, Reason};
 use bytes::{Bytes, BytesMut};
-use quorate_consensus::batch::{
-    CONTROL_SESSION, GROUP_HEADER_BYTES, GroupHeader, SessionCommand, take_item,
-};
+use quorate_consensus::batch::{GROUP_HEADER_BYTES, GroupHeader, SessionCommand, take_item};
 use quorate_consensus::flow::{FlowWindow, RetryTimeout};
-use quorate_consensus::session::SessionTable;
+use quorate_consensus::session::{EPOCH_IDLE_MS, SessionTable};
 use quorate_consensus::{Nanos, ReplyPayload};
 use std::collections::VecDeque;
 
@@ -40,8 +38,6 @@ const BYTES_MAX: usize = 32 << 20;
 const COMMAND_OVERHEAD_BYTES: usize = 1 << 10;
 /// Time without progress before the first probe.
 const PROBE_AFTER: Nanos = Nanos::from_millis(250);
-/// Size of the item that opens a session.
-const OPEN_ITEM_BYTES: usize = 12;
 
 /// A window for the commands of clients. What it admits has its reply within a fifth of the request
 /// timeout, so that an overloaded cluster does not work for callers that have given up.
@@ -101,6 +97,8 @@ pub(crate) struct LocalSession {
     id: u64,
     /// Replica ID of the owner.
     owner: u16,
+    /// See [`SessionCommand::Open`].
+    idle_ms: u64,
     open: bool,
     /// Whether the command that opens the session was sent to the current leader.
     open_sent: bool,
@@ -128,6 +126,7 @@ impl LocalSession {
         Self {
             id,
             owner,
+            idle_ms: 0,
             open: false,
             open_sent: false,
             next_sequence: 1,
@@ -143,6 +142,11 @@ impl LocalSession {
             request_timeout,
             callers: Callers::default(),
         }
+    }
+
+    /// A session that the next barrier closes (rule S11).
+    pub(crate) fn of_epoch(id: u64, request_timeout: Nanos) -> Self {
+        Self { idle_ms: EPOCH_IDLE_MS, ..Self::new(id, 0, request_timeout) }
     }
 
     pub(crate) fn id(&self) -> u64 {
@@ -300,18 +304,8 @@ impl LocalSession {
     }
 
     fn put_open_command(&self, out: &mut BytesMut) {
-        let start = out.len();
-        let header = GroupHeader {
-            session: CONTROL_SESSION,
-            first_sequence: 0,
-            acknowledged_below: 0,
-            count: 1,
-            length: OPEN_ITEM_BYTES as u32,
-            is_one_request: false,
-        };
-        header.encode(out);
-        SessionCommand::Open { session: self.id, owner: self.owner, idle_ms: 0 }.encode(out);
-        debug_assert_eq!(out.len() - start, GROUP_HEADER_BYTES + OPEN_ITEM_BYTES);
+        let Self { id: session, owner, idle_ms, .. } = *self;
+        out.extend_from_slice(&SessionCommand::Open { session, owner, idle_ms }.to_group());
     }
 
     /// The groups from [`LocalSession::take_due`] were sent.
@@ -377,17 +371,24 @@ impl LocalSession {
     /// Fails all commands in flight and opens a new session, which closes this one (rule S5).
     /// Returns the number of failed requests.
     fn reopen(&mut self) -> u64 {
+        let failed = self.abandon(&Reason::SessionClosed);
+        let callers = std::mem::take(&mut self.callers);
+        let next = Self::new(next_id(self.id), self.owner, self.request_timeout);
+        *self = Self { callers, idle_ms: self.idle_ms, ..next };
+        failed
+    }
+
+    /// Fails all commands in flight, which are not sent again. Returns the number of failed
+    /// requests.
+    pub(crate) fn abandon(&mut self, reason: &Reason) -> u64 {
         let mut failed = 0;
         for submission in self.submissions.drain(..) {
             let Some(reply) = submission.reply else { continue };
             let was_sent = submission.first < self.sent_below;
             let failure = if was_sent { Failure::Unknown } else { Failure::Rejected };
-            self.callers.fail(reply, failure(Reason::SessionClosed));
+            self.callers.fail(reply, failure(reason.clone()));
             failed += 1;
         }
-
-        let callers = std::mem::take(&mut self.callers);
-        *self = Self { callers, ..Self::new(next_id(self.id), self.owner, self.request_timeout) };
         failed
     }
 
@@ -513,6 +514,7 @@ fn next_id(id: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quorate_consensus::batch::CONTROL_SESSION;
     use quorate_consensus::batch::{put_item, take_group};
     use tokio::sync::oneshot;
 

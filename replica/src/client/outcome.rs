@@ -50,7 +50,21 @@ pub enum Reason {
     /// The log of this replica failed.
     #[error("the log of this replica failed: use another replica")]
     LogFailed,
-    /// The state machine of this replica panicked.
+    /// The epoch of a [`crate::Leadership`] has ended.
+    #[error("the leadership under which the command was proposed has ended")]
+    EpochEnded,
+    /// The log of this replica no longer has the requested commands.
+    #[error(
+        "this replica has the commands from slot {first} on: retain its log, or ask another one"
+    )]
+    Trimmed {
+        /// The first slot that can be read.
+        first: Slot,
+    },
+    /// The log could not be read.
+    #[error("the log cannot be read ({0}): use another replica")]
+    LogUnreadable(String),
+    /// The state machine of this replica panicked, or its storage failed.
     #[error("the state machine of this replica failed: use another replica, and see its status")]
     StateMachineFailed,
     /// The state of this replica differs from that of a majority.
@@ -111,6 +125,17 @@ pub enum Reason {
     /// An error message of a remote replica.
     #[error("{0}")]
     Remote(String),
+}
+
+/// A part of the log: see [`crate::Handle::read_log`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Committed {
+    /// The commands that took effect, in that order, with their slots. A slot has any number of
+    /// them, and is never split between two reads.
+    pub commands: Vec<(Slot, Bytes)>,
+    /// The slot at which the next read continues.
+    pub next: Slot,
 }
 
 /// Outcome of a command group in a session that the client numbers itself.

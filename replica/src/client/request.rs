@@ -1,8 +1,9 @@
 //! The queue between clients of this process and the replica's thread.
 
 use crate::client::commands::Commands;
+use crate::client::leadership::EpochState;
 use crate::client::lease_reads::LeaseReads;
-use crate::client::outcome::{Failure, GroupOutcome, Reason};
+use crate::client::outcome::{Committed, Failure, GroupOutcome, Reason};
 use crate::client::pending::ReplySender;
 use crate::client::session_proxy;
 use crate::options::NodeOptions;
@@ -17,7 +18,7 @@ use quorate_consensus::{Ballot, Change, NodeId, RoleName, Slot};
 use quorate_transport::Wake;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering};
-use tokio::sync::{Notify, broadcast};
+use tokio::sync::{Notify, broadcast, watch};
 
 /// Maximum number of payload bytes in the request queue.
 pub const REQUEST_BYTES_MAX: usize = 512 << 20;
@@ -80,6 +81,8 @@ pub enum Notification {
 #[derive(Debug)]
 pub(crate) enum Request {
     Propose { count: u32, commands: Commands, reply: ReplySender },
+    Fenced { ballot: Ballot, commands: Commands, reply: ReplySender },
+    ReadLog { first: Slot, reply: ReplySender<Committed> },
     Read { count: u32, queries: Bytes, consistency: Consistency, reply: ReplySender },
     Group { bytes: Bytes, reply: ReplySender<GroupOutcome> },
     Checkpoint { reply: ReplySender<CheckpointTaken> },
@@ -93,10 +96,11 @@ impl Request {
     /// Payload bytes.
     pub(crate) fn length(&self) -> usize {
         match self {
-            Self::Propose { commands, .. } => commands.len(),
+            Self::Propose { commands, .. } | Self::Fenced { commands, .. } => commands.len(),
             Self::Read { queries, .. } => queries.len(),
             Self::Group { bytes, .. } => bytes.len().saturating_sub(GROUP_HEADER_BYTES),
             Self::Checkpoint { .. }
+            | Self::ReadLog { .. }
             | Self::Blocks { .. }
             | Self::Rebuild { .. }
             | Self::Transfer { .. }
@@ -118,6 +122,8 @@ impl Request {
             Self::Read { count, queries, .. } => has_items(queries, *count),
             Self::Group { bytes, .. } => session_proxy::parse(bytes).is_some(),
             Self::Checkpoint { .. }
+            | Self::Fenced { .. }
+            | Self::ReadLog { .. }
             | Self::Blocks { .. }
             | Self::Rebuild { .. }
             | Self::Transfer { .. }
@@ -128,10 +134,12 @@ impl Request {
     /// Replies with an error. The client may be gone, here as in all replies.
     pub(crate) fn fail(self, failure: Failure) {
         match self {
-            Self::Propose { reply, .. } | Self::Read { reply, .. } | Self::Blocks { reply, .. } => {
-                drop(reply.send(Err(failure)))
-            }
+            Self::Propose { reply, .. }
+            | Self::Fenced { reply, .. }
+            | Self::Read { reply, .. }
+            | Self::Blocks { reply, .. } => drop(reply.send(Err(failure))),
             Self::Group { reply, .. } => drop(reply.send(Err(failure))),
+            Self::ReadLog { reply, .. } => drop(reply.send(Err(failure))),
             Self::Checkpoint { reply } => drop(reply.send(Err(failure))),
             Self::Rebuild { reply } => drop(reply.send(Err(failure))),
             Self::Transfer { reply, .. } => drop(reply.send(Err(failure))),
@@ -167,6 +175,11 @@ pub(crate) struct Shared {
     pub(crate) app_tag: AtomicU32,
     /// Replica ID of the known leader; 0 if there is none.
     pub(crate) leader: AtomicU16,
+    /// Whether the application has asked for a [`crate::Leadership`].
+    pub(crate) wants_epochs: AtomicBool,
+    pub(crate) epoch: watch::Sender<EpochState>,
+    /// The first slot that the application retains; the maximum for none.
+    pub(crate) retained_from: AtomicU64,
     pub(crate) notifications: broadcast::Sender<Notification>,
     pub(crate) status: SharedStatus,
     pub(crate) lease_reads: LeaseReads,
@@ -203,6 +216,9 @@ impl Shared {
             applied: AtomicU64::new(0),
             app_tag: AtomicU32::new(0),
             leader: AtomicU16::new(0),
+            wants_epochs: AtomicBool::new(false),
+            epoch: watch::Sender::new(EpochState::None),
+            retained_from: AtomicU64::new(options.retain_log_from.map_or(u64::MAX, |it| it.0)),
             notifications: broadcast::Sender::new(NOTIFICATIONS_MAX),
             status: SharedStatus::new(status),
             lease_reads,
@@ -259,6 +275,7 @@ impl Shared {
             ..before
         });
         self.stopped.store(true, Ordering::Release);
+        self.epoch.send_replace(EpochState::Stopped);
         self.on_stop.notify_waiters();
         self.reject_queued();
     }

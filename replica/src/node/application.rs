@@ -5,10 +5,15 @@
 //! long, the standby thread runs these turns, and the replica continues to vote and to send
 //! heartbeats.
 
+use super::checkpoints::Checkpoints;
+use super::clients::Clients;
 use super::divergence::{Agreement, Divergence};
 use super::environment::Environment;
 use super::log::ReplicaLog;
 use super::reads::Read;
+use crate::checkpoint::Preamble;
+use crate::client::outcome::{Failure, Reason};
+use crate::state::durable::{Durable, Snapshot};
 use crate::state::replicated_state::{AppliedCommands, Outcomes, Position, ReplicatedState};
 use crate::state::state_machine::{self, CheckpointView, StateMachine, catch};
 use crate::status::Problem;
@@ -43,7 +48,7 @@ pub(crate) struct Application {
     /// Value of the counter `commands_applied` at which this turn applies no more.
     pub(super) commands_end: u64,
     /// Why the state machine executes nothing until the restart of this replica.
-    pub(super) failure: Option<String>,
+    pub(super) failure: Option<Problem>,
     /// The next slot activates a protocol version that this replica does not support. It applies
     /// nothing more.
     pub(super) outdated: bool,
@@ -58,6 +63,7 @@ pub(super) struct Machine {
     pub(super) value: Value,
     pub(super) outcomes: Vec<Outcome>,
     pub(super) reads: VecDeque<Read>,
+    is_durable: bool,
 }
 
 /// The part of the replicated state that turns use.
@@ -104,8 +110,16 @@ pub(super) struct Running {
 pub struct Task {
     pub(super) machine: Box<Machine>,
     pub(super) work: Work,
-    /// The summary of the state after the work, or the message of a panic.
-    pub(super) result: Result<Summary, String>,
+    /// The summary of the state after the work, unless that failed.
+    pub(super) result: Result<Summary, Fault>,
+}
+
+/// Why a task has no result.
+pub(super) enum Fault {
+    /// The state machine panicked, with this message.
+    Panic(String),
+    /// A method of a durable state machine returned this error.
+    Storage(String),
 }
 
 /// What a task does.
@@ -114,8 +128,17 @@ pub(super) enum Work {
     Apply(Slot),
     /// Answers [`Machine::reads`] at this slot and time, until `bytes_left` of replies are spent.
     Read { slot: Slot, time_ms: u64, bytes_left: usize },
-    /// Takes the view for a checkpoint, and then contains it.
+    /// Commits this position in a durable state machine, and then contains its length.
+    Commit { preamble: Option<Box<Preamble>>, bytes: usize },
+    /// Takes the view for a checkpoint, or a snapshot, and then contains it.
+    Freeze(Frozen),
+}
+
+/// The state at the applied slot, for the checkpoint worker.
+pub(super) enum Frozen {
     View(View),
+    /// What [`crate::DurableStateMachine::snapshot`] returned, or the message of its error.
+    Snapshot(Result<Box<dyn Snapshot>, String>),
 }
 
 /// What [`StateMachine::checkpoint`] returned, or the message of its panic.
@@ -197,29 +220,67 @@ impl Task {
 
     /// Runs the state machine. A panic of the state machine ends the task, not the thread.
     pub fn run(&mut self) {
-        let Machine { state, value, outcomes, reads } = &mut *self.machine;
+        let Machine { state, value, outcomes, reads, is_durable } = &mut *self.machine;
+        let storage_error = |state: &mut ReplicatedState<dyn StateMachine>| match is_durable {
+            true => state.machine.as_durable()?.error().map(ToString::to_string),
+            false => None,
+        };
         let work = || {
             match &mut self.work {
                 Work::Apply(slot) => state.apply(*slot, value, outcomes),
                 Work::Read { slot, time_ms, bytes_left } => {
                     while let Some(read) = reads.pop_front_if(|_| *bytes_left > 0) {
                         let replies = state.query(*slot, *time_ms, &read.queries);
+                        if storage_error(state).is_some() {
+                            reads.push_front(read);
+                            break;
+                        }
                         *bytes_left = bytes_left.saturating_sub(replies.len());
                         let _ = read.reply.send(Ok(replies));
                     }
                 }
+                Work::Commit { preamble, bytes } => {
+                    if let Some((durable, preamble)) =
+                        state.machine.as_durable().zip(preamble.take())
+                    {
+                        let position = preamble.into_position();
+                        *bytes = position.len();
+                        durable.call(|machine| machine.commit(&position));
+                    }
+                }
                 // This method cannot change the state, which therefore survives its panic.
-                Work::View(view) => *view = catch(|| state.machine.checkpoint()),
+                Work::Freeze(Frozen::View(view)) => *view = catch(|| state.machine.checkpoint()),
+                Work::Freeze(Frozen::Snapshot(snapshot)) => {
+                    if let Some(Durable { machine, .. }) = state.machine.as_durable() {
+                        *snapshot = machine.snapshot().map_err(|error| error.to_string());
+                    }
+                }
             }
-            Summary::of(state)
+            match storage_error(state) {
+                None => Ok(Summary::of(state)),
+                Some(error) => Err(Fault::Storage(error)),
+            }
         };
         // After a panic the state machine is dropped, so its state does not matter.
-        self.result = state_machine::enter(|| catch(work));
+        self.result =
+            state_machine::enter(|| catch(work)).unwrap_or_else(|it| Err(Fault::Panic(it)));
+    }
+}
+
+impl Machine {
+    /// Drops a state machine that has failed, and rejects the reads that it has not answered.
+    pub(super) fn discard(mut self: Box<Self>) {
+        for read in self.reads.drain(..) {
+            let _ = read.reply.send(Err(Failure::Rejected(Reason::StateMachineFailed)));
+        }
+        // Its destructor may panic, too.
+        let _ = catch(|| drop(self));
     }
 }
 
 impl Application {
-    pub(crate) fn new(machine: Box<dyn StateMachine>) -> Self {
+    pub(crate) fn new(mut machine: Box<dyn StateMachine>) -> Self {
+        let is_durable = machine.as_durable().is_some();
         let describe = machine.describe();
         let is_privileged = machine.privileged();
         let state = ReplicatedState::new(machine);
@@ -231,6 +292,7 @@ impl Application {
                 value: Value::noop(),
                 outcomes: Vec::new(),
                 reads: VecDeque::new(),
+                is_durable,
             })),
             task: None,
             describe,
@@ -266,14 +328,27 @@ impl Application {
         self.task.is_none()
     }
 
+    /// The state machine executes nothing more. The log and the vote of this replica are intact.
+    pub(super) fn fail(
+        &mut self,
+        problem: Problem,
+        clients: &mut Clients,
+        checkpoints: &mut Checkpoints,
+    ) {
+        tracing::error!("{problem}");
+        self.failure = Some(problem);
+        clients.fail_all(&Reason::StateMachineFailed);
+        checkpoints.fail_requests(&Failure::Rejected(Reason::StateMachineFailed));
+    }
+
     pub(super) fn has_failed(&self) -> bool {
         self.failure.is_some()
     }
 
     /// What is wrong with the state machine, for the operator.
     pub(super) fn problem(&self, core: Option<&Paxos>, now: Nanos) -> Option<Problem> {
-        if let Some(cause) = self.failure.clone() {
-            return Some(Problem::StateMachineFailed { cause });
+        if self.has_failed() {
+            return self.failure.clone();
         }
         let task = self.task.as_ref().filter(|task| now.since(task.since) >= SLOW_TASK)?;
         let seconds = now.since(task.since).0 / 1_000_000_000;

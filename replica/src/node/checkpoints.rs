@@ -1,6 +1,7 @@
 //! When to take a checkpoint, and how the state is restored.
 
 use super::application::Application;
+use super::storage::Storage;
 use super::transfer::Transfer;
 use super::witness::MembershipSnapshot;
 use crate::checkpoint::{CheckpointSteps, Head, Job, READER_TIMEOUT, Source};
@@ -18,6 +19,8 @@ use std::sync::Arc;
 pub(crate) struct Checkpoints {
     pub(super) steps: CheckpointSteps,
     pub(super) policy: CheckpointPolicy,
+    /// `Some` for a durable state machine. Its checkpoints are markers.
+    pub(super) storage: Option<Box<Storage>>,
     /// Whether the state machine returned a view when it was last asked for one.
     pub(super) supported: bool,
     /// A checkpoint is due: the next task takes its view.
@@ -96,6 +99,7 @@ impl Checkpoints {
         Self {
             steps,
             policy,
+            storage: None,
             supported,
             needs_view: false,
             taking: None,
@@ -115,6 +119,17 @@ impl Checkpoints {
             totals: Totals::default(),
             error: String::new(),
         }
+    }
+
+    /// Whether the next task is for a checkpoint, a commit or a snapshot.
+    #[inline]
+    pub(super) fn has_task(&self) -> bool {
+        self.needs_view || self.storage.as_ref().is_some_and(|storage| storage.has_task())
+    }
+
+    /// The slot that a durable state machine has committed; 0 for any other.
+    pub(super) fn stored_slot(&self) -> Slot {
+        self.storage.as_ref().map_or(Slot::ZERO, |storage| storage.committed)
     }
 
     pub(super) fn is_taking(&self) -> bool {
@@ -145,13 +160,6 @@ impl Checkpoints {
         self.steps.submit(Job::Restore { machine, at_least });
     }
 
-    /// Restores the newest valid checkpoint before anything is applied.
-    pub(super) fn restore_at_start(&mut self, application: &mut Application) {
-        if self.newest.is_some() {
-            self.restore(application, Slot::ZERO);
-        }
-    }
-
     /// Gives the worker a thread while it has work.
     pub(super) fn drive(&self, log: &Log, bytes_per_second: u64) {
         // The limit protects a disk. In memory it would only keep a peer from catching up.
@@ -177,10 +185,17 @@ impl Checkpoints {
         for reply in self.requests.drain(..) {
             let _ = reply.send(Err(failure.clone()));
         }
+        if let Some(storage) = &mut self.storage {
+            storage.fail_requests(failure);
+        }
     }
 
-    pub(super) fn is_idle(&self) -> bool {
-        !self.is_taking() && !self.restoring && self.transfer.is_none() && self.requests.is_empty()
+    pub(super) fn is_idle(&self, applied: Slot) -> bool {
+        !self.is_taking()
+            && !self.restoring
+            && self.transfer.is_none()
+            && self.requests.is_empty()
+            && self.storage.as_ref().is_none_or(|storage| storage.is_idle(applied))
     }
 
     /// Slot of the newest checkpoint; 0 if there is none.
@@ -240,15 +255,21 @@ impl Checkpoints {
         let is_old = after(self.policy.log_bytes_due(self.newest_bytes(), elapsed), bytes)
             || after(interval.0, elapsed.0);
         // A volatile log is trimmed only while the state machine is known to return views.
-        let is_needed = self.is_wanted || is_old && !(self.policy.on_demand && self.supported);
+        let has_copy = self.storage.as_ref().is_some_and(|storage| storage.has_copy);
+        let is_needed =
+            self.is_wanted || has_copy || is_old && !(self.policy.on_demand && self.supported);
         self.transfer.is_none() && (is_needed || after(slots, slot.0 - self.newest_slot().0))
     }
 
-    /// A peer requests blocks. Returns the oldest slot at which a checkpoint is of use: a volatile
-    /// log, which starts at `log_first`, may have been trimmed beyond the newest one.
+    /// A peer requests blocks. Returns the oldest slot at which a checkpoint is of use: the log,
+    /// which starts at `log_first`, may have been trimmed beyond one that was taken on demand.
     pub(super) fn on_peer_request(&mut self, log_first: Slot, now: Nanos) -> Slot {
         self.requested_at = Some(now);
-        if self.policy.on_demand { log_first.previous() } else { Slot::ZERO }
+        if self.policy.on_demand || self.storage.is_some() {
+            log_first.previous()
+        } else {
+            Slot::ZERO
+        }
     }
 
     /// Maximum size of a volatile log.
@@ -260,6 +281,13 @@ impl Checkpoints {
             }
             _ => usual,
         }
+    }
+
+    /// Bytes of the log that are kept although no checkpoint needs them. Markers are frequent, and
+    /// a peer that has missed more than this must fetch the whole state.
+    pub(super) fn log_tail_bytes(&self) -> u64 {
+        let policy = &self.policy;
+        if self.storage.is_some() { policy.usual_log_bytes() } else { policy.log_tail_bytes }
     }
 
     /// The slot below which no checkpoint of this replica needs the log.
@@ -311,11 +339,12 @@ impl Checkpoints {
     /// How much may be written while a peer fetches a checkpoint: four times its size, since the
     /// peer has to read that next. At most half of what the log keeps for it: the log is not empty.
     pub(super) fn log_bytes_for_peers(&self, log: &Log) -> u64 {
-        match self.policy.on_demand {
-            true => self.policy.usual_log_bytes() / 2,
-            false => (4 * self.newest_bytes())
-                .min(self.log_bytes_max(log.shared_medium().free_bytes()) / 2),
+        if self.policy.on_demand {
+            return self.policy.usual_log_bytes() / 2;
         }
+        let half = self.log_bytes_max(log.shared_medium().free_bytes()) / 2;
+        // A marker does not show the size of the state.
+        if self.storage.is_some() { half } else { half.min(4 * self.newest_bytes()) }
     }
 
     pub(super) fn status(&self, log_first: Slot, log_disk_bytes: u64) -> CheckpointStatus {

@@ -1,5 +1,7 @@
 //! Commands and requests of clients that wait for an outcome.
 
+use super::epoch::Epochs;
+use super::log_reads::LogReads;
 use super::reads::Reads;
 use crate::client::local_session::LocalSession;
 use crate::client::outcome::{Failure, Reason};
@@ -13,15 +15,24 @@ pub(crate) struct Clients {
     pub(crate) local: LocalSession,
     /// Sessions that remote clients number themselves.
     pub(crate) proxy: SessionProxy,
+    pub(crate) epochs: Epochs,
     pub(crate) reads: Reads,
+    pub(crate) log_reads: LogReads,
     /// Reply to the leadership transfer in progress.
     pub(crate) transfer: Option<ReplySender<NodeId>>,
 }
 
 impl Clients {
-    pub(crate) fn new(local: LocalSession) -> Self {
+    pub(crate) fn new(local: LocalSession, epochs: Epochs) -> Self {
         let proxy = SessionProxy::new(local.request_timeout());
-        Self { local, proxy, reads: Reads::default(), transfer: None }
+        Self {
+            local,
+            proxy,
+            epochs,
+            reads: Reads::default(),
+            log_reads: LogReads::default(),
+            transfer: None,
+        }
     }
 
     /// Whether no command and no read is in flight.
@@ -29,12 +40,15 @@ impl Clients {
         self.local.in_flight() == 0
             && !self.local.is_due()
             && self.proxy.is_empty()
+            && self.epochs.in_flight() == 0
+            && !self.epochs.is_due()
             && self.reads.are_idle()
+            && self.log_reads.is_empty()
     }
 
     /// Whether requests wait because earlier ones fill a window.
     pub(crate) fn is_congested(&self) -> bool {
-        self.local.in_flight() > 0 || !self.proxy.has_room()
+        self.local.in_flight() > 0 || self.epochs.in_flight() > 0 || !self.proxy.has_room()
     }
 
     /// The leader or the connection to it has changed: commands in flight may be lost.
@@ -47,7 +61,9 @@ impl Clients {
     pub(crate) fn fail_all(&mut self, reason: &Reason) {
         self.local.fail_all(reason);
         self.proxy.fail_all(reason);
+        self.epochs.end(reason);
         self.reads.fail_all(reason);
+        self.log_reads.fail_all(reason);
     }
 
     /// Replies to the leadership transfer in progress, if there is one.

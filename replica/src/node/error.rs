@@ -1,5 +1,6 @@
 //! Why a replica did not start.
 
+use quorate_consensus::Slot;
 use quorate_pmem_log::LogError;
 use quorate_transport::RegionError;
 
@@ -44,6 +45,34 @@ pub enum NodeError {
          and restore it again"
     )]
     Backup,
+    /// The position of a durable state machine is unreadable.
+    #[error(
+        "the state machine cannot read its position: {0}. Repair its storage, or empty that: the \
+         replica then gets the state from its log or from a peer"
+    )]
+    Storage(std::io::Error),
+    /// The storage of a durable state machine does not belong to the data directory.
+    #[error(
+        "the storage of the state machine has the state of cluster {cluster:016x} at slot {slot}, \
+         which the log of this replica does not continue: start it with the data directory of that \
+         state, or with empty storage"
+    )]
+    ForeignState {
+        /// The cluster that the position names.
+        cluster: u64,
+        /// The slot of the position.
+        slot: Slot,
+    },
+    /// The checkpoints are of a durable state machine and this one is not, or vice versa.
+    #[error(
+        "the data directory was used with a state machine {}: start that one, or use an empty \
+         directory",
+        if *is_durable { "in memory" } else { "that has its own storage" }
+    )]
+    MachineKind {
+        /// Whether the replica was started with a durable one.
+        is_durable: bool,
+    },
     /// The bootstrap record is unreadable.
     #[error(
         "the bootstrap record in the data directory cannot be read: it is damaged, or a newer \

@@ -1,6 +1,7 @@
 //! How a running replica handles messages from its peers and notices from the consensus core.
 
 use super::parts::Running;
+use crate::client::outcome::Reason;
 use crate::client::request::Notification;
 use crate::state::digests::Sample;
 use quorate_consensus::{Message, NodeId, Notice};
@@ -75,6 +76,7 @@ impl Running<'_> {
             }
             Notice::SteppedDown(ballot, reason) => {
                 tracing::warn!(%ballot, reason, "stepped down");
+                self.parts.clients.epochs.end(&Reason::EpochEnded);
                 Some(Notification::SteppedDown(ballot))
             }
             Notice::Following(ballot) => {

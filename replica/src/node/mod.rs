@@ -14,11 +14,13 @@ mod checkpoints;
 mod clients;
 mod divergence;
 mod environment;
+mod epoch;
 mod error;
 mod events;
 mod health;
 mod inbox;
 mod log;
+mod log_reads;
 mod outbox;
 mod parts;
 mod peer_reads;
@@ -27,6 +29,7 @@ mod report;
 mod scrub;
 mod startup;
 mod steps;
+mod storage;
 mod throttle;
 mod transfer;
 mod turn;
@@ -44,6 +47,7 @@ use crate::clock::Clock;
 use crate::options::NodeOptions;
 use crate::state::state_machine::StateMachine;
 use crate::status::stages::Stage;
+use application::Frozen;
 use bootstrap::Bootstrap;
 use parts::{Parts, Running};
 use quorate_consensus::{BootstrapRecord, Message, Nanos, NodeId, Paxos};
@@ -260,8 +264,10 @@ impl Node {
     /// If the task is not from this replica.
     pub fn complete(&mut self, task: Task) {
         let mut running = self.running().expect("only a running replica has tasks");
-        if let Some(view) = running.executor().complete(task) {
-            running.checkpointer().on_view(view);
+        match running.executor().complete(task) {
+            Some(Frozen::View(view)) => running.checkpointer().on_view(view),
+            Some(Frozen::Snapshot(snapshot)) => running.checkpointer().on_snapshot(snapshot),
+            None => {}
         }
     }
 

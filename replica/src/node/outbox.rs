@@ -4,7 +4,7 @@
 use super::clients::Clients;
 use super::inbox::Forwarded;
 use crate::arena;
-use crate::client::local_session::Taken;
+use crate::client::local_session::{LocalSession, Taken};
 use bytes::BytesMut;
 use quorate_consensus::batch::BATCH_HEADER_BYTES;
 use quorate_consensus::{Ballot, Nanos, NodeId, Payload, Slot, Value, ValueKind};
@@ -23,6 +23,8 @@ pub(crate) struct Outbox {
     pub(super) stamp_ms: u64,
     /// Own proposals that are not applied, for the commit latency.
     pub(super) proposed: VecDeque<(Slot, Nanos)>,
+    /// Whether the last batch was one of the epoch.
+    pub(super) was_fenced: bool,
     /// Number of batches for which sources have competed.
     turns: usize,
 }
@@ -38,7 +40,7 @@ enum Source {
 /// The next batch to propose.
 pub(super) struct Batch {
     pub(super) value: Value,
-    /// Commands of the local session.
+    /// Commands of the local session, or of that of the epoch.
     pub(super) local: Option<Taken>,
     /// Commands of remote sessions.
     pub(super) proxied: u64,
@@ -116,6 +118,19 @@ impl Outbox {
         Batch::new(arena::take_payload(&mut self.buffer), local, proxied)
     }
 
+    /// A batch of about `bytes_max` with the due commands of `session` only.
+    pub(super) fn next_batch_of(
+        &mut self,
+        session: &LocalSession,
+        time_ms: u64,
+        bytes_max: usize,
+    ) -> Batch {
+        self.stamp_ms = self.stamp_ms.max(time_ms);
+        self.put(&[]);
+        let taken = session.take_due(&mut self.buffer, bytes_max);
+        Batch::new(arena::take_payload(&mut self.buffer), Some(taken), 0)
+    }
+
     /// A batch with a time stamp and no command.
     pub(super) fn next_tick(&mut self, time_ms: u64) -> Batch {
         self.stamp_ms = self.stamp_ms.max(time_ms);
@@ -154,14 +169,16 @@ impl Outbox {
 #[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 mod tests {
     use super::*;
-    use crate::client::local_session::LocalSession;
+    use crate::client::leadership::EpochState;
+    use crate::node::epoch::Epochs;
     use bytes::Bytes;
 
     // Rule T1.
     #[test]
     fn batches_have_increasing_time_stamps_and_respect_the_size_limit() {
         let mut outbox = Outbox::default();
-        let mut clients = Clients::new(LocalSession::new(9, 1, Nanos(0)));
+        let epochs = Epochs::new(9, Nanos(0), tokio::sync::watch::Sender::new(EpochState::None));
+        let mut clients = Clients::new(LocalSession::new(9, 1, Nanos(0)), epochs);
         clients.local.on_opened();
         let mut forwarded = Forwarded::default();
         for group in [[1; 40], [2; 40], [3; 40]] {

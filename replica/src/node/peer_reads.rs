@@ -19,7 +19,7 @@ use quorate_pmem_log::{Log, LogError};
 
 const RETRY_INTERVAL: Nanos = Nanos::from_millis(2);
 /// After misses for this time, a read waits for the disk. Only such a read reports a bad sector.
-const MISS_TIMEOUT: Nanos = Nanos::from_millis(2_000);
+pub(super) const MISS_TIMEOUT: Nanos = Nanos::from_millis(2_000);
 
 /// Reads that missed the page cache, or failed.
 #[derive(Default)]

@@ -6,6 +6,7 @@ use super::checkpoints::Checkpoints;
 use super::clients::Clients;
 use super::divergence::Divergence;
 use super::environment::Environment;
+use super::epoch::Epochs;
 use super::error::NodeError;
 use super::inbox::Inbox;
 use super::log::ReplicaLog;
@@ -13,9 +14,10 @@ use super::outbox::Outbox;
 use super::parts::{Parts, Running};
 use super::report::{self, Metrics};
 use super::scrub::Scrub;
+use super::storage::Storage;
 use super::throttle::Throttle;
 use super::{Node, Phase};
-use crate::checkpoint::CheckpointSteps;
+use crate::checkpoint::{CheckpointSteps, Contents, Preamble, Purpose};
 use crate::client::lease_reads::LeaseReads;
 use crate::client::local_session::LocalSession;
 use crate::client::request::Shared;
@@ -23,15 +25,17 @@ use crate::clock::Clock;
 use crate::links::{LinkOptions, Links};
 use crate::offline::restore::NO_CLUSTER;
 use crate::options::{NodeOptions, nanos};
+use crate::state::digests::Sample;
 use crate::state::replicated_time::ReplicatedTime;
 use crate::state::state_machine::StateMachine;
+use crate::state::state_machine::catch;
 use crate::state::witness_machine::WitnessMachine;
 use bytes::Bytes;
 use quorate_consensus::{
     BootstrapRecord, Configuration, Configurations, Member, Message, Nanos, NodeId, Origin, Paxos,
     Restored, Settings, Slot, ValueKind,
 };
-use quorate_pmem_log::{CheckpointStore, Damage, Log, LogError, Recovered};
+use quorate_pmem_log::{CheckpointId, CheckpointStore, Damage, Log, LogError, Recovered};
 use quorate_transport::Transport;
 
 /// Payload bytes per read while the log is searched for configurations.
@@ -58,12 +62,14 @@ impl Parts {
             log.prefault();
         }
         let role = options.role();
-        let machine = if role.is_witness() { Box::new(WitnessMachine) } else { machine };
+        let mut machine = if role.is_witness() { Box::new(WitnessMachine) } else { machine };
+        let is_durable = machine.as_durable().is_some();
 
         let links = Links::open(transport, LinkOptions::of(&options))?;
         let waker = links.transport.waker();
         let supported = machine.checkpoint().is_some();
-        let checkpoints = open_checkpoints(&options, &log, &recovered, &links, supported)?;
+        let checkpoints =
+            open_checkpoints(&options, &log, &recovered, &links, supported, is_durable)?;
 
         let metrics = Metrics::new();
         let status = report::initial_status(&options, &log, &metrics);
@@ -74,6 +80,7 @@ impl Parts {
         let session = options.consensus.seed | 1;
         let request_timeout = nanos(options.request_timeout);
         let local = LocalSession::new(session, options.consensus.node.0, request_timeout);
+        let epochs = Epochs::new(session, request_timeout, shared.epoch.clone());
         Ok(Self {
             log: ReplicaLog::new(log, recovered, &options),
             env: Environment { options, role, shared, clock: Clock::default(), clock_offset: None },
@@ -86,7 +93,7 @@ impl Parts {
             inbox: Inbox::default(),
             outbox: Outbox::default(),
             throttle: Throttle::default(),
-            clients: Clients::new(local),
+            clients: Clients::new(local, epochs),
             metrics,
             checked_at: Nanos(0),
         })
@@ -130,6 +137,7 @@ impl Parts {
             return Err(NodeError::Protocol { active, supported });
         }
         self.check_role(&restored)?;
+        let stored = self.stored_position(&record, restored.commit_slot)?;
 
         tracing::info!(
             cluster = format_args!("{:016x}", record.cluster),
@@ -173,8 +181,30 @@ impl Parts {
         let mut running = Running { parts: self, core: &mut core, record: &record };
         running.trimmer().record_log_start();
         running.comparer().restore_divergence();
-        self.checkpoints.restore_at_start(&mut self.application);
+        running.resume(stored);
         Ok(Phase::Running { core: Box::new(core), record })
+    }
+
+    /// The position of a durable state machine, which must be of this cluster's history (rule K11).
+    fn stored_position(
+        &mut self,
+        record: &BootstrapRecord,
+        commit_slot: Slot,
+    ) -> Result<Option<Preamble>, NodeError> {
+        let Some(machine) = &mut self.application.machine else { return Ok(None) };
+        let Some(durable) = machine.state.machine.as_durable() else { return Ok(None) };
+        let stored = catch(|| Preamble::stored_in(durable)).map_err(std::io::Error::other);
+        let Some(stored) = stored.flatten().map_err(NodeError::Storage)? else { return Ok(None) };
+
+        let CheckpointId { slot, cluster, .. } = stored.head.id;
+        // A recovery ends the log with a configuration. Later slots of the old cluster are lost.
+        let is_recovered = record.recovered_from == Some(cluster) && slot < commit_slot;
+        let head = self.checkpoints.head.as_ref();
+        let is_installed = head.is_some_and(|head| head.has_state_of(&stored.head));
+        if cluster == record.cluster || is_recovered || is_installed {
+            return Ok(Some(stored));
+        }
+        Err(NodeError::ForeignState { cluster, slot })
     }
 
     /// The state of the core before the last stop, and the slot below which configurations may be
@@ -315,6 +345,41 @@ impl Parts {
     }
 }
 
+impl Running<'_> {
+    /// Continues from the newest checkpoint, or from the position of a durable state machine.
+    fn resume(&mut self, stored: Option<Preamble>) {
+        let Parts { checkpoints, application, .. } = self.parts;
+        let Some(storage) = &mut checkpoints.storage else {
+            if checkpoints.newest.is_some() {
+                checkpoints.restore(application, Slot::ZERO);
+            }
+            return;
+        };
+
+        // Rule K13: a crash may have interrupted the installation of received files.
+        let files = checkpoints.head.as_ref().filter(|head| head.contents == Contents::Files);
+        let uninstalled = files.filter(|files| {
+            stored.as_ref().is_none_or(|Preamble { head, .. }| {
+                head.id.slot <= files.id.slot && !head.has_state_of(files)
+            })
+        });
+        let uninstalled = uninstalled.map(|files| files.id.slot);
+        storage.has_copy = files.is_some();
+        storage.cluster = self.record.cluster;
+
+        if let Some(stored) = stored {
+            let CheckpointId { slot, digest, .. } = stored.head.id;
+            tracing::info!(%slot, "the state machine continues from its storage");
+            storage.on_committed(slot, 0);
+            application.change(|state| state.resume(stored));
+            self.comparer().on_state_replaced(Sample { slot, digest });
+        }
+        if let Some(slot) = uninstalled {
+            self.parts.checkpoints.restore(&mut self.parts.application, slot);
+        }
+    }
+}
+
 impl Node {
     /// The turn of a replica that bootstraps: announces it, or writes the bootstrap record once all
     /// members are present.
@@ -426,15 +491,31 @@ fn open_checkpoints(
     recovered: &Recovered,
     links: &Links,
     supported: bool,
+    is_durable: bool,
 ) -> Result<Checkpoints, NodeError> {
     let policy = options.checkpoint_policy(log.durability());
+    if is_durable && policy.on_demand {
+        return Err(NodeError::Options(
+            "a durable state machine needs a log that survives a restart: give it a directory"
+                .into(),
+        ));
+    }
     let kept = if policy.on_demand { 1 } else { policy.kept };
     let store = CheckpointStore::open(log.shared_medium(), kept).map_err(NodeError::Checkpoints)?;
     let log_from = store.log_from().max(recovered.valid_from);
     // Periodic checkpoints would remove each other before a peer has asked again.
     let on_demand = policy.on_demand && policy.slots == 0;
-    let (steps, head) = CheckpointSteps::new(store, on_demand, links.transport.waker());
+    let purpose = match (is_durable, on_demand) {
+        (true, _) => Purpose::Restarts,
+        (false, true) => Purpose::OnDemand,
+        (false, false) => Purpose::All,
+    };
+    let (steps, head) = CheckpointSteps::new(store, purpose, links.transport.waker());
+    if head.as_ref().is_some_and(|head| (head.contents == Contents::View) == is_durable) {
+        return Err(NodeError::MachineKind { is_durable });
+    }
     let mut checkpoints = Checkpoints::new(steps, policy, supported, log_from, head);
+    checkpoints.storage = is_durable.then(Box::<Storage>::default);
 
     // Above damage, the log may lack the newest accepted value of a slot. Slots that the checkpoint
     // covers are committed and never received again, so their entries must not be used.

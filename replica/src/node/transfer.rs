@@ -23,6 +23,8 @@ const REQUESTS_IN_FLIGHT: u64 = 4;
 #[derive(Debug)]
 pub(crate) struct Transfer {
     pub(super) source: NodeId,
+    /// The next request goes to the same source, which has not failed.
+    pub(super) keeps_source: bool,
     /// `None` before the first reply.
     pub(super) progress: Option<Progress>,
     /// The blocks that are requested and have not arrived. `None` until the first reply of this
@@ -49,6 +51,7 @@ impl Transfer {
     pub(super) fn new(source: NodeId, timeout_min: Nanos) -> Self {
         Self {
             source,
+            keeps_source: false,
             progress: None,
             requested: None,
             timeout_at: Nanos(0),
@@ -56,6 +59,13 @@ impl Transfer {
             window: FlowWindow::new(4 * BLOCK_BYTES, WINDOW_BYTES, WINDOW_TIME),
             writes: 0,
         }
+    }
+
+    /// The source has other bytes than those that have arrived, which are discarded.
+    pub(super) fn start_again(&mut self) {
+        self.progress = None;
+        self.requested = None;
+        self.keeps_source = true;
     }
 
     /// A request was sent, or a part of a reply arrived.
@@ -82,11 +92,12 @@ impl Transfer {
     }
 
     /// Whether a reply continues the transfer. Replies to earlier requests may still arrive.
-    pub(super) fn expects(&self, id: CheckpointId, first: u64) -> bool {
+    /// `blocks` is the length of the image at the source.
+    pub(super) fn expects(&self, id: CheckpointId, first: u64, blocks: u64) -> bool {
         match (self.progress.filter(|progress| progress.id == id), &self.requested) {
             (Some(_), Some(requested)) => first == requested.start,
             // A source that has no block behind the last one answers with the first.
-            (Some(Progress { next, blocks, .. }), None) => {
+            (Some(Progress { next, .. }), None) => {
                 self.writes == 0 && (first == next || next >= blocks)
             }
             (None, _) => self.writes == 0,

@@ -7,15 +7,17 @@
 //! takes three turns, of which each needs few steps (decision 39).
 
 use super::divergence::Agreement;
+use super::log_reads::Readable;
 use super::parts::{Parts, Running};
 use crate::client::lease_reads::Published;
 use crate::client::outcome::Reason;
 use crate::options::nanos;
 use crate::status::stages::Stage;
 use quorate_consensus::buggify::Point;
-use quorate_consensus::{Nanos, NodeId, RowFlags};
+use quorate_consensus::{Nanos, NodeId, RowFlags, Slot};
 use quorate_pmem_log::MediumKind;
 use quorate_transport::Channel;
+use std::sync::atomic::Ordering;
 
 /// Interval of the checks that need no precise time: request timeouts, lost commands, checkpoints.
 pub(super) const CHECK_INTERVAL: Nanos = Nanos::from_millis(20);
@@ -84,6 +86,7 @@ impl Running<'_> {
         let Parts { application, env, divergence, log, .. } = self.parts;
         application.report_to(self.core, env, divergence, log);
         self.parts.expire_requests(self.core.leader().is_some());
+        self.follow_leadership();
         self.checkpointer().consider_checkpoint();
         self.trimmer().trim_volatile_log();
         let Parts { throttle, log, checkpoints, env, links, .. } = self.parts;
@@ -93,6 +96,36 @@ impl Running<'_> {
         self.scrubber().continue_scrub();
         self.comparer().exchange_digests();
         self.parts.links.reset_unidentified(now);
+    }
+
+    /// Begins an epoch if this replica leads, and ends one that has outlived its leadership.
+    fn follow_leadership(&mut self) {
+        if self.parts.clients.epochs.leading(self.core).is_none() {
+            self.parts.clients.epochs.end(&Reason::EpochEnded);
+        }
+        if self.is_epoch_due() {
+            self.core.wake_up(self.parts.env.now());
+            self.parts.clients.epochs.begin(self.core);
+        }
+    }
+
+    fn is_epoch_due(&self) -> bool {
+        let Parts { env, clients, application, divergence, log, .. } = &*self.parts;
+        env.shared.wants_epochs.load(Ordering::Relaxed)
+            && clients.epochs.can_begin(self.core)
+            && !application.has_failed()
+            && !log.has_failed()
+            && divergence.is_trusted()
+    }
+
+    /// Answers a read of the log, if one is ready. Returns whether it did.
+    #[inline(never)]
+    fn serve_log_reads(&mut self) -> bool {
+        let Parts { application, checkpoints, clients, log, env, .. } = self.parts;
+        let Some(state) = application.state() else { return false };
+        let first = log.log.first_slot_through(self.core.commit_slot()).max(checkpoints.log_from);
+        let from = Readable { core: self.core, log: &log.log, omissions: &state.omissions, first };
+        clients.log_reads.serve(&from, env.now())
     }
 
     /// Admits requests, and sends what this turn has decided. Returns whether there was anything.
@@ -117,6 +150,9 @@ impl Running<'_> {
         let mut busy = self.process_effects();
         if self.parts.env.role.is_witness() {
             busy |= self.executor().skip_committed();
+        }
+        if !self.parts.clients.log_reads.is_empty() {
+            busy |= self.serve_log_reads();
         }
         self.sample(&[Stage::Persisted, Stage::Voted, Stage::Committed]);
         busy
@@ -223,7 +259,7 @@ impl Running<'_> {
         self.core.applied_slot() < self.core.commit_slot()
             || self.core.has_ready_reads()
             || !self.parts.clients.reads.are_idle()
-            || self.parts.checkpoints.needs_view
+            || self.parts.checkpoints.has_task()
     }
 
     /// Whether another turn would do nothing, until input arrives or its time has come.
@@ -231,6 +267,7 @@ impl Running<'_> {
     pub(super) fn is_settled(&self) -> bool {
         let Parts { inbox, log, links, .. } = &*self.parts;
         inbox.len() == 0
+            && self.parts.clients.log_reads.is_empty()
             && !self.parts.has_commands()
             && !self.has_task()
             && !self.core.has_rare_effects()
@@ -245,7 +282,9 @@ impl Running<'_> {
     pub(super) fn next_turn(&self, core_timeout: Nanos) -> Nanos {
         let Parts { env, log, application, outbox, time, .. } = &*self.parts;
         let now = env.now();
-        let is_idle = self.core.is_quiescent() && self.parts.is_idle();
+        let is_idle = self.core.is_quiescent()
+            && self.parts.is_idle(self.core.applied_slot())
+            && !self.is_epoch_due();
         let next = now + if is_idle { IDLE_INTERVAL } else { CHECK_INTERVAL };
         let next = next.min(core_timeout);
         let next = log.peer_reads.next_retry().map_or(next, |retry| retry.min(next));
@@ -269,6 +308,7 @@ impl Parts {
     fn has_commands(&self) -> bool {
         self.clients.local.is_due()
             || self.clients.proxy.is_due()
+            || self.clients.epochs.is_due()
             || !self.inbox.forwarded.is_empty()
     }
 
@@ -293,6 +333,8 @@ impl Parts {
 
         let failed = &mut self.metrics.counters.requests_failed;
         *failed += self.clients.local.on_time(now);
+        *failed += self.clients.epochs.on_time(now);
+        self.clients.log_reads.expire(now, timeout);
         // A request that is admitted late would be executed after its caller has given up. Under an
         // overload that would be every request.
         let is_congested = has_leader && self.clients.is_congested();
@@ -318,11 +360,11 @@ impl Parts {
     }
 
     /// Whether nothing waits for an event that only a later turn can detect.
-    fn is_idle(&self) -> bool {
+    fn is_idle(&self, applied: Slot) -> bool {
         self.inbox.is_idle()
             && self.clients.are_idle()
             && self.log.is_idle()
-            && self.checkpoints.is_idle()
+            && self.checkpoints.is_idle(applied)
             && self.divergence.digests.is_idle()
             && self.divergence.agreement != Agreement::Rebuilding
             && self.application.is_idle()

@@ -4,7 +4,7 @@
 //! the slot and applies the log. It changes nothing in the directory, and fails while a replica
 //! runs there.
 
-use crate::checkpoint::read_state;
+use crate::checkpoint::read_preamble;
 use crate::state::replicated_state::{AppliedCommands, Outcomes, ReplicatedState, is_supported};
 use crate::state::state_machine::StateMachine;
 use quorate_consensus::{BootstrapRecord, NodeId, PROTOCOL_NEWEST, Slot, ValueKind};
@@ -37,6 +37,9 @@ pub enum ReplayError {
     /// The replica was never a member of a cluster.
     #[error("this replica has not been part of a cluster yet: there is nothing to replay")]
     NotBootstrapped,
+    /// The state machine is a [`crate::Durable`].
+    #[error("a durable state machine cannot be replayed: open its storage instead")]
+    Durable,
     /// The directory belongs to a witness.
     #[error("this directory is a witness's, which stores no values: replay that of a voter")]
     Witness,
@@ -188,7 +191,10 @@ impl<M: StateMachine> Replay<M> {
     ///
     /// # Errors
     /// [`ReplayError`].
-    pub fn open(directory: &Path, machine: M, to: Option<Slot>) -> Result<Self, ReplayError> {
+    pub fn open(directory: &Path, mut machine: M, to: Option<Slot>) -> Result<Self, ReplayError> {
+        if machine.as_durable().is_some() {
+            return Err(ReplayError::Durable);
+        }
         let log = LogReader::open(directory)?;
         let recovered = log.recovered();
         let record =
@@ -217,13 +223,13 @@ impl<M: StateMachine> Replay<M> {
         let mut restore = || {
             let reader = store.reader(from).map_err(io::Error::other)?;
             let mut image = BufReader::with_capacity(64 << 10, reader);
-            let (head, sessions) = read_state(&mut image)?;
-            self.state.machine.restore(&mut image)?;
-            Ok((head, sessions))
+            let preamble = read_preamble(&mut image)?;
+            preamble.restore(&mut *self.state.machine, &mut image)?;
+            Ok(preamble)
         };
-        let (head, sessions) = restore().map_err(|source| ReplayError::Restore { slot, source })?;
+        let preamble = restore().map_err(|source| ReplayError::Restore { slot, source })?;
 
-        self.state.resume(&head, sessions);
+        self.state.resume(preamble);
         Ok(())
     }
 

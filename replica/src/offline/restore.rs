@@ -22,7 +22,7 @@
 //! The image becomes the first checkpoint of a new log, and a log with a checkpoint does not open
 //! without its superblock. A replica therefore never starts from an interrupted restore.
 
-use crate::checkpoint::{Head, read_head, read_state};
+use crate::checkpoint::{Head, read_head, read_preamble};
 use crate::state::state_machine::StateMachine;
 use bytes::BytesMut;
 use quorate_consensus::{Incarnation, Slot};
@@ -85,14 +85,15 @@ pub fn restore(
     restored
 }
 
-/// Restores `machine` from a backup, and writes nothing. Checksums alone do not show that this
+/// Restores `machine` from a backup, and creates no replica. Checksums alone do not show that this
 /// version of a program can read it.
 ///
 /// # Errors
 /// [`RestoreError::Backup`].
 pub fn check_backup(backup: impl Read, machine: &mut dyn StateMachine) -> Result<(), RestoreError> {
     let mut image = BlockStream::new(backup).map_err(RestoreError::Backup)?;
-    read_state(&mut image).and_then(|_| machine.restore(&mut image)).map_err(RestoreError::Backup)
+    let preamble = read_preamble(&mut image).map_err(RestoreError::Backup)?;
+    preamble.restore(machine, &mut image).map_err(RestoreError::Backup)
 }
 
 fn create(

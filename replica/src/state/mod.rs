@@ -1,6 +1,8 @@
 //! The replicated state: the state machine of the application, sessions, time and digests.
 
 pub(crate) mod digests;
+pub(crate) mod durable;
+pub(crate) mod omissions;
 pub(crate) mod replicated_state;
 pub(crate) mod replicated_time;
 pub(crate) mod replies;

@@ -2,7 +2,8 @@
 //!
 //! A running replica and an offline replay apply committed values with the same code.
 
-use crate::checkpoint::Head;
+use crate::checkpoint::{Contents, Head, Preamble};
+use crate::state::omissions::Omissions;
 use crate::state::replies::{DueCommands, PREPARED, Replies, next_items};
 use crate::state::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};
 use bytes::Bytes;
@@ -10,7 +11,10 @@ use quorate_consensus::batch::{
     CONTROL_SESSION, Group, GroupHeader, NewCluster, SessionCommand, take_group, take_item,
 };
 use quorate_consensus::session::{Admission, SessionTable};
-use quorate_consensus::{Configuration, Payload, ReplyPayload, Slot, Value, ValueKind, prng};
+use quorate_consensus::{
+    Configuration, Configurations, Payload, ReplyPayload, Slot, Value, ValueKind, prng,
+};
+use quorate_pmem_log::CheckpointId;
 use quorate_transport::integrity::crc32c;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -19,6 +23,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 pub(crate) struct ReplicatedState<M: StateMachine + ?Sized> {
     pub(crate) machine: Box<M>,
     pub(crate) sessions: SessionTable,
+    pub(crate) omissions: Omissions,
     /// Replicated time: the newest time stamp of an applied batch, in milliseconds since 1970.
     pub(crate) time_ms: u64,
     /// See [`crate::Status::digest`].
@@ -58,6 +63,8 @@ struct Place<'a> {
     value: &'a Payload,
     /// Bytes of the value behind the group.
     bytes_after: usize,
+    /// Commands of clients before the group in the value.
+    commands_before: u32,
 }
 
 /// Whether a replica that supports protocol versions up to `newest` may apply `value` and later
@@ -113,6 +120,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         Self {
             machine,
             sessions: SessionTable::new(),
+            omissions: Omissions::default(),
             time_ms: 0,
             digest: 0,
             entered: 0,
@@ -123,11 +131,33 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
     }
 
     /// Takes over everything but the state machine from a checkpoint.
-    pub(crate) fn resume(&mut self, head: &Head, sessions: SessionTable) {
+    pub(crate) fn resume(&mut self, Preamble { head, sessions, omissions }: Preamble) {
         self.time_ms = head.time_ms;
         self.digest = head.id.digest;
         self.entered = head.entered;
         self.sessions = sessions;
+        self.omissions = omissions;
+    }
+
+    /// Everything but the state machine, for a checkpoint. `slot` is the applied one.
+    pub(crate) fn preamble(
+        &self,
+        (slot, cluster): (Slot, u64),
+        configurations: Configurations,
+        contents: Contents,
+    ) -> Preamble {
+        let head = Head {
+            id: CheckpointId { slot, digest: self.digest, cluster },
+            time_ms: self.time_ms,
+            session_times: self.sessions.times(),
+            entered: self.entered,
+            configurations,
+            contents,
+        };
+        // The next batch does the same first, so the restored state behaves like this one.
+        let mut sessions = self.sessions.clone();
+        sessions.shrink();
+        Preamble { head, sessions, omissions: self.omissions.clone() }
     }
 
     /// Applies the committed value of `slot`.
@@ -137,6 +167,9 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         let (ValueKind::Commands, Some((stamp, mut bytes))) =
             (value.kind, value.bytes.split_first_chunk())
         else {
+            if value.kind == ValueKind::Noop {
+                self.sessions.end_epoch();
+            }
             return;
         };
 
@@ -149,19 +182,27 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         }
 
         self.room = VALUE_REPLY_BYTES_MAX;
+        let mut commands_before = 0;
         while let Some(group) = take_group(&mut bytes) {
-            let place = Place { slot, value: &value.bytes, bytes_after: bytes.len() };
+            if group.header.session == CONTROL_SESSION {
+                self.apply_session_commands(slot, &group, outcomes);
+                continue;
+            }
+            let bytes_after = bytes.len();
+            let place = Place { slot, value: &value.bytes, bytes_after, commands_before };
             self.apply_group(place, &group, outcomes);
+            commands_before = commands_before.wrapping_add(group.header.count);
         }
     }
 
     fn apply_group(&mut self, place: Place, group: &Group, outcomes: &mut impl Outcomes) {
         let header = &group.header;
-        if header.session == CONTROL_SESSION {
-            return self.apply_session_commands(place.slot, group, outcomes);
+        let admission = self.sessions.admit(place.slot, header);
+        if admission != (Admission::Apply { known: 0 }) && header.count > 0 {
+            self.omissions.note((place.slot, place.commands_before), false);
         }
 
-        match self.sessions.admit(place.slot, header) {
+        match admission {
             Admission::Apply { known } => self.apply_commands(place, group, known, outcomes),
             Admission::Duplicate => outcomes.on_duplicate(header),
             Admission::Gap { expected } => return outcomes.on_gap(header, expected),
@@ -172,7 +213,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
 
     fn apply_commands(
         &mut self,
-        Place { slot, value, bytes_after }: Place,
+        Place { slot, value, bytes_after, commands_before }: Place,
         group: &Group,
         duplicates: u32,
         outcomes: &mut impl Outcomes,
@@ -181,6 +222,8 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         let session = header.session;
         let first = header.first_sequence + u64::from(duplicates);
         let room = self.room.min(self.sessions.room(session));
+        let place = |index: u32| (slot, commands_before.wrapping_add(index));
+        self.omissions.note(place(duplicates), room > 0);
         if room == 0 {
             return outcomes.on_deferred(header, first);
         }
@@ -188,7 +231,12 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         let context = Context { slot, time_ms: self.time_ms, reply_bytes_max: REPLY_BYTES_MAX };
         let position = |rest: usize| self.position.set(bytes_after + rest);
         let due = DueCommands { group, duplicates, value, room };
-        let (replies, count) = self.replies.apply(&mut *self.machine, &context, due, position);
+        let (replies, end) = self.replies.apply(&mut *self.machine, &context, due, position);
+        if end < header.count {
+            self.omissions.note(place(end), false);
+        }
+        // The rest of one request is skipped. Other requests are deferred.
+        let count = if header.is_one_request { header.count } else { end } - duplicates;
         self.extend_digest(u64::from(crc32c(&replies)));
         self.room = self.room.saturating_sub(replies.len());
 

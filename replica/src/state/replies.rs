@@ -80,7 +80,7 @@ impl Replies {
         }
     }
 
-    /// Applies commands. Returns their replies, and the number of commands that were not deferred.
+    /// Applies commands. Returns their replies, and the index in the group at which it stopped.
     /// Calls `position` before each one, with the distance of its item from the end of the group.
     pub(crate) fn apply<M: StateMachine + ?Sized>(
         &mut self,
@@ -116,7 +116,7 @@ impl Replies {
         }
         self.release_large_buffer();
         let replies = arena::take_payload(&mut self.items);
-        (replies, if is_one_request { count } else { index } - duplicates)
+        (replies, index)
     }
 }
 

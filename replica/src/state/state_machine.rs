@@ -1,5 +1,6 @@
 //! [`StateMachine`]: the interface that applications implement.
 
+use crate::state::durable::Durable;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::Slot;
 use std::cell::Cell;
@@ -27,15 +28,16 @@ pub const REPLY_BYTES_MAX: usize = 64 << 20;
 
 /// The replicated state machine. Every replica applies the same commands in the same order, so it
 /// must be deterministic: no clocks, no randomness, no iteration in hash order that affects a
-/// reply.
+/// reply. Its state is in memory: each start applies the log again, from the newest checkpoint on.
+/// For a state on disk, implement [`crate::DurableStateMachine`] instead.
 ///
 /// While a method runs, the replica continues to vote and to send heartbeats, but it answers no
 /// other command or query. Methods must not wait for a replica: [`crate::Pending::wait`] fails at
 /// once here. After a panic the replica executes nothing more until its restart, and
 /// [`crate::Status::problem`] names the command.
 pub trait StateMachine: Send + 'static {
-    /// Applies a committed command and appends the reply. Called exactly once per command. An
-    /// invalid command gets an error reply in the application's own format.
+    /// Applies a committed command and appends the reply. This state sees each command exactly
+    /// once. An invalid command gets an error reply in the application's own format.
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut);
 
     /// Called instead of [`StateMachine::apply`] for a command of at least 256 KiB that fills seven
@@ -59,10 +61,7 @@ pub trait StateMachine: Send + 'static {
     /// Returns a function that describes a command to the operator, for example if it takes long.
     /// By default it shows the first bytes.
     fn describe(&self) -> fn(&[u8]) -> String {
-        |command| {
-            let shown = command[..command.len().min(40)].escape_ascii();
-            format!("\"{shown}\" ({} bytes)", command.len())
-        }
+        describe_bytes
     }
 
     /// Returns a function that recognizes commands which only this process may propose. A group of
@@ -119,6 +118,18 @@ pub trait StateMachine: Send + 'static {
     fn restore(&mut self, _image: &mut dyn Read) -> io::Result<()> {
         Err(io::Error::new(io::ErrorKind::Unsupported, "this state machine has no checkpoints"))
     }
+
+    /// How a replica recognizes a [`Durable`]. A wrapper of another state machine forwards it.
+    #[doc(hidden)]
+    fn as_durable(&mut self) -> Option<&mut Durable> {
+        None
+    }
+}
+
+/// The first bytes of a command, and its length.
+pub(crate) fn describe_bytes(command: &[u8]) -> String {
+    let shown = command[..command.len().min(40)].escape_ascii();
+    format!("\"{shown}\" ({} bytes)", command.len())
 }
 
 /// Runs queries on any thread: see [`StateMachine::reader`].
@@ -134,8 +145,8 @@ pub trait StateReader: Send + Sync {
 /// A consistent view of the state: see [`StateMachine::checkpoint`].
 pub trait CheckpointView: Send {
     /// Appends the next piece of the serialized state, at most about 1 MiB, and returns whether
-    /// there is more. Equal states must give equal bytes: a transfer may continue with the
-    /// checkpoint of another replica.
+    /// there is more. If equal states give equal bytes, an interrupted transfer can continue at
+    /// another replica; otherwise it starts again there.
     fn next_piece(&mut self, out: &mut BytesMut) -> bool;
 }
 

@@ -102,6 +102,12 @@ pub enum Problem {
          program, or skip the slot on all replicas with `quorate log skip`"
     )]
     StateMachineFailed { cause: String },
+    #[error(
+        "the storage of the state machine failed ({cause}). This replica votes, but it executes no \
+         further command. Repair the storage and restart the replica. Or restart it with empty \
+         storage: it then gets the state from its log or from a peer"
+    )]
+    StorageFailed { cause: String },
     #[error("the state machine has executed {subject} for {seconds} s")]
     StateMachineSlow { subject: String, seconds: u64 },
     #[error("the state is being restored from a checkpoint; reads wait for it")]
@@ -247,6 +253,7 @@ impl Problem {
                 | Diverged { .. }
                 | Rebuilding
                 | StateMachineFailed { .. }
+                | StorageFailed { .. }
                 | NotMember
                 | Removed
                 | NoLeader

@@ -139,9 +139,11 @@ impl Admission<'_> {
         self.inbox.pop_if(&self.env.shared, |request, _| {
             let has_room = match request {
                 Request::Propose { .. } => self.clients.local.has_room(),
+                Request::Fenced { ballot, .. } => !self.clients.epochs.is_full(*ballot),
                 Request::Group { .. } => self.clients.proxy.has_room(),
                 Request::Read { .. } => self.clients.reads.has_room(),
                 Request::Checkpoint { .. }
+                | Request::ReadLog { .. }
                 | Request::Blocks { .. }
                 | Request::Rebuild { .. }
                 | Request::Transfer { .. }
@@ -168,13 +170,13 @@ impl Admission<'_> {
             Some(Reason::Diverged) if matches!(request, Request::Rebuild { .. }) => {}
             Some(reason) => return self.reject(request, reason),
         }
-        if !matches!(request, Request::Read { .. }) {
+        if !matches!(request, Request::Read { .. } | Request::ReadLog { .. }) {
             // The quiescent leader may have failed.
             self.core.wake_up(self.env.now());
         }
 
         match request {
-            Request::Propose { .. } | Request::Group { .. }
+            Request::Propose { .. } | Request::Fenced { .. } | Request::Group { .. }
                 if let Some(cause) = self.log.shortage() =>
             {
                 let reason = Reason::LogFull(cause.to_owned());
@@ -182,6 +184,19 @@ impl Admission<'_> {
             }
             Request::Propose { count, commands, reply } => {
                 self.clients.local.submit(count, commands, reply, arrived_at, self.env.now());
+            }
+            Request::Fenced { ballot, commands, reply } => {
+                match self.clients.epochs.leading(self.core) {
+                    Some((current, session)) if current == ballot => {
+                        session.submit(1, commands, reply, arrived_at, self.env.now());
+                    }
+                    _ => {
+                        self.reject(Request::Fenced { ballot, commands, reply }, Reason::EpochEnded)
+                    }
+                }
+            }
+            Request::ReadLog { first, reply } => {
+                self.clients.log_reads.push(first, reply, arrived_at)
             }
             Request::Group { ref bytes, .. } if self.has_privileged_command(bytes) => {
                 self.reject(request, Reason::Privileged);
@@ -199,6 +214,9 @@ impl Admission<'_> {
             Request::Rebuild { reply } => self.comparer().rebuild(reply),
             Request::Blocks { slot, first, reply } => {
                 let now = self.env.now();
+                if let Some(storage) = &mut self.checkpoints.storage {
+                    storage.on_read(now, None, slot, first);
+                }
                 self.checkpoints.steps.submit(Job::Export { slot, first, reply, now });
             }
             Request::Transfer { to, reply } => self.transfer_leadership(to, reply),
@@ -220,7 +238,10 @@ impl Admission<'_> {
 
     fn read(&mut self, consistency: Consistency, read: Read) {
         match consistency {
-            Consistency::Stale if self.checkpoints.is_restoring() => {
+            Consistency::Stale
+                if self.checkpoints.is_restoring()
+                    || self.core.applied_slot() < self.checkpoints.stored_slot() =>
+            {
                 self.metrics.counters.requests_failed += 1;
                 let _ = read.reply.send(Err(Failure::Rejected(Reason::Restoring)));
             }

@@ -4,7 +4,7 @@ use super::comparer::Comparer;
 use super::fetcher::Fetcher;
 use super::scrubber::Scrubber;
 use super::trimmer::Trimmer;
-use crate::checkpoint::{Done, Head, Job, Restored, Source};
+use crate::checkpoint::{Contents, Done, Job, Preamble, Source};
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
 use crate::client::request::Notification;
@@ -18,16 +18,18 @@ use crate::node::environment::Environment;
 use crate::node::log::ReplicaLog;
 use crate::node::report::Metrics;
 use crate::node::scrub::Scrub;
+use crate::node::storage::SnapshotState;
 use crate::node::transfer::RETRY_DELAY;
 use crate::node::witness::MembershipSnapshot;
 use crate::state::digests::Sample;
+use crate::state::durable::Snapshot;
 use crate::state::replicated_state::ReplicatedState;
 use crate::state::state_machine::CheckpointView;
 use crate::state::state_machine::StateMachine;
 use crate::state::witness_machine::WitnessMachine;
-use crate::status::CheckpointTaken;
-use quorate_consensus::{BootstrapRecord, Message, Nanos, Paxos};
-use quorate_pmem_log::{Checkpoint, CheckpointError, CheckpointId};
+use crate::status::{CheckpointTaken, Problem};
+use quorate_consensus::{BootstrapRecord, Message, Nanos, NodeId, Paxos};
+use quorate_pmem_log::{BLOCK_BYTES, Checkpoint, CheckpointError};
 
 /// Takes checkpoints, and restores the state from them.
 pub(crate) struct Checkpointer<'a> {
@@ -101,12 +103,16 @@ const FULL_LOG_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 
 impl Checkpointer<'_> {
     pub(crate) fn request_checkpoint(&mut self, reply: ReplySender<CheckpointTaken>) {
-        self.checkpoints.requests.push(reply);
+        match &mut self.checkpoints.storage {
+            Some(storage) => storage.requests.push(reply),
+            None => self.checkpoints.requests.push(reply),
+        }
         self.consider_checkpoint();
     }
 
     /// Takes a checkpoint if one is due.
     pub(crate) fn consider_checkpoint(&mut self) {
+        self.consider_storage();
         let is_busy = self.checkpoints.is_taking() || self.checkpoints.is_restoring();
         if is_busy || self.divergence.agreement == Agreement::Rebuilding {
             return;
@@ -137,6 +143,65 @@ impl Checkpointer<'_> {
         }
     }
 
+    /// Decides whether a durable state machine commits, and takes or drops a snapshot.
+    fn consider_storage(&mut self) {
+        // The membership as of earlier slots is not known.
+        let is_behind = self.core.applied_slot() < self.checkpoints.newest_slot();
+        let Checkpoints { storage: Some(storage), steps, .. } = &mut *self.checkpoints else {
+            return;
+        };
+        let now = self.env.now();
+        let slot = self.core.applied_slot();
+        if self.application.has_failed() {
+            storage.abandon_tasks(slot);
+        } else if slot > storage.committed {
+            storage.consider_commit(now, self.log.log.bytes_between(storage.committed, slot));
+        }
+        if !is_behind && storage.consider_snapshot(now, slot) {
+            steps.submit(Job::CloseSnapshot);
+        }
+    }
+
+    /// A task has asked a durable state machine for a snapshot at the applied slot.
+    pub(crate) fn on_snapshot(&mut self, snapshot: Result<Box<dyn Snapshot>, String>) {
+        let preamble = self.preamble(Contents::Files);
+        let Some(storage) = &mut self.checkpoints.storage else { return };
+        storage.snapshot = SnapshotState::Opening(std::mem::take(&mut storage.requests));
+        match (snapshot, preamble) {
+            (Err(error), _) => self.on_snapshot_opened(Err(error)),
+            (Ok(snapshot), Some(preamble)) => {
+                self.checkpoints.steps.submit(Job::OpenSnapshot { preamble, snapshot });
+            }
+            (Ok(_), None) => self.on_snapshot_opened(Err("the state machine is away".into())),
+        }
+    }
+
+    fn on_snapshot_opened(&mut self, opened: Result<(CheckpointTaken, u64), String>) {
+        match &opened {
+            Ok((CheckpointTaken { slot, bytes }, _)) => {
+                tracing::info!(%slot, bytes, "snapshot taken");
+                self.checkpoints.error.clear();
+            }
+            Err(error) => {
+                tracing::error!(%error, "the snapshot failed");
+                self.checkpoints.totals.failed += 1;
+                self.checkpoints.error.clone_from(error);
+            }
+        }
+        let opened = opened.map_err(|error| Failure::Rejected(Reason::CheckpointFailed(error)));
+        if let Some(storage) = &mut self.checkpoints.storage {
+            storage.on_opened(self.env.now(), opened);
+        }
+    }
+
+    /// The replicated state at the applied slot, without the state machine.
+    fn preamble(&self, contents: Contents) -> Option<Preamble> {
+        let slot = self.core.applied_slot();
+        let configurations = self.core.configurations().as_of(slot);
+        let state = self.application.state()?;
+        Some(state.preamble((slot, self.record.cluster), configurations, contents))
+    }
+
     /// A task has asked the state machine for a view of its state at the applied slot.
     pub(crate) fn on_view(&mut self, view: View) {
         self.checkpoints.needs_view = false;
@@ -163,20 +228,12 @@ impl Checkpointer<'_> {
 
     /// Hands a view of the state to the worker, which writes the checkpoint.
     fn take_checkpoint(&mut self, view: Box<dyn CheckpointView>) {
-        let Some(state) = self.application.state() else { return };
-        let slot = self.core.applied_slot();
-        let id = CheckpointId { slot, digest: state.digest, cluster: self.record.cluster };
-        let head = Head {
-            id,
-            time_ms: state.time_ms,
-            session_times: state.sessions.times(),
-            entered: state.entered,
-            configurations: self.core.configurations().as_of(slot),
-        };
-        // The next batch does the same first, so the restored state behaves like this one.
-        let mut sessions = state.sessions.clone();
-        sessions.shrink();
-        let source = Source::new(head, sessions, view);
+        let contents =
+            if self.checkpoints.storage.is_some() { Contents::Marker } else { Contents::View };
+        let Some(preamble) = self.preamble(contents) else { return };
+        let id = preamble.head.id;
+        let slot = id.slot;
+        let source = Source::new(preamble, view);
 
         let waiting = Some(Waiting { barrier: self.core.checkpoint_barrier(), id, source });
         let checkpoints = &mut self.checkpoints;
@@ -222,23 +279,38 @@ impl Checkpointer<'_> {
                 Done::ScrubbedCheckpoint { next, is_damaged } => {
                     self.scrubber().on_checkpoint_scrubbed(next, is_damaged);
                 }
-                Done::Blocks { to, mut message } => {
-                    match &mut message {
-                        Message::SnapshotReply { blocks: 0, .. } => {
-                            self.checkpoints.is_wanted = true;
-                        }
-                        Message::SnapshotReply { slot, ballot, .. } => {
-                            self.checkpoints.note_reader(to, *slot);
-                            *ballot = self.core.snapshot_ballot();
-                        }
-                        _ => {}
+                Done::SnapshotOpened(opened) => self.on_snapshot_opened(opened),
+                Done::SnapshotClosed => {
+                    if let Some(storage) = &mut self.checkpoints.storage {
+                        storage.snapshot = SnapshotState::None;
                     }
-                    self.links.post(to, &message);
                 }
+                Done::Blocks { to, message } => self.send_blocks(to, message),
                 Done::Restored { machine, result } => self.on_restored(machine, result),
             }
         }
         busy
+    }
+
+    /// Sends the worker's reply to a peer. If that has no blocks, the peer needs a checkpoint.
+    fn send_blocks(&mut self, to: NodeId, mut message: Message) {
+        let Message::SnapshotReply { slot, blocks, first, ballot, bytes, .. } = &mut message else {
+            return;
+        };
+        match (&mut self.checkpoints.storage, *blocks) {
+            (None, 0) => self.checkpoints.is_wanted = true,
+            (Some(storage), 0) => storage.is_snapshot_wanted = true,
+            (None, _) => {}
+            (Some(storage), _) => {
+                let end = *first + bytes.len().div_ceil(BLOCK_BYTES) as u64;
+                storage.on_read(self.env.now(), Some(to), *slot, end);
+            }
+        }
+        if *blocks > 0 {
+            self.checkpoints.note_reader(to, *slot);
+            *ballot = self.core.snapshot_ballot();
+        }
+        self.links.post(to, &message);
     }
 
     fn on_taken(&mut self, taken: Result<Checkpoint, CheckpointError>) {
@@ -252,6 +324,9 @@ impl Checkpointer<'_> {
                 let bytes = checkpoint.bytes;
                 tracing::info!(%slot, bytes, "checkpoint taken");
                 checkpoints.totals.taken += 1;
+                if let Some(storage) = &mut checkpoints.storage {
+                    storage.has_copy = false;
+                }
                 self.trimmer().on_installed(checkpoint);
                 if let Some(membership) = membership {
                     self.adopt_membership(membership);
@@ -277,7 +352,7 @@ impl Checkpointer<'_> {
     fn on_restored(
         &mut self,
         machine: Box<dyn StateMachine>,
-        result: Result<Option<Restored>, String>,
+        result: Result<Option<Preamble>, String>,
     ) {
         self.application.change(|state| state.machine = machine);
         match result {
@@ -285,6 +360,14 @@ impl Checkpointer<'_> {
             // There is no valid checkpoint, and the state machine is unchanged. The log may reach
             // back to the first slot, or a peer has a checkpoint.
             Ok(None) => self.checkpoints.restoring = false,
+            Err(cause) if self.checkpoints.storage.is_some() => {
+                self.checkpoints.restoring = false;
+                if let Some(machine) = self.application.machine.take() {
+                    machine.discard();
+                }
+                let problem = Problem::StorageFailed { cause };
+                self.application.fail(problem, self.clients, self.checkpoints);
+            }
             Err(error) => {
                 self.log.leave_quorum(
                     &format!("the state machine could not be restored from {error}"),
@@ -295,13 +378,17 @@ impl Checkpointer<'_> {
         }
     }
 
-    fn adopt(&mut self, restored: Restored) {
-        let Restored { head, sessions } = restored;
+    fn adopt(&mut self, restored: Preamble) {
+        let head = restored.head.clone();
         let slot = head.id.slot;
-        tracing::info!(%slot, sessions = sessions.len(), "state restored from a checkpoint");
+        let sessions = restored.sessions.len();
+        tracing::info!(%slot, sessions, "state restored from a checkpoint");
 
         self.checkpoints.restoring = false;
-        self.application.change(|state| state.resume(&head, sessions));
+        self.application.change(|state| state.resume(restored));
+        if let Some(storage) = &mut self.checkpoints.storage {
+            storage.on_committed(slot, 0);
+        }
         let outdated_at_ms = self.application.summary.outdated_at_ms();
         self.env.shared.lease_reads.on_applied(slot, head.time_ms, outdated_at_ms);
         self.core.on_checkpoint(self.env.now(), slot, head.configurations);
@@ -323,6 +410,8 @@ impl Checkpointer<'_> {
             self.metrics.counters.requests_failed += self.clients.local.on_closed();
         }
         self.clients.proxy.on_restored(sessions);
+        // The checkpoint may cover commands of the epoch. The next check begins another session.
+        self.clients.epochs.end(&Reason::Restoring);
     }
 }
 

@@ -3,9 +3,9 @@
 //! Selects the next work for the state machine: committed values, from memory or from the log, and
 //! reads whose slot has been applied.
 
-use crate::client::outcome::{Failure, Reason};
+use crate::checkpoint::Contents;
 use crate::node::application::{Application, Outcome, Running, Task};
-use crate::node::application::{Machine, View, Work};
+use crate::node::application::{Fault, Frozen, Machine, Work};
 use crate::node::checkpoints::Checkpoints;
 use crate::node::clients::Clients;
 use crate::node::divergence::{Agreement, Divergence};
@@ -15,10 +15,11 @@ use crate::node::log::ReplicaLog;
 use crate::node::outbox::Outbox;
 use crate::node::reads::Read;
 use crate::node::report::Metrics;
+use crate::node::storage::SnapshotState;
 use crate::state::digests::Sample;
 use crate::state::replicated_state::is_supported;
 use crate::state::replicated_time::ReplicatedTime;
-use crate::state::state_machine::catch;
+use crate::status::Problem;
 use crate::status::stages::Stage;
 use quorate_consensus::batch::SessionCommand;
 use quorate_consensus::buggify::Point;
@@ -59,8 +60,16 @@ impl Executor<'_> {
     }
 
     fn next_work(&mut self, machine: &mut Machine) -> Option<Work> {
+        if self.checkpoints.storage.is_some() {
+            if !self.skip_stored() {
+                return None;
+            }
+            if let Some(work) = self.next_storage_work(machine) {
+                return Some(work);
+            }
+        }
         if self.checkpoints.needs_view {
-            return Some(Work::View(Ok(None)));
+            return Some(Work::Freeze(Frozen::View(Ok(None))));
         }
         let bytes_left = self.application.read_bytes_left;
         if bytes_left > 0 && self.has_reads() {
@@ -73,25 +82,54 @@ impl Executor<'_> {
         Some(Work::Read { slot: self.core.applied_slot(), time_ms, bytes_left })
     }
 
+    /// Counts chosen slots as applied that a durable state machine had committed before its start.
+    /// Returns whether none is left: until then it gets no task (rule K11).
+    fn skip_stored(&mut self) -> bool {
+        let stored = self.checkpoints.stored_slot();
+        let known = stored.min(self.core.commit_slot());
+        if self.core.applied_slot() < known {
+            self.note_applied(known);
+        }
+        self.core.applied_slot() >= stored
+    }
+
+    /// A commit or a snapshot. Markers and snapshots follow a commit of their slot (K12, K13).
+    fn next_storage_work(&mut self, machine: &Machine) -> Option<Work> {
+        let storage = self.checkpoints.storage.as_ref()?;
+        let slot = self.core.applied_slot();
+        if slot > storage.committed && (storage.has_task() || self.checkpoints.needs_view) {
+            let configurations = self.core.configurations().as_of(slot);
+            let preamble =
+                machine.state.preamble((slot, storage.cluster), configurations, Contents::Marker);
+            return Some(Work::Commit { preamble: Some(Box::new(preamble)), bytes: 0 });
+        }
+        let is_due = matches!(storage.snapshot, SnapshotState::Due);
+        is_due.then(|| Work::Freeze(Frozen::Snapshot(Err(String::new()))))
+    }
+
     /// Takes the state machine back after [`Task::run`], and replies to clients. Returns the result
-    /// of a task that took the view for a checkpoint.
-    pub(crate) fn complete(&mut self, task: Task) -> Option<View> {
+    /// of a task that took a view or a snapshot.
+    pub(crate) fn complete(&mut self, task: Task) -> Option<Frozen> {
         let Task { mut machine, work, result } = task;
         let running = self.application.task.take();
         match result {
             Ok(summary) => self.application.summary = summary,
-            Err(panic) => {
+            Err(fault) => {
                 let subject = running.map(|running| self.application.subject(self.core, &running));
-                // Its destructor may panic, too.
-                let _ = catch(|| drop(machine));
-                self.fail_application(&subject.unwrap_or_default(), &panic);
+                machine.discard();
+                self.fail_application(&subject.unwrap_or_default(), fault);
                 return None;
             }
         }
 
-        let mut view = None;
+        let mut frozen = None;
         match work {
-            Work::View(taken) => view = Some(taken),
+            Work::Freeze(taken) => frozen = Some(taken),
+            Work::Commit { bytes, .. } => {
+                if let Some(storage) = &mut self.checkpoints.storage {
+                    storage.on_committed(self.core.applied_slot(), bytes);
+                }
+            }
             Work::Read { bytes_left, .. } => {
                 self.application.read_bytes_left = bytes_left;
                 self.clients.reads.postpone(&mut machine.reads);
@@ -116,17 +154,17 @@ impl Executor<'_> {
         if let Some(at_least) = self.checkpoints.take_due_restore() {
             self.checkpoints.restore(self.application, at_least);
         }
-        view
+        frozen
     }
 
-    /// The state machine panicked. The log and the vote of this replica are intact.
-    fn fail_application(&mut self, subject: &str, panic: &str) {
-        let failure = format!("the state machine panicked on {subject}: {panic}");
-        tracing::error!("{failure}");
-        self.application.failure = Some(failure);
-
-        self.clients.fail_all(&Reason::StateMachineFailed);
-        self.checkpoints.fail_requests(&Failure::Rejected(Reason::StateMachineFailed));
+    fn fail_application(&mut self, subject: &str, fault: Fault) {
+        let problem = match fault {
+            Fault::Panic(panic) => Problem::StateMachineFailed {
+                cause: format!("the state machine panicked on {subject}: {panic}"),
+            },
+            Fault::Storage(cause) => Problem::StorageFailed { cause },
+        };
+        self.application.fail(problem, self.clients, self.checkpoints);
         self.application.report_to(self.core, self.env, self.divergence, self.log);
     }
 
@@ -146,6 +184,8 @@ impl Executor<'_> {
                     clients.local.on_applied(first, count, &replies, now, |micros| {
                         latencies.record(micros);
                     });
+                } else if let Some(epoch) = clients.epochs.session(session) {
+                    epoch.on_applied(first, count, &replies, now, |_| {});
                 }
             }
             Outcome::Duplicate(count) => counters.commands_deduplicated += u64::from(count),
@@ -159,11 +199,15 @@ impl Executor<'_> {
                 clients.proxy.on_gap(&group, expected);
                 if group.session == clients.local.id() {
                     clients.local.on_gap(&group, now);
+                } else if let Some(epoch) = clients.epochs.session(group.session) {
+                    epoch.on_gap(&group, now);
                 }
             }
             Outcome::Deferred(group, expected, kept) => {
                 if is_local(group.session) {
                     clients.local.on_deferred(now);
+                } else if let Some(epoch) = clients.epochs.session(group.session) {
+                    epoch.on_deferred(now);
                 } else {
                     clients.proxy.on_deferred(
                         &group,
@@ -176,14 +220,18 @@ impl Executor<'_> {
                 clients.proxy.on_no_session(session);
                 if session == clients.local.id() {
                     counters.requests_failed += clients.local.on_closed();
+                } else if let Some(epoch) = clients.epochs.session(session) {
+                    counters.requests_failed += epoch.on_closed();
                 }
             }
             Outcome::SessionCommand(command) => {
                 let (SessionCommand::Open { session, .. } | SessionCommand::Close { session }) =
                     command;
                 clients.proxy.on_session_command(session);
-                if matches!(command, SessionCommand::Open { .. }) && session == clients.local.id() {
-                    clients.local.on_opened();
+                match command {
+                    SessionCommand::Open { .. } if is_local(session) => clients.local.on_opened(),
+                    SessionCommand::Open { .. } => clients.epochs.on_opened(session, self.core),
+                    SessionCommand::Close { .. } => {}
                 }
             }
         }

@@ -1,7 +1,7 @@
 //! [`Fetcher`] fetches the checkpoint of a peer, and serves those of this replica.
 
 use super::trimmer::Trimmer;
-use crate::checkpoint::{Head, Job, Source};
+use crate::checkpoint::{Job, Preamble, Source};
 use crate::client::request::Notification;
 use crate::links::Links;
 use crate::node::application::Application;
@@ -15,7 +15,6 @@ use crate::node::witness::MembershipSnapshot;
 use crate::state::state_machine::StateMachine;
 use crate::state::witness_machine::WitnessMachine;
 use bytes::Bytes;
-use quorate_consensus::session::SessionTable;
 use quorate_consensus::{
     Ballot, BootstrapRecord, Configurations, Message, Nanos, NodeId, Paxos, Slot,
 };
@@ -57,12 +56,16 @@ const NEXT_SOURCE_DELAY: Nanos = Nanos::from_millis(50);
 impl Fetcher<'_> {
     /// The minimum slot of the checkpoint that this replica needs from a peer, if it needs one.
     fn snapshot_needed(&self) -> Option<Slot> {
-        if self.divergence.agreement != Agreement::Rebuilding {
-            return self.core.snapshot_needed();
-        }
-        // A task that still runs moves the applied slot.
-        let is_ready = self.application.is_idle() && !self.core.is_leader();
-        is_ready.then(|| self.core.applied_slot())
+        let at_least = if self.divergence.agreement == Agreement::Rebuilding {
+            // A task that still runs moves the applied slot.
+            let is_ready = self.application.is_idle() && !self.core.is_leader();
+            is_ready.then(|| self.core.applied_slot())?
+        } else {
+            self.core.snapshot_needed()?
+        };
+        // Rule K13: a restart installs files only if they are newer than position and markers.
+        let Some(storage) = &self.checkpoints.storage else { return Some(at_least) };
+        Some(at_least.max(storage.committed).max(self.checkpoints.newest_slot()))
     }
 
     /// Promises the ballot in a reply of `from`. Returns whether that promise is durable, so that
@@ -86,8 +89,8 @@ impl Fetcher<'_> {
     /// Starts, continues or ends the transfer of a checkpoint to this replica.
     ///
     /// Replies drive a transfer that works, so this only acts when there is none, or when its
-    /// request has timed out. It then asks for another source, and keeps the progress: equal states
-    /// have equal checkpoints, so another peer can continue with the next block.
+    /// request has timed out. It then asks for another source, and keeps the progress: a peer whose
+    /// checkpoint has the same bytes can continue with the next block.
     pub(crate) fn fetch_snapshot(&mut self) {
         let writing =
             self.checkpoints.transfer.as_ref().is_some_and(|transfer| transfer.writes > 0);
@@ -115,7 +118,11 @@ impl Fetcher<'_> {
             return;
         }
         let previous = transfer.map(|transfer| transfer.source);
-        let Some(source) = self.core.snapshot_source(at_least, previous) else { return };
+        let source = match transfer {
+            Some(transfer) if transfer.keeps_source => Some(transfer.source),
+            _ => self.core.snapshot_source(at_least, previous),
+        };
+        let Some(source) = source else { return };
         if previous.is_none() {
             tracing::info!(%source, %at_least, "no peer's log reaches back; fetching a checkpoint");
         }
@@ -127,6 +134,7 @@ impl Fetcher<'_> {
             transfer.timeout.back_off();
         }
         transfer.source = source;
+        transfer.keeps_source = false;
         transfer.requested = None;
         transfer.window.begin(now);
         transfer.extend_timeout(now);
@@ -205,7 +213,7 @@ impl Fetcher<'_> {
         }
 
         let id = CheckpointId { slot, digest, cluster: self.record.cluster };
-        if !transfer.expects(id, first) {
+        if !transfer.expects(id, first, blocks) {
             return;
         }
         let is_same = transfer.progress.is_some_and(|progress| progress.id == id);
@@ -218,7 +226,13 @@ impl Fetcher<'_> {
         }
         transfer.writes += 1;
         let replaces_own = self.divergence.agreement == Agreement::Rebuilding;
-        self.checkpoints.steps.submit(Job::Write { id, blocks: bytes, replaces_own, now });
+        self.checkpoints.steps.submit(Job::Write {
+            id,
+            count: blocks,
+            blocks: bytes,
+            replaces_own,
+            now,
+        });
     }
 
     /// The worker wrote blocks, or failed. `next` is the next block.
@@ -255,6 +269,13 @@ impl Fetcher<'_> {
             Err(error @ CheckpointError::Damaged { .. }) => {
                 tracing::warn!(%error, "invalid block of a checkpoint");
             }
+            // The same source gets a request for the first block.
+            Err(error @ CheckpointError::OtherImage { .. }) => {
+                tracing::info!(%error, "the transfer starts again");
+                if let Some(transfer) = &mut self.checkpoints.transfer {
+                    transfer.start_again();
+                }
+            }
             Err(error) => {
                 tracing::error!(%error, "a fetched checkpoint could not be written");
                 self.checkpoints.error = error.to_string();
@@ -270,6 +291,9 @@ impl Fetcher<'_> {
         tracing::info!(%slot, bytes = checkpoint.bytes, "checkpoint received");
         self.checkpoints.transfer = None;
         self.checkpoints.totals.received += 1;
+        if let Some(storage) = &mut self.checkpoints.storage {
+            storage.has_copy = true;
+        }
         self.trimmer().on_installed(checkpoint);
         self.env.shared.notify(Notification::CheckpointReceived(slot));
 
@@ -317,15 +341,8 @@ impl Fetcher<'_> {
         }
 
         let id = CheckpointId { slot, digest: 0, cluster: self.record.cluster };
-        let head = Head {
-            id,
-            time_ms: 0,
-            session_times: SessionTable::new().times(),
-            entered: 0,
-            configurations: configurations.clone(),
-        };
         let Some(view) = WitnessMachine.checkpoint() else { return };
-        let source = Source::new(head, SessionTable::new(), view);
+        let source = Source::new(Preamble::empty(id, configurations.clone()), view);
         tracing::info!(%slot, "received the membership from a voter");
         let membership = MembershipSnapshot { slot, configurations };
         self.checkpoints.take_membership(membership, id, source, self.env.now());

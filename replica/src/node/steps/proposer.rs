@@ -98,10 +98,17 @@ impl Proposer<'_> {
                 if self.inbox.has_late_arrivals { self.env.precise_now() } else { self.env.now() };
             let time_ms = self.time.at(now);
             let received_at = self.clients.local.due_since().unwrap_or(self.env.now());
-            let forwarded = &mut self.inbox.forwarded;
-            let mut batch = match self.throttle.is_open() {
-                true => self.outbox.next_batch(self.clients, forwarded, time_ms, bytes_max),
-                false => self.outbox.next_tick(time_ms),
+            // The commands of the epoch have batches of their own, and take turns with the others.
+            let is_fenced = self.clients.epochs.is_due()
+                && !(self.outbox.was_fenced && self.has_other_commands());
+            self.outbox.was_fenced = is_fenced;
+            let mut batch = if !self.throttle.is_open() {
+                self.outbox.next_tick(time_ms)
+            } else if is_fenced {
+                let Some((_, session)) = self.clients.epochs.leading(self.core) else { return };
+                self.outbox.next_batch_of(session, time_ms, bytes_max)
+            } else {
+                self.outbox.next_batch(self.clients, &mut self.inbox.forwarded, time_ms, bytes_max)
             };
             if let Some(command) = self.new_cluster_command() {
                 batch = batch.preceded_by(&command.to_group());
@@ -111,8 +118,14 @@ impl Proposer<'_> {
             self.throttle.on_proposed(batch.value.bytes.len());
             let Some(slot) = self.core.propose(batch.value) else { return };
             self.metrics.stages.on_proposed(slot, received_at, now);
-            if let Some(taken) = batch.local {
-                self.clients.local.on_sent(taken, self.env.now());
+            match batch.local {
+                Some(taken) if is_fenced => {
+                    if let Some((_, session)) = self.clients.epochs.leading(self.core) {
+                        session.on_sent(taken, self.env.now());
+                    }
+                }
+                Some(taken) => self.clients.local.on_sent(taken, self.env.now()),
+                None => {}
             }
             if self.outbox.proposed.len() < self.env.options.consensus.window_slots_max as usize {
                 self.outbox.proposed.push_back((slot, self.env.now()));
@@ -135,11 +148,16 @@ impl Proposer<'_> {
         is_due.then_some(NewCluster { cluster: record.cluster })
     }
 
+    /// Whether commands wait that do not belong to the epoch.
+    fn has_other_commands(&self) -> bool {
+        self.clients.local.is_due()
+            || !self.inbox.forwarded.is_empty()
+            || self.clients.proxy.is_due()
+    }
+
     /// Whether there is something to propose, and the window has room.
     fn is_batch_due(&self) -> bool {
-        let has_commands = self.clients.local.is_due()
-            || !self.inbox.forwarded.is_empty()
-            || self.clients.proxy.is_due();
+        let has_commands = self.has_other_commands() || self.clients.epochs.is_due();
         (has_commands && self.throttle.is_open() || self.tick_is_due())
             && self.core.can_propose()
             // With the first committed entry, a quorum has sent its clocks.

@@ -28,6 +28,7 @@ use crate::node::environment::Environment;
 use crate::node::log::ReplicaLog;
 use quorate_consensus::{Paxos, Slot};
 use quorate_pmem_log::{Checkpoint, LogError};
+use std::sync::atomic::Ordering;
 
 /// Removes the part of the log that checkpoints have replaced.
 pub(crate) struct Trimmer<'a> {
@@ -91,7 +92,7 @@ impl Trimmer<'_> {
             below = below.min(needed);
         }
 
-        self.trim_below(below, self.checkpoints.policy.log_tail_bytes);
+        self.trim_below(below, self.checkpoints.log_tail_bytes());
         self.report_log_start();
     }
 
@@ -117,7 +118,16 @@ impl Trimmer<'_> {
         }
     }
 
+    /// Keeps `tail_bytes`, and within its limit the part that the application retains.
     fn trim_below(&mut self, below: Slot, tail_bytes: u64) {
+        let retained = Slot(self.env.shared.retained_from.load(Ordering::Relaxed));
+        if retained < below {
+            self.remove_below(below, tail_bytes.max(self.env.options.retained_log_bytes_max));
+        }
+        self.remove_below(below.min(retained), tail_bytes);
+    }
+
+    fn remove_below(&mut self, below: Slot, tail_bytes: u64) {
         if !self.log.has_failed()
             && let Err(error) = self.log.log.trim_keeping(below, tail_bytes)
         {

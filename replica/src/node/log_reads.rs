@@ -1,0 +1,156 @@
+//! Reads of the log for the application: the commands that took effect (rule S12).
+//!
+//! They use the page cache only, for the reason that `peer_reads.rs` gives.
+
+use super::peer_reads::MISS_TIMEOUT;
+use crate::client::outcome::{Committed, Failure, Reason};
+use crate::client::pending::ReplySender;
+use crate::state::omissions::Omissions;
+use quorate_consensus::batch::{BATCH_HEADER_BYTES, CONTROL_SESSION, take_group, take_item};
+use quorate_consensus::{Entry, Nanos, Paxos, PersistNumber, Slot, ValueKind};
+use quorate_pmem_log::{Log, LogError};
+
+/// Maximum number of waiting reads.
+const READS_MAX: usize = 256;
+/// Payload bytes per read, unless one entry has more.
+const READ_BYTES: usize = 1 << 20;
+
+/// Reads that wait for their slot, or for the disk.
+#[derive(Default)]
+pub(crate) struct LogReads {
+    waiting: Vec<LogRead>,
+}
+
+struct LogRead {
+    first: Slot,
+    reply: ReplySender<Committed>,
+    arrived_at: Nanos,
+    /// Set when `first` is applied.
+    ready: Option<Ready>,
+}
+
+/// A value can be applied before its record is in the log, which may still have an older one for
+/// that slot. When `barrier` is durable, the log has the chosen values up to `through`.
+#[derive(Clone, Copy)]
+struct Ready {
+    through: Slot,
+    barrier: PersistNumber,
+    since: Nanos,
+}
+
+/// What a read needs of a replica.
+pub(super) struct Readable<'a> {
+    pub(super) core: &'a Paxos,
+    pub(super) log: &'a Log,
+    pub(super) omissions: &'a Omissions,
+    /// The first usable slot of the log.
+    pub(super) first: Slot,
+}
+
+impl LogReads {
+    pub(super) fn push(&mut self, first: Slot, reply: ReplySender<Committed>, arrived_at: Nanos) {
+        self.waiting.retain(|read| !read.reply.is_closed());
+        if self.waiting.len() >= READS_MAX {
+            let _ = reply.send(Err(Failure::Rejected(Reason::Busy)));
+            return;
+        }
+        self.waiting.push(LogRead { first: first.max(Slot(1)), reply, arrived_at, ready: None });
+    }
+
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Answers at most one read, so that a turn stays short. Returns whether it did.
+    pub(super) fn serve(&mut self, from: &Readable<'_>, now: Nanos) -> bool {
+        for index in 0..self.waiting.len() {
+            if let Some(outcome) = self.waiting[index].attempt(from, now) {
+                let _ = self.waiting.remove(index).reply.send(outcome.map_err(Failure::Rejected));
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Ends the reads that have waited for `timeout`: without commands, if there were none.
+    pub(super) fn expire(&mut self, now: Nanos, timeout: Nanos) {
+        for read in self.waiting.extract_if(.., |read| now.since(read.arrived_at) >= timeout) {
+            let _ = read.reply.send(match read.ready {
+                None => Ok(Committed { commands: Vec::new(), next: read.first }),
+                Some(_) => Err(Failure::Rejected(Reason::TimedOut)),
+            });
+        }
+    }
+
+    pub(super) fn fail_all(&mut self, reason: &Reason) {
+        for read in self.waiting.drain(..) {
+            let _ = read.reply.send(Err(Failure::Rejected(reason.clone())));
+        }
+    }
+}
+
+impl LogRead {
+    /// The outcome; `None` while the read must wait.
+    fn attempt(&mut self, from: &Readable<'_>, now: Nanos) -> Option<Result<Committed, Reason>> {
+        let through = from.core.applied_slot();
+        if self.first > through {
+            return None;
+        }
+        let first = from.first.max(from.omissions.known_from());
+        if self.first < first {
+            return Some(Err(Reason::Trimmed { first }));
+        }
+        let ready = *self.ready.get_or_insert_with(|| Ready {
+            through,
+            barrier: from.core.checkpoint_barrier(),
+            since: now,
+        });
+        if ready.barrier > from.core.durable_through() {
+            return None;
+        }
+
+        let read = if now.since(ready.since) < MISS_TIMEOUT { Log::try_read } else { Log::read };
+        let mut entries = Vec::new();
+        match read(from.log, self.first, READ_BYTES, &mut entries) {
+            Ok(()) => {}
+            Err(LogError::WouldBlock) => return None,
+            Err(error) => return Some(Err(Reason::LogUnreadable(error.to_string()))),
+        }
+
+        let mut committed = Committed { commands: Vec::new(), next: self.first };
+        for entry in &entries {
+            if entry.slot != committed.next || entry.slot > ready.through {
+                break;
+            }
+            add_executed(&mut committed, entry, from.omissions);
+        }
+        let is_missing = committed.next == self.first;
+        let missing = || Reason::LogUnreadable(format!("it lacks slot {}", self.first));
+        Some(if is_missing { Err(missing()) } else { Ok(committed) })
+    }
+}
+
+/// Appends the commands of `entry` that took effect.
+fn add_executed(committed: &mut Committed, entry: &Entry, omissions: &Omissions) {
+    committed.next = entry.slot.next();
+    let value = &entry.value;
+    let (ValueKind::Commands, Some(mut groups)) =
+        (value.kind, value.bytes.get(BATCH_HEADER_BYTES..))
+    else {
+        return;
+    };
+
+    let mut number = 0;
+    while let Some(mut group) = take_group(&mut groups) {
+        if group.header.session == CONTROL_SESSION {
+            continue;
+        }
+        while let Some(command) = take_item(&mut group.commands) {
+            if omissions.is_executed((entry.slot, number)) {
+                committed.commands.push((entry.slot, value.bytes.slice_ref(command).into()));
+            }
+            number += 1;
+        }
+    }
+}

@@ -1,0 +1,183 @@
+//! What a replica knows of the storage of a [`crate::DurableStateMachine`]: when it commits, and
+//! when it has a snapshot (rules K11 to K13).
+
+use super::transfer::RETRY_DELAY;
+use crate::checkpoint::READER_TIMEOUT;
+use crate::client::outcome::Failure;
+use crate::client::pending::ReplySender;
+use crate::status::CheckpointTaken;
+use quorate_consensus::{Nanos, NodeId, Slot};
+
+/// How long changes remain in the open transaction. A restart applies them again.
+const COMMIT_INTERVAL: Nanos = Nanos::from_millis(200);
+/// Bytes of log after which they are committed earlier.
+const COMMIT_BYTES: u64 = 2 << 20;
+/// A long position extends the interval by this much per byte: it is written at 10 MB/s at most.
+const NANOS_PER_POSITION_BYTE: u64 = 100;
+
+/// How long a new snapshot waits for its first reader.
+const UNREAD_TIMEOUT: Nanos = Nanos::from_millis(5_000);
+/// How long a snapshot waits for a reader that has got the last block, and may have lost some.
+const FINISHED_TIMEOUT: Nanos = Nanos::from_millis(1_000);
+
+/// The storage of a durable state machine.
+#[derive(Default)]
+pub(crate) struct Storage {
+    /// The cluster that positions name.
+    pub(super) cluster: u64,
+    /// The slot of the stored position. After a restart it may be above the applied slot.
+    pub(super) committed: Slot,
+    position_bytes: u64,
+    /// When a check first found applied slots that are not committed.
+    changed_at: Option<Nanos>,
+    /// The next task commits.
+    pub(super) needs_commit: bool,
+    /// The newest checkpoint contains files, and takes as much space as the state.
+    pub(super) has_copy: bool,
+    pub(super) snapshot: SnapshotState,
+    /// A peer has asked for a snapshot in vain.
+    pub(super) is_snapshot_wanted: bool,
+    /// Requests for the next snapshot.
+    pub(super) requests: Vec<ReplySender<CheckpointTaken>>,
+    retry_at: Nanos,
+}
+
+/// The life of a snapshot. There is at most one.
+#[derive(Default)]
+pub(super) enum SnapshotState {
+    #[default]
+    None,
+    /// The next task takes it.
+    Due,
+    /// The worker asks it for its files. These requests preceded it.
+    Opening(Vec<ReplySender<CheckpointTaken>>),
+    Open(OpenSnapshot),
+    /// The worker drops it.
+    Closing,
+}
+
+pub(super) struct OpenSnapshot {
+    taken: CheckpointTaken,
+    blocks: u64,
+    opened_at: Nanos,
+    /// Until when each reader needs it; `None` is a backup.
+    readers: Vec<(Option<NodeId>, Nanos)>,
+}
+
+impl Storage {
+    #[inline]
+    pub(super) fn has_task(&self) -> bool {
+        self.needs_commit || matches!(self.snapshot, SnapshotState::Due)
+    }
+
+    /// Whether nothing is left for a later check.
+    pub(super) fn is_idle(&self, applied: Slot) -> bool {
+        applied <= self.committed
+            && matches!(self.snapshot, SnapshotState::None)
+            && !self.is_snapshot_wanted
+            && self.requests.is_empty()
+    }
+
+    /// The storage has a position of `bytes` at `slot`, and no open transaction.
+    pub(super) fn on_committed(&mut self, slot: Slot, bytes: usize) {
+        self.committed = slot;
+        self.position_bytes = bytes as u64;
+        self.changed_at = None;
+        self.needs_commit = false;
+    }
+
+    /// Slots with `log_bytes` are applied and not committed: decides whether a commit is due.
+    pub(super) fn consider_commit(&mut self, now: Nanos, log_bytes: u64) {
+        let age = now.since(*self.changed_at.get_or_insert(now));
+        let interval = COMMIT_INTERVAL.max(Nanos(self.position_bytes * NANOS_PER_POSITION_BYTE));
+        self.needs_commit |= age >= interval || log_bytes >= COMMIT_BYTES.max(self.position_bytes);
+    }
+
+    /// The state machine has failed at slot `applied`: no task will run.
+    pub(super) fn abandon_tasks(&mut self, applied: Slot) {
+        self.on_committed(applied, 0);
+        self.is_snapshot_wanted = false;
+        if matches!(self.snapshot, SnapshotState::Due) {
+            self.snapshot = SnapshotState::None;
+        }
+    }
+
+    /// Decides whether a snapshot of slot `applied` is due. Returns whether the worker must close
+    /// the previous one.
+    pub(super) fn consider_snapshot(&mut self, now: Nanos, applied: Slot) -> bool {
+        match &mut self.snapshot {
+            SnapshotState::None => {
+                if !self.requests.is_empty() || self.is_snapshot_wanted && now >= self.retry_at {
+                    self.snapshot = SnapshotState::Due;
+                }
+            }
+            SnapshotState::Open(open)
+                if open.taken.slot == applied && !self.requests.is_empty() =>
+            {
+                open.keep_for(None, now + UNREAD_TIMEOUT);
+                answer(&mut self.requests, &Ok(open.taken));
+            }
+            SnapshotState::Open(open) if now >= open.needed_until() => {
+                self.snapshot = SnapshotState::Closing;
+                return true;
+            }
+            _ => {}
+        }
+        false
+    }
+
+    /// The worker has the files of the snapshot, with this number of blocks, or there is none.
+    pub(super) fn on_opened(
+        &mut self,
+        now: Nanos,
+        opened: Result<(CheckpointTaken, u64), Failure>,
+    ) {
+        if let SnapshotState::Opening(requests) = &mut std::mem::take(&mut self.snapshot) {
+            answer(requests, &opened.clone().map(|(taken, _)| taken));
+        }
+        self.is_snapshot_wanted = false;
+        match opened {
+            Ok((taken, blocks)) => {
+                let open = OpenSnapshot { taken, blocks, opened_at: now, readers: Vec::new() };
+                self.snapshot = SnapshotState::Open(open);
+            }
+            Err(_) => self.retry_at = now + RETRY_DELAY,
+        }
+    }
+
+    /// `reader` gets the blocks of the snapshot below `end`.
+    pub(super) fn on_read(&mut self, now: Nanos, reader: Option<NodeId>, slot: Slot, end: u64) {
+        if let SnapshotState::Open(open) = &mut self.snapshot
+            && open.taken.slot == slot
+        {
+            let timeout = if end >= open.blocks { FINISHED_TIMEOUT } else { READER_TIMEOUT };
+            open.keep_for(reader, now + timeout);
+        }
+    }
+
+    /// Fails all requests for a snapshot that has not begun.
+    pub(super) fn fail_requests(&mut self, failure: &Failure) {
+        answer(&mut self.requests, &Err(failure.clone()));
+    }
+}
+
+impl OpenSnapshot {
+    fn keep_for(&mut self, reader: Option<NodeId>, until: Nanos) {
+        self.readers.retain(|(other, _)| *other != reader);
+        self.readers.push((reader, until));
+    }
+
+    fn needed_until(&self) -> Nanos {
+        let times = self.readers.iter().map(|(_, until)| *until);
+        times.max().unwrap_or(self.opened_at + UNREAD_TIMEOUT)
+    }
+}
+
+fn answer(
+    requests: &mut Vec<ReplySender<CheckpointTaken>>,
+    outcome: &Result<CheckpointTaken, Failure>,
+) {
+    for reply in requests.drain(..) {
+        let _ = reply.send(outcome.clone());
+    }
+}
