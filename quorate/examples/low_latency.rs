@@ -43,8 +43,11 @@ impl FrontEnd for Service {
     /// Called after `poll` has found work, and when an outcome has arrived.
     fn run(&mut self, client: &mut LocalClient) {
         let now = Instant::now();
-        if let Some((_id, Ok(_reply))) = client.next_outcome() {
-            self.latencies.push(now - self.proposed_at);
+        while let Some((_id, outcome)) = client.next_outcome() {
+            match outcome {
+                Ok(_reply) => self.latencies.push(now - self.proposed_at),
+                Err(failure) => eprintln!("{failure}"),
+            }
         }
 
         if self.end.is_some_and(|end| now < end) {

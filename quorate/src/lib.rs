@@ -67,6 +67,9 @@
 //! | [`Builder`] | options of a replica: members, medium of the log, transport, limits, timers |
 //! | [`Handle`] | proposes commands and executes queries in the replica's process |
 //! | [`Client`] | the same from another process, through the port of [`Builder::clients`] |
+//! | [`DurableStateMachine`] | your service, with its state in a database or in files |
+//! | [`Leadership`] | work that only the leader may do, and commands that it fences |
+//! | [`FrontEnd`], [`LocalClient`] | your event loop on the replica's thread, for low latency |
 //! | [`Status`] | role, progress, peers, latencies, and what is wrong |
 //! | `shards` (a feature) | many replicated state machines in one process, with shared connections |
 //!

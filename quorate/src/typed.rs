@@ -491,6 +491,14 @@ impl<T: DeserializeOwned> TypedPending<T> {
     pub fn wait(self) -> Result<T, Failure> {
         decode_reply(&self.pending.wait()?)
     }
+
+    /// See [`Pending::spin_wait`].
+    ///
+    /// # Errors
+    /// As [`TypedPending::wait`].
+    pub fn spin_wait(self, limit: std::time::Duration) -> Result<T, Failure> {
+        decode_reply(&self.pending.spin_wait(limit)?)
+    }
 }
 
 impl<T: DeserializeOwned> Future for TypedPending<T> {
@@ -501,7 +509,12 @@ impl<T: DeserializeOwned> Future for TypedPending<T> {
     }
 }
 
-fn decode_reply<T: DeserializeOwned>(reply: &[u8]) -> Result<T, Failure> {
+/// Decodes the reply to [`Typed::encode_command`] or [`Typed::encode_query`], for example one that
+/// a [`crate::LocalClient`] has received.
+///
+/// # Errors
+/// As [`TypedPending::wait`].
+pub fn decode_reply<T: DeserializeOwned>(reply: &[u8]) -> Result<T, Failure> {
     match reply.split_first() {
         Some((&EXECUTED, value)) => {
             decode(value).map_err(|_| Failure::Unknown(Reason::Undecodable))

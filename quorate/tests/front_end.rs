@@ -1,7 +1,7 @@
 //! A service of the application on the replica's thread, and the other means for low latency.
 
 use quorate::{
-    Builder, Failure, FrontEnd, LocalClient, MediumKind, Pending, Reason, Replica, Reply,
+    Builder, Failure, FrontEnd, LocalClient, MediumKind, Pending, Problem, Reason, Replica, Reply,
 };
 use quorate_rig::{TIMEOUT, loopback_addresses, machines::Counter};
 use std::io::{Read, Write};
@@ -9,7 +9,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 type Outcome = (u64, Result<Reply, Failure>);
 
@@ -186,6 +186,52 @@ fn the_standby_front_end_gets_a_rejection_although_the_main_thread_is_back() {
     });
     let outcome = outcomes.recv_timeout(TIMEOUT).unwrap();
     assert!(matches!(outcome, (7, Err(Failure::Rejected(_)))), "{outcome:?}");
+}
+
+#[test]
+fn turns_continue_while_the_standby_front_end_repeats_a_rejected_proposal() {
+    let replica = start_on_standby(|release| {
+        Box::new(move |client| {
+            let _keeps_the_main_thread_away = &release;
+            client.next_outcome();
+            client.propose(7, &[0; 1_001]);
+        })
+    });
+    let is_reported = || matches!(replica.status().problem, Some(Problem::FrontEndSlow { .. }));
+    let start = Instant::now();
+    while !is_reported() {
+        assert!(start.elapsed() < TIMEOUT, "{:?}", replica.status().problem);
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+#[test]
+fn a_front_end_that_takes_one_outcome_per_pass_gets_all() {
+    let (sender, outcomes) = channel();
+    let mut ids = 0..10;
+    let pass = Box::new(move |client: &mut LocalClient| {
+        ids.by_ref().for_each(|id| client.propose(id, b"add"));
+        client.next_outcome().into_iter().for_each(|(id, _)| sender.send(id).unwrap());
+    });
+    let builder = builder(1, &loopback_addresses(1)).front_end(Scripted::new(pass, None));
+    let _replica = builder.start(Counter::default()).unwrap();
+    (0..10).for_each(|id| assert_eq!(outcomes.recv_timeout(TIMEOUT), Ok(id)));
+}
+
+#[test]
+fn a_front_end_can_stop_its_replica_but_not_wait_for_it() {
+    let (own, received) = channel::<Replica>();
+    let (sender, outcomes) = channel();
+    let pass = Box::new(move |_: &mut LocalClient| {
+        let replica = received.recv().unwrap();
+        let outcome = replica.handle().barrier().wait();
+        replica.stop();
+        sender.send(outcome).unwrap();
+    });
+    let builder = builder(1, &loopback_addresses(1)).front_end(Scripted::new(pass, None));
+    own.send(builder.start(Counter::default()).unwrap()).unwrap();
+    let outcome = outcomes.recv_timeout(TIMEOUT).unwrap();
+    assert_eq!(outcome, Err(Failure::Unknown(Reason::InsideStateMachine)));
 }
 
 #[test]

@@ -92,6 +92,7 @@ pub struct NodeOptions {
     /// pinned to it, and polls there without ever yielding or blocking; `spin` has no effect. This
     /// gives the lowest latency, and occupies the processor also while the replica is idle.
     /// Checkpoints run on other processors; name lookups and the setup of connections share it.
+    /// So does a thread that the state machine or the front end spawns, since it inherits that.
     /// A log in mapped memory occupies two segments from the start, to avoid page faults.
     pub dedicated_core: Option<usize>,
 }

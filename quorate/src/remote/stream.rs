@@ -3,6 +3,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_consensus::batch::{GroupHeader, SessionCommand, take_item};
+use quorate_consensus::session::EPOCH_IDLE_MS;
 use quorate_replica::{Failure, GroupOutcome, Reason, Responder};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};

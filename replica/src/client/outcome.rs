@@ -76,10 +76,10 @@ pub enum Reason {
     /// A remote client sent a command that only the process of a replica may propose.
     #[error("this command is not accepted from remote clients")]
     Privileged,
-    /// A state machine waited for a replica.
+    /// A state machine or a front end waited for a replica.
     #[error(
         "a state machine cannot wait for a replica, which may need this state machine to reply: \
-         compute the result from its own state"
+         compute the result from its own state. Neither can a front end: poll the reply there"
     )]
     InsideStateMachine,
     /// The replica stopped.

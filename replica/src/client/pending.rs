@@ -14,7 +14,7 @@ pub(crate) type ReplySender<T = Bytes> = oneshot::Sender<Result<T, Failure>>;
 
 /// A reply that was lost: the replica's thread ended without sending it.
 const LOST: Failure = Failure::Unknown(Reason::Stopped);
-/// The reply could need the state machine that would wait for it.
+/// The reply could need the state machine or the thread that would wait for it.
 const WOULD_DEADLOCK: Failure = Failure::Unknown(Reason::InsideStateMachine);
 
 /// The outcome of a request: a future, or [`Pending::wait`] outside async code.
@@ -79,7 +79,7 @@ impl<T> Pending<T> {
     pub fn wait(self) -> Result<T, Failure> {
         let outcome = match self.outcome {
             Outcome::Known(outcome) => outcome,
-            Outcome::Receiving(_) if state_machine::is_executing() => Err(WOULD_DEADLOCK),
+            Outcome::Receiving(_) if !state_machine::may_block() => Err(WOULD_DEADLOCK),
             Outcome::Receiving(receiver) => receiver.blocking_recv().unwrap_or(Err(LOST)),
         };
         outcome.and_then(self.finish)
@@ -97,7 +97,7 @@ impl<T> Pending<T> {
     pub fn spin_wait(mut self, limit: Duration) -> Result<T, Failure> {
         let start = Instant::now();
         while let Outcome::Receiving(receiver) = &mut self.outcome
-            && !state_machine::is_executing()
+            && state_machine::may_block()
         {
             match receiver.try_recv() {
                 Ok(outcome) => self.outcome = Outcome::Known(outcome),

@@ -33,6 +33,8 @@ pub(crate) struct Application {
     /// The state after the last task.
     pub(super) summary: Summary,
     pub(super) task: Option<Running>,
+    /// Since when a front end may have kept the main thread from asking for tasks.
+    pub(super) unattended_since: Option<Nanos>,
     /// Position of the task in its value.
     position: Position,
     /// Describes a command for the operator.
@@ -295,6 +297,7 @@ impl Application {
                 is_durable,
             })),
             task: None,
+            unattended_since: None,
             describe,
             is_privileged,
             replay: VecDeque::new(),
@@ -349,6 +352,11 @@ impl Application {
     pub(super) fn problem(&self, core: Option<&Paxos>, now: Nanos) -> Option<Problem> {
         if self.has_failed() {
             return self.failure.clone();
+        }
+        if self.is_idle() {
+            let absence = now.since(self.unattended_since?);
+            let seconds = absence.0 / 1_000_000_000;
+            return (absence >= SLOW_TASK).then_some(Problem::FrontEndSlow { seconds });
         }
         let task = self.task.as_ref().filter(|task| now.since(task.since) >= SLOW_TASK)?;
         let seconds = now.since(task.since).0 / 1_000_000_000;

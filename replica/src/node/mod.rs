@@ -178,10 +178,11 @@ impl Node {
     }
 
     /// Takes the proposals of `client` for the next turn, and passes it the outcomes that have
-    /// arisen since the last call. Returns whether there were any outcomes.
+    /// arisen since the last call. Returns whether it has any outcomes.
     #[inline]
     pub fn exchange(&mut self, client: &mut LocalClient) -> bool {
-        let Parts { inbox, env, clients, metrics, .. } = &mut self.parts;
+        let Parts { inbox, env, clients, metrics, application, .. } = &mut self.parts;
+        application.unattended_since.get_or_insert(env.now());
         let outcomes = &mut clients.local.callers.outcomes;
         if !client.proposals.is_empty() {
             self.is_settled = false;
@@ -192,7 +193,7 @@ impl Node {
         }
 
         if outcomes.is_empty() {
-            return false;
+            return !client.outcomes.is_empty();
         }
         if client.outcomes.is_empty() {
             std::mem::swap(&mut client.outcomes, outcomes);
@@ -200,6 +201,13 @@ impl Node {
             client.outcomes.append(outcomes);
         }
         true
+    }
+
+    /// Takes back the outcomes that `client` has left, for the next [`Node::exchange`].
+    pub fn take_back(&mut self, client: &mut LocalClient) {
+        let outcomes = &mut self.parts.clients.local.callers.outcomes;
+        client.outcomes.append(outcomes);
+        std::mem::swap(&mut client.outcomes, outcomes);
     }
 
     /// Runs one turn and all its tasks on the caller's thread.
@@ -255,6 +263,7 @@ impl Node {
     /// The next work for the state machine. `None` while another task runs, or if there is none.
     #[inline]
     pub fn next_task(&mut self) -> Option<Task> {
+        self.parts.application.unattended_since = None;
         self.running().filter(Running::has_task)?.executor().next_task()
     }
 
@@ -263,6 +272,7 @@ impl Node {
     /// # Panics
     /// If the task is not from this replica.
     pub fn complete(&mut self, task: Task) {
+        self.parts.application.unattended_since = None;
         let mut running = self.running().expect("only a running replica has tasks");
         match running.executor().complete(task) {
             Some(Frozen::View(view)) => running.checkpointer().on_view(view),

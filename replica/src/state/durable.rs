@@ -1,6 +1,6 @@
 //! [`DurableStateMachine`]: the interface for applications that keep their state on disk.
 //!
-//! `docs/decisions/0040-a-state-on-disk-commits-its-position.md` has the argument.
+//! `docs/decisions/0044-a-state-on-disk-commits-its-position.md` has the argument.
 
 use crate::state::state_machine::{CheckpointView, Context, StateMachine, describe_bytes};
 use bytes::BytesMut;

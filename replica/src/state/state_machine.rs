@@ -152,6 +152,7 @@ pub trait CheckpointView: Send {
 
 thread_local! {
     static IS_EXECUTING: Cell<bool> = const { Cell::new(false) };
+    static RUNS_REPLICAS: Cell<bool> = const { Cell::new(false) };
 }
 
 /// Runs methods of a state machine on this thread.
@@ -174,6 +175,16 @@ pub(crate) fn catch<R>(call: impl FnOnce() -> R) -> Result<R, String> {
 /// forever.
 pub(crate) fn is_executing() -> bool {
     IS_EXECUTING.get()
+}
+
+/// This thread runs the turns of replicas, and their front end.
+pub(crate) fn mark_replica_thread() {
+    RUNS_REPLICAS.set(true);
+}
+
+/// Whether this thread may block until a replica replies.
+pub(crate) fn may_block() -> bool {
+    !is_executing() && !RUNS_REPLICAS.get()
 }
 
 /// Placeholder for a state machine that the checkpoint worker is restoring.

@@ -110,6 +110,10 @@ pub enum Problem {
     StorageFailed { cause: String },
     #[error("the state machine has executed {subject} for {seconds} s")]
     StateMachineSlow { subject: String, seconds: u64 },
+    #[error(
+        "the front end has occupied the replica's thread for {seconds} s: no command is executed"
+    )]
+    FrontEndSlow { seconds: u64 },
     #[error("the state is being restored from a checkpoint; reads wait for it")]
     Restoring,
     #[error("the last checkpoint failed ({cause}): the log grows until one succeeds")]

@@ -72,7 +72,7 @@ impl Service {
         self.front_end.run(&mut self.client);
     }
 
-    /// Follows a pass. Proposals that are rejected at once make the next one due.
+    /// Follows a pass. Outcomes that it has left, and rejections, make the next one due.
     #[inline]
     fn submit(&mut self, replicas: &mut impl Replicas) {
         self.has_work = replicas.exchange(&mut self.client);
@@ -98,6 +98,9 @@ pub trait Replicas: Send + 'static {
     fn exchange(&mut self, _client: &mut LocalClient) -> bool {
         false
     }
+
+    /// See [`crate::Node::take_back`].
+    fn take_back(&mut self, _client: &mut LocalClient) {}
 
     /// Runs a turn up to the tasks. Returns whether there was anything to do.
     fn begin_turn(&mut self, clock: Clock) -> bool;
@@ -172,6 +175,7 @@ impl Driver {
         let thread = std::thread::Builder::new().name(format!("{name}-standby"));
         let service = front_end.as_ref().and_then(|front_end| front_end.standby());
         let standby = thread.spawn(move || {
+            state_machine::mark_replica_thread();
             let service = service.map(Service::new);
             // Without this thread, the next slow task would stop the votes.
             if let Err(panic) = catch_unwind(AssertUnwindSafe(|| standby.stand_by(service))) {
@@ -184,6 +188,7 @@ impl Driver {
         let thread = std::thread::Builder::new().name(name.into());
         let (placed, placement) = sync_channel(1);
         let main = thread.spawn(move || {
+            state_machine::mark_replica_thread();
             let core = match polling {
                 Polling::Adaptive(_) => Ok(None),
                 Polling::OnCore(core) => Dedicated::claim(core).map(Some),
@@ -218,10 +223,14 @@ impl Driver {
     }
 
     /// Waits until the replicas have stopped. They must be stopping already, and awake. That
-    /// includes the task of a state machine that is still busy, unless that task is the caller.
+    /// includes the task of a state machine that is still busy, unless the caller is a state
+    /// machine, or runs on one of these threads.
     pub fn join(&mut self) {
         let (Some(main), Some(standby)) = (self.main.take(), self.standby.take()) else { return };
-        if state_machine::is_executing() {
+        let caller = std::thread::current().id();
+        if state_machine::is_executing()
+            || [&main, &standby].iter().any(|it| it.thread().id() == caller)
+        {
             return;
         }
         // The panic hook has reported a panic of a thread.
@@ -388,11 +397,11 @@ impl<R: Replicas> Shared<R> {
             if let Some(service) = service
                 && service.poll(replicas)
             {
+                service.run();
+                service.submit(replicas);
                 // No outcome may stay here, since this thread may not run another turn.
-                while service.has_work {
-                    service.run();
-                    service.submit(replicas);
-                }
+                replicas.take_back(&mut service.client);
+                service.has_work = false;
             } else if !turn.busy {
                 replicas.park(self.until(turn), &has_ended);
             }

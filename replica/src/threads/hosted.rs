@@ -69,6 +69,10 @@ impl Replicas for Hosted {
         self.node.exchange(client)
     }
 
+    fn take_back(&mut self, client: &mut LocalClient) {
+        self.node.take_back(client);
+    }
+
     fn begin_turn(&mut self, clock: Clock) -> bool {
         self.node.begin_turn(clock)
     }

@@ -51,14 +51,16 @@ impl Runner {
         self.handle.clone()
     }
 
-    /// Whether the replica runs. It ends only by [`Runner::stop`] or by a panic of this library.
+    /// Whether the replica runs. It ends only by [`Runner::stop`], or by a panic of this library or
+    /// of the front end.
     #[must_use]
     pub fn is_running(&self) -> bool {
         self.driver.is_running() && !self.handle.is_stopped()
     }
 
     /// Stops the replica and releases its files. Requests in flight fail. Waits for the end of its
-    /// threads: afterwards the state machine is dropped.
+    /// threads: afterwards the state machine is dropped. A call from the state machine or the front
+    /// end does not wait.
     pub fn stop(&mut self) {
         self.handle.shared.stop();
         self.driver.join();
