@@ -78,7 +78,25 @@ impl fmt::Display for Report {
     }
 }
 
-const LASTING: &str = "this transport does not support grants for one epoch";
+/// Scenarios that a transport may lack the feature for.
+struct Optional {
+    scenarios: &'static [(&'static str, cases::Scenario)],
+    is_supported: fn(&mut Build<'_>) -> Result<bool, String>,
+    why_skipped: &'static str,
+}
+
+const OPTIONAL: [Optional; 2] = [
+    Optional {
+        scenarios: cases::CHANGING_PEERS,
+        is_supported: cases::adds_peers,
+        why_skipped: "this transport has a fixed set of peers",
+    },
+    Optional {
+        scenarios: cases::FOR_EPOCH,
+        is_supported: epochs::offered,
+        why_skipped: "this transport does not support grants for one epoch",
+    },
+];
 
 /// Runs all scenarios.
 pub fn run(build: &mut Build<'_>) -> Report {
@@ -90,15 +108,16 @@ pub fn run_matching(build: &mut Build<'_>, part: &str) -> Report {
     let chosen = cases::ALL.iter().filter(|(name, _)| name.contains(part));
     let tried = |name, failure| Case { name, failure, skipped: None };
     let mut cases: Vec<Case> = chosen.map(|(name, case)| tried(*name, case(build).err())).collect();
-    let for_epoch: Vec<_> =
-        cases::FOR_EPOCH.iter().filter(|(name, _)| name.contains(part)).collect();
-    let offered = if for_epoch.is_empty() { Ok(false) } else { epochs::offered(build) };
-    for (name, case) in for_epoch {
-        cases.push(match &offered {
-            Ok(true) => tried(name, case(build).err()),
-            Ok(false) => Case { name, failure: None, skipped: Some(LASTING) },
-            Err(why) => tried(name, Some(why.clone())),
-        });
+    for Optional { scenarios, is_supported, why_skipped } in OPTIONAL {
+        let chosen: Vec<_> = scenarios.iter().filter(|(name, _)| name.contains(part)).collect();
+        let supported = if chosen.is_empty() { Ok(false) } else { is_supported(build) };
+        for (name, case) in chosen {
+            cases.push(match &supported {
+                Ok(true) => tried(name, case(build).err()),
+                Ok(false) => Case { name, failure: None, skipped: Some(why_skipped) },
+                Err(why) => tried(name, Some(why.clone())),
+            });
+        }
     }
     Report { cases }
 }

@@ -23,6 +23,7 @@ use std::fmt;
 use std::io;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
+use std::sync::atomic::{Ordering, fence};
 use std::time::Duration;
 
 /// The ID of a region within one replica. Both ends derive it from its purpose: see
@@ -218,7 +219,7 @@ pub struct LinkStatus {
     pub control_up: bool,
     /// Whether the data channel is up.
     pub data_up: bool,
-    /// The carrier: "tcp", "rdma", "shm" or "memory".
+    /// The carrier: "tcp", "rdma", "shm", "memory", or the name that a custom network chooses.
     pub carrier: &'static str,
     /// Bytes in the send queues.
     pub queued_bytes: usize,
@@ -229,6 +230,9 @@ pub struct LinkStatus {
 }
 
 /// The transport of one replica, for use by one thread. Only `park` blocks.
+///
+/// Implement it for a network with one-sided writes. A network of byte streams only needs a
+/// `quorate::streams::Connector`.
 pub trait Transport: Send {
     /// This replica.
     fn local(&self) -> NodeId;
@@ -238,11 +242,11 @@ pub trait Transport: Send {
 
     /// Adds a peer, or changes the address of an existing one.
     ///
-    /// `address` is `HOST:PORT`, or empty if the peer connects to this replica. An empty address
-    /// does not change an existing one. If the peer is not found there, an address that the
-    /// transport was created with is tried too. The channels come up ([`Event::LinkUp`]) when both
-    /// ends have each other as peers. Register and grant the regions that the peer writes before
-    /// this call.
+    /// `address` has the form of the transport (`HOST:PORT` for TCP), or is empty if the peer
+    /// connects to this replica. An empty address does not change an existing one. If the peer is
+    /// not found there, an address that the transport was created with is tried too. The channels
+    /// come up ([`Event::LinkUp`]) when both ends have each other as peers. Register and grant the
+    /// regions that the peer writes before this call.
     ///
     /// # Errors
     /// [`PeerError`]: nothing was changed.
@@ -323,11 +327,18 @@ pub trait Transport: Send {
     }
 
     /// Loads an aligned little-endian word with acquire ordering: bytes that the same channel wrote
-    /// before the word are visible to later reads.
+    /// before the word are visible to later reads. An idle follower calls this in a loop: a
+    /// transport may override it to avoid the copy.
     ///
     /// # Panics
     /// If `offset` is not a multiple of 8 or not inside the region.
-    fn load(&self, region: RegionId, offset: usize) -> u64;
+    fn load(&self, region: RegionId, offset: usize) -> u64 {
+        assert!(offset.is_multiple_of(8), "a word of a region is loaded from a multiple of 8");
+        let mut word = [0; 8];
+        self.copy_out(region, offset, &mut word);
+        fence(Ordering::Acquire);
+        u64::from_le_bytes(word)
+    }
 
     /// Posts a one-sided write of the concatenated `pieces` to `offset` in the peer's region. The
     /// bytes are not copied, if the transport can avoid it.
@@ -364,8 +375,9 @@ pub trait Transport: Send {
     /// [`PostError`]: nothing was posted.
     fn send(&mut self, peer: NodeId, message: Bytes) -> Result<(), PostError>;
 
-    /// Sends all posted operations, with one doorbell or system call for many of them.
-    fn flush(&mut self);
+    /// Sends all posted operations, with one doorbell or system call for many of them. A transport
+    /// that starts each operation when it is posted does nothing.
+    fn flush(&mut self) {}
 
     /// Appends the events since the last poll. Never blocks.
     fn poll(&mut self, events: &mut Vec<Event>);
@@ -400,7 +412,9 @@ pub trait Transport: Send {
 
     /// Whether every write causes an [`Event::Written`]. If not, the caller must check its regions
     /// after each poll.
-    fn hints(&self) -> bool;
+    fn hints(&self) -> bool {
+        false
+    }
 
     /// Closes both channels to `peer` after a protocol error, and rebuilds them after the usual
     /// back-off. [`Event::LinkDown`] follows.

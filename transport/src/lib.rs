@@ -21,3 +21,4 @@ pub use contract::{
     Channel, Event, Level, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId,
     Signaling, Transport, Wake,
 };
+pub use quorate_consensus::Incarnation;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_consensus::NodeId;
 use std::time::Instant;
 
-type Scenario = fn(&mut Build<'_>) -> Outcome;
+pub(super) type Scenario = fn(&mut Build<'_>) -> Outcome;
 
 pub(super) const ALL: &[(&str, Scenario)] = &[
     ("messages arrive complete and in order", messages_in_order),
@@ -21,7 +21,6 @@ pub(super) const ALL: &[(&str, Scenario)] = &[
     ("both ends agree on the incarnation, and a rebuilt channel has another", incarnations_agree),
     ("after a reset nothing old takes effect", nothing_old_after_reset),
     ("half-open: one end resets, the other learns of it", half_open),
-    ("peers: one that is removed is gone, and comes back as another", peers_come_and_go),
     ("a single flush sends all posted operations", flushed_once),
     ("a channel that is down refuses, and an unknown peer too", down_and_unknown),
     ("back-pressure: Full, bounded, and nothing is lost", back_pressure),
@@ -35,6 +34,10 @@ pub(super) const ALL: &[(&str, Scenario)] = &[
     ("row: the newest arrives, older ones never after it", streams::rows),
     ("park: woken by data and by the waker", streams::park),
 ];
+
+/// Scenarios for transports that add and remove peers.
+pub(super) const CHANGING_PEERS: &[(&str, Scenario)] =
+    &[("peers: one that is removed is gone, and comes back as another", peers_come_and_go)];
 
 /// Scenarios for grants that are limited to one epoch.
 pub(super) const FOR_EPOCH: &[(&str, Scenario)] = &[
@@ -293,13 +296,14 @@ fn half_open(build: &mut Build<'_>) -> Outcome {
     rig.until("the rebuilt link works", |rig| rig.ends[0].completed() >= op)
 }
 
+/// Whether the transport can add peers.
+pub(super) fn adds_peers(build: &mut Build<'_>) -> Result<bool, String> {
+    let mut rig = Rig::connected(build, 2, 64)?;
+    Ok(!matches!(rig.a().transport.add_peer(NodeId(77), ""), Err(PeerError::Fixed(_))))
+}
+
 fn peers_come_and_go(build: &mut Build<'_>) -> Outcome {
     let mut rig = Rig::connected(build, 2, 64)?;
-    if let Err(PeerError::Fixed(_)) = rig.a().transport.add_peer(NodeId(77), "") {
-        return Ok(());
-    }
-
-    rig.a().transport.remove_peer(NodeId(77));
     let own = rig.a().transport.add_peer(A, "");
     check(matches!(own, Err(PeerError::Unusable(..))), || "a replica became its own peer".into())?;
     for round in 0..3 {
