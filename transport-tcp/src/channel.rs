@@ -1,12 +1,14 @@
 //! State of the channels to a peer.
 
+use crate::ByteStream;
 use crate::connection::{Connection, Ready};
 use crate::greeting::Greeting;
-use mio::net::TcpStream;
+use crate::tcp::split_host;
+use crate::tokens;
+use mio::Token;
 use quorate_consensus::NodeId;
 use quorate_transport::integrity::Randomness;
 use quorate_transport::{Channel, LinkStatus};
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 /// Minimum delay before the next connection attempt. It doubles with each consecutive failure.
@@ -31,10 +33,11 @@ pub(crate) const CHANNELS: [Channel; 2] = [Channel::Control, Channel::Data];
 #[derive(Debug)]
 pub(crate) struct Peer {
     pub(crate) id: NodeId,
-    pub(crate) address: Address,
+    /// Empty if it is unknown.
+    pub(crate) address: String,
     /// The address in the options of this transport. It is tried too: the peer may have moved while
     /// there was no leader that could have replicated the new address.
-    configured: Address,
+    configured: String,
     /// In the order of [`CHANNELS`].
     pub(crate) channels: [ChannelSlot; 2],
     pub(crate) reconnects: u64,
@@ -43,33 +46,15 @@ pub(crate) struct Peer {
     earlier_error: String,
 }
 
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Address {
-    Unset,
-    Literal(SocketAddr),
-    Name(String),
-}
-
-impl Address {
-    /// Parses `host:port`. The host is an address or a name. Empty means unset.
-    pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        if text.is_empty() {
-            return Ok(Self::Unset);
-        }
-        if let Ok(literal) = text.parse() {
-            return Ok(Self::Literal(literal));
-        }
-        match text.rsplit_once(':') {
-            Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => {
-                Ok(Self::Name(text.to_owned()))
-            }
-            _ => Err(format!("\"{text}\" is not a valid host:port")),
-        }
-    }
+/// The name that the certificate of a replica at `address` must contain.
+pub(crate) fn host(address: &str) -> String {
+    split_host(address).unwrap_or_else(|| address.to_owned())
 }
 
 #[derive(Debug)]
 pub(crate) struct ChannelSlot {
+    /// Identifies the events of the newest stream or connection attempt.
+    pub(crate) token: Token,
     pub(crate) connection: Option<Connection>,
     /// The greeting is complete. The channel comes up at the start of the next poll, after the end
     /// of the previous epoch was reported.
@@ -88,10 +73,10 @@ pub(crate) enum Dial {
     Idle,
     /// The next attempt starts at this time.
     Waiting(Instant),
-    /// The host name is being resolved. The serial number identifies the request.
-    Resolving(u64),
-    /// The connection is being established. `ready`: the socket has an event.
-    Connecting { stream: TcpStream, address: SocketAddr, deadline: Instant, ready: bool },
+    /// The connector has no stream yet. It is called again after a wake-up, or at this time.
+    Requested(Instant),
+    /// The stream has not accepted a byte of the greeting yet.
+    Connecting { greeting: Greeting, address: String },
     /// Connected, greeting in progress.
     Greeting(Greeting),
 }
@@ -100,17 +85,17 @@ impl Dial {
     /// The time of the next action that no socket event triggers.
     pub(crate) fn next_deadline(&self) -> Option<Instant> {
         match self {
-            Self::Idle | Self::Resolving(_) => None,
-            Self::Waiting(at) => Some(*at),
-            Self::Connecting { deadline, .. } => Some(*deadline),
-            Self::Greeting(greeting) => Some(greeting.deadline),
+            Self::Idle => None,
+            Self::Waiting(at) | Self::Requested(at) => Some(*at),
+            Self::Connecting { greeting, .. } | Self::Greeting(greeting) => Some(greeting.deadline),
         }
     }
 }
 
 impl ChannelSlot {
-    pub(crate) const fn new() -> Self {
+    pub(crate) const fn new(token: Token) -> Self {
         Self {
+            token,
             connection: None,
             ready: None,
             dial: Dial::Idle,
@@ -135,13 +120,13 @@ impl ChannelSlot {
         self.dial = Dial::Waiting(Instant::now() + wait);
     }
 
-    /// The address of the peer's process, if it is connected and is not `process`.
-    fn other_process(&self, process: u64) -> Option<SocketAddr> {
+    /// The stream of the peer's process, if it is connected and is not `process`.
+    fn other_process(&self, process: u64) -> Option<&dyn ByteStream> {
         let connection = self.connection.as_ref().filter(|connection| connection.is_open());
         let connected = connection.map(|connection| (&connection.stream, connection.process));
         let ready = self.ready.as_ref().map(|ready| (&ready.stream, ready.process));
         let (stream, _) = ready.or(connected).filter(|(_, other)| *other != process)?;
-        stream.socket().peer_addr().ok()
+        Some(stream.inner())
     }
 
     /// Whether this is a rebuilt channel, not the first.
@@ -151,12 +136,15 @@ impl ChannelSlot {
 }
 
 impl Peer {
-    pub(crate) const fn new(id: NodeId, address: Address, configured: Address) -> Self {
+    pub(crate) const fn new(id: NodeId, address: String, configured: String) -> Self {
         Self {
             id,
             address,
             configured,
-            channels: [ChannelSlot::new(), ChannelSlot::new()],
+            channels: [
+                ChannelSlot::new(tokens::of_channel(id, Channel::Control)),
+                ChannelSlot::new(tokens::of_channel(id, Channel::Data)),
+            ],
             reconnects: 0,
             last_error: String::new(),
             earlier_error: String::new(),
@@ -164,34 +152,20 @@ impl Peer {
     }
 
     /// The address for the next attempt on `channel`, and how often it has failed.
-    pub(crate) fn next_address(&self, channel: Channel) -> (&Address, usize) {
+    pub(crate) fn next_address(&self, channel: Channel) -> (&str, usize) {
         let failures = self.channels[channel_index(channel)].failures;
-        let is_known = |address: &Address| *address != Address::Unset;
         let has_moved = self.address != self.configured;
-        if !(has_moved && is_known(&self.address) && is_known(&self.configured)) {
+        if !has_moved || self.address.is_empty() || self.configured.is_empty() {
             return (&self.address, failures);
         }
         let address = if failures.is_multiple_of(2) { &self.address } else { &self.configured };
         (address, failures / 2)
     }
 
-    /// The host name of the connected address, or its IP address.
-    pub(crate) fn host(&self, channel: Channel, connected: SocketAddr) -> String {
-        match self.next_address(channel).0 {
-            Address::Name(name) => name.rsplit_once(':').map_or("", |(host, _)| host).to_owned(),
-            _ => connected.ip().to_string(),
-        }
-    }
-
     /// The host names or IP addresses that the certificate of this peer may name.
     pub(crate) fn hosts(&self) -> Vec<String> {
-        let host = |address: &Address| match address {
-            Address::Unset => None,
-            Address::Literal(address) => Some(address.ip().to_string()),
-            Address::Name(name) => name.rsplit_once(':').map(|(host, _)| host.to_owned()),
-        };
-        let mut hosts: Vec<_> =
-            [&self.address, &self.configured].into_iter().filter_map(host).collect();
+        let known = [&self.address, &self.configured].into_iter().filter(|at| !at.is_empty());
+        let mut hosts: Vec<_> = known.map(|address| host(address)).collect();
         hosts.dedup();
         hosts
     }
@@ -213,8 +187,11 @@ impl Peer {
     /// The error contains the address of the first process only if its reader `is_trusted`.
     pub(crate) fn check_process(&self, process: u64, is_trusted: bool) -> Result<(), String> {
         let other = self.channels.iter().find_map(|slot| slot.other_process(process));
-        other.map_or(Ok(()), |address| {
-            let place = if is_trusted { format!(", at {address}") } else { String::new() };
+        other.map_or(Ok(()), |stream| {
+            let place = match stream.remote_address() {
+                Some(address) if is_trusted => format!(", at {address}"),
+                _ => String::new(),
+            };
             Err(format!(
                 "another process uses the replica ID {}{place}: stop one of them, or give it an ID \
                  of its own",
@@ -227,13 +204,13 @@ impl Peer {
         &mut self.channels[channel_index(channel)]
     }
 
-    pub(crate) fn status(&self) -> LinkStatus {
+    pub(crate) fn status(&self, carrier: &'static str) -> LinkStatus {
         let up = |channel| self.channels[channel_index(channel)].connection.is_some();
         let connections = self.channels.iter().filter_map(|channel| channel.connection.as_ref());
         LinkStatus {
             control_up: up(Channel::Control),
             data_up: up(Channel::Data),
-            carrier: "tcp",
+            carrier,
             queued_bytes: connections.map(Connection::queued_bytes).sum(),
             reconnects: self.reconnects,
             last_error: self.last_error.clone(),

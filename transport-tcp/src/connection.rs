@@ -21,6 +21,8 @@ const ACK_DELAY: Duration = Duration::from_millis(5);
 #[derive(Debug)]
 pub(crate) struct Ready {
     pub(crate) stream: Stream,
+    /// The end of the greeting, which the stream has not accepted yet.
+    pub(crate) unsent: Vec<u8>,
     pub(crate) epoch: Incarnation,
     /// Cluster ID of the peer.
     pub(crate) cluster: u64,
@@ -45,6 +47,8 @@ pub(crate) struct Connection {
     pub(crate) read_closed: bool,
     /// No socket event has arrived yet: read until the socket is empty.
     fresh: bool,
+    /// See [`crate::ByteStream::short_read_drains`].
+    short_read_drains: bool,
     /// Error of a failed write. The remaining input is read before the connection is closed.
     pub(crate) broken: Option<String>,
     /// The socket did not accept the whole queue.
@@ -67,8 +71,11 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) fn new(ready: Ready, peer: NodeId, channel: Channel) -> Self {
-        let Ready { stream, epoch, cluster, process } = ready;
+        let Ready { stream, unsent, epoch, cluster, process } = ready;
+        let mut queue = SendQueue::default();
+        queue.append(&unsent);
         Self {
+            short_read_drains: stream.inner().short_read_drains(),
             stream,
             epoch,
             cluster,
@@ -79,8 +86,9 @@ impl Connection {
             read_closed: false,
             fresh: true,
             broken: None,
-            blocked: false,
-            queue: SendQueue::default(),
+            // The queue or the stream may still hold a part of the greeting.
+            blocked: true,
+            queue,
             receiver: Receiver::new(peer, channel, epoch),
             peer,
             channel,
@@ -197,7 +205,7 @@ impl Connection {
 
     /// Sends as much of the queue as the socket accepts.
     pub(crate) fn flush(&mut self, statistics: &mut Statistics) {
-        // An encrypted stream can hold data although the queue is empty.
+        // A stream can hold data although the queue is empty.
         let is_idle = self.queue.bytes() == 0 && !self.blocked;
         if is_idle || !self.writable || self.broken.is_some() {
             return;
@@ -230,7 +238,8 @@ impl Connection {
         let received_before = statistics.bytes_received;
         let mut context =
             ReceiveContext { regions, events, statistics, side_messages, sent: self.sent };
-        let thorough = self.fresh || self.read_closed || self.broken.is_some();
+        let thorough =
+            !self.short_read_drains || self.fresh || self.read_closed || self.broken.is_some();
         self.readable = self.receiver.receive(&mut self.stream, thorough, &mut context)?;
         self.fresh &= self.readable;
         if statistics.bytes_received > received_before && self.receiver.is_inside_frame() {

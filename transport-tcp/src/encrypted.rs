@@ -1,6 +1,6 @@
-//! A socket with TLS, as a non-blocking stream.
+//! A byte stream with TLS.
 
-use mio::net::TcpStream;
+use crate::ByteStream;
 use rustls::Connection;
 use rustls::client::verify_server_name;
 use rustls::pki_types::ServerName;
@@ -14,12 +14,12 @@ const UNSENT_BYTES_MAX: usize = 256 << 10;
 /// A socket whose data is encrypted. The handshake runs with the first reads and writes.
 #[derive(Debug)]
 pub(crate) struct Encrypted {
-    pub(crate) socket: TcpStream,
+    pub(crate) socket: Box<dyn ByteStream>,
     tls: Connection,
 }
 
 impl Encrypted {
-    pub(crate) fn new(socket: TcpStream, mut tls: Connection) -> Self {
+    pub(crate) fn new(socket: Box<dyn ByteStream>, mut tls: Connection) -> Self {
         tls.set_buffer_limit(Some(UNSENT_BYTES_MAX));
         Self { socket, tls }
     }
@@ -33,7 +33,7 @@ impl Encrypted {
 
     /// Receives and decrypts data. Returns `false` at the end of the stream.
     fn receive(&mut self) -> io::Result<bool> {
-        let length = self.tls.read_tls(&mut self.socket)?;
+        let length = self.tls.read_tls(&mut *self.socket)?;
         let processed = self.tls.process_new_packets();
         // The handshake has an answer, and an error an alert.
         let sent = self.flush();
@@ -107,10 +107,10 @@ impl Write for Encrypted {
 
     fn flush(&mut self) -> io::Result<()> {
         while self.tls.wants_write() {
-            if self.tls.write_tls(&mut self.socket)? == 0 {
+            if self.tls.write_tls(&mut *self.socket)? == 0 {
                 return Err(io::ErrorKind::WriteZero.into());
             }
         }
-        Ok(())
+        self.socket.flush()
     }
 }

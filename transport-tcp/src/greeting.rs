@@ -15,38 +15,61 @@ pub(crate) struct Greeting {
     pub(crate) deadline: Instant,
     /// Random number that this end contributes to the incarnation.
     pub(crate) nonce: u64,
-    /// The socket may have new data.
+    /// The stream may have new data, or accept more.
     pub(crate) ready: bool,
     /// The last greeting that this end sent.
     pub(crate) sent: Option<Hello>,
+    /// Bytes that the stream has not accepted yet: at most two greetings and a reason.
+    pub(crate) unsent: Vec<u8>,
     received: Vec<u8>,
 }
 
 impl Greeting {
     pub(crate) fn new(stream: Stream, deadline: Instant, nonce: u64) -> Self {
         let received = Vec::with_capacity(HELLO_BYTES);
-        Self { stream, deadline, nonce, ready: true, sent: None, received }
+        Self { stream, deadline, nonce, ready: true, sent: None, unsent: Vec::new(), received }
     }
 
-    /// Sends this end's greeting. It always fits into the send buffer of a new socket.
-    pub(crate) fn send(&mut self, hello: &Hello, reason: &str) -> Result<(), String> {
+    /// Queues this end's greeting for [`Self::transmit`].
+    pub(crate) fn queue(&mut self, hello: &Hello, reason: &str) {
         let reason = truncated(reason);
         let rejection = hello.rejection.map(|_| reason.len() as u16);
-        let mut bytes = Hello { rejection, ..*hello }.encode().to_vec();
-        bytes.extend_from_slice(reason.as_bytes());
-        match self.stream.write(&bytes) {
-            Ok(length) if length == bytes.len() => {
-                self.sent = Some(*hello);
-                Ok(())
-            }
-            Ok(_) => Err("the socket accepted only a part of the greeting".into()),
-            Err(error) => Err(format!("connection lost during the greeting: {error}")),
+        self.unsent.extend_from_slice(&Hello { rejection, ..*hello }.encode());
+        self.unsent.extend_from_slice(reason.as_bytes());
+        self.sent = Some(*hello);
+    }
+
+    /// Sends this end's greeting, as far as the stream accepts it. [`Self::receive`] or the
+    /// connection sends the rest.
+    pub(crate) fn send(&mut self, hello: &Hello, reason: &str) -> Result<(), String> {
+        self.queue(hello, reason);
+        self.transmit().map_err(connection_lost)
+    }
+
+    /// Writes and flushes as many of the unsent bytes as the stream accepts.
+    pub(crate) fn transmit(&mut self) -> io::Result<()> {
+        match self.write_unsent() {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
+            outcome => outcome,
         }
+    }
+
+    fn write_unsent(&mut self) -> io::Result<()> {
+        while !self.unsent.is_empty() {
+            match self.stream.write(&self.unsent) {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(length) => drop(self.unsent.drain(..length)),
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        self.stream.flush()
     }
 
     /// Reads the peer's greeting, and not a byte more. Returns `None` while it is incomplete. If
     /// the peer rejects this end, its reason is the error.
     pub(crate) fn receive(&mut self) -> Result<Option<Hello>, String> {
+        self.transmit().map_err(connection_lost)?;
         loop {
             let mut wanted = HELLO_BYTES;
             let mut rejection = None;
@@ -77,10 +100,14 @@ impl Greeting {
                     return Ok(None);
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(format!("connection lost during the greeting: {error}")),
+                Err(error) => return Err(connection_lost(error)),
             }
         }
     }
+}
+
+fn connection_lost(error: io::Error) -> String {
+    format!("connection lost during the greeting: {error}")
 }
 
 /// An accepted connection whose peer is not known yet.

@@ -1,4 +1,7 @@
-//! Transport over TCP: implements the contract of `quorate_transport` on any network.
+//! Transport over byte streams: implements the contract of `quorate_transport` on any network.
+//!
+//! A [`StreamTransport`] takes its connections from a [`Connector`]. [`TcpTransport`] is the one
+//! whose connector is [`Tcp`].
 //!
 //! Each pair of replicas has one connection per channel. One-sided writes are frames. The receiver
 //! copies their payload into the region when it reads the socket; large payloads are read directly
@@ -13,6 +16,7 @@
 
 mod channel;
 mod connection;
+mod connector;
 #[cfg(feature = "tls")]
 mod encrypted;
 #[cfg(feature = "fuzzing")]
@@ -21,10 +25,12 @@ mod greeting;
 mod links;
 mod options;
 mod queue;
+mod readiness;
 mod receiver;
 mod resolver;
 mod secret;
 mod stream;
+mod tcp;
 #[cfg(feature = "tls")]
 mod tls;
 mod tokens;
@@ -32,12 +38,16 @@ mod transport;
 mod wire;
 
 pub use channel::{BACK_OFF_MAX, BACK_OFF_MIN, CONNECT_TIMEOUT, GREETING_TIMEOUT, PEER_TIMEOUT};
+pub use connector::{ByteStream, Connector, Target};
 pub use links::PENDING_MAX;
-pub use options::{BindError, Statistics, TcpOptions};
+pub use mio::net;
+pub use options::{BindError, Statistics, StreamOptions, TcpOptions};
 pub use queue::{SEND_QUEUE_BYTES_MAX, SEND_QUEUE_PIECES_MAX};
+pub use readiness::Readiness;
 #[cfg(feature = "tls")]
 pub use rustls;
 pub use secret::{Secret, nonce};
+pub use tcp::{Tcp, TcpTransport};
 #[cfg(feature = "tls")]
 pub use tls::{Tls, TlsConfig};
 
@@ -45,7 +55,7 @@ pub use tls::{Tls, TlsConfig};
 #[cfg(not(feature = "tls"))]
 #[derive(Clone, Copy, Debug)]
 pub enum Tls {}
-pub use transport::TcpTransport;
+pub use transport::StreamTransport;
 
 #[cfg(test)]
 mod tests;

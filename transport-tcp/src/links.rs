@@ -3,22 +3,16 @@
 //! The replica with the higher ID dials, and the one with the lower ID listens. Each end sends a
 //! greeting with a nonce. The two nonces determine the incarnation of the epoch.
 
-use crate::TcpTransport;
-use crate::channel::{
-    Address, CHANNELS, CONNECT_TIMEOUT, Dial, GREETING_TIMEOUT, PEER_TIMEOUT, channel_index,
-};
+use crate::channel::{CHANNELS, CONNECT_TIMEOUT, Dial, GREETING_TIMEOUT, host};
 use crate::connection::{Connection, Ready};
 use crate::greeting::{Greeting, Pending};
-use crate::resolver::{Resolver, Ticket};
 use crate::secret::{End, PROOF_REQUESTED, nonce};
 use crate::stream::Stream;
-use crate::tokens;
-use crate::wire::{Hello, NO_PROOF, incarnation};
-use mio::net::TcpStream;
-use mio::{Interest, Token};
+use crate::wire::{HELLO_BYTES, Hello, NO_PROOF, incarnation};
+use crate::{ByteStream, Connector, StreamTransport, Target, tokens};
+use mio::Token;
 use quorate_transport::{Channel, Event};
 use std::io;
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 /// Maximum number of accepted connections with an incomplete greeting. A further one replaces the
@@ -28,13 +22,10 @@ pub const PENDING_MAX: usize = 64;
 const ACCEPTS_PER_POLL: usize = 16;
 /// Delay after a failure to accept connections, such as a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// Idle time before the kernel's first keepalive probe, and the interval between probes. At least
-/// two probes must fit into [`PEER_TIMEOUT`], so that one lost segment closes nothing.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum interval between log messages about rejected connections.
 const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
-impl TcpTransport {
+impl<C: Connector + ?Sized> StreamTransport<C> {
     pub(crate) fn dial_soon(&mut self, index: usize) {
         if self.local < self.peers[index].id {
             return;
@@ -46,16 +37,6 @@ impl TcpTransport {
             }
         }
         self.unsettled = true;
-    }
-
-    /// Restarts pending name resolutions after peers were added or removed: their answers identify
-    /// peers by index.
-    pub(crate) fn restart_resolutions(&mut self) {
-        for slot in self.peers.iter_mut().flat_map(|peer| &mut peer.channels) {
-            if let Dial::Resolving(_) = slot.dial {
-                slot.dial = Dial::Waiting(Instant::now());
-            }
-        }
     }
 
     /// Brings up the channels whose greeting was completed in an earlier poll, and reports them.
@@ -112,7 +93,6 @@ impl TcpTransport {
         let now = Instant::now();
         self.accept(now);
         self.step_pending(now);
-        self.process_answers(now);
         for index in 0..self.peers.len() {
             for channel in CHANNELS {
                 self.step_dial(index, channel, now);
@@ -132,8 +112,7 @@ impl TcpTransport {
         let slots = self.peers.iter().flat_map(|peer| &peer.channels);
         let dials = slots.filter_map(|slot| {
             let ready = match &slot.dial {
-                Dial::Connecting { ready, .. } => *ready,
-                Dial::Greeting(greeting) => greeting.ready,
+                Dial::Connecting { greeting, .. } | Dial::Greeting(greeting) => greeting.ready,
                 _ => false,
             };
             if ready || slot.ready.is_some() { Some(now) } else { slot.dial.next_deadline() }
@@ -163,10 +142,12 @@ impl TcpTransport {
         self.acceptor.paused_until = None;
 
         for _ in 0..ACCEPTS_PER_POLL {
-            match self.acceptor.listener.accept() {
-                Ok((stream, from)) => {
+            match self.connector.accept(self.poller.readiness(tokens::LISTENER)) {
+                Ok(stream) => {
                     if let Err(error) = self.admit(stream, now) {
-                        self.record_rejection(&format!("connection from {from}: {error}"));
+                        self.record_rejection(&format!(
+                            "cannot use an accepted connection: {error}"
+                        ));
                     }
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -183,7 +164,7 @@ impl TcpTransport {
         }
     }
 
-    fn admit(&mut self, mut stream: TcpStream, now: Instant) -> Result<(), String> {
+    fn admit(&mut self, mut stream: Box<dyn ByteStream>, now: Instant) -> Result<(), String> {
         // The oldest one is not a peer, which completes its greeting in one round trip.
         if self.acceptor.pending.len() == PENDING_MAX {
             let pending = self.acceptor.pending.iter().enumerate();
@@ -191,12 +172,9 @@ impl TcpTransport {
             self.acceptor.pending.swap_remove(oldest.map_or(0, |(index, _)| index));
             self.record_rejection("too many connections have not completed their greeting");
         }
-        prepare(&stream);
-        let token = tokens::of_pending(self.acceptor.next_pending);
-        self.acceptor.next_pending = self.acceptor.next_pending.wrapping_add(1);
-        let interest = Interest::READABLE | Interest::WRITABLE;
-        let registered = self.poller.poll.registry().register(&mut stream, token, interest);
-        registered.map_err(|error| error.to_string())?;
+        let token = tokens::of_accepted(self.acceptor.accepted);
+        self.acceptor.accepted = self.acceptor.accepted.wrapping_add(1);
+        stream.register(self.poller.readiness(token)).map_err(|error| error.to_string())?;
 
         let stream = self.secure(stream, None)?;
         let greeting = Greeting::new(stream, now + GREETING_TIMEOUT, new_nonce()?);
@@ -248,7 +226,7 @@ impl TcpTransport {
             }
             let proof = secret.proof(End::Listener, &opening, &sent);
             pending.greeting.send(&Hello { proof, ..sent }, "")?;
-            return self.accept_peer(pending.greeting, &opening);
+            return self.accept_peer(pending, &opening);
         }
 
         let mut reply = Hello {
@@ -270,7 +248,7 @@ impl TcpTransport {
 
         if self.secret.is_none() {
             pending.greeting.send(&reply, "")?;
-            return self.accept_peer(pending.greeting, hello);
+            return self.accept_peer(pending, hello);
         }
         reply.proof = PROOF_REQUESTED;
         pending.greeting.send(&reply, "")?;
@@ -280,14 +258,9 @@ impl TcpTransport {
     }
 
     /// Assigns a connection to its channel.
-    fn accept_peer(&mut self, greeting: Greeting, hello: &Hello) -> Result<(), String> {
+    fn accept_peer(&mut self, pending: Pending, hello: &Hello) -> Result<(), String> {
         let index = self.check_greeting(hello)?;
-        let Greeting { mut stream, nonce, .. } = greeting;
-        let interest = Interest::READABLE | Interest::WRITABLE;
-        let token = tokens::of_channel(hello.from, hello.channel);
-        let registered =
-            self.poller.poll.registry().reregister(stream.socket_mut(), token, interest);
-        registered.map_err(|error| error.to_string())?;
+        let Greeting { stream, unsent, nonce, .. } = pending.greeting;
 
         if self.peers[index].channel(hello.channel).connection.is_some() {
             self.drop_channel(
@@ -300,8 +273,10 @@ impl TcpTransport {
 
         let ours = (self.local, nonce);
         let epoch = incarnation(ours, (hello.from, hello.nonce), hello.channel);
-        let ready = Ready { stream, epoch, cluster: hello.cluster, process: hello.process };
-        self.peers[index].channel(hello.channel).ready = Some(ready);
+        let ready = Ready { stream, unsent, epoch, cluster: hello.cluster, process: hello.process };
+        let slot = self.peers[index].channel(hello.channel);
+        slot.token = pending.token;
+        slot.ready = Some(ready);
         Ok(())
     }
 
@@ -372,13 +347,10 @@ impl TcpTransport {
     fn step_dial(&mut self, index: usize, channel: Channel, now: Instant) {
         let dial = &mut self.peers[index].channel(channel).dial;
         let next = match std::mem::replace(dial, Dial::Idle) {
-            Dial::Waiting(at) if at <= now => self.start_dial(index, channel, now),
-            Dial::Connecting { stream, address, ready: true, deadline } => {
-                self.step_connecting(index, channel, stream, address, deadline)
+            Dial::Waiting(at) | Dial::Requested(at) if at <= now => {
+                self.start_dial(index, channel, now)
             }
-            Dial::Connecting { address, deadline, .. } if deadline <= now => {
-                Err(format!("the connection attempt to {address} timed out"))
-            }
+            Dial::Connecting { greeting, address } => step_connecting(greeting, address, now),
             Dial::Greeting(greeting) if greeting.ready => {
                 self.step_greeting(index, channel, greeting)
             }
@@ -403,108 +375,40 @@ impl TcpTransport {
         peer.channel(channel).back_off(&mut self.random, None);
     }
 
+    /// Requests a stream from the connector, and queues the greeting for it.
     fn start_dial(&mut self, index: usize, channel: Channel, now: Instant) -> Result<Dial, String> {
-        match self.peers[index].next_address(channel).0.clone() {
-            Address::Unset => Ok(Dial::Idle),
-            Address::Literal(address) => self.connect(index, channel, address, now),
-            Address::Name(name) => {
-                self.serial += 1;
-                let serial = self.serial;
-                let ticket = Ticket { index: index * 2 + channel_index(channel), serial };
-                if self.resolver.is_none() {
-                    let started = Resolver::start(std::sync::Arc::clone(&self.poller.waker));
-                    self.resolver = Some(started.map_err(|error| error.to_string())?);
-                }
-                let requested = self.resolver.as_ref().is_some_and(|at| at.ask(ticket, &name));
-                if requested {
-                    Ok(Dial::Resolving(serial))
-                } else {
-                    Err("too many pending name resolutions".into())
-                }
-            }
-        }
-    }
-
-    fn process_answers(&mut self, now: Instant) {
-        while let Some(answer) = self.resolver.as_ref().and_then(Resolver::answer) {
-            let index = answer.ticket.index / 2;
-            let channel = CHANNELS[answer.ticket.index % 2];
-            // The peer may have been removed.
-            let Some(peer) = self.peers.get_mut(index) else { continue };
-
-            let failures = peer.next_address(channel).1;
-            let slot = peer.channel(channel);
-            if !matches!(slot.dial, Dial::Resolving(serial) if serial == answer.ticket.serial) {
-                continue;
-            }
-
-            let dial = answer.result.and_then(|addresses| {
-                self.connect(index, channel, addresses[failures % addresses.len()], now)
-            });
-
-            match dial {
-                Ok(dial) => self.peers[index].channel(channel).dial = dial,
-                Err(reason) => self.dial_failed(index, channel, &reason),
-            }
-        }
-    }
-
-    fn connect(
-        &mut self,
-        index: usize,
-        channel: Channel,
-        address: SocketAddr,
-        now: Instant,
-    ) -> Result<Dial, String> {
-        let to_text = |error: io::Error| format!("cannot connect to {address}: {error}");
-        let mut stream = TcpStream::connect(address).map_err(to_text)?;
-        prepare(&stream);
-
-        let token = tokens::of_channel(self.peers[index].id, channel);
-        let interest = Interest::READABLE | Interest::WRITABLE;
-        self.poller.poll.registry().register(&mut stream, token, interest).map_err(to_text)?;
-        let deadline = now + CONNECT_TIMEOUT;
-        Ok(Dial::Connecting { stream, address, deadline, ready: false })
-    }
-
-    fn step_connecting(
-        &mut self,
-        index: usize,
-        channel: Channel,
-        stream: TcpStream,
-        address: SocketAddr,
-        deadline: Instant,
-    ) -> Result<Dial, String> {
-        let to_text = |error: io::Error| format!("cannot connect to {address}: {error}");
-        match stream.take_error() {
-            Ok(None) => {}
-            Ok(Some(error)) | Err(error) => return Err(to_text(error)),
+        let peer = self.peers[index].id;
+        let (address, failures) = self.peers[index].next_address(channel);
+        if address.is_empty() {
+            return Ok(Dial::Idle);
         }
 
-        match stream.peer_addr() {
-            Ok(_) => {}
-            // The event did not concern the connection attempt.
-            Err(error) if error.kind() == io::ErrorKind::NotConnected => {
-                return Ok(Dial::Connecting { stream, address, deadline, ready: false });
+        let readiness = self.poller.readiness(tokens::of_channel(peer, channel));
+        let target = Target { address, peer, channel, failures };
+        let mut stream = match self.connector.connect(target, readiness) {
+            Ok(stream) => stream,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                return Ok(Dial::Requested(now + CONNECT_TIMEOUT));
             }
-            Err(error) => return Err(to_text(error)),
-        }
+            Err(error) => return Err(cannot_connect(address, &error)),
+        };
+        stream.register(readiness).map_err(|error| cannot_connect(address, &error))?;
 
         let nonce = new_nonce()?;
-        let stream = self.secure(stream, Some(self.peers[index].host(channel, address)))?;
-        let mut greeting = Greeting::new(stream, Instant::now() + GREETING_TIMEOUT, nonce);
+        let stream = self.secure(stream, Some(host(address)))?;
+        let mut greeting = Greeting::new(stream, now + CONNECT_TIMEOUT, nonce);
         let hello = Hello {
             channel,
             from: self.local,
-            to: self.peers[index].id,
+            to: peer,
             cluster: self.cluster,
             nonce,
             process: self.process,
             proof: NO_PROOF,
             rejection: None,
         };
-        greeting.send(&hello, "")?;
-        Ok(Dial::Greeting(greeting))
+        greeting.queue(&hello, "");
+        step_connecting(greeting, address.to_owned(), now)
     }
 
     fn step_greeting(
@@ -529,13 +433,14 @@ impl TcpTransport {
         }
         let epoch = incarnation((self.local, greeting.nonce), (id, hello.nonce), channel);
         let Hello { cluster, process, .. } = hello;
-        let ready = Ready { stream: greeting.stream, epoch, cluster, process };
+        let ready =
+            Ready { stream: greeting.stream, unsent: greeting.unsent, epoch, cluster, process };
         self.peers[index].channel(channel).ready = Some(ready);
         Ok(Dial::Idle)
     }
 
-    /// Adds TLS to a socket, if it is configured. The dialing end passes the host name of the peer.
-    fn secure(&self, socket: TcpStream, host: Option<String>) -> Result<Stream, String> {
+    /// Adds TLS to a stream, if it is configured. The dialing end passes the host name of the peer.
+    fn secure(&self, socket: Box<dyn ByteStream>, host: Option<String>) -> Result<Stream, String> {
         match (&self.tls, host) {
             (None, _) => Ok(Stream::Plain(socket)),
             #[cfg(not(feature = "tls"))]
@@ -575,20 +480,24 @@ fn new_nonce() -> Result<u64, String> {
     nonce().map_err(|error| format!("the system provides no random numbers: {error}"))
 }
 
-/// Sets the options of a peer connection: low latency, and an end within [`PEER_TIMEOUT`] when the
-/// peer is unreachable. A refused option is logged, and the connection is used without it.
-fn prepare(stream: &TcpStream) {
-    let socket = socket2::SockRef::from(stream);
-    let keepalive = socket2::TcpKeepalive::new()
-        .with_time(KEEPALIVE_INTERVAL)
-        .with_interval(KEEPALIVE_INTERVAL);
-
-    let results = [
-        stream.set_nodelay(true),
-        socket.set_tcp_keepalive(&keepalive),
-        socket.set_tcp_user_timeout(Some(PEER_TIMEOUT)),
-    ];
-    for error in results.into_iter().filter_map(Result::err) {
-        tracing::debug!(%error, "cannot set a socket option");
+/// Tries to write the greeting. A stream is established when it accepts the first byte; until then
+/// a write reports the failure of the attempt.
+fn step_connecting(mut greeting: Greeting, address: String, now: Instant) -> Result<Dial, String> {
+    if greeting.ready {
+        greeting.transmit().map_err(|error| cannot_connect(&address, &error))?;
     }
+    if greeting.unsent.len() < HELLO_BYTES {
+        greeting.deadline = now + GREETING_TIMEOUT;
+        return Ok(Dial::Greeting(greeting));
+    }
+
+    if greeting.deadline <= now {
+        return Err(format!("the connection attempt to {address} timed out"));
+    }
+    greeting.ready = false;
+    Ok(Dial::Connecting { greeting, address })
+}
+
+fn cannot_connect(address: &str, error: &io::Error) -> String {
+    format!("cannot connect to {address}: {error}")
 }

@@ -6,16 +6,18 @@ use std::io;
 use std::net::SocketAddr;
 
 /// Options of a [`crate::TcpTransport`].
+pub type TcpOptions = StreamOptions<SocketAddr>;
+
+/// Options of a [`crate::StreamTransport`].
 #[derive(Clone, Debug)]
-pub struct TcpOptions {
+pub struct StreamOptions<L> {
     /// ID of this replica.
     pub local: NodeId,
-    /// Listen address, at which replicas with higher IDs connect. Port 0 selects a free port; see
-    /// [`crate::TcpTransport::local_addr`].
-    pub listen: SocketAddr,
-    /// The peers with their addresses (`host:port`). A host name is resolved for each connection
-    /// attempt. A peer with an empty address is not dialed until
-    /// [`crate::TcpTransport::set_peer_address`].
+    /// Where replicas with higher IDs connect: a boxed [`crate::Connector`], or the listen address
+    /// for TCP. Port 0 selects a free port; see [`crate::StreamTransport::local_addr`].
+    pub listen: L,
+    /// The peers with their addresses, for TCP `host:port`. A peer with an empty address is not
+    /// dialed until [`crate::StreamTransport::set_peer_address`].
     pub peers: Vec<(NodeId, String)>,
     /// Cluster ID, or 0 if it is not known yet ([`quorate_transport::Transport::set_cluster`]).
     pub cluster: u64,
@@ -26,20 +28,15 @@ pub struct TcpOptions {
     pub tls: Option<Tls>,
 }
 
-impl TcpOptions {
+impl<L> StreamOptions<L> {
     /// Options without a secret and TLS.
     #[must_use]
-    pub const fn new(
-        local: NodeId,
-        listen: SocketAddr,
-        peers: Vec<(NodeId, String)>,
-        cluster: u64,
-    ) -> Self {
+    pub const fn new(local: NodeId, listen: L, peers: Vec<(NodeId, String)>, cluster: u64) -> Self {
         Self { local, listen, peers, cluster, secret: None, tls: None }
     }
 }
 
-/// Error of [`crate::TcpTransport::bind`].
+/// Error of [`crate::StreamTransport::new`] and [`crate::StreamTransport::bind`].
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
     /// The address is in use.

@@ -128,7 +128,8 @@ impl Receiver {
     }
 
     /// Reads and processes the available data. Returns whether there may be more for the next poll.
-    /// With `thorough` it reads until the socket is empty, because the socket may have been closed.
+    /// With `thorough` it reads until `WouldBlock`: the stream may have been closed, or may cause
+    /// no wake-up after a short read.
     pub(crate) fn receive(
         &mut self,
         stream: &mut impl Read,

@@ -1,24 +1,25 @@
-//! The byte stream of a connection: a socket, with or without TLS.
+//! The byte stream of a connection: that of the connector, with or without TLS.
 
+use crate::ByteStream;
 #[cfg(feature = "tls")]
 use crate::encrypted::Encrypted;
-use mio::net::TcpStream;
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 
 /// A non-blocking stream.
 #[derive(Debug)]
 pub(crate) enum Stream {
-    Plain(TcpStream),
+    Plain(Box<dyn ByteStream>),
     #[cfg(feature = "tls")]
     Encrypted(Box<Encrypted>),
 }
 
 impl Stream {
-    pub(crate) fn socket(&self) -> &TcpStream {
+    /// The stream of the connector.
+    pub(crate) fn inner(&self) -> &dyn ByteStream {
         match self {
-            Self::Plain(socket) => socket,
+            Self::Plain(socket) => &**socket,
             #[cfg(feature = "tls")]
-            Self::Encrypted(stream) => &stream.socket,
+            Self::Encrypted(stream) => &*stream.socket,
         }
     }
 
@@ -29,14 +30,6 @@ impl Stream {
             Self::Plain(_) => None,
             #[cfg(feature = "tls")]
             Self::Encrypted(stream) => stream.certificate_names_any(hosts),
-        }
-    }
-
-    pub(crate) fn socket_mut(&mut self) -> &mut TcpStream {
-        match self {
-            Self::Plain(socket) => socket,
-            #[cfg(feature = "tls")]
-            Self::Encrypted(stream) => &mut stream.socket,
         }
     }
 }
@@ -79,7 +72,7 @@ impl Write for Stream {
     /// Sends what the stream still holds. `WouldBlock` if the socket does not accept all of it.
     fn flush(&mut self) -> io::Result<()> {
         match self {
-            Self::Plain(_) => Ok(()),
+            Self::Plain(socket) => socket.flush(),
             #[cfg(feature = "tls")]
             Self::Encrypted(stream) => stream.flush(),
         }

@@ -1,8 +1,8 @@
 //! TLS between replicas, with rustls.
 
+use crate::ByteStream;
 use crate::encrypted::Encrypted;
 use crate::stream::Stream;
-use mio::net::TcpStream;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, ClientConnection, ServerConfig, ServerConnection};
 use std::fmt;
@@ -41,17 +41,28 @@ impl Tls {
     }
 
     /// The dialing end. `host` must be in the certificate of the peer.
-    pub(crate) fn connect(&self, socket: TcpStream, host: &str) -> Result<Stream, String> {
-        let name = ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;
+    pub(crate) fn connect(
+        &self,
+        socket: Box<dyn ByteStream>,
+        host: &str,
+    ) -> Result<Stream, String> {
+        let name = server_name(host)?;
         let connection = ClientConnection::new((self.0)().client, name);
         let connection = connection.map_err(|error| error.to_string())?;
         Ok(Stream::Encrypted(Box::new(Encrypted::new(socket, connection.into()))))
     }
 
     /// The listening end.
-    pub(crate) fn accept(&self, socket: TcpStream) -> Result<Stream, String> {
+    pub(crate) fn accept(&self, socket: Box<dyn ByteStream>) -> Result<Stream, String> {
         let connection = ServerConnection::new((self.0)().server);
         let connection = connection.map_err(|error| error.to_string())?;
         Ok(Stream::Encrypted(Box::new(Encrypted::new(socket, connection.into()))))
     }
+}
+
+/// The name that the certificate of a peer at `host` must contain.
+pub(crate) fn server_name(host: &str) -> Result<ServerName<'static>, String> {
+    ServerName::try_from(host.to_owned()).map_err(|_| {
+        format!("a certificate cannot name \"{host}\": with TLS, an address is HOST or HOST:PORT")
+    })
 }

@@ -1,6 +1,6 @@
-//! Identification of sockets in readiness events.
+//! Identification of streams in readiness events.
 
-use crate::channel::{CHANNELS, channel_index};
+use crate::channel::channel_index;
 use mio::Token;
 use quorate_consensus::NodeId;
 use quorate_transport::Channel;
@@ -13,21 +13,19 @@ pub(crate) const WATCHED: Token = Token(2);
 pub(crate) const WAKING: Token = Token(3);
 const FIRST_CHANNEL: usize = 4;
 /// Above the tokens of all channels of 65,535 replicas.
-const FIRST_PENDING: usize = 1 << 20;
+const FIRST_ACCEPTED: usize = 1 << 20;
 
-/// The token of a channel's connection.
+/// The token of the attempts to dial a channel, and of their streams.
 pub(crate) const fn of_channel(peer: NodeId, channel: Channel) -> Token {
     Token(FIRST_CHANNEL + peer.0 as usize * 2 + channel_index(channel))
 }
 
-/// The channel of a token, or `None` for a pending connection.
-pub(crate) fn channel_of(token: Token) -> Option<(NodeId, Channel)> {
-    let number = token.0.checked_sub(FIRST_CHANNEL)?;
-    let peer = u16::try_from(number / 2).ok()?;
-    Some((NodeId(peer), CHANNELS[number % 2]))
+/// The token of the accepted stream with this serial number. The stream keeps it for life.
+pub(crate) const fn of_accepted(serial: usize) -> Token {
+    Token(FIRST_ACCEPTED + serial % (usize::MAX - FIRST_ACCEPTED))
 }
 
-/// The token of the accepted connection with this serial number.
-pub(crate) const fn of_pending(serial: usize) -> Token {
-    Token(FIRST_PENDING + serial % FIRST_PENDING)
+/// Whether `token` belongs to an accepted stream.
+pub(crate) const fn is_accepted(token: Token) -> bool {
+    token.0 >= FIRST_ACCEPTED
 }

@@ -1,17 +1,16 @@
-//! [`TcpTransport`]: the transport contract over sockets.
+//! [`StreamTransport`]: the transport contract over byte streams.
 
-use crate::channel::{Address, CHANNELS, Dial, Peer};
+use crate::channel::{CHANNELS, Dial, Peer};
 use crate::connection::Connection;
 use crate::greeting::Pending;
 use crate::queue::SEND_QUEUE_BYTES_MAX;
+use crate::readiness::WakeUps;
 use crate::receiver::ReceiveError;
-use crate::resolver::Resolver;
 use crate::wire::{HEADER_BYTES, SIDE_MESSAGE_BYTES_MAX};
-use crate::{BindError, Secret, Statistics, TcpOptions, Tls, tokens};
+use crate::{BindError, Connector, Readiness, Secret, Statistics, StreamOptions, Tls, tokens};
 use bytes::{Bytes, BytesMut};
-use mio::net::TcpListener;
 use mio::unix::SourceFd;
-use mio::{Events, Interest, Poll};
+use mio::{Events, Interest, Poll, Token};
 use quorate_consensus::NodeId;
 use quorate_transport::codec::MESSAGE_BYTES_MAX;
 use quorate_transport::integrity::Randomness;
@@ -22,7 +21,6 @@ use quorate_transport::{
 };
 use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -35,12 +33,12 @@ const RECENT_EVENT: Duration = Duration::from_micros(100);
 /// Maximum length of a write: the capacity of a send queue.
 const WRITE_BYTES_MAX: usize = SEND_QUEUE_BYTES_MAX - HEADER_BYTES;
 
-/// Readiness of all sockets.
+/// Readiness of all streams.
 #[derive(Debug)]
 pub(crate) struct Poller {
-    pub(crate) poll: Poll,
-    readiness: Events,
-    pub(crate) waker: Arc<mio::Waker>,
+    poll: Poll,
+    events: Events,
+    wake_ups: Arc<WakeUps>,
     /// `park` has already collected the readiness events for the next poll.
     polled: bool,
     /// All of these events concerned watched descriptors.
@@ -52,6 +50,10 @@ pub(crate) struct Poller {
 }
 
 impl Poller {
+    pub(crate) fn readiness(&self, token: Token) -> Readiness<'_> {
+        Readiness { registry: self.poll.registry(), wake_ups: &self.wake_ups, token }
+    }
+
     /// Whether this poll must collect readiness events.
     fn take_due(&mut self) -> bool {
         !std::mem::take(&mut self.polled)
@@ -59,23 +61,41 @@ impl Poller {
     }
 }
 
-/// The listener, and connections of peers that are not identified yet.
+/// What an event reports about a stream.
+#[derive(Clone, Copy)]
+struct Progress {
+    readable: bool,
+    writable: bool,
+    closed: bool,
+}
+
+impl Progress {
+    /// A waker does not report its cause.
+    const UNKNOWN: Self = Self { readable: true, writable: true, closed: false };
+
+    fn of(event: &mio::event::Event) -> Self {
+        let closed = event.is_read_closed() || event.is_write_closed() || event.is_error();
+        Self { readable: event.is_readable() || closed, writable: event.is_writable(), closed }
+    }
+}
+
+/// The accepting side, with the connections of peers that are not identified yet.
 #[derive(Debug)]
 pub(crate) struct Acceptor {
-    pub(crate) listener: TcpListener,
     /// Connections may be waiting to be accepted.
     pub(crate) is_ready: bool,
     /// No connections are accepted before this time.
     pub(crate) paused_until: Option<Instant>,
     pub(crate) pending: Vec<Pending>,
-    pub(crate) next_pending: usize,
+    /// Number of accepted connections.
+    pub(crate) accepted: usize,
     /// Time of the last log message about a rejected connection.
     pub(crate) warned: Option<Instant>,
 }
 
-/// A transport over TCP. See the [crate] documentation.
+/// A transport over the byte streams of a [`Connector`]. See the [crate] documentation.
 #[derive(Debug)]
-pub struct TcpTransport {
+pub struct StreamTransport<C: ?Sized> {
     pub(crate) local: NodeId,
     /// Random number that distinguishes this process from others with the same replica ID.
     pub(crate) process: u64,
@@ -84,13 +104,13 @@ pub struct TcpTransport {
     pub(crate) tls: Option<Tls>,
     /// ID of the cluster that this one was recovered from, or 0.
     pub(crate) lost_cluster: u64,
-    address: SocketAddr,
+    pub(crate) connector: Box<C>,
     pub(crate) poller: Poller,
     pub(crate) acceptor: Acceptor,
     /// Sorted by ID.
     pub(crate) peers: Vec<Peer>,
     /// The addresses in the options, also of peers that were removed since.
-    configured: Vec<(NodeId, Address)>,
+    configured: Vec<(NodeId, String)>,
     regions: RegionTable,
     /// Events for the end of this poll or the start of the next.
     pub(crate) events: Vec<Event>,
@@ -100,30 +120,21 @@ pub struct TcpTransport {
     side_messages_wanted: bool,
 
     pub(crate) random: Randomness,
-    pub(crate) resolver: Option<Resolver>,
-    pub(crate) serial: u64,
     pub(crate) statistics: Statistics,
     /// A channel is being set up, or a connection has not completed its greeting.
     pub(crate) unsettled: bool,
 }
 
-impl TcpTransport {
-    /// Listens, and starts to dial the peers with lower IDs.
+impl<C: Connector + ?Sized> StreamTransport<C> {
+    /// Accepts the peers with higher IDs, and starts to dial those with lower IDs.
     ///
     /// # Errors
-    /// [`BindError`], with a remedy.
-    pub fn bind(options: TcpOptions) -> Result<Self, BindError> {
-        let TcpOptions { local, listen, peers, cluster, secret, tls } = options;
+    /// [`BindError::Options`] or [`BindError::Poll`].
+    pub fn new(options: StreamOptions<Box<C>>) -> Result<Self, BindError> {
+        let StreamOptions { local, listen: connector, peers, cluster, secret, tls } = options;
         let peers = check_peers(local, peers)?;
-        let mut listener = TcpListener::bind(listen).map_err(|source| match source.kind() {
-            io::ErrorKind::AddrInUse => BindError::InUse { address: listen },
-            _ => BindError::Listen { address: listen, source },
-        })?;
-
         let poll = Poll::new()?;
-        let waker = Arc::new(mio::Waker::new(poll.registry(), tokens::WAKER)?);
-        poll.registry().register(&mut listener, tokens::LISTENER, Interest::READABLE)?;
-        let address = listener.local_addr()?;
+        let wake_ups = Arc::new(WakeUps::new(mio::Waker::new(poll.registry(), tokens::WAKER)?));
         // Nonces must differ between epochs; they are not secret.
         let mut random = Randomness::new(RandomState::new().hash_one(local));
 
@@ -134,22 +145,21 @@ impl TcpTransport {
             secret,
             tls,
             lost_cluster: 0,
-            address,
+            connector,
             poller: Poller {
                 poll,
-                readiness: Events::with_capacity(EVENTS_MAX),
-                waker,
+                events: Events::with_capacity(EVENTS_MAX),
+                wake_ups,
                 polled: false,
                 only_watched: false,
                 event_at: None,
                 source_is_readable: false,
             },
             acceptor: Acceptor {
-                listener,
                 is_ready: true,
                 paused_until: None,
                 pending: Vec::new(),
-                next_pending: 0,
+                accepted: 0,
                 warned: None,
             },
             configured: peers.iter().map(|peer| (peer.id, peer.address.clone())).collect(),
@@ -159,32 +169,42 @@ impl TcpTransport {
             side_messages: Vec::new(),
             side_messages_wanted: false,
             random,
-            resolver: None,
-            serial: 0,
             statistics: Statistics::default(),
             unsettled: true,
         };
 
+        for Peer { id, address, .. } in &transport.peers {
+            let invalid = |error| BindError::Options(format!("replica {id}: {error}"));
+            transport.check_address(address).map_err(invalid)?;
+        }
         for index in 0..transport.peers.len() {
             transport.dial_soon(index);
         }
         Ok(transport)
     }
 
-    /// The listen address, with the actual port if the options asked for any.
-    #[must_use]
-    pub const fn local_addr(&self) -> SocketAddr {
-        self.address
+    /// Checks that the connector can dial `address`, and that a certificate can name it.
+    fn check_address(&self, address: &str) -> Result<(), String> {
+        if address.is_empty() {
+            return Ok(());
+        }
+        self.connector.check_address(address)?;
+        #[cfg(feature = "tls")]
+        if self.tls.is_some() {
+            crate::tls::server_name(&crate::channel::host(address))?;
+        }
+        Ok(())
     }
 
-    /// Sets the address (`host:port`) at which `peer` is dialed. Established channels stay up.
+    /// Sets the address at which `peer` is dialed. Established channels stay up.
     ///
     /// # Errors
     /// [`BindError::Options`] for an unknown peer or an invalid address.
     pub fn set_peer_address(&mut self, peer: NodeId, address: &str) -> Result<(), BindError> {
         let unknown = || BindError::Options(format!("replica {peer} is not a peer"));
         let index = self.peer_index(peer).ok_or_else(unknown)?;
-        self.peers[index].address = Address::parse(address).map_err(BindError::Options)?;
+        self.check_address(address).map_err(BindError::Options)?;
+        self.peers[index].address = address.to_owned();
         self.dial_soon(index);
         Ok(())
     }
@@ -274,50 +294,52 @@ impl TcpTransport {
     /// Collects readiness events from the system.
     fn wait(&mut self, timeout: Duration) {
         self.poller.only_watched = false;
-        if self.poller.poll.poll(&mut self.poller.readiness, Some(timeout)).is_err() {
+        if self.poller.poll.poll(&mut self.poller.events, Some(timeout)).is_err() {
             // Interrupted: the events are reported by the next call.
             return;
         }
 
-        let readiness = std::mem::replace(&mut self.poller.readiness, Events::with_capacity(0));
+        let readiness = std::mem::replace(&mut self.poller.events, Events::with_capacity(0));
         let watched = |event: &mio::event::Event| event.token() == tokens::WATCHED;
         self.poller.only_watched = !readiness.is_empty() && readiness.iter().all(watched);
         self.poller.event_at = (!readiness.is_empty()).then(Instant::now);
         for event in &readiness {
             match event.token() {
                 tokens::WAKER => {
-                    // The resolver may have an answer.
-                    self.unsettled |= self.resolver.is_some();
+                    for token in self.poller.wake_ups.take() {
+                        self.record_progress(token, Progress::UNKNOWN);
+                    }
                 }
                 // The caller checks its own descriptors.
                 tokens::WATCHED => {}
                 tokens::WAKING => self.poller.source_is_readable = true,
-                tokens::LISTENER => {
-                    self.acceptor.is_ready = true;
-                    self.unsettled = true;
-                }
-                token => match tokens::channel_of(token) {
-                    Some((peer, channel)) => self.channel_is_ready(peer, channel, event),
-                    None => self.pending_is_ready(token),
-                },
+                token => self.record_progress(token, Progress::of(event)),
             }
         }
-        self.poller.readiness = readiness;
+        self.poller.events = readiness;
     }
 
-    fn channel_is_ready(&mut self, peer: NodeId, channel: Channel, event: &mio::event::Event) {
-        let Some(index) = self.peer_index(peer) else { return };
-        let slot = self.peers[index].channel(channel);
-        let closed = event.is_read_closed() || event.is_write_closed() || event.is_error();
+    /// Marks the listener, stream or connection attempt of `token` for the next poll.
+    fn record_progress(&mut self, token: Token, progress: Progress) {
+        if token == tokens::LISTENER {
+            self.acceptor.is_ready = true;
+            self.unsettled = true;
+            return;
+        }
+
+        let mut slots = self.peers.iter_mut().flat_map(|peer| &mut peer.channels);
+        let Some(slot) = slots.find(|slot| slot.token == token) else {
+            return self.pending_is_ready(token);
+        };
         if let Some(connection) = &mut slot.connection {
-            connection.readable |= event.is_readable() || closed;
-            connection.writable |= event.is_writable();
-            connection.read_closed |= closed;
+            connection.readable |= progress.readable;
+            connection.writable |= progress.writable;
+            connection.read_closed |= progress.closed;
         }
         match &mut slot.dial {
-            Dial::Connecting { ready, .. } => *ready = true,
-            Dial::Greeting(greeting) => greeting.ready = true,
-            Dial::Idle | Dial::Waiting(_) | Dial::Resolving(_) => {}
+            Dial::Requested(at) => *at = Instant::now(),
+            Dial::Connecting { greeting, .. } | Dial::Greeting(greeting) => greeting.ready = true,
+            Dial::Idle | Dial::Waiting(_) => {}
         }
     }
 
@@ -384,8 +406,6 @@ fn data_connection(
 fn check_peers(local: NodeId, given: Vec<(NodeId, String)>) -> Result<Vec<Peer>, BindError> {
     let mut peers = Vec::with_capacity(given.len());
     for (id, address) in given {
-        let address = Address::parse(&address)
-            .map_err(|error| BindError::Options(format!("replica {id}: {error}")))?;
         peers.push(Peer::new(id, address.clone(), address));
     }
 
@@ -405,7 +425,7 @@ fn check_peers(local: NodeId, given: Vec<(NodeId, String)>) -> Result<Vec<Peer>,
     Ok(peers)
 }
 
-impl Transport for TcpTransport {
+impl<C: Connector + ?Sized> Transport for StreamTransport<C> {
     fn set_cluster(&mut self, cluster: u64) {
         self.cluster = cluster;
         for index in 0..self.peers.len() {
@@ -437,20 +457,20 @@ impl Transport for TcpTransport {
             return Err(unusable("a replica must not be its own peer, and IDs start at 1".into()));
         }
 
-        let parsed = Address::parse(address).map_err(unusable)?;
+        self.check_address(address).map_err(unusable)?;
         let index = match self.peers.binary_search_by_key(&peer, |entry| entry.id) {
             Ok(index) => {
-                if parsed == Address::Unset || parsed == self.peers[index].address {
+                if address.is_empty() || address == self.peers[index].address {
                     return Ok(());
                 }
-                self.peers[index].address = parsed;
+                self.peers[index].address = address.to_owned();
                 index
             }
             Err(index) => {
                 let configured = self.configured.iter().find(|(id, _)| *id == peer);
-                let configured = configured.map_or(Address::Unset, |(_, address)| address.clone());
-                self.peers.insert(index, Peer::new(peer, parsed, configured));
-                self.restart_resolutions();
+                let configured =
+                    configured.map_or_else(String::new, |(_, address)| address.clone());
+                self.peers.insert(index, Peer::new(peer, address.to_owned(), configured));
                 index
             }
         };
@@ -468,7 +488,6 @@ impl Transport for TcpTransport {
         }
 
         self.peers.remove(index);
-        self.restart_resolutions();
         self.events.retain(|event| event.peer() != peer);
         self.unsettled = true;
     }
@@ -601,7 +620,7 @@ impl Transport for TcpTransport {
     }
 
     fn waker(&self) -> Arc<dyn Wake> {
-        Arc::new(TcpWake(Arc::clone(&self.poller.waker)))
+        self.poller.wake_ups.clone()
     }
 
     fn wake_on(&mut self, source: BorrowedFd<'_>) -> io::Result<()> {
@@ -624,17 +643,7 @@ impl Transport for TcpTransport {
     }
 
     fn status(&self, peer: NodeId) -> LinkStatus {
-        self.peer_index(peer).map_or_else(LinkStatus::default, |index| self.peers[index].status())
-    }
-}
-
-struct TcpWake(Arc<mio::Waker>);
-
-impl Wake for TcpWake {
-    fn wake(&self) {
-        // Fails only if the kernel's counter is full: then a wake-up is already pending.
-        if let Err(error) = self.0.wake() {
-            tracing::debug!(%error, "wake-up failed");
-        }
+        let Some(index) = self.peer_index(peer) else { return LinkStatus::default() };
+        self.peers[index].status(self.connector.carrier())
     }
 }

@@ -10,6 +10,7 @@ mod adversity;
 mod embedding;
 mod partition;
 mod peers;
+mod pipes;
 mod streams;
 #[cfg(feature = "tls")]
 mod tls;

@@ -6,9 +6,11 @@
 use super::{A, B, Running, endpoints, until};
 use crate::{BACK_OFF_MAX, CONNECT_TIMEOUT};
 use bytes::Bytes;
+use mio::net::TcpStream;
 use quorate_consensus::NodeId;
 use quorate_transport::{Channel, Event, Transport};
 use socket2::{SockFilter, SockRef};
+use std::any::Any;
 use std::time::{Duration, Instant};
 
 /// Longest time from the end of a partition until both ends reach each other on both channels.
@@ -57,7 +59,7 @@ impl Link {
     /// Heals a partition during which every connection was closed.
     fn heal(&self) {
         for end in &self.ends {
-            SockRef::from(&end.transport.acceptor.listener).detach_filter().unwrap();
+            SockRef::from(&end.transport.connector.listener).detach_filter().unwrap();
         }
     }
 
@@ -92,9 +94,10 @@ impl Running {
     fn sockets(&self) -> Vec<SockRef<'_>> {
         let channels = self.transport.peers.iter().flat_map(|peer| &peer.channels);
         let connections = channels.filter_map(|slot| slot.connection.as_ref());
+        let streams = connections.map(|connection| connection.stream.inner() as &dyn Any);
         let mut sockets: Vec<_> =
-            connections.map(|connection| SockRef::from(connection.stream.socket())).collect();
-        sockets.push(SockRef::from(&self.transport.acceptor.listener));
+            streams.map(|stream| stream.downcast_ref::<TcpStream>().unwrap().into()).collect();
+        sockets.push(SockRef::from(&self.transport.connector.listener));
         sockets
     }
 }

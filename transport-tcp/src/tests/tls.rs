@@ -13,13 +13,13 @@ use std::sync::Arc;
 
 const CA: &[u8] = include_bytes!("certificates/ca.crt");
 /// A certificate that the CA signed, and its key.
-const REPLICA: [&[u8]; 2] =
+pub(super) const REPLICA: [&[u8]; 2] =
     [include_bytes!("certificates/replica.crt"), include_bytes!("certificates/replica.key")];
 /// A certificate of another CA.
 const OTHER: [&[u8]; 2] =
     [include_bytes!("certificates/other.crt"), include_bytes!("certificates/other.key")];
 
-fn tls([certificate, key]: [&'static [u8]; 2]) -> Tls {
+pub(super) fn tls([certificate, key]: [&'static [u8]; 2]) -> Tls {
     #[expect(deprecated, reason = "the other provider needs cmake to build")]
     let provider: Arc<CryptoProvider> = Arc::new(ring::default_provider());
     let mut roots = RootCertStore::empty();

@@ -1,0 +1,125 @@
+//! [`Tcp`]: the connector for TCP, and [`TcpTransport`].
+
+use crate::channel::PEER_TIMEOUT;
+use crate::resolver::Resolver;
+use crate::{
+    BindError, ByteStream, Connector, Readiness, StreamOptions, StreamTransport, Target, TcpOptions,
+};
+use mio::net::{TcpListener, TcpStream};
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// Idle time before the kernel's first keepalive probe, and the interval between probes. At least
+/// two probes must fit into [`PEER_TIMEOUT`], so that one lost segment closes nothing.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The transport over TCP.
+pub type TcpTransport = StreamTransport<Tcp>;
+
+impl StreamTransport<Tcp> {
+    /// Listens, and starts to dial the peers with lower IDs.
+    ///
+    /// # Errors
+    /// [`BindError`], with a remedy.
+    pub fn bind(options: TcpOptions) -> Result<Self, BindError> {
+        let TcpOptions { local, listen, peers, cluster, secret, tls } = options;
+        let listen = Box::new(Tcp::bind(listen)?);
+        Self::new(StreamOptions { local, listen, peers, cluster, secret, tls })
+    }
+
+    /// The listen address, with the actual port if the options asked for any.
+    #[must_use]
+    pub const fn local_addr(&self) -> SocketAddr {
+        self.connector.address
+    }
+}
+
+/// The connector for TCP. Addresses are `host:port`; a host name is resolved for each attempt.
+#[derive(Debug)]
+pub struct Tcp {
+    pub(crate) listener: TcpListener,
+    address: SocketAddr,
+    resolver: Resolver,
+}
+
+impl Tcp {
+    fn bind(address: SocketAddr) -> Result<Self, BindError> {
+        let listener = TcpListener::bind(address).map_err(|source| match source.kind() {
+            io::ErrorKind::AddrInUse => BindError::InUse { address },
+            _ => BindError::Listen { address, source },
+        })?;
+        Ok(Self { address: listener.local_addr()?, listener, resolver: Resolver::default() })
+    }
+}
+
+impl Connector for Tcp {
+    fn connect(
+        &mut self,
+        target: Target<'_>,
+        readiness: Readiness<'_>,
+    ) -> io::Result<Box<dyn ByteStream>> {
+        let address = match target.address.parse() {
+            Ok(literal) => literal,
+            Err(_) => {
+                let addresses = self.resolver.resolve(target, readiness)?;
+                addresses[target.failures % addresses.len()]
+            }
+        };
+        Ok(Box::new(TcpStream::connect(address)?))
+    }
+
+    fn accept(&mut self, readiness: Readiness<'_>) -> io::Result<Box<dyn ByteStream>> {
+        readiness.watch(&self.listener)?;
+        Ok(Box::new(self.listener.accept()?.0))
+    }
+
+    fn check_address(&self, address: &str) -> Result<(), String> {
+        match split_host(address) {
+            Some(_) => Ok(()),
+            None => Err(format!("\"{address}\" is not a valid host:port")),
+        }
+    }
+
+    fn carrier(&self) -> &'static str {
+        "tcp"
+    }
+}
+
+/// The host name or IP address of `host:port`. `None` if the address has another form.
+pub(crate) fn split_host(address: &str) -> Option<String> {
+    if let Ok(literal) = address.parse::<SocketAddr>() {
+        return Some(literal.ip().to_string());
+    }
+    let (host, port) = address.rsplit_once(':')?;
+    (!host.is_empty() && port.parse::<u16>().is_ok()).then(|| host.to_owned())
+}
+
+impl ByteStream for TcpStream {
+    /// Also sets the options of a peer connection: low latency, and an end within 2.5 s when the
+    /// peer is unreachable. A refused option is logged, and the connection is used without it.
+    fn register(&mut self, readiness: Readiness<'_>) -> io::Result<()> {
+        let socket = socket2::SockRef::from(&*self);
+        let keepalive = socket2::TcpKeepalive::new()
+            .with_time(KEEPALIVE_INTERVAL)
+            .with_interval(KEEPALIVE_INTERVAL);
+
+        let results = [
+            self.set_nodelay(true),
+            socket.set_tcp_keepalive(&keepalive),
+            socket.set_tcp_user_timeout(Some(PEER_TIMEOUT)),
+        ];
+        for error in results.into_iter().filter_map(Result::err) {
+            tracing::debug!(%error, "cannot set a socket option");
+        }
+        readiness.watch(self)
+    }
+
+    fn short_read_drains(&self) -> bool {
+        true
+    }
+
+    fn remote_address(&self) -> Option<String> {
+        self.peer_addr().ok().map(|address| address.to_string())
+    }
+}
