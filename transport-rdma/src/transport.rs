@@ -608,12 +608,8 @@ impl Transport for RdmaTransport {
         self.full_poll = true;
     }
 
-    fn set_cluster(&mut self, cluster: u64) {
-        self.tcp.set_cluster(cluster);
-    }
-
-    fn set_lost_cluster(&mut self, cluster: u64) {
-        self.tcp.set_lost_cluster(cluster);
+    fn set_cluster(&mut self, cluster: u64, recovered_from: Option<u64>) {
+        self.tcp.set_cluster(cluster, recovered_from);
         self.full_poll = true;
     }
 

@@ -325,7 +325,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         }
         let ours = self.cluster;
 
-        if theirs == self.lost_cluster {
+        if self.recovered_from == Some(theirs) {
             return Err(format!(
                 "cluster {theirs:016x} lost its majority and was recovered as cluster {ours:016x}, \
                  without the data of this replica: start it with an empty directory, then run \

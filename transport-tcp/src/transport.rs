@@ -102,8 +102,8 @@ pub struct StreamTransport<C: ?Sized> {
     pub(crate) cluster: u64,
     pub(crate) secret: Option<Secret>,
     pub(crate) tls: Option<Tls>,
-    /// ID of the cluster that this one was recovered from, or 0.
-    pub(crate) lost_cluster: u64,
+    /// ID of the cluster that this one was recovered from.
+    pub(crate) recovered_from: Option<u64>,
     pub(crate) connector: Box<C>,
     pub(crate) poller: Poller,
     pub(crate) acceptor: Acceptor,
@@ -144,7 +144,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             cluster,
             secret,
             tls,
-            lost_cluster: 0,
+            recovered_from: None,
             connector,
             poller: Poller {
                 poll,
@@ -426,8 +426,9 @@ fn check_peers(local: NodeId, given: Vec<(NodeId, String)>) -> Result<Vec<Peer>,
 }
 
 impl<C: Connector + ?Sized> Transport for StreamTransport<C> {
-    fn set_cluster(&mut self, cluster: u64) {
+    fn set_cluster(&mut self, cluster: u64, recovered_from: Option<u64>) {
         self.cluster = cluster;
+        self.recovered_from = recovered_from;
         for index in 0..self.peers.len() {
             for channel in CHANNELS {
                 let connection = &self.peers[index].channel(channel).connection;
@@ -437,10 +438,6 @@ impl<C: Connector + ?Sized> Transport for StreamTransport<C> {
                 }
             }
         }
-    }
-
-    fn set_lost_cluster(&mut self, cluster: u64) {
-        self.lost_cluster = cluster;
     }
 
     fn local(&self) -> NodeId {

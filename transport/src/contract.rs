@@ -422,11 +422,10 @@ pub trait Transport: Send {
 
     /// Sets the cluster ID, which is not 0. From now on the transport rejects members of other
     /// clusters in its handshake, if it has one. Peers without a cluster ID are accepted.
-    fn set_cluster(&mut self, _cluster: u64) {}
-
-    /// Sets the ID of the cluster that this one was recovered from. Its members are rejected with
-    /// that reason.
-    fn set_lost_cluster(&mut self, _cluster: u64) {}
+    ///
+    /// `recovered_from` is the cluster that this one replaced after a quorum loss. Its members are
+    /// rejected with that reason.
+    fn set_cluster(&mut self, _cluster: u64, _recovered_from: Option<u64>) {}
 
     /// The state of the link to `peer`.
     fn status(&self, peer: NodeId) -> LinkStatus;

@@ -172,10 +172,7 @@ impl Parts {
             core.repair(repair);
         }
 
-        self.links.transport.set_cluster(record.cluster);
-        if let Some(lost) = record.recovered_from {
-            self.links.transport.set_lost_cluster(lost);
-        }
+        self.links.transport.set_cluster(record.cluster, record.recovered_from);
         self.links.follow_membership(&mut core, self.env.now());
 
         let mut running = Running { parts: self, core: &mut core, record: &record };

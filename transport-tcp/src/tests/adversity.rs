@@ -188,15 +188,22 @@ fn a_rejected_replica_receives_the_reason() {
         b.transport.status(A).last_error.contains("wrong cluster")
     });
 
+    a.transport.set_cluster(7, Some(8));
+    until("the more specific reason arrived", || {
+        a.turn();
+        b.turn();
+        b.transport.status(A).last_error.contains("lost its majority and was recovered")
+    });
+
     // The connection succeeds after the cluster ID was corrected, without a restart.
-    b.transport.set_cluster(7);
+    b.transport.set_cluster(7, None);
     until("the link is up", || {
         a.turn();
         b.turn();
         a.transport.status(B).data_up && b.transport.status(A).data_up
     });
 
-    a.transport.set_cluster(9);
+    a.transport.set_cluster(9, None);
     a.turn();
     assert!(a.last_down(Channel::Data).is_some_and(|reason| reason.contains("another cluster")));
 }
