@@ -26,7 +26,7 @@ pub struct Member {
 pub struct Address {
     /// The member.
     pub node: NodeId,
-    /// `HOST:PORT` for its peers.
+    /// The address for its peers: `HOST:PORT`, or the form that a custom network uses.
     pub peer: String,
     /// `HOST:PORT` for clients; empty if it serves none.
     pub client: String,

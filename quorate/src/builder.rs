@@ -59,15 +59,15 @@ pub struct Builder {
     medium: MediumKind,
     min_durability: Option<Durability>,
     pub(crate) segment_bytes: Option<u64>,
-    listen: Option<String>,
+    pub(crate) listen: Option<String>,
     #[cfg(feature = "tcp")]
-    secret: Option<quorate_transport_tcp::Secret>,
+    pub(crate) secret: Option<quorate_transport_tcp::Secret>,
     #[cfg(feature = "tls")]
-    tls: Option<quorate_transport_tcp::Tls>,
+    pub(crate) tls: Option<quorate_transport_tcp::Tls>,
     #[cfg(feature = "client")]
     pub(crate) clients: Option<String>,
-    is_network_trusted: bool,
-    network: Network,
+    pub(crate) is_network_trusted: bool,
+    pub(crate) network: Network,
     pub(crate) adjustments: Adjustments,
     pub(crate) options: Option<NodeOptions>,
     leader_eligible: Option<LeaderEligibility>,
@@ -77,18 +77,21 @@ pub struct Builder {
 
 /// What carries the log between the replicas. The last choice of the caller counts.
 #[derive(Debug, Default)]
-enum Network {
+pub(crate) enum Network {
     #[default]
     Tcp,
     #[cfg(feature = "rdma")]
     Rdma(Device, quorate_transport_rdma::AdapterOptions),
+    /// The lock only lets threads share a builder.
+    #[cfg(feature = "tcp")]
+    Streams(Mutex<Box<dyn crate::streams::Connector>>),
     Custom(Box<dyn Transport>),
 }
 
 /// What carries one-sided writes.
 #[cfg(feature = "rdma")]
 #[derive(Debug)]
-enum Device {
+pub(crate) enum Device {
     Card,
     #[cfg(feature = "shm")]
     SharedMemory(PathBuf),
@@ -335,8 +338,9 @@ impl Builder {
         self
     }
 
-    /// Transport to use instead of TCP. Of this method, `rdma` and `shared_memory`, the last call
-    /// counts.
+    /// Transport to use instead of TCP. Of this method, `connector`, `rdma` and `shared_memory`,
+    /// the last call counts. The transport authenticates its peers itself: [`Builder::start`] fails
+    /// if `secret`, `tls` or `listen` is set.
     #[must_use]
     pub fn transport(mut self, transport: Box<dyn Transport>) -> Self {
         self.network = Network::Custom(transport);
@@ -454,7 +458,7 @@ impl Builder {
     }
 
     /// Whether connections prove a secret or a certificate.
-    fn is_authenticated(&self) -> bool {
+    pub(crate) fn is_authenticated(&self) -> bool {
         let mut settings = std::iter::empty::<bool>().chain([
             #[cfg(feature = "tcp")]
             self.secret.is_some(),
@@ -496,21 +500,44 @@ impl Builder {
         })
     }
 
+    /// The transport for a replica or a host.
     pub(crate) fn take_transport(&mut self) -> Result<Box<dyn Transport>, StartError> {
+        match self.network {
+            Network::Custom(_) => {}
+            #[cfg(feature = "tcp")]
+            Network::Streams(_) => self.check_connector_exposure()?,
+            #[cfg(feature = "tcp")]
+            _ => self.check_exposure(self.listen_address()?)?,
+            #[cfg(not(feature = "tcp"))]
+            Network::Tcp => {}
+        }
+        self.open_transport()
+    }
+
+    /// The transport that [`Builder::start`] would use, to measure it or to run the conformance
+    /// suite on it.
+    ///
+    /// # Errors
+    /// Invalid options, no device, or the address cannot be bound.
+    pub fn build_transport(mut self) -> Result<Box<dyn Transport>, StartError> {
+        self.open_transport()
+    }
+
+    fn open_transport(&mut self) -> Result<Box<dyn Transport>, StartError> {
         match std::mem::take(&mut self.network) {
             Network::Custom(_) if self.is_authenticated() || self.listen.is_some() => {
                 Err(StartError::Options(
                     "`secret`, `tls` and `listen` have no effect on the transport that `transport` \
-                     sets: configure them there"
+                     sets: configure them there, or use `connector` for a byte stream"
                         .into(),
                 ))
             }
             Network::Custom(transport) => Ok(transport),
+            #[cfg(feature = "tcp")]
+            Network::Streams(connector) => self.stream_transport(connector),
             network => {
                 self.network = network;
-                #[cfg(feature = "tcp")]
-                self.check_exposure(self.listen_address()?)?;
-                self.build_transport()
+                self.bind_transport()
             }
         }
     }
@@ -606,25 +633,12 @@ impl Builder {
         Ok(Some(quorate_transport_rdma::AdapterOptions { address, ..adapter.clone() }))
     }
 
-    /// The transport that [`Builder::start`] would use, to measure or test a connection with it.
-    ///
-    /// # Errors
-    /// No device, or the address cannot be bound.
+    /// Binds TCP, with RDMA if it is selected.
     #[cfg(feature = "tcp")]
-    pub fn build_transport(&self) -> Result<Box<dyn Transport>, StartError> {
-        use quorate_transport_tcp::{TcpOptions, TcpTransport};
+    fn bind_transport(&self) -> Result<Box<dyn Transport>, StartError> {
+        use quorate_transport_tcp::TcpTransport;
         let failed = |error: &dyn std::error::Error| StartError::Transport(error.to_string());
-        let listen = self.listen_address()?;
-        let peers = self.members.iter().filter(|(node, _)| *node != self.node).cloned().collect();
-        let mut options = TcpOptions::new(self.node, listen, peers, 0);
-        if self.secret.as_ref().is_some_and(|secret| !secret.is_long_enough()) {
-            return Err(StartError::Options(
-                "the secret has fewer than 16 bytes: `openssl rand -hex 32` creates one".into(),
-            ));
-        }
-        options.secret = self.secret.clone();
-        #[cfg(feature = "tls")]
-        options.tls.clone_from(&self.tls);
+        let options = self.stream_options(self.listen_address()?)?;
 
         #[cfg(feature = "rdma")]
         if let Network::Rdma(device, _) = &self.network
@@ -679,11 +693,8 @@ impl Builder {
     }
 
     /// Fails: this build has no transport.
-    ///
-    /// # Errors
-    /// Always.
     #[cfg(not(feature = "tcp"))]
-    pub fn build_transport(&self) -> Result<Box<dyn Transport>, StartError> {
+    fn bind_transport(&self) -> Result<Box<dyn Transport>, StartError> {
         Err(StartError::Options(
             "this build does not include TCP: set a transport, or build with the feature `tcp`"
                 .into(),

@@ -71,6 +71,7 @@
 //! | [`Leadership`] | work that only the leader may do, and commands that it fences |
 //! | [`FrontEnd`], [`LocalClient`] | your event loop on the replica's thread, for low latency |
 //! | [`Status`] | role, progress, peers, latencies, and what is wrong |
+//! | `streams::Connector` | your own network: Unix sockets, QUIC, a port of the application |
 //! | `shards` (a feature) | many replicated state machines in one process, with shared connections |
 //!
 //! # Guarantees
@@ -100,6 +101,8 @@ mod listen;
 mod remote;
 #[cfg(feature = "shards")]
 pub mod shards;
+#[cfg(feature = "tcp")]
+pub mod streams;
 #[cfg(feature = "typed")]
 pub mod typed;
 

@@ -9,5 +9,6 @@ mod panic;
 mod passive;
 mod shards;
 mod tcp;
+mod transports;
 #[cfg(feature = "typed")]
 mod typed;

@@ -1,0 +1,49 @@
+//! Three replicas over Unix sockets. The cluster continues without its leader.
+pub(crate) mod connector;
+
+use connector::UnixSockets;
+use quorate::{BytesMut, Context, Replica, StateMachine};
+use std::error::Error;
+
+/// Counts its commands.
+#[derive(Default)]
+struct Counter(u64);
+
+impl StateMachine for Counter {
+    fn apply(&mut self, context: &Context, _: &[u8], reply: &mut BytesMut) {
+        self.0 += 1;
+        self.query(context, b"", reply);
+    }
+
+    fn query(&self, _: &Context, _: &[u8], reply: &mut BytesMut) {
+        reply.extend_from_slice(self.0.to_string().as_bytes());
+    }
+}
+
+fn main() -> Result<(), Box<dyn Error>> {
+    run(&std::env::args().nth(1).unwrap_or_else(|| "target/unix_sockets".into()))
+}
+
+pub(crate) fn run(directory: &str) -> Result<(), Box<dyn Error>> {
+    std::fs::create_dir_all(directory)?;
+    let paths = [1, 2, 3].map(|number| format!("{directory}/{number}.sock"));
+
+    let mut replicas = Vec::new();
+    for (number, path) in (1..).zip(&paths) {
+        let replica = Replica::builder(number)
+            .members(&paths)
+            .connector(UnixSockets::bind(path)?)
+            .secret("replace this with 32 random bytes")
+            .directory(format!("{directory}/{number}"))
+            .start(Counter::default())?;
+        replicas.push(replica);
+    }
+    let count = replicas[0].handle().propose(b"count").wait()?;
+    println!("with three replicas: {}", count.escape_ascii());
+
+    let leader = replicas[0].handle().leader().ok_or("the cluster has lost its leader")?;
+    replicas.remove(usize::from(leader.0) - 1).stop();
+    let count = replicas[0].handle().propose(b"count").wait()?;
+    println!("without the leader, replica {leader}: {}", count.escape_ascii());
+    Ok(())
+}
