@@ -335,6 +335,26 @@ pub enum Message {
         /// Its last slot.
         slot: Slot,
     },
+    /// Asks the leader for the next step of a membership change.
+    MembersRequest {
+        /// The ID of the sender's newest configuration. The request is void in any other.
+        configuration: u64,
+        /// The new voter; 0 for none.
+        add: NodeId,
+        /// The member that leaves; 0 for none.
+        remove: NodeId,
+        /// The address of the new voter, in UTF-8.
+        address: Bytes,
+    },
+    /// The leader has not proposed that step.
+    MembersRefusal {
+        /// As in the request.
+        configuration: u64,
+        /// Whether it only waits until the new voter has caught up.
+        is_catching_up: bool,
+        /// Why, in UTF-8.
+        reason: Bytes,
+    },
     /// A fingerprint of everything that the sender has applied (rule D1).
     Digest {
         /// The last applied slot.

@@ -6,7 +6,7 @@ use crate::{
 };
 use quorate_consensus::Incarnation;
 use quorate_pmem_log::{Log, OpenError};
-use quorate_replica::{LeaderEligibility, Node, NodeError};
+use quorate_replica::{LeaderEligibility, Node, NodeError, RestoreError, RestoredBackup};
 use quorate_transport::Transport;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -37,6 +37,9 @@ pub enum StartError {
     /// The log could not be opened.
     #[error("the log cannot be opened: {0}")]
     Log(#[from] OpenError),
+    /// A backup was not restored.
+    #[error(transparent)]
+    Restore(#[from] RestoreError),
     /// The transport could not start.
     #[error("{0}")]
     Transport(String),
@@ -455,6 +458,19 @@ impl Builder {
             listener,
             runner: Runner::start_with(node, spin, front_end)?,
         })
+    }
+
+    /// Writes a backup of [`Handle::backup`] into the empty directory of this replica, before its
+    /// first start. The members then form a new cluster with that state, once all of them run. The
+    /// others may have restored the same backup, or be empty.
+    ///
+    /// # Errors
+    /// If the backup is damaged, or the directory cannot be used. That is empty again then.
+    pub fn restore(&self, backup: impl std::io::Read) -> Result<RestoredBackup, StartError> {
+        if self.directory.is_none() {
+            return Err(StartError::Options("a backup is restored into a `directory`".into()));
+        }
+        Ok(quorate_replica::restore(backup, &[self.log_options()?], crate::random)?)
     }
 
     /// Whether connections prove a secret or a certificate.

@@ -118,13 +118,14 @@ pub use quorate_consensus::{
 };
 pub use quorate_pmem_log::{self as log, Durability, LogOptions, MediumKind};
 pub use quorate_replica::{
-    BUCKET_BOUNDS, Buckets, CheckpointStatus, CheckpointTaken, CheckpointView, Commands, Committed,
-    Consistency, Context, Counters, Durable, DurableStateMachine, Failure, FrontEnd, GroupOutcome,
-    Handle, Latencies, LeaderEligibility, Leadership, LocalClient, NOTIFICATIONS_MAX, Node,
-    NodeError, NodeOptions, Notification, PeerStatus, Pending, Problem, Quantiles, Reason,
-    ReceivedFiles, RecoverError, RecoveredCluster, Recovery, Replay, ReplayError, Replayed, Reply,
-    Responder, RestoreError, RestoredBackup, Runner, SPIN, Skip, Snapshot, SnapshotFile, Stage,
-    StageLatency, StateMachine, StateReader, Status, check_backup, restore,
+    BUCKET_BOUNDS, BackupError, Buckets, CheckpointStatus, CheckpointTaken, CheckpointView,
+    Commands, Committed, Consistency, Context, Counters, Durable, DurableStateMachine, Failure,
+    FrontEnd, GroupOutcome, Handle, Latencies, LeaderEligibility, Leadership, LocalClient,
+    NOTIFICATIONS_MAX, Node, NodeError, NodeOptions, Notification, PeerStatus, Pending, Problem,
+    Quantiles, Reason, ReceivedFiles, RecoverError, RecoveredCluster, Recovery, Replay,
+    ReplayError, Replayed, Reply, Responder, RestoreError, RestoredBackup, Runner, SPIN, Skip,
+    Snapshot, SnapshotFile, Stage, StageLatency, StateMachine, StateReader, Status, check_backup,
+    restore,
 };
 pub use quorate_transport::{self as transport, Transport};
 #[cfg(feature = "rdma")]

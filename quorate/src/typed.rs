@@ -509,12 +509,7 @@ impl<T: DeserializeOwned> Future for TypedPending<T> {
     }
 }
 
-/// Decodes the reply to [`Typed::encode_command`] or [`Typed::encode_query`], for example one that
-/// a [`crate::LocalClient`] has received.
-///
-/// # Errors
-/// As [`TypedPending::wait`].
-pub fn decode_reply<T: DeserializeOwned>(reply: &[u8]) -> Result<T, Failure> {
+fn decode_reply<T: DeserializeOwned>(reply: &[u8]) -> Result<T, Failure> {
     match reply.split_first() {
         Some((&EXECUTED, value)) => {
             decode(value).map_err(|_| Failure::Unknown(Reason::Undecodable))

@@ -8,6 +8,7 @@ mod lifecycle;
 mod panic;
 mod passive;
 mod shards;
+mod storage;
 mod tcp;
 mod transports;
 #[cfg(feature = "typed")]

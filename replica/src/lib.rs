@@ -40,6 +40,7 @@ pub use client::commands::Commands;
 pub use client::handle::Handle;
 pub use client::leadership::Leadership;
 pub use client::local_client::{LocalClient, Reply};
+pub use client::operations::BackupError;
 pub use client::outcome::{Committed, Failure, GroupOutcome, Reason};
 pub use client::pending::{Pending, Responder};
 pub use client::request::{Consistency, NOTIFICATIONS_MAX, Notification, REQUEST_BYTES_MAX};

@@ -427,6 +427,8 @@ impl Paxos {
             | Message::SnapshotRequest { .. }
             | Message::SnapshotReply { .. }
             | Message::VoteSeen { .. }
+            | Message::MembersRequest { .. }
+            | Message::MembersRefusal { .. }
             | Message::Digest { .. }
             | Message::Goodbye { .. } => {}
         }

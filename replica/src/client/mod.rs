@@ -6,6 +6,7 @@ pub(crate) mod leadership;
 pub(crate) mod lease_reads;
 pub(crate) mod local_client;
 pub(crate) mod local_session;
+pub(crate) mod operations;
 pub(crate) mod outcome;
 pub(crate) mod pending;
 pub(crate) mod request;

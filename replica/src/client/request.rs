@@ -6,6 +6,7 @@ use crate::client::lease_reads::LeaseReads;
 use crate::client::outcome::{Committed, Failure, GroupOutcome, Reason};
 use crate::client::pending::ReplySender;
 use crate::client::session_proxy;
+use crate::node::Goal;
 use crate::options::NodeOptions;
 use crate::status::CheckpointTaken;
 use crate::status::Problem;
@@ -14,7 +15,7 @@ use crate::threads::Parking;
 use bytes::Bytes;
 use crossbeam_queue::ArrayQueue;
 use quorate_consensus::batch::{GROUP_HEADER_BYTES, take_item};
-use quorate_consensus::{Ballot, Change, NodeId, RoleName, Slot};
+use quorate_consensus::{Ballot, Change, Configuration, NodeId, RoleName, Slot};
 use quorate_transport::Wake;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering};
@@ -89,6 +90,7 @@ pub(crate) enum Request {
     Rebuild { reply: ReplySender<()> },
     Blocks { slot: Slot, first: u64, reply: ReplySender },
     Transfer { to: Option<NodeId>, reply: ReplySender<NodeId> },
+    Members { goal: Goal, reply: ReplySender<Configuration> },
     Change { change: Change, reply: ReplySender<Slot> },
 }
 
@@ -104,13 +106,14 @@ impl Request {
             | Self::Blocks { .. }
             | Self::Rebuild { .. }
             | Self::Transfer { .. }
+            | Self::Members { .. }
             | Self::Change { .. } => 0,
         }
     }
 
     /// Whether the request concerns leadership or membership, and not the state machine.
     pub(crate) fn is_for_leader(&self) -> bool {
-        matches!(self, Self::Transfer { .. } | Self::Change { .. })
+        matches!(self, Self::Transfer { .. } | Self::Members { .. } | Self::Change { .. })
     }
 
     /// Whether the payload consists of whole items, or of one whole group.
@@ -127,6 +130,7 @@ impl Request {
             | Self::Blocks { .. }
             | Self::Rebuild { .. }
             | Self::Transfer { .. }
+            | Self::Members { .. }
             | Self::Change { .. } => true,
         }
     }
@@ -143,6 +147,7 @@ impl Request {
             Self::Checkpoint { reply } => drop(reply.send(Err(failure))),
             Self::Rebuild { reply } => drop(reply.send(Err(failure))),
             Self::Transfer { reply, .. } => drop(reply.send(Err(failure))),
+            Self::Members { reply, .. } => drop(reply.send(Err(failure))),
             Self::Change { reply, .. } => drop(reply.send(Err(failure))),
         }
     }

@@ -2,6 +2,7 @@
 
 use super::epoch::Epochs;
 use super::log_reads::LogReads;
+use super::members::MembersRequest;
 use super::reads::Reads;
 use crate::client::local_session::LocalSession;
 use crate::client::outcome::{Failure, Reason};
@@ -18,6 +19,8 @@ pub(crate) struct Clients {
     pub(crate) epochs: Epochs,
     pub(crate) reads: Reads,
     pub(crate) log_reads: LogReads,
+    /// The membership change that a caller waits for.
+    pub(crate) members: Option<MembersRequest>,
     /// Reply to the leadership transfer in progress.
     pub(crate) transfer: Option<ReplySender<NodeId>>,
 }
@@ -31,6 +34,7 @@ impl Clients {
             epochs,
             reads: Reads::default(),
             log_reads: LogReads::default(),
+            members: None,
             transfer: None,
         }
     }
@@ -44,6 +48,7 @@ impl Clients {
             && !self.epochs.is_due()
             && self.reads.are_idle()
             && self.log_reads.is_empty()
+            && self.members.is_none()
     }
 
     /// Whether requests wait because earlier ones fill a window.

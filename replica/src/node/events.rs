@@ -1,5 +1,6 @@
 //! How a running replica handles messages from its peers and notices from the consensus core.
 
+use super::members::Goal;
 use super::parts::Running;
 use crate::client::outcome::Reason;
 use crate::client::request::Notification;
@@ -33,6 +34,18 @@ impl Running<'_> {
             // Rule D3: the peer asks another replica after a timeout.
             Message::SnapshotRequest { .. } if !self.parts.divergence.is_trusted() => {}
             Message::CatchUpRequest { first, .. } if self.parts.divergence.is_suspect(first) => {}
+            Message::MembersRequest { configuration, add, remove, address } => {
+                let address = String::from_utf8_lossy(&address).into_owned();
+                let add = (add.0 != 0).then_some((add, address));
+                let goal = Goal { add, remove: (remove.0 != 0).then_some(remove) };
+                self.admission().on_members_request(from, configuration, &goal);
+            }
+            Message::MembersRefusal { configuration, is_catching_up, reason } => {
+                if let Some(request) = &mut self.parts.clients.members {
+                    let reason = Reason::Remote(String::from_utf8_lossy(&reason).into_owned());
+                    request.on_refusal(configuration, is_catching_up, reason, self.parts.env.now());
+                }
+            }
             Message::Forward { groups } => self.admission().on_forward(from, groups),
             Message::SnapshotRequest { at_least, slot, digest, first, bytes_max } => {
                 self.fetcher().on_snapshot_request(

@@ -21,6 +21,7 @@ mod health;
 mod inbox;
 mod log;
 mod log_reads;
+mod members;
 mod outbox;
 mod parts;
 mod peer_reads;
@@ -37,6 +38,7 @@ mod witness;
 
 pub use application::Task;
 pub use error::NodeError;
+pub(crate) use members::Goal;
 
 use crate::checkpoint::CheckpointSteps;
 use crate::client::handle::Handle;
@@ -415,6 +417,9 @@ impl Node {
     pub(crate) fn stop(&mut self) {
         let Parts { clients, checkpoints, inbox, env, .. } = &mut self.parts;
         clients.fail_all(&Reason::Stopped);
+        if let Some(request) = clients.members.take() {
+            request.fail(Reason::Stopped);
+        }
         checkpoints.steps.stop();
         inbox.fail_all(&env.shared);
     }

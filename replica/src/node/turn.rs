@@ -87,6 +87,7 @@ impl Running<'_> {
         application.report_to(self.core, env, divergence, log);
         self.parts.expire_requests(self.core.leader().is_some());
         self.follow_leadership();
+        self.admission().pursue_members();
         self.checkpointer().consider_checkpoint();
         self.trimmer().trim_volatile_log();
         let Parts { throttle, log, checkpoints, env, links, .. } = self.parts;

@@ -2,9 +2,10 @@
 //! treat an outcome as unknown unless the error excludes that it took effect.
 
 use crate::application::Application;
-use crate::front_end::Proposal;
+use crate::front_end::{Proposal, item};
 use crate::machine::{APPLICATION_KEY, Act, Command, LOCK_KEY, Ledger, decode_answer, key_name};
 use crate::random::{Random, mix};
+use crate::service::Epochs;
 use crate::sessions::Sessions;
 use crate::shape::Shape;
 use bytes::{Buf, Bytes, BytesMut};
@@ -101,6 +102,7 @@ pub(crate) struct Clients {
     pub(crate) leased_reads: (u64, u64),
     /// Clients with their own sessions.
     pub(crate) sessions: Sessions,
+    pub(crate) epochs: Epochs,
     /// The last random request, if it is for the front end of its replica and not for the handle.
     pub(crate) local_proposal: Option<Proposal>,
     /// Number of requests so far.
@@ -223,7 +225,13 @@ impl Clients {
         } else {
             let count = if random.chance(150_000) { random.between(2, 4) } else { 1 };
             let commands: Vec<_> = (0..count).map(|_| self.draw(shape, random, count)).collect();
-            let pending = self.propose(handle, count as u32, encode(&commands));
+            let pending = match (&commands[..], self.epochs.held.get(&self.all[client].node)) {
+                ([command], Some(leadership)) if mix(self.tick).is_multiple_of(3) => {
+                    self.epochs.fenced.insert(command.number, leadership.ballot());
+                    leadership.propose(&command.encode())
+                }
+                _ => self.propose(handle, count as u32, encode(&commands)),
+            };
             self.note(client, pending, Request::Writes(commands));
         }
     }
@@ -362,6 +370,10 @@ impl Clients {
                 continue;
             };
             if let Some(in_flight) = client.in_flight.take() {
+                // The reply to a fenced command is no item.
+                let is_fenced = matches!(&in_flight.what,
+                    Request::Writes(commands) if self.epochs.fenced.contains_key(&commands[0].number));
+                let outcome = outcome.map(|reply| if is_fenced { item(&reply) } else { reply });
                 self.settle(index, in_flight, outcome, ledger);
                 free.push(index);
             }
@@ -371,6 +383,7 @@ impl Clients {
 
     /// Marks the requests at a crashed process as unknown. Returns the clients that are idle again.
     pub(crate) fn on_crash(&mut self, node: usize) -> Vec<usize> {
+        self.epochs.held.remove(&node);
         let mut free = Vec::new();
         for index in 0..self.all.len() {
             if self.all[index].node != node {

@@ -71,7 +71,8 @@ impl FrontEnd {
     }
 }
 
-fn item(content: &[u8]) -> Bytes {
+/// `content` with its length before it.
+pub(crate) fn item(content: &[u8]) -> Bytes {
     let mut item = BytesMut::new();
     put_item(&mut item, content);
     item.freeze()

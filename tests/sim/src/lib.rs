@@ -54,6 +54,7 @@ mod process;
 mod random;
 mod restart;
 mod run;
+mod service;
 mod sessions;
 mod shape;
 mod shrink;

@@ -6,6 +6,7 @@ use quorate_linearizability::{KvInput, KvOutput};
 use quorate_replica::{CheckpointView, Context, StateMachine, StateReader};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use crate::application::{Effect, Instance, Reader};
@@ -174,6 +175,12 @@ pub(crate) struct Ledger {
 impl Ledger {
     pub(crate) fn fail(&mut self, what: String) {
         self.violation.get_or_insert(what);
+    }
+
+    /// Slot and number of the commands that took effect in `slots`.
+    pub(crate) fn commands_in(&self, slots: Range<u64>) -> impl Iterator<Item = (u64, u32)> {
+        let slots = self.slots.range(slots);
+        slots.flat_map(|(slot, (_, numbers))| numbers.iter().map(|number| (*slot, *number)))
     }
 
     /// The value of `key` after `slot`.

@@ -4,6 +4,7 @@ use crate::checks::{Seen, Subject};
 use crate::coverage::Row;
 use crate::front_end::FrontEnd;
 use crate::medium::SimMedium;
+use crate::service::{LogFollower, Storage};
 use crate::shape::Shape;
 use crate::spy::Spy;
 use crate::tasks::Tasks;
@@ -44,6 +45,7 @@ pub(crate) struct Process {
     /// State after its last turn.
     pub(crate) seen: Seen,
     pub(crate) tasks: Tasks,
+    pub(crate) log_follower: LogFollower,
 }
 
 /// A replica, with or without a running process.
@@ -51,6 +53,8 @@ pub(crate) struct Replica {
     pub(crate) index: usize,
     /// The disk as the current or next process sees it.
     pub(crate) medium: Arc<SimMedium>,
+    /// The disk of a durable state machine.
+    pub(crate) storage: Storage,
     /// An earlier state of the disk.
     pub(crate) older: Arc<SimMedium>,
     pub(crate) process: Option<Process>,
@@ -115,6 +119,7 @@ impl Replica {
         Self {
             index,
             medium: SimMedium::new(shape.profile),
+            storage: Storage::default(),
             process: None,
             paused: false,
             slow: 1,

@@ -9,14 +9,19 @@ use crate::machine::SimMachine;
 use crate::medium::Survival;
 use crate::process::{Process, options};
 use crate::random::Random;
+use crate::random::mix;
+use crate::service::{LogFollower, OnDisk};
 use crate::shape::MS;
 use crate::spy::Spy;
 use crate::tasks::Tasks;
 use crate::transport::SimTransport;
+use crate::transport::lock;
 use crate::world::{World, WorldEvent};
 use quorate_consensus::{Incarnation, Member, Slot};
+use quorate_pmem_log::MediumKind;
 use quorate_pmem_log::{End, Identity, Recovered, SyncSteps};
 use quorate_replica::Node;
+use quorate_replica::{Durable, StateMachine};
 use std::sync::{Arc, Mutex};
 
 impl World {
@@ -133,6 +138,21 @@ impl World {
         }
     }
 
+    /// Gives the state machine a disk of its own, in the runs that have one.
+    fn with_storage(&self, node: usize, machine: SimMachine, epoch: u64) -> Box<dyn StateMachine> {
+        let has_foreign_machine = self.clients.application.is_some() && !self.shape.with_store;
+        let is_volatile = self.shape.profile.kind == MediumKind::Memory;
+        if !self.shape.is_service || is_volatile || has_foreign_machine {
+            return Box::new(machine);
+        }
+        // The state and the log can each be lost without the other.
+        let replica = &self.replicas[node];
+        if replica.lost_data && mix(self.seed ^ epoch).is_multiple_of(2) {
+            *lock(&replica.storage) = None;
+        }
+        Box::new(Durable::new(OnDisk::new(machine, Arc::clone(&replica.storage), epoch)))
+    }
+
     fn start(
         &mut self,
         node: usize,
@@ -154,13 +174,14 @@ impl World {
         let epoch = self.next_epoch();
         let application = self.clients.application.clone().map(Instance::new);
         let machine = SimMachine::new(epoch, Arc::clone(&self.ledger), application);
+        let machine = self.with_storage(node, machine, epoch);
         let mut options =
             options(&self.replicas[node], &self.shape, self.random.word(), &self.buggify);
         options.consensus.trace = self.steps.clone();
         self.record_disk(&log, &recovered);
 
         let restored = recovered.promised;
-        let made = Node::new(options, Box::new(transport), log, recovered, Box::new(machine));
+        let made = Node::new(options, Box::new(transport), log, recovered, machine);
         let medium = Arc::clone(&self.replicas[node].medium);
         let product = match made {
             Ok(product) => product,
@@ -199,6 +220,7 @@ impl World {
             started_at,
             restored,
             seen,
+            log_follower: LogFollower::default(),
             tasks: Tasks::new(Random::split(self.shape.slow_tasks_seed, epoch)),
         };
 

@@ -10,6 +10,7 @@ use crate::medium::Survival;
 use crate::overload;
 use crate::plan::{self, Item};
 use crate::process::Replica;
+use crate::process::Replica;
 use crate::random::Random;
 use crate::shape::{MS, Shape};
 use crate::store::KeyValueStore;
@@ -62,6 +63,12 @@ pub struct Outcome {
     pub probes: u64,
     /// Number of executed commands of the application.
     pub application_commands: u64,
+    /// Number of commands that took effect under the epoch of a leader.
+    pub fenced_commands: u64,
+    /// Number of commands that processes have read from their logs.
+    pub followed_commands: u64,
+    /// Number of replicas whose state machine has committed to a disk of its own.
+    pub durable_machines: u64,
     /// Number of planned faults.
     pub faults: u64,
     /// Whether a disaster left too few voters, and the cluster stalled and reported it.
@@ -251,8 +258,18 @@ fn finish(seed: u64, faults: u64, mut world: World) -> Outcome {
         world.coverage.observe(Row::F90);
     }
 
+    let fenced = world.clients.epochs.check(&lock(&world.ledger));
+    let fenced_commands = fenced.unwrap_or_else(|what| {
+        world.fail(what);
+        0
+    });
+    let has_stored = |replica: &&Replica| lock(&replica.storage).is_some();
+
     Outcome {
         seed,
+        fenced_commands,
+        followed_commands: world.followed_commands,
+        durable_machines: world.replicas.iter().filter(has_stored).count() as u64,
         violation: world.violation.take(),
         hash: crate::random::mix(world.hash ^ net_hash),
         events: world.events,

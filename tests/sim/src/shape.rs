@@ -27,6 +27,8 @@ pub(crate) struct Shape {
     pub(crate) slow_tasks_seed: u64,
     /// Whether the key-value store runs beside the simulator's own state machine.
     pub(crate) with_store: bool,
+    /// Whether the replicas are used as a storage service uses them: see `service.rs`.
+    pub(crate) is_service: bool,
     /// Passive followers, as a bit set.
     pub(crate) passive: u64,
     /// Membership changes, if there are any.
@@ -155,6 +157,9 @@ const SLOW_TASKS_STREAM: u64 = 72_136;
 
 /// Random stream for the key-value store, chosen like [`MEMBERS_STREAM`].
 const STORE_STREAM: u64 = 720;
+
+/// Random stream for storage services, chosen like [`MEMBERS_STREAM`].
+const SERVICE_STREAM: u64 = 1;
 
 impl Shape {
     /// Draws the shape of `seed`.
@@ -368,6 +373,7 @@ impl Shape {
             slow_tasks_ppm: if has_slow_tasks { tasks.pick(&[2_000, 10_000, 50_000]) } else { 0 },
             slow_tasks_seed: tasks.word(),
             with_store: Random::split(seed, STORE_STREAM).chance(100_000),
+            is_service: Random::split(seed, SERVICE_STREAM).chance(200_000),
             passive: 0,
             members: None,
             sessions: None,

@@ -77,6 +77,8 @@ pub(crate) struct World {
     pub(crate) written: Vec<(Written, u64)>,
     /// Votes that were in a ring before they were in a log.
     pub(crate) passive_votes: u64,
+    /// Commands that processes have read from their logs.
+    pub(crate) followed_commands: u64,
     /// Current candidates, as a bit set, and whether there were two at once since the last
     /// election.
     candidates: u64,
@@ -117,6 +119,7 @@ impl World {
             fail_on_commit: None,
             written: Vec::new(),
             passive_votes: 0,
+            followed_commands: 0,
             candidates: 0,
             duel: false,
             stalled: false,
@@ -390,6 +393,9 @@ impl World {
         self.poll_clients(node);
         self.poll_burst();
         self.poll_operator(node);
+        if self.shape.is_service {
+            self.poll_service(node);
+        }
         if self.clients.sessions_count() > 0 {
             let ledger = Arc::clone(&self.ledger);
             self.clients.poll_sessions(&lock(&ledger));

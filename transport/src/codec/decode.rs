@@ -168,6 +168,17 @@ impl Cursor {
                 slot: self.slot()?,
                 incarnation: Incarnation(self.u64()?),
             },
+            kind::MEMBERS_REQUEST => Message::MembersRequest {
+                configuration: self.u64()?,
+                add: NodeId(self.u16()?),
+                remove: NodeId(self.u16()?),
+                address: self.rest(),
+            },
+            kind::MEMBERS_REFUSAL => Message::MembersRefusal {
+                configuration: self.u64()?,
+                is_catching_up: self.flag()?,
+                reason: self.rest(),
+            },
             kind::DIGEST => Message::Digest {
                 slot: self.slot()?,
                 digest: self.u64()?,

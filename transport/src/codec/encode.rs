@@ -66,6 +66,8 @@ pub fn encoded_len(message: &Message) -> usize {
         Message::ReadIndexReply { .. } => 25,
         Message::BootstrapRecord { document } => document.len(),
         Message::Goodbye { reason, .. } => 2 + reason.len(),
+        Message::MembersRequest { address, .. } => 12 + address.len(),
+        Message::MembersRefusal { reason, .. } => 9 + reason.len(),
         Message::SnapshotRequest { .. } => 36,
         Message::SnapshotReply { bytes, .. } => 40 + bytes.len(),
     };
@@ -99,6 +101,8 @@ fn kind_of(message: &Message) -> u8 {
         Message::Copies { .. } => kind::COPIES,
         Message::VoteSeen { .. } => kind::VOTE_SEEN,
         Message::Digest { .. } => kind::DIGEST,
+        Message::MembersRequest { .. } => kind::MEMBERS_REQUEST,
+        Message::MembersRefusal { .. } => kind::MEMBERS_REFUSAL,
     }
 }
 
@@ -183,6 +187,17 @@ fn put_fixed(message: &Message, into: &mut BytesMut) {
                 into.put_u64_le(word);
             }
             into.put_slice(bytes);
+        }
+        Message::MembersRequest { configuration, add, remove, address } => {
+            into.put_u64_le(*configuration);
+            into.put_u16_le(add.0);
+            into.put_u16_le(remove.0);
+            into.put_slice(address);
+        }
+        Message::MembersRefusal { configuration, is_catching_up, reason } => {
+            into.put_u64_le(*configuration);
+            into.put_u8(u8::from(*is_catching_up));
+            into.put_slice(reason);
         }
         Message::Goodbye { to, reason } => {
             into.put_u16_le(to.0);

@@ -56,6 +56,8 @@ mod kind {
     pub(super) const COPIES: u8 = 20;
     pub(super) const VOTE_SEEN: u8 = 21;
     pub(super) const DIGEST: u8 = 22;
+    pub(super) const MEMBERS_REQUEST: u8 = 23;
+    pub(super) const MEMBERS_REFUSAL: u8 = 24;
     pub(super) const LEAD: u8 = 32;
 }
 

@@ -119,6 +119,18 @@ fn messages() -> impl Strategy<Value = Message> {
     let repairs = prop_oneof![
         slots().prop_map(|slot| Message::CopyRequest { slot }),
         entries().prop_map(|entries| Message::Copies { entries }),
+        any::<(u64, u16, u16, String)>().prop_map(|(configuration, add, remove, address)| {
+            let address = address.into();
+            Message::MembersRequest {
+                configuration,
+                add: NodeId(add),
+                remove: NodeId(remove),
+                address,
+            }
+        }),
+        any::<(u64, bool, String)>().prop_map(|(configuration, is_catching_up, reason)| {
+            Message::MembersRefusal { configuration, is_catching_up, reason: reason.into() }
+        }),
         (any::<u64>(), ballots(), slots()).prop_map(|(word, ballot, slot)| {
             Message::VoteSeen { incarnation: Incarnation(word), ballot, slot }
         }),

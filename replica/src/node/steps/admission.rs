@@ -16,12 +16,16 @@ use crate::node::divergence::Divergence;
 use crate::node::environment::Environment;
 use crate::node::inbox::Inbox;
 use crate::node::log::ReplicaLog;
+use crate::node::members::{Goal, MembersRequest};
 use crate::node::reads::Read;
 use crate::node::report::Metrics;
 use crate::node::scrub::Scrub;
+use crate::options::nanos;
 use bytes::Bytes;
 use quorate_consensus::batch::{CONTROL_SESSION, groups_are_whole, take_group, take_item};
-use quorate_consensus::{Address, BootstrapRecord, Change, Message, Nanos, NodeId, Paxos, Slot};
+use quorate_consensus::{
+    Address, BootstrapRecord, Change, Message, Nanos, NodeId, Paxos, ReconfigurationError, Slot,
+};
 
 /// Admits or rejects the requests of clients, and the commands of followers.
 pub(crate) struct Admission<'a> {
@@ -147,6 +151,7 @@ impl Admission<'_> {
                 | Request::Blocks { .. }
                 | Request::Rebuild { .. }
                 | Request::Transfer { .. }
+                | Request::Members { .. }
                 | Request::Change { .. } => true,
             };
             has_room || has_failed
@@ -220,7 +225,20 @@ impl Admission<'_> {
                 self.checkpoints.steps.submit(Job::Export { slot, first, reply, now });
             }
             Request::Transfer { to, reply } => self.transfer_leadership(to, reply),
-            Request::Change { change, reply } => self.change_members(change, reply),
+            Request::Members { .. } if self.clients.members.is_some() => {
+                self.reject(request, Reason::Busy)
+            }
+            Request::Members { goal, reply } => {
+                let latest = self.core.configurations().latest();
+                self.clients.members = MembersRequest::new(goal, reply, latest, self.env.now());
+            }
+            Request::Change { change, reply } => {
+                let outcome = self.change_members(change).inspect_err(|error| {
+                    tracing::warn!(%error, "membership change rejected");
+                });
+                let _ =
+                    reply.send(outcome.map_err(|error| Failure::Rejected(Reason::Members(error))));
+            }
         }
     }
 
@@ -265,7 +283,7 @@ impl Admission<'_> {
         }
     }
 
-    fn change_members(&mut self, mut change: Change, reply: ReplySender<Slot>) {
+    fn change_members(&mut self, mut change: Change) -> Result<Slot, ReconfigurationError> {
         // The configuration publishes the addresses of all members, not only of new ones.
         let has = |addresses: &[Address], node| addresses.iter().any(|at| at.node == node);
         let latest = self.core.configurations().latest();
@@ -275,17 +293,65 @@ impl Admission<'_> {
             }
         }
 
-        let outcome = match self.core.propose_configuration(&change) {
-            Ok(slot) => {
-                tracing::info!(%slot, ?change, "membership change proposed");
-                Ok(slot)
+        let slot = self.core.propose_configuration(&change)?;
+        tracing::info!(%slot, ?change, "membership change proposed");
+        Ok(slot)
+    }
+
+    /// Completes the membership change that a caller waits for, or asks for its next step.
+    pub(crate) fn pursue_members(&mut self) {
+        let now = self.env.now();
+        let configurations = self.core.configurations();
+        let latest = configurations.latest();
+        // A removed member may receive nothing after its removal.
+        let is_removed = latest.members().all(|member| member.node != self.core.node());
+        let is_chosen = configurations.latest_slot() <= self.core.commit_slot();
+        let is_final = is_chosen && (latest.finalized || is_removed);
+        let patience = nanos(self.env.options.request_timeout.saturating_mul(2));
+        let request = self.clients.members.take();
+        self.clients.members = request.and_then(|it| it.check(latest, is_final, now, patience));
+
+        let Some(request) = &mut self.clients.members else { return };
+        if !is_final || !request.begin_repetition(now) {
+            return;
+        }
+        let configuration = latest.id;
+        let goal = request.goal.clone();
+        if self.core.is_leader() {
+            if let Err(error) = self.propose_step(&goal)
+                && let Some(request) = &mut self.clients.members
+            {
+                request.on_refusal(
+                    configuration,
+                    is_catching_up(&error),
+                    Reason::Members(error),
+                    now,
+                );
             }
-            Err(error) => {
-                tracing::warn!(%error, ?change, "membership change rejected");
-                Err(Failure::Rejected(Reason::Members(error)))
-            }
-        };
-        let _ = reply.send(outcome);
+        } else if let Some(leader) = self.core.leader() {
+            let (add, address) = goal.add.unwrap_or_default();
+            let remove = goal.remove.unwrap_or_default();
+            let address = address.into();
+            self.links
+                .post(leader, &Message::MembersRequest { configuration, add, remove, address });
+        }
+    }
+
+    /// A peer asks for the step after `configuration`.
+    pub(crate) fn on_members_request(&mut self, from: NodeId, configuration: u64, goal: &Goal) {
+        if configuration == self.core.configurations().latest().id
+            && let Err(error) = self.propose_step(goal)
+        {
+            let is_catching_up = is_catching_up(&error);
+            let reason = error.to_string().into();
+            self.links
+                .post(from, &Message::MembersRefusal { configuration, is_catching_up, reason });
+        }
+    }
+
+    fn propose_step(&mut self, goal: &Goal) -> Result<Slot, ReconfigurationError> {
+        self.core.wake_up(self.env.now());
+        self.change_members(goal.step(self.core.configurations().latest()))
     }
 
     /// A follower forwarded commands. Its probe reveals those that are dropped here.
@@ -312,4 +378,8 @@ impl Admission<'_> {
         self.inbox.has_late_arrivals = true;
         self.core.on_forwarded(from);
     }
+}
+
+fn is_catching_up(error: &ReconfigurationError) -> bool {
+    matches!(error, ReconfigurationError::NotCaughtUp { .. })
 }

@@ -102,6 +102,8 @@ pub fn kind(message: &Message) -> &'static str {
         Message::CopyRequest { .. } => "CopyRequest",
         Message::Copies { .. } => "Copies",
         Message::VoteSeen { .. } => "VoteSeen",
+        Message::MembersRequest { .. } => "MembersRequest",
+        Message::MembersRefusal { .. } => "MembersRefusal",
         Message::Digest { .. } => "Digest",
         Message::Forward { .. } => "Forward",
         Message::ReadIndex { .. } => "ReadIndex",
@@ -163,6 +165,8 @@ pub fn message(message: &Message) -> String {
         Message::Copies { entries: list } => format!("{kind} {}", entries(list)),
         Message::Forward { .. }
         | Message::VoteSeen { .. }
+        | Message::MembersRequest { .. }
+        | Message::MembersRefusal { .. }
         | Message::Digest { .. }
         | Message::Fresh { .. }
         | Message::BootstrapRecord { .. }

@@ -1,0 +1,396 @@
+//! A storage service: state on disk, snapshots, epochs, the log as data, and operations.
+
+use quorate::{
+    Builder, BytesMut, Consistency, Context, Durable, DurableStateMachine, Failure, Handle,
+    Leadership, NodeError, Problem, Reason, ReceivedFiles, Replica, Slot, Snapshot, SnapshotFile,
+    StartError,
+};
+use quorate_rig::{loopback_addresses, machines::Counter, until};
+use std::io::{self, Cursor, Read};
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// What survives a restart of a [`Journal`], and what a test observes of it.
+#[derive(Default)]
+struct Disk {
+    /// The committed commands, and their position.
+    commands: Vec<u8>,
+    position: Option<Vec<u8>>,
+    /// The name of the method that fails.
+    failing: &'static str,
+    applied: usize,
+    installed: usize,
+}
+
+#[derive(Clone, Default)]
+struct SharedDisk(Arc<Mutex<Disk>>);
+
+impl SharedDisk {
+    fn with<T>(&self, access: impl FnOnce(&mut Disk) -> T) -> T {
+        access(&mut self.0.lock().unwrap())
+    }
+
+    fn call(&self, method: &str) -> io::Result<()> {
+        let is_failing = self.with(|disk| disk.failing == method);
+        if is_failing { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }
+    }
+}
+
+/// Keeps the first byte of each command. Replies with all of them.
+struct Journal {
+    disk: SharedDisk,
+    commands: Vec<u8>,
+}
+
+struct Files(Vec<Vec<u8>>);
+
+impl Snapshot for Files {
+    fn files(&mut self) -> io::Result<Vec<SnapshotFile>> {
+        Ok(self.0.drain(..).map(|bytes| SnapshotFile::new("", Cursor::new(bytes))).collect())
+    }
+}
+
+impl DurableStateMachine for Journal {
+    fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
+        self.disk.call("position")?;
+        self.commands = self.disk.with(|disk| disk.commands.clone());
+        Ok(self.disk.with(|disk| disk.position.clone()))
+    }
+
+    fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) -> io::Result<()> {
+        self.commands.push(command[0]);
+        self.disk.with(|disk| disk.applied += 1);
+        self.query(context, b"", reply)?;
+        self.disk.call("apply")
+    }
+
+    fn query(&self, _: &Context, _: &[u8], reply: &mut BytesMut) -> io::Result<()> {
+        reply.extend_from_slice(&self.commands);
+        self.disk.call("query")
+    }
+
+    fn commit(&mut self, position: &[u8]) -> io::Result<()> {
+        self.disk.call("commit")?;
+        self.disk.with(|disk| {
+            disk.commands.clone_from(&self.commands);
+            disk.position = Some(position.into());
+        });
+        Ok(())
+    }
+
+    fn snapshot(&mut self) -> io::Result<Box<dyn Snapshot>> {
+        self.disk.call("snapshot")?;
+        let position = self.disk.with(|disk| disk.position.clone().unwrap());
+        Ok(Box::new(Files(vec![self.commands.clone(), position])))
+    }
+
+    fn install(&mut self, files: &mut ReceivedFiles<'_>) -> io::Result<()> {
+        self.disk.call("install")?;
+        let mut contents = [Vec::new(), Vec::new()];
+        for bytes in &mut contents {
+            files.next_file()?;
+            files.read_to_end(bytes)?;
+        }
+        let [commands, position] = contents;
+        self.disk.with(|disk| {
+            disk.commands = commands;
+            disk.position = Some(position);
+            disk.installed += 1;
+        });
+        Ok(())
+    }
+}
+
+/// Addresses, directories and disks for four replicas, of which the first `size` found a cluster.
+struct Site {
+    size: usize,
+    addresses: Vec<String>,
+    directory: tempfile::TempDir,
+    disks: [SharedDisk; 4],
+}
+
+impl Site {
+    fn new(size: usize) -> Self {
+        let directory = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        Self { size, addresses: loopback_addresses(4), directory, disks: Default::default() }
+    }
+
+    fn disk(&self, node: u16) -> &SharedDisk {
+        &self.disks[usize::from(node) - 1]
+    }
+
+    /// The log is trimmed after a few of the commands of [`fill`].
+    fn builder(&self, node: u16) -> Builder {
+        let builder = Replica::builder(node)
+            .members(&self.addresses[..self.size])
+            .directory(self.directory.path().join(node.to_string()))
+            .segment_bytes(64 << 10)
+            .adjust(|options| {
+                options.command_bytes_max = 16 << 10;
+                options.batch_bytes_max = 16 << 10;
+                options.checkpoint_log_bytes = 32 << 10;
+                options.log_tail_bytes = 0;
+            });
+        match usize::from(node) > self.size {
+            true => builder.member(node, &self.addresses[usize::from(node) - 1]).join(),
+            false => builder,
+        }
+    }
+
+    fn machine(&self, node: u16) -> Durable {
+        Durable::new(Journal { disk: self.disk(node).clone(), commands: Vec::new() })
+    }
+
+    fn start(&self, node: u16) -> Replica {
+        self.builder(node).start(self.machine(node)).unwrap()
+    }
+}
+
+fn read(replica: &Replica) -> Vec<u8> {
+    replica.handle().query(b"", Consistency::Linearizable).wait().unwrap().into()
+}
+
+/// Proposes commands until the first slot has left the log of each replica. Returns the state.
+fn fill(replicas: &[Replica]) -> Vec<u8> {
+    until("the logs are trimmed", || {
+        replicas[0].handle().propose(&[b'f'; 10_000]).wait().unwrap();
+        replicas.iter().all(|replica| replica.status().checkpoints.log_first > Slot(1))
+    });
+    read(&replicas[0])
+}
+
+fn storage_failure(replica: &Replica) -> String {
+    until("a problem", || matches!(replica.status().problem, Some(Problem::StorageFailed { .. })));
+    replica.status().problem.unwrap().to_string()
+}
+
+fn directory_bytes(directory: &Path, prefix: &str) -> u64 {
+    let files = std::fs::read_dir(directory).unwrap().flatten();
+    let files = files.filter(|file| file.file_name().to_string_lossy().starts_with(prefix));
+    files.filter_map(|file| Some(file.metadata().ok()?.len())).sum()
+}
+
+// Rule K11.
+#[test]
+fn a_restart_applies_only_what_followed_the_last_commit() {
+    let site = Site::new(1);
+    let replica = site.start(1);
+    replica.handle().propose(b"a").wait().unwrap();
+    until("a commit", || site.disk(1).with(|disk| disk.commands == b"a"));
+    site.disk(1).with(|disk| disk.failing = "commit");
+    replica.handle().propose(b"b").wait().unwrap();
+    assert!(storage_failure(&replica).contains("no storage space"));
+    replica.stop();
+
+    site.disk(1).with(|disk| (disk.failing, disk.applied) = ("", 0));
+    let replica = site.start(1);
+    assert_eq!(read(&replica), b"ab");
+    assert_eq!(site.disk(1).with(|disk| (disk.applied, disk.installed)), (1, 0));
+}
+
+#[test]
+fn an_error_of_the_storage_is_no_reply() {
+    let site = Site::new(1);
+    let failed = Reason::StateMachineFailed;
+    site.disk(1).with(|disk| disk.failing = "apply");
+    let replica = site.start(1);
+    assert_eq!(replica.handle().propose(b"a").wait(), Err(Failure::Unknown(failed.clone())));
+    storage_failure(&replica);
+    replica.stop();
+
+    site.disk(1).with(|disk| disk.failing = "");
+    let replica = site.start(1);
+    assert_eq!(read(&replica), b"a");
+    site.disk(1).with(|disk| disk.failing = "query");
+    let answer = replica.handle().query(b"", Consistency::Stale).wait();
+    assert_eq!(answer, Err(Failure::Rejected(failed)));
+    replica.stop();
+
+    site.disk(1).with(|disk| disk.failing = "position");
+    let error = site.builder(1).start(site.machine(1)).unwrap_err();
+    assert!(matches!(error, StartError::Node(NodeError::Storage(_))), "{error}");
+}
+
+#[test]
+fn storage_and_directory_must_belong_together() {
+    let site = Site::new(1);
+    let replicas = [site.start(1)];
+    fill(&replicas);
+    drop(replicas);
+    let error = site.builder(1).start(Counter::default()).unwrap_err();
+    assert!(matches!(error, StartError::Node(NodeError::MachineKind { .. })), "{error}");
+
+    let other = Site::new(1);
+    read(&other.start(1));
+    let error = other.builder(1).start(site.machine(1)).unwrap_err();
+    assert!(matches!(error, StartError::Node(NodeError::ForeignState { .. })), "{error}");
+
+    let volatile = Replica::builder(1).members(&site.addresses[..1]);
+    let error = volatile.medium(quorate::MediumKind::Memory).start(site.machine(1)).unwrap_err();
+    assert!(error.to_string().contains("survives a restart"), "{error}");
+}
+
+// Rules K12, K13.
+#[test]
+fn emptied_storage_comes_from_a_peer_also_after_a_failed_installation() {
+    let site = Site::new(3);
+    let mut replicas = Vec::from([1, 2, 3].map(|node| site.start(node)));
+    let state = fill(&replicas);
+    replicas.pop();
+
+    site.disk(3).with(|disk| *disk = Disk { failing: "install", ..Disk::default() });
+    storage_failure(&site.start(3));
+    site.disk(3).with(|disk| disk.failing = "");
+    let replica = site.start(3);
+    assert_eq!(read(&replica), state);
+    assert_eq!(replica.status().checkpoints.received, 0, "the files were kept");
+
+    // The copy does not stay.
+    replica.handle().propose(b"a").wait().unwrap();
+    until("a marker replaces the files", || {
+        let checkpoints = replica.status().checkpoints;
+        checkpoints.taken > 0 && checkpoints.oldest_slot == checkpoints.newest_slot
+    });
+    assert_eq!(site.disk(3).with(|disk| disk.installed), 1);
+}
+
+#[test]
+fn a_follower_adds_replaces_and_removes_members() {
+    let site = Site::new(2);
+    let mut replicas = Vec::from([1, 2].map(|node| site.start(node)));
+    let state = fill(&replicas);
+    let leader = replicas[0].handle().leader().unwrap().0;
+    let follower = 3 - leader;
+    let handle = replicas[usize::from(follower) - 1].handle();
+    let voters = |outcome: Result<quorate::Configuration, Failure>| {
+        outcome.unwrap().voters.iter().map(|voter| voter.node.0).collect::<Vec<_>>()
+    };
+
+    replicas.push(site.start(3));
+    assert_eq!(voters(handle.add_member(3, &site.addresses[2]).wait()), [1, 2, 3]);
+    assert_eq!(read(&replicas[2]), state);
+    let moved = handle.add_member(3, &site.addresses[3]).wait();
+    assert!(matches!(moved, Err(Failure::Rejected(Reason::Members(_)))), "{moved:?}");
+
+    replicas.pop();
+    std::fs::remove_dir_all(site.directory.path().join("3")).unwrap();
+    replicas.push(site.start(3));
+    assert_eq!(voters(handle.replace_member(3, 3, &site.addresses[2]).wait()), [1, 2, 3]);
+    until("the new disk votes", || replicas[2].status().votes);
+
+    replicas.push(site.start(4));
+    let replaced = handle.replace_member(leader, 4, &site.addresses[3]).wait();
+    assert_eq!(voters(replaced), [follower, 3, 4]);
+    assert_eq!(voters(handle.remove_member(follower).wait()), [3, 4]);
+    assert_eq!(read(&replicas[3]), state);
+}
+
+#[test]
+fn a_member_that_never_appears_fails_with_the_reason() {
+    let site = Site::new(1);
+    let builder = site.builder(1).adjust(|it| it.request_timeout = Duration::from_millis(500));
+    let replica = builder.start(site.machine(1)).unwrap();
+    until("a leader", || replica.handle().barrier().wait().is_ok());
+    let failure = replica.handle().add_member(2, &site.addresses[1]).wait().unwrap_err();
+    assert!(failure.to_string().contains("replica 2 cannot vote"), "{failure}");
+}
+
+#[test]
+fn a_backup_is_no_second_copy_and_starts_a_new_cluster() {
+    let site = Site::new(1);
+    let replica = site.start(1);
+    replica.handle().propose(b"a").wait().unwrap();
+    site.disk(1).with(|disk| disk.failing = "snapshot");
+    replica.handle().backup(io::sink()).unwrap_err();
+    site.disk(1).with(|disk| disk.failing = "");
+    let mut backup = Vec::new();
+    replica.handle().backup(&mut backup).unwrap();
+    let directory = site.directory.path().join("1");
+    assert!(directory_bytes(&directory, "") > 0 && directory_bytes(&directory, "checkpoint") == 0);
+
+    let restored = Site::new(2);
+    restored.builder(1).restore(&backup[..backup.len() - 1]).unwrap_err();
+    restored.builder(1).restore(&backup[..]).unwrap();
+    for expected in ["ab", "abb"] {
+        let replicas = [1, 2].map(|node| restored.start(node));
+        assert_eq!(replicas[1].handle().propose(b"b").wait().unwrap(), expected);
+    }
+}
+
+fn leadership(replicas: &[Replica]) -> (usize, Leadership) {
+    let mut found = None;
+    until("an epoch", || {
+        let mut all = replicas.iter().enumerate();
+        found = all.find_map(|(index, it)| Some((index, it.handle().try_leadership()?)));
+        found.is_some()
+    });
+    found.unwrap()
+}
+
+// Rule S11.
+#[test]
+fn a_former_leader_cannot_propose_under_its_epoch() {
+    let site = Site::new(3);
+    let mut replicas = Vec::from([1, 2, 3].map(|node| site.start(node)));
+    let (index, first) = leadership(&replicas);
+    assert_eq!(first.propose(b"a").wait().unwrap(), "a");
+
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    let handle = replicas[index].handle();
+    assert_eq!(runtime.block_on(handle.leadership()).unwrap().ballot(), first.ballot());
+    until("a transfer", || handle.transfer(None).wait().is_ok());
+    runtime.block_on(first.ended());
+    assert_eq!(first.propose(b"x").wait(), Err(Failure::Rejected(Reason::EpochEnded)));
+
+    let (index, second) = leadership(&replicas);
+    assert!(second.ballot() > first.ballot());
+    let state = replicas[index].handle().query(b"", Consistency::Stale).wait();
+    assert_eq!(state.unwrap(), "a");
+    assert_eq!(second.propose(b"b").wait().unwrap(), "ab");
+
+    replicas.clear();
+    assert!(second.has_ended());
+    runtime.block_on(handle.leadership()).unwrap_err();
+}
+
+/// The first bytes of the commands from `first` on, up to the applied slot.
+fn read_log(handle: &Handle, mut first: Slot) -> Result<Vec<u8>, Failure> {
+    let mut bytes = Vec::new();
+    while first <= handle.applied_slot() {
+        let committed = handle.read_log(first).wait()?;
+        bytes.extend(committed.commands.iter().map(|(_, command)| command[0]));
+        first = committed.next;
+    }
+    Ok(bytes)
+}
+
+// Rule S12.
+#[test]
+fn the_log_is_followed_and_retained_within_its_limit() {
+    let site = Site::new(1);
+    let builder = site.builder(1).adjust(|options| {
+        options.retain_log_from = Some(Slot(1));
+        options.retained_log_bytes_max = 1 << 20;
+    });
+    let replicas = [builder.start(site.machine(1)).unwrap()];
+    let handle = replicas[0].handle();
+    handle.propose(b"a").wait().unwrap();
+    let following = handle.read_log(handle.applied_slot().next());
+    handle.propose(b"b").wait().unwrap();
+    assert_eq!(following.wait().unwrap().commands, [(handle.applied_slot(), "b".into())]);
+
+    (0..60).for_each(|_| drop(handle.propose(&[b'f'; 10_000]).wait().unwrap()));
+    until("two markers", || {
+        handle.status().checkpoints.oldest_slot > Slot(30) || {
+            handle.propose(&[b'f'; 1_000]).wait().is_err()
+        }
+    });
+    assert_eq!(read_log(&handle, Slot(1)).unwrap(), read(&replicas[0]));
+
+    fill(&replicas);
+    let Err(Failure::Rejected(Reason::Trimmed { first })) = read_log(&handle, Slot(1)) else {
+        panic!("the log is trimmed")
+    };
+    assert!(read_log(&handle, first).unwrap().len() >= 90);
+}

@@ -1,0 +1,190 @@
+//! Membership changes that take several steps, from any replica.
+//!
+//! The replica that has the request repeats it to the leader until its own configuration shows the
+//! result. The leader keeps nothing: it proposes the next step, or answers why it cannot. A change
+//! of the leader therefore loses no request. Each repetition names the configuration that it has
+//! seen, so that a delayed one cannot undo a later change.
+
+use crate::client::outcome::{Failure, Reason};
+use crate::client::pending::ReplySender;
+use quorate_consensus::ReconfigurationError;
+use quorate_consensus::{
+    Address, Change, Configuration, ConfigurationError, Member, Nanos, NodeId,
+};
+
+/// Time between two repetitions.
+const REPEAT_INTERVAL: Nanos = Nanos::from_millis(100);
+
+/// What a caller wants. With both, one voter replaces the other in one change.
+#[derive(Clone, Debug)]
+pub(crate) struct Goal {
+    /// A new voter, and its address for peers.
+    pub(crate) add: Option<(NodeId, String)>,
+    pub(crate) remove: Option<NodeId>,
+}
+
+fn nodes(members: &[Member]) -> Vec<NodeId> {
+    members.iter().map(|member| member.node).collect()
+}
+
+impl Goal {
+    /// Whether a voter is to continue with another disk.
+    fn is_readmission(&self) -> bool {
+        self.add.as_ref().is_some_and(|(node, _)| Some(*node) == self.remove)
+    }
+
+    /// Rejects what no step can reach from `latest`.
+    fn check(&self, latest: &Configuration) -> Result<(), ReconfigurationError> {
+        let Some((node, address)) = &self.add else {
+            let is_last = nodes(&latest.voters).iter().all(|voter| Some(*voter) == self.remove);
+            let error = ReconfigurationError::Invalid(ConfigurationError::NoVoters);
+            return if is_last { Err(error) } else { Ok(()) };
+        };
+        let is_elsewhere = nodes(&latest.voters).contains(node)
+            && latest.address(*node).is_some_and(|known| known.peer != *address);
+        if address.len() > Configuration::ADDRESS_BYTES_MAX {
+            Err(ReconfigurationError::Invalid(ConfigurationError::TooLarge))
+        } else if nodes(&latest.witnesses).contains(node) {
+            Err(ReconfigurationError::RoleMismatch { node: *node, witness: true })
+        } else if node.0 == 0 || is_elsewhere && !self.is_readmission() {
+            Err(ReconfigurationError::Invalid(ConfigurationError::Members))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The next change. A new voter first catches up as a learner.
+    pub(super) fn step(&self, latest: &Configuration) -> Change {
+        let mut change = Change {
+            voters: nodes(&latest.voters),
+            learners: nodes(&latest.learners),
+            witnesses: nodes(&latest.witnesses),
+            quorums: latest.quorums,
+            ..Change::default()
+        };
+        if let Some((node, peer)) = &self.add {
+            let is_member = latest.members().any(|member| member.node == *node);
+            let known = latest.address(*node);
+            if !is_member || known.is_some_and(|known| known.peer != *peer) {
+                let client = known.map(|known| known.client.clone()).unwrap_or_default();
+                change.addresses.push(Address { node: *node, peer: peer.clone(), client });
+                if !is_member {
+                    change.learners.push(*node);
+                }
+                return change;
+            }
+        }
+
+        let added = self.add.as_ref().map(|(node, _)| *node);
+        for list in [&mut change.voters, &mut change.learners, &mut change.witnesses] {
+            list.retain(|node| Some(*node) != self.remove && Some(*node) != added);
+        }
+        change.voters.extend(added);
+        if self.is_readmission() {
+            change.readmit.extend(added);
+        }
+        change
+    }
+}
+
+/// The request of a caller at this replica. There is at most one.
+pub(crate) struct MembersRequest {
+    pub(super) goal: Goal,
+    reply: ReplySender<Configuration>,
+    /// The member to remove, with the disk that it had at the time of the request.
+    leaving: Option<Member>,
+    /// The newest configuration so far.
+    configuration: u64,
+    progressed_at: Nanos,
+    repeat_at: Nanos,
+    /// Why the last step was not proposed.
+    obstacle: Reason,
+}
+
+impl MembersRequest {
+    /// Returns `None` after it has rejected the request.
+    pub(super) fn new(
+        goal: Goal,
+        reply: ReplySender<Configuration>,
+        latest: &Configuration,
+        now: Nanos,
+    ) -> Option<Self> {
+        if let Err(error) = goal.check(latest) {
+            let _ = reply.send(Err(Failure::Rejected(Reason::Members(error))));
+            return None;
+        }
+        Some(Self {
+            leaving: latest.electors().find(|member| Some(member.node) == goal.remove),
+            goal,
+            reply,
+            configuration: latest.id,
+            progressed_at: now,
+            repeat_at: now,
+            obstacle: Reason::NoLeader,
+        })
+    }
+
+    fn is_reached(&self, latest: &Configuration) -> bool {
+        let is_added = |(node, _): &(NodeId, String)| nodes(&latest.voters).contains(node);
+        let has_left = match self.goal.is_readmission() {
+            true => latest.electors().all(|member| Some(member) != self.leaving),
+            false => latest.members().all(|member| Some(member.node) != self.goal.remove),
+        };
+        self.goal.add.as_ref().is_none_or(is_added) && has_left
+    }
+
+    /// Replies if the goal is reached, or after `patience` without progress. Returns the request
+    /// otherwise. `is_final` states whether `latest` is the only configuration in force.
+    pub(super) fn check(
+        mut self,
+        latest: &Configuration,
+        is_final: bool,
+        now: Nanos,
+        patience: Nanos,
+    ) -> Option<Self> {
+        if latest.id != self.configuration {
+            self.configuration = latest.id;
+            self.progressed_at = now;
+            self.repeat_at = now;
+            self.obstacle = Reason::TimedOut;
+        }
+        let outcome = if is_final && self.is_reached(latest) {
+            Ok(latest.clone())
+        } else if self.reply.is_closed() || now.since(self.progressed_at) >= patience {
+            Err(Failure::Unknown(self.obstacle))
+        } else {
+            return Some(self);
+        };
+        let _ = self.reply.send(outcome);
+        None
+    }
+
+    /// Whether the leader is to be asked now. If so, the next interval begins.
+    pub(super) fn begin_repetition(&mut self, now: Nanos) -> bool {
+        let is_due = now >= self.repeat_at;
+        if is_due {
+            self.repeat_at = now + REPEAT_INTERVAL;
+        }
+        is_due
+    }
+
+    /// The leader has not proposed the step after `configuration`.
+    pub(super) fn on_refusal(
+        &mut self,
+        configuration: u64,
+        is_catching_up: bool,
+        reason: Reason,
+        now: Nanos,
+    ) {
+        if configuration == self.configuration {
+            self.obstacle = reason;
+            if is_catching_up {
+                self.progressed_at = now;
+            }
+        }
+    }
+
+    pub(super) fn fail(self, reason: Reason) {
+        let _ = self.reply.send(Err(Failure::Unknown(reason)));
+    }
+}

@@ -1,0 +1,220 @@
+//! Runs in which the replicas are used as a storage service uses them: the state machine keeps its
+//! state on a disk of its own, leaders fence commands by their epoch, and each process follows its
+//! log.
+
+use crate::machine::{Command, Ledger, SimMachine};
+use crate::random::mix;
+use crate::transport::lock;
+use crate::world::World;
+use bytes::BytesMut;
+use quorate_consensus::{Ballot, Slot};
+use quorate_replica::{
+    Committed, Context, DurableStateMachine, Failure, Leadership, Pending, Reason, ReceivedFiles,
+    Snapshot, SnapshotFile, StateMachine,
+};
+use std::collections::BTreeMap;
+use std::io::{self, Cursor, Read};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Poll, Waker};
+
+/// The last commit of a state machine. It survives crashes.
+#[derive(Clone, Default)]
+pub(crate) struct Stored {
+    position: Vec<u8>,
+    image: Vec<u8>,
+}
+
+/// The disk of a state machine.
+pub(crate) type Storage = Arc<Mutex<Option<Stored>>>;
+
+/// A [`SimMachine`] whose state is an open transaction.
+pub(crate) struct OnDisk {
+    machine: SimMachine,
+    storage: Storage,
+    /// The number of the process, which makes its snapshots differ from those of others.
+    epoch: u64,
+    /// Shared with the snapshot.
+    frozen: Arc<()>,
+}
+
+impl OnDisk {
+    pub(crate) fn new(machine: SimMachine, storage: Storage, epoch: u64) -> Self {
+        Self { machine, storage, epoch, frozen: Arc::default() }
+    }
+
+    fn check_no_snapshot(&self) {
+        assert_eq!(Arc::strong_count(&self.frozen), 1, "K13: the last snapshot still exists");
+    }
+
+    fn image(&self) -> Vec<u8> {
+        let mut image = BytesMut::new();
+        if let Some(mut view) = self.machine.checkpoint() {
+            while view.next_piece(&mut image) {}
+        }
+        image.into()
+    }
+}
+
+struct Frozen {
+    stored: Stored,
+    epoch: u64,
+    _frozen: Arc<()>,
+}
+
+impl Snapshot for Frozen {
+    fn files(&mut self) -> io::Result<Vec<SnapshotFile>> {
+        let Stored { position, image } = self.stored.clone();
+        let padding = vec![self.epoch as u8; mix(self.epoch) as usize % 4 * 50_000];
+        let files = [("padding", padding), ("position", position), ("image", image)];
+        Ok(files.map(|(name, bytes)| SnapshotFile::new(name, Cursor::new(bytes))).into())
+    }
+}
+
+impl DurableStateMachine for OnDisk {
+    fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let Some(Stored { position, image }) = lock(&self.storage).clone() else { return Ok(None) };
+        self.machine.restore(&mut &image[..])?;
+        Ok(Some(position))
+    }
+
+    fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) -> io::Result<()> {
+        self.machine.apply(context, command, reply);
+        Ok(())
+    }
+
+    fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) -> io::Result<()> {
+        self.machine.query(context, query, reply);
+        Ok(())
+    }
+
+    fn commit(&mut self, position: &[u8]) -> io::Result<()> {
+        *lock(&self.storage) = Some(Stored { position: position.to_vec(), image: self.image() });
+        Ok(())
+    }
+
+    fn snapshot(&mut self) -> io::Result<Box<dyn Snapshot>> {
+        self.check_no_snapshot();
+        let stored = lock(&self.storage).clone().ok_or(io::ErrorKind::NotFound)?;
+        assert!(stored.image == self.image(), "K13: a snapshot with an open transaction");
+        Ok(Box::new(Frozen { stored, epoch: self.epoch, _frozen: Arc::clone(&self.frozen) }))
+    }
+
+    fn install(&mut self, files: &mut ReceivedFiles<'_>) -> io::Result<()> {
+        self.check_no_snapshot();
+        let mut stored = Stored::default();
+        while let Some(name) = files.next_file()? {
+            match &*name {
+                "position" => files.read_to_end(&mut stored.position)?,
+                "image" => files.read_to_end(&mut stored.image)?,
+                _ => 0,
+            };
+        }
+        *lock(&self.storage) = Some(stored);
+        Ok(())
+    }
+
+    fn next_deadline_ms(&self) -> Option<u64> {
+        self.machine.next_deadline_ms()
+    }
+
+    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
+        self.machine.advance(time_ms);
+        Ok(())
+    }
+}
+
+/// What the clients of a run know about epochs.
+#[derive(Default)]
+pub(crate) struct Epochs {
+    /// By replica: the newest epoch of its process, which may have ended.
+    pub(crate) held: BTreeMap<usize, Leadership>,
+    /// By number: the epoch of a fenced command.
+    pub(crate) fenced: BTreeMap<u32, Ballot>,
+    /// By leadership: a slot at or above its barrier.
+    barriers: BTreeMap<Ballot, Slot>,
+}
+
+impl Epochs {
+    /// Checks rule S11. Returns the number of fenced commands that took effect.
+    pub(crate) fn check(&self, ledger: &Ledger) -> Result<u64, String> {
+        let mut count = 0;
+        for (number, ballot) in &self.fenced {
+            let Some(slot) = ledger.applied.get(number) else { continue };
+            count += 1;
+            let mut later = self.barriers.iter().filter(|(other, _)| *other > ballot);
+            if let Some((other, _)) = later.find(|(_, barrier)| barrier.0 < *slot) {
+                return Err(format!(
+                    "S11: command {number} of epoch {ballot} took effect in slot {slot}, after the \
+                     barrier of {other}"
+                ));
+            }
+        }
+        Ok(count)
+    }
+}
+
+/// Follows the log of one process.
+#[derive(Default)]
+pub(crate) struct LogFollower {
+    next: Slot,
+    pending: Option<Pending<Committed>>,
+}
+
+impl LogFollower {
+    /// Checks rule S12 for a read that has completed. Returns the number of its commands.
+    fn poll(&mut self, ledger: &Ledger) -> Result<u64, String> {
+        let Some(pending) = &mut self.pending else { return Ok(0) };
+        let mut context = std::task::Context::from_waker(Waker::noop());
+        let Poll::Ready(outcome) = Pin::new(pending).poll(&mut context) else { return Ok(0) };
+        self.pending = None;
+
+        let committed = match outcome {
+            Ok(committed) => committed,
+            Err(Failure::Rejected(Reason::Trimmed { first })) => {
+                self.next = first;
+                return Ok(0);
+            }
+            Err(_) => return Ok(0),
+        };
+        let number = |bytes: &[u8]| Command::decode(bytes).map_or(0, |command| command.number);
+        let commands = committed.commands.iter();
+        let read: Vec<_> = commands.map(|(slot, bytes)| (slot.0, number(bytes))).collect();
+        let applied: Vec<_> = ledger.commands_in(self.next.0..committed.next.0).collect();
+        if read != applied {
+            return Err(format!("S12: the log shows {read:?}, but {applied:?} took effect"));
+        }
+        self.next = committed.next;
+        Ok(read.len() as u64)
+    }
+}
+
+impl World {
+    /// Follows a turn of `node`.
+    pub(crate) fn poll_service(&mut self, node: usize) {
+        let Some(process) = &mut self.replicas[node].process else { return };
+        let Some(core) = process.node.core() else { return };
+        let epochs = &mut self.clients.epochs;
+        if let Some(leadership) = process.handle.try_leadership() {
+            epochs.held.insert(node, leadership);
+        }
+        if let Some(ballot) = core.leader_ballot()
+            && core.is_leader()
+            && core.has_committed_barrier()
+        {
+            epochs.barriers.entry(ballot).or_insert(core.commit_slot());
+        }
+
+        let follower = &mut process.log_follower;
+        let checked = follower.poll(&lock(&self.ledger));
+        // A read that always waited would keep the replica awake, and hide a missing wake-up.
+        let lag = core.applied_slot().0.saturating_sub(follower.next.0);
+        if follower.pending.is_none() && lag >= 1 + mix(process.epoch) % 60 {
+            follower.pending = Some(process.handle.read_log(follower.next));
+        }
+        match checked {
+            Ok(count) => self.followed_commands += count,
+            Err(what) => self.fail(format!("{what} (replica {})", node + 1)),
+        }
+    }
+}
