@@ -1,76 +1,151 @@
 //! Tests your state machine in simulated clusters: crashes, partitions, lost disks, membership
-//! changes and restarts, all derived from a seed.
+//! changes, wrong clocks and restarts, all derived from a seed.
 //!
 //! ```
 //! use quorate::{Context, TypedStateMachine};
-//! use quorate_test::Simulation;
+//! use quorate_test::{Rng, Simulation};
 //! use serde::{Deserialize, Serialize};
 //!
+//! /// The token of the holder.
 //! #[derive(Clone, Default, Serialize, Deserialize)]
-//! struct Counter(u64);
+//! struct Lock(Option<u64>);
 //!
-//! impl TypedStateMachine for Counter {
-//!     type Command = u64;
-//!     type Reply = u64;
+//! #[derive(Debug, Serialize, Deserialize)]
+//! enum Command {
+//!     Acquire,
+//!     Release(u64),
+//! }
+//!
+//! impl TypedStateMachine for Lock {
+//!     type Command = Command;
+//!     type Reply = Option<u64>;
 //!     type Query = ();
-//!     type Answer = u64;
+//!     type Answer = bool;
 //!
-//!     fn apply(&mut self, _: &Context, number: u64) -> u64 {
-//!         self.0 = self.0.wrapping_add(number);
-//!         self.0
+//!     fn apply(&mut self, context: &Context, command: Command) -> Option<u64> {
+//!         match command {
+//!             Command::Acquire if self.0.is_none() => Some(*self.0.insert(context.slot.0)),
+//!             Command::Acquire => None,
+//!             Command::Release(token) => self.0.take_if(|held| *held == token),
+//!         }
 //!     }
-//!     fn query(&self, _: &Context, (): ()) -> u64 {
-//!         self.0
+//!     fn query(&self, _: &Context, (): ()) -> bool {
+//!         self.0.is_some()
 //!     }
 //! }
 //!
 //! // In your project, this is the body of a `#[test]`.
-//! Simulation::typed(|| Counter(0), |random| random.u64(..100), |_| ()).run(0..5);
+//! let command = |random: &mut Rng, done: &[(Command, Option<u64>)]| match random.choice(done) {
+//!     Some((Command::Acquire, Some(token))) => Command::Release(*token),
+//!     _ => Command::Acquire,
+//! };
+//! Simulation::typed(Lock::default, command, |_, _| ()).run(0..2);
 //! ```
 //!
-//! Each seed is a cluster of 1 to 7 replicas: the code of production on simulated time, network,
-//! clocks and disks. The simulator's own clients send commands too. A seed fails if
+//! The generators of commands and queries receive random numbers and `done`: the newest
+//! acknowledged commands with their replies, at most [`REPLIES_MAX`], the newest last. Take tokens,
+//! leases and IDs from there: a random number never matches one. A generated command may be lost or
+//! discarded.
+//!
+//! # What a seed runs
+//!
+//! 1. **A history.** One replica executes many commands, and two replay them; one of these restarts
+//!    from checkpoints. Replicated time leaps by up to 40 days. In half of the seeds, some kinds of
+//!    commands become rare for a while, so that the state grows or drains. A history has 500
+//!    commands; 5,000 if the seed ends in 7, 20,000 if it ends in 2, and 100,000 if it ends in 42.
+//! 2. **A cluster** of 1 to 7 replicas with up to several hundred commands: the code of production
+//!    on simulated time, network and disks, under faults.
+//!
+//! Each replica has its own wall clock (up to ten years wrong), monotonic clock, environment
+//! variables, process ID and random bytes. `SystemTime::now`, `Instant::now`, `std::env::var` and
+//! `std::process::id` return these inside the state machine and the function that creates it.
+//! Reading them is allowed, for example for a log line. A seed fails if
 //!
 //! - two replicas reply differently to a command, or have different states after it. They apply it
 //!   at different times, some after a restart, from the log or on top of a checkpoint;
 //! - a checkpoint does not restore the state that it was taken from;
 //! - an answer to a query differs from that of the same state in another replica;
-//! - the history is not linearizable: an acknowledged command is missing, was applied twice, or is
-//!   not visible to a later query;
-//! - the state machine panics, or the cluster does not recover when the faults end.
+//! - the requests are not linearizable: an acknowledged command is missing, was applied twice, or
+//!   is not visible to a later query;
+//! - the state machine panics, or the cluster does not recover when the faults end. An assertion in
+//!   `apply` is thus an invariant.
 //!
 //! The message names the seed, the slot and the command. The same seed repeats the same run, with
-//! the same faults: `QUORATE_SEED=17 cargo test NAME` runs only this one and prints each event.
+//! the same faults, clocks and hash order: `QUORATE_SEED=17 cargo test NAME` runs only this one and
+//! prints each event. Only memory addresses and the statics of your program can differ.
 //!
-//! An assertion in `apply` is an invariant: its panic fails the seed.
+//! # What it cannot find
+//!
+//! - **A wrong reply that every replica gives.** State your invariants as assertions.
+//! - **What the generators never reach:** a rare value, a request above [`REQUEST_BYTES_MAX`], more
+//!   commands than [`Simulation::history_commands_max`]. A history also ends when its replies and
+//!   checkpoints reach 64 MiB.
+//! - **Other properties of a machine:** files, the working directory, the network, the host name,
+//!   the number of cores, the processor type and its time stamp counter, `std::env::vars`, and
+//!   system calls that bypass the C library.
+//! - **A variable that matters only with a certain text.** A replica reads a number, `true`,
+//!   `false` or nothing. If the state machine panics after it has read such a value, the seed runs
+//!   again with the real one. The variables `RUST_*`, `CARGO_*` and `TMPDIR`, and those of the
+//!   loader and of allocators, are always real.
+//! - **A static that is initialized once,** such as a `LazyLock` with a setting or a start time.
+//!   All replicas share one process. Read settings in the function that creates the state machine.
+//! - **A thread-local variable** that matters only after more commands than a cluster executes.
+//! - **Threads.** One that the state machine starts reads the real clock and environment, and races
+//!   are not explored.
+//! - **Growth and slowness.** No seed fails because a command takes long or the state is large.
+//! - **Differences between two versions** of your program or its dependencies.
+//! - **Data that the state machine stores itself.** No crash affects its files.
+//! - **Defects in `prepare`, `prepare_queries`, `apply_shared`, `privileged` and
+//!   `enter_new_cluster`,** which are not called.
+//! - **Clocks, variables and the process ID on other targets** than x86-64 and AArch64 with a
+//!   dynamically linked glibc. With musl, for example, all replicas read the real values, hash
+//!   order does not repeat from the seed, and the test prints a warning. Everything else works.
+//!
+//! # Effects on the test program
+//!
+//! - The program defines `clock_gettime`, `getenv` and four other functions of glibc, which return
+//!   the real values outside of a state machine. It cannot link another crate that defines them,
+//!   such as `madsim`.
+//! - A variable that holds a path is replaced too, also `HOME`. Pass its name to
+//!   [`Simulation::same_variable`], or the state machine uses a path such as `0`, or its default.
+//! - A static that the state machine initializes keeps the simulated value for later tests.
+//! - A wait with a timeout inside the state machine ends at another time than requested.
 //!
 //! # Speed
 //!
-//! By default, Cargo does not optimize dependencies in tests. With these lines in the `Cargo.toml`
-//! of your workspace, 100 seeds take 4 s of processor time instead of 60 s:
+//! By default, Cargo does not optimize dependencies in tests. Add these lines to the `Cargo.toml`
+//! of your workspace:
 //!
 //! ```toml
 //! [profile.dev.package."*"]
 //! opt-level = 2
 //! ```
 //!
-//! # Limits
-//!
-//! - The state machine is serialized after each command, so the test should keep its state small.
-//! - A command or query may have at most [`REQUEST_BYTES_MAX`] bytes.
-//! - A clock or a random number in `apply` is found when it gives two replicas different results. A
-//!   clock that changes once per hour does not.
+//! If the time of a command grows with the state, lower [`Simulation::history_commands_max`].
 #![forbid(unsafe_code)]
+
+mod history;
+mod host;
+mod workload;
 
 pub use fastrand::Rng;
 
+use history::{History, Plan};
+use host::{Hosts, on_new_thread};
 use quorate::{StateMachine, Typed, TypedStateMachine};
-use quorate_sim::{Application, run_application};
+use quorate_sim::run_application;
+use std::collections::BTreeSet;
 use std::fmt::Debug;
-use std::sync::Arc;
+use std::io::Write;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::{Arc, Mutex, Once};
+use workload::{Decoder, Deployment, Generator, Generators, Workload};
 
 /// Maximum size of a command or query.
 pub const REQUEST_BYTES_MAX: usize = 1024;
+
+/// Maximum number of commands with their replies that a generator receives.
+pub const REPLIES_MAX: usize = 16;
 
 /// The environment variable with the only seed to run.
 const SEED_VARIABLE: &str = "QUORATE_SEED";
@@ -79,15 +154,9 @@ const SEED_VARIABLE: &str = "QUORATE_SEED";
 #[derive(Clone)]
 pub struct Simulation {
     workload: Arc<Workload>,
+    history_commands_max: usize,
+    same_variables: BTreeSet<String>,
 }
-
-struct Workload {
-    machine: Box<dyn Fn() -> Box<dyn StateMachine> + Send + Sync>,
-    command: Generator,
-    query: Generator,
-}
-
-type Generator = Box<dyn Fn(&mut Rng) -> Vec<u8> + Send + Sync>;
 
 /// A seed that failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -101,34 +170,79 @@ pub struct Violation {
 }
 
 impl Simulation {
-    /// Tests a typed state machine. `machine` creates the initial state of a replica; the other
-    /// arguments return a random command and a random query.
+    /// Tests a typed state machine. `machine` creates the initial state of a replica. The other
+    /// arguments return a random command and a random query; they receive the newest acknowledged
+    /// commands with their replies.
     pub fn typed<M: TypedStateMachine>(
         machine: impl Fn() -> M + Send + Sync + 'static,
-        command: impl Fn(&mut Rng) -> M::Command + Send + Sync + 'static,
-        query: impl Fn(&mut Rng) -> M::Query + Send + Sync + 'static,
+        command: impl Fn(&mut Rng, &[(M::Command, M::Reply)]) -> M::Command + Send + Sync + 'static,
+        query: impl Fn(&mut Rng, &[(M::Command, M::Reply)]) -> M::Query + Send + Sync + 'static,
     ) -> Self {
         let encoded = "postcard supports the type of the request";
-        Self::new(
+        Self::with_generators(
             move || Typed::new(machine()),
-            move |random| Typed::<M>::encode_command(&command(random)).expect(encoded).into(),
-            move |random| Typed::<M>::encode_query(&query(random)).expect(encoded).into(),
+            Arc::new(move |random, done| {
+                Typed::<M>::encode_command(&command(random, done)).expect(encoded).into()
+            }),
+            Arc::new(move |random, done| {
+                Typed::<M>::encode_query(&query(random, done)).expect(encoded).into()
+            }),
+            |command, reply| {
+                Some((Typed::<M>::decode_command(command)?, Typed::<M>::decode_reply(reply).ok()?))
+            },
+            // The tag of `Typed`, and the variant of an enum.
+            2,
         )
     }
 
-    /// Tests a state machine with bytes. `machine` creates that of a replica; the other arguments
-    /// return a random command and a random query.
+    /// Tests a state machine with bytes. The arguments are those of [`Simulation::typed`]. The
+    /// first byte of a command counts as its kind.
     pub fn new<S: StateMachine>(
         machine: impl Fn() -> S + Send + Sync + 'static,
-        command: impl Fn(&mut Rng) -> Vec<u8> + Send + Sync + 'static,
-        query: impl Fn(&mut Rng) -> Vec<u8> + Send + Sync + 'static,
+        command: impl Fn(&mut Rng, &[(Vec<u8>, Vec<u8>)]) -> Vec<u8> + Send + Sync + 'static,
+        query: impl Fn(&mut Rng, &[(Vec<u8>, Vec<u8>)]) -> Vec<u8> + Send + Sync + 'static,
+    ) -> Self {
+        let decode = |command: &[u8], reply: &[u8]| Some((command.to_vec(), reply.to_vec()));
+        Self::with_generators(machine, Arc::new(command), Arc::new(query), decode, 1)
+    }
+
+    fn with_generators<S: StateMachine, C: 'static, R: 'static>(
+        machine: impl Fn() -> S + Send + Sync + 'static,
+        command: Generator<C, R>,
+        query: Generator<C, R>,
+        decode: Decoder<C, R>,
+        kind_bytes: usize,
     ) -> Self {
         let workload = Workload {
             machine: Box::new(move || Box::new(machine())),
-            command: Box::new(command),
-            query: Box::new(query),
+            requests: Box::new(move || {
+                let command = Arc::clone(&command);
+                let query = Arc::clone(&query);
+                Box::new(Generators { command, query, decode, done: Vec::new() })
+            }),
+            kind_bytes,
         };
-        Self { workload: Arc::new(workload) }
+        Self {
+            workload: Arc::new(workload),
+            history_commands_max: 100_000,
+            same_variables: BTreeSet::new(),
+        }
+    }
+
+    /// Number of commands in the longest history, by default 100,000. The other histories change in
+    /// proportion.
+    #[must_use]
+    pub fn history_commands_max(mut self, commands: usize) -> Self {
+        self.history_commands_max = commands;
+        self
+    }
+
+    /// All replicas read the real value of this environment variable. Use it for a setting that
+    /// your deployment keeps equal everywhere.
+    #[must_use]
+    pub fn same_variable(mut self, name: impl Into<String>) -> Self {
+        self.same_variables.insert(name.into());
+        self
     }
 
     /// Runs the seeds, or only that of the environment variable `QUORATE_SEED`.
@@ -138,10 +252,7 @@ impl Simulation {
     #[track_caller]
     pub fn run(&self, seeds: impl IntoIterator<Item = u64>) {
         let outcome = match std::env::var(SEED_VARIABLE) {
-            Ok(seed) => {
-                let seed = seed.parse().expect("QUORATE_SEED is a number");
-                self.check_seed(seed, true).map(drop)
-            }
+            Ok(seed) => self.check_seeds([seed.parse().expect("QUORATE_SEED is a number")], true),
             Err(_) => self.check(seeds),
         };
         if let Err(violation) = outcome {
@@ -155,52 +266,81 @@ impl Simulation {
     /// The seed that failed.
     ///
     /// # Panics
-    /// If no command of the state machine was executed.
+    /// If there is no seed, or a generator panics.
     pub fn check(&self, seeds: impl IntoIterator<Item = u64>) -> Result<(), Violation> {
-        let mut commands = 0;
+        self.check_seeds(seeds, false)
+    }
+
+    fn check_seeds(
+        &self,
+        seeds: impl IntoIterator<Item = u64>,
+        trace: bool,
+    ) -> Result<(), Violation> {
+        let mut seeds = seeds.into_iter().peekable();
+        assert!(seeds.peek().is_some(), "the range of seeds is empty");
+
+        warn_of_real_hosts();
+
         for seed in seeds {
-            commands += self.check_seed(seed, false)?;
+            self.check_seed(seed, trace).map_err(|problem| Violation { seed, problem })?;
         }
-        assert!(commands > 0, "no command was executed: run more seeds");
         Ok(())
     }
 
-    /// Returns the number of executed commands.
-    fn check_seed(&self, seed: u64, trace: bool) -> Result<u64, Violation> {
-        let workload = Arc::clone(&self.workload);
-        let outcome = run_application(workload, seed, trace);
+    /// Runs the history and the cluster of a seed.
+    fn check_seed(&self, seed: u64, trace: bool) -> Result<(), String> {
+        let mut same_variables = self.same_variables.clone();
+        loop {
+            let hosts = Hosts::new(same_variables.clone());
+            let outcome = catch_unwind(AssertUnwindSafe(|| {
+                let plan = Plan::new(seed, self.history_commands_max, trace);
+                History::check(&self.workload, &hosts, plan)?;
+                self.check_cluster(&hosts, seed, trace)
+            }));
+
+            // A correct program may panic at an invalid setting. The loop ends, because each
+            // repetition replaces fewer variables.
+            if let Some(rejected) = hosts.rejected_variable() {
+                same_variables.insert(rejected);
+                continue;
+            }
+
+            let outcome = outcome.unwrap_or_else(|panic| resume_unwind(panic));
+            return outcome.map_err(|problem| match hosts.describe_reads() {
+                Some(reads) => format!("{problem}\nThe state machine has read {reads}."),
+                None => problem,
+            });
+        }
+    }
+
+    fn check_cluster(&self, hosts: &Hosts, seed: u64, trace: bool) -> Result<(), String> {
+        let deployment = Arc::new(Deployment {
+            workload: Arc::clone(&self.workload),
+            hosts: hosts.clone(),
+            random: Mutex::new(Rng::with_seed(seed)),
+        });
+        let run = || run_application(deployment, (self.workload.requests)(), seed, trace);
+        let outcome = on_new_thread(seed, run);
         for line in &outcome.trace {
             println!("{line}");
         }
-        match outcome.violation {
-            Some(problem) => Err(Violation { seed, problem }),
-            None => Ok(outcome.application_commands),
+        outcome.violation.map_or(Ok(()), Err)
+    }
+}
+
+/// Warns once per program if the replicas share the real clock and environment.
+fn warn_of_real_hosts() {
+    static CHECKED: Once = Once::new();
+    CHECKED.call_once(|| {
+        if !quorate_interpose::is_available() {
+            // The test harness would capture `eprintln!`, and hide it for a test that passes.
+            let _ = writeln!(
+                std::io::stderr(),
+                "quorate-test: all replicas read the real clock and environment. To give each its \
+                 own, test on x86-64 or AArch64 with a dynamically linked glibc"
+            );
         }
-    }
-}
-
-impl Application for Workload {
-    fn machine(&self) -> Box<dyn StateMachine> {
-        (self.machine)()
-    }
-
-    fn command(&self, random: u64) -> Vec<u8> {
-        generate(&self.command, random)
-    }
-
-    fn query(&self, random: u64) -> Vec<u8> {
-        generate(&self.query, random)
-    }
-}
-
-fn generate(generator: &Generator, random: u64) -> Vec<u8> {
-    let request = generator(&mut Rng::with_seed(random));
-    let length = request.len();
-    assert!(
-        length <= REQUEST_BYTES_MAX,
-        "a simulated request has {length} bytes, the limit is {REQUEST_BYTES_MAX}"
-    );
-    request
+    });
 }
 
 impl Debug for Simulation {

@@ -44,5 +44,5 @@ impl TypedStateMachine for Sessions {
 #[test]
 #[ignore = "a search, or slow: `.ci/run long`"]
 fn long_expiry_is_deterministic() {
-    Simulation::typed(Sessions::default, |random| random.u64(1..500), |_| ()).run(0..100);
+    Simulation::typed(Sessions::default, |random, _| random.u64(1..500), |_, _| ()).run(0..100);
 }

@@ -1,103 +1,11 @@
-//! A small store, correct and with one defect each.
+//! Defects of checkpoints and readers that need a state machine of their own.
 
 use quorate::{BytesMut, CheckpointView, Context, StateMachine, StateReader, TypedStateMachine};
-use quorate_test::{Simulation, Violation};
+use quorate_test::Simulation;
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, HashMap};
-use std::marker::PhantomData;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
-
-/// Values by key, with the time of the last change.
-#[derive(Clone, Default, Serialize, Deserialize)]
-struct Store<D> {
-    values: BTreeMap<u8, u64>,
-    changed_ms: u64,
-    defect: PhantomData<D>,
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-enum Command {
-    Put(u8, u64),
-    /// Removes any key and returns it.
-    Pop,
-}
-
-/// The parts of the store that a defect replaces.
-trait Defect: Clone + Default + Send + Sync + 'static {
-    fn now_ms(context: &Context) -> u64 {
-        context.time_ms
-    }
-
-    fn pop(values: &mut BTreeMap<u8, u64>) -> Option<u8> {
-        values.pop_first().map(|(key, _)| key)
-    }
-
-    fn get(values: &BTreeMap<u8, u64>, key: u8) -> Option<u64> {
-        values.get(&key).copied()
-    }
-}
-
-impl<D: Defect> TypedStateMachine for Store<D> {
-    type Command = Command;
-    type Reply = Option<u8>;
-    type Query = u8;
-    type Answer = Option<u64>;
-
-    fn apply(&mut self, context: &Context, command: Command) -> Option<u8> {
-        self.changed_ms = D::now_ms(context);
-        match command {
-            Command::Put(key, value) => {
-                self.values.insert(key, value);
-                None
-            }
-            Command::Pop => D::pop(&mut self.values),
-        }
-    }
-
-    fn query(&self, _: &Context, key: u8) -> Option<u64> {
-        D::get(&self.values, key)
-    }
-}
-
-fn check<D: Defect>() -> Result<(), Violation> {
-    let command = |random: &mut quorate_test::Rng| match random.u8(..4) {
-        0 => Command::Pop,
-        _ => Command::Put(random.u8(..20), random.u64(..)),
-    };
-    Simulation::typed(Store::<D>::default, command, |random| random.u8(..20)).check(0..100)
-}
-
-#[derive(Clone, Default)]
-struct Correct;
-impl Defect for Correct {}
-
-#[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
-fn long_correct_state_machine_passes() {
-    check::<Correct>().unwrap();
-}
-
-/// Iterates over an unordered map.
-#[derive(Clone, Default)]
-struct HashOrder;
-impl Defect for HashOrder {
-    fn pop(values: &mut BTreeMap<u8, u64>) -> Option<u8> {
-        let unordered: HashMap<_, _> = values.iter().collect();
-        let key = unordered.into_keys().next().copied()?;
-        values.remove(&key);
-        Some(key)
-    }
-}
-
-#[test]
-fn iteration_over_an_unordered_map_is_found() {
-    let violation = check::<HashOrder>().unwrap_err();
-    assert!(violation.to_string().contains("command Pop: not deterministic"), "{violation}");
-    assert!(violation.to_string().contains("slot "), "{violation}");
-    assert!(violation.to_string().contains(&format!("QUORATE_SEED={}", violation.seed)));
-}
 
 #[test]
 fn state_in_hash_order_is_found() {
@@ -117,40 +25,9 @@ fn state_in_hash_order_is_found() {
         }
     }
 
-    let simulation = Simulation::typed(Votes::default, |random| random.u8(..5), |_| ());
+    let simulation = Simulation::typed(Votes::default, |random, _| random.u8(..5), |_, _| ());
     let violation = simulation.check(0..100).unwrap_err();
     assert!(violation.problem.contains("the states of two replicas differ"), "{violation}");
-}
-
-/// Reads the clock of its machine, in seconds.
-#[derive(Clone, Default)]
-struct LocalClock;
-impl Defect for LocalClock {
-    fn now_ms(_: &Context) -> u64 {
-        SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() * 1000
-    }
-}
-
-#[test]
-fn clock_is_found() {
-    let violation = check::<LocalClock>().unwrap_err();
-    assert!(violation.problem.contains("the states of two replicas differ"), "{violation}");
-}
-
-/// Panics at some commands.
-#[derive(Clone, Default)]
-struct Panics;
-impl Defect for Panics {
-    fn pop(values: &mut BTreeMap<u8, u64>) -> Option<u8> {
-        assert!(values.len() < 3, "too many values");
-        None
-    }
-}
-
-#[test]
-fn panic_is_reported_with_its_command() {
-    let violation = check::<Panics>().unwrap_err();
-    assert!(violation.problem.contains("command Pop: panic: too many values"), "{violation}");
 }
 
 /// Its reader for other threads misses the newest command.
@@ -198,7 +75,8 @@ impl StateMachine for Outdated {
 
 #[test]
 fn stale_answer_under_a_lease_is_found() {
-    let simulation = Simulation::new(Outdated::default, |random| vec![random.u8(1..)], |_| vec![]);
+    let simulation =
+        Simulation::new(Outdated::default, |random, _| vec![random.u8(1..)], |_, _| vec![]);
     let violation = simulation.check(0..100).unwrap_err();
     assert!(violation.problem.contains("query \"\": the answer is"), "{violation}");
 }
@@ -244,7 +122,8 @@ impl StateMachine for Forgetful {
 
 #[test]
 fn state_that_a_checkpoint_lacks_is_found() {
-    let simulation = Simulation::new(Forgetful::default, |random| vec![random.u8(..)], |_| vec![]);
+    let simulation =
+        Simulation::new(Forgetful::default, |random, _| vec![random.u8(..)], |_, _| vec![]);
     let violation = simulation.check(0..100).unwrap_err();
     assert!(violation.problem.contains("not deterministic: one replica replies"), "{violation}");
 }

@@ -4,3 +4,5 @@
 
 mod deadlines;
 mod defects;
+mod generators;
+mod planted;

@@ -220,9 +220,19 @@ impl<M: TypedStateMachine> Typed<M> {
         Ok(bytes.freeze())
     }
 
-    fn decode_command(bytes: &[u8]) -> Option<M::Command> {
+    /// The inverse of [`Typed::encode_command`]. `None` if the bytes are no such command.
+    #[must_use]
+    pub fn decode_command(bytes: &[u8]) -> Option<M::Command> {
         let (&COMMAND, command) = bytes.split_first()? else { return None };
         decode(command).ok()
+    }
+
+    /// Decodes the reply to a command of [`Typed::encode_command`].
+    ///
+    /// # Errors
+    /// [`Reason::Undecodable`] if the replicas rejected the command, or the reply has another type.
+    pub fn decode_reply(bytes: &[u8]) -> Result<M::Reply, Failure> {
+        decode_reply(bytes)
     }
 
     /// # Panics

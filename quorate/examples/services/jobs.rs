@@ -118,10 +118,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
 #[test]
 fn jobs_survive_faults() {
-    let command = |random: &mut quorate_test::Rng| match random.u8(..3) {
-        0 => Command::Add("a task".into()),
-        1 => Command::Take,
-        _ => Command::Finish { id: random.u64(..50), lease: 0 },
+    let command = |random: &mut quorate_test::Rng, done: &[_]| match random.choice(done) {
+        Some(&(Command::Take, Some(Job { id, lease, .. }))) => Command::Finish { id, lease },
+        _ if random.bool() => Command::Add("a task".into()),
+        _ => Command::Take,
     };
-    quorate_test::Simulation::typed(Jobs::default, command, |_| ()).run(0..20);
+    quorate_test::Simulation::typed(Jobs::default, command, |_, _| ()).run(0..20);
 }

@@ -105,9 +105,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
 #[test]
 fn settings_survive_faults() {
-    let set = |random: &mut quorate_test::Rng| Set {
+    let set = |random: &mut quorate_test::Rng, _: &[_]| Set {
         name: random.u8(..5).to_string(),
         value: random.u8(..5).to_string(),
     };
-    quorate_test::Simulation::typed(Settings::default, set, |_| ()).run(0..20);
+    quorate_test::Simulation::typed(Settings::default, set, |_, _| ()).run(0..20);
 }

@@ -19,12 +19,18 @@ use std::sync::{Arc, Mutex};
 pub trait Application: Send + Sync {
     /// Creates the state machine of a new replica.
     fn machine(&self) -> Box<dyn StateMachine>;
+}
 
+/// Draws the requests of an application's clients in one run. All methods must be deterministic.
+pub trait Requests {
     /// Draws a command.
     fn command(&self, random: u64) -> Vec<u8>;
 
     /// Draws a query.
     fn query(&self, random: u64) -> Vec<u8>;
+
+    /// A client has received the reply to a command.
+    fn on_reply(&mut self, _command: &[u8], _reply: &[u8]) {}
 }
 
 /// What a command did at the first replica that applied it.
@@ -61,7 +67,7 @@ impl Instance {
     }
 
     fn save_image(&self) {
-        *lock(&self.check.image) = self.machine.checkpoint().map(collect);
+        *lock(&self.check.image) = self.machine.checkpoint().map(serialize);
     }
 
     /// Applies a command and compares its effect with the ledger. `at` is its slot, and its index
@@ -226,14 +232,18 @@ impl Reader {
 }
 
 /// All pieces of a checkpoint.
-fn collect(mut view: Box<dyn CheckpointView>) -> Vec<u8> {
+#[must_use]
+pub fn serialize(mut view: Box<dyn CheckpointView>) -> Vec<u8> {
     let mut image = BytesMut::new();
     while view.next_piece(&mut image) {}
     image.into()
 }
 
-/// Runs code that may panic. Returns the message of a panic.
-pub(crate) fn attempt<R>(run: impl FnOnce() -> R) -> Result<R, String> {
+/// Runs code that may panic.
+///
+/// # Errors
+/// The message of the panic.
+pub fn attempt<R>(run: impl FnOnce() -> R) -> Result<R, String> {
     catch_unwind(AssertUnwindSafe(run)).map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message").to_owned()

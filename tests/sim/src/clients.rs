@@ -1,7 +1,7 @@
 //! Clients with one request in flight each. They record the start and end of each request, and
 //! treat an outcome as unknown unless the error excludes that it took effect.
 
-use crate::application::Application;
+use crate::application::{Application, Requests};
 use crate::front_end::{Proposal, item};
 use crate::machine::{APPLICATION_KEY, Act, Command, LOCK_KEY, Ledger, decode_answer, key_name};
 use crate::random::{Random, mix};
@@ -77,6 +77,8 @@ enum Request {
 pub(crate) struct Clients {
     /// The application under test. Most requests are then its own.
     pub(crate) application: Option<Arc<dyn Application>>,
+    /// Draws the requests of the application.
+    pub(crate) application_requests: Option<Box<dyn Requests>>,
     /// Times at which the newest slot that the application's clients know has risen, and that slot.
     known_slots: Vec<(u64, u64)>,
     pub(crate) all: Vec<Client>,
@@ -199,11 +201,11 @@ impl Clients {
             return self.send_invalid(client, handle, shape, random);
         }
 
-        if let Some(application) = &self.application
+        if let Some(requests) = &self.application_requests
             && random.chance(APPLICATION_QUERIES_PPM)
         {
             let mut query = vec![APPLICATION_KEY];
-            query.extend(application.query(random.word()));
+            query.extend(requests.query(random.word()));
             let pending = handle.query_at(clock, &query, Consistency::Linearizable);
             return self.note(client, pending, Request::Query(query));
         }
@@ -324,10 +326,10 @@ impl Clients {
 
     pub(crate) fn draw(&mut self, shape: &Shape, random: &mut Random, parts: u64) -> Command {
         let number = self.next_number();
-        if let Some(application) = &self.application
+        if let Some(requests) = &self.application_requests
             && random.chance(APPLICATION_COMMANDS_PPM)
         {
-            let command = application.command(random.word());
+            let command = requests.command(random.word());
             if command.len() + 32 < shape.command_bytes_max / parts as usize {
                 let act = Act::Application(command);
                 return Command { number, key: APPLICATION_KEY, act };
@@ -478,6 +480,11 @@ impl Clients {
                 Some(_) => {}
                 None => self
                     .fail(format!("command {} was acknowledged but never applied", command.number)),
+            }
+            if let (Some(requests), Act::Application(bytes), Some(reply)) =
+                (&mut self.application_requests, &command.act, reply)
+            {
+                requests.on_reply(bytes, reply);
             }
             self.acknowledged.push(command.number);
             let ret = Some(Return { at, output });

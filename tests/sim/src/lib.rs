@@ -66,7 +66,7 @@ mod transport;
 mod workers;
 mod world;
 
-pub use application::Application;
+pub use application::{Application, Requests, attempt, serialize};
 pub use coverage::{Coverage, CoveredBy, Row};
 pub use focus::Focus;
 pub use quorate_consensus::buggify::Point;

@@ -1,6 +1,6 @@
 //! A run: the safety phase, the liveness phase, and the final checks.
 
-use crate::application::Application;
+use crate::application::{Application, Requests};
 use crate::atlas::{index_of, node_id};
 use crate::coverage::{Coverage, Row, note_checkpoints};
 use crate::disaster;
@@ -9,7 +9,6 @@ use crate::focus::Focus;
 use crate::medium::Survival;
 use crate::overload;
 use crate::plan::{self, Item};
-use crate::process::Replica;
 use crate::process::Replica;
 use crate::random::Random;
 use crate::shape::{MS, Shape};
@@ -182,16 +181,23 @@ pub(crate) fn run_plan(seed: u64, shape: Shape, plan: Vec<Item>, trace: bool) ->
 
 /// Runs `seed` with an application beside the simulator's own state machine.
 #[must_use]
-pub fn run_application(application: Arc<dyn Application>, seed: u64, trace: bool) -> Outcome {
+pub fn run_application(
+    application: Arc<dyn Application>,
+    requests: Box<dyn Requests>,
+    seed: u64,
+    trace: bool,
+) -> Outcome {
     let (shape, plan) = RunKind::Plain.draw(seed);
     let mut world = World::new(seed, shape, plan, trace);
     world.clients.application = Some(application);
+    world.clients.application_requests = Some(requests);
     run_world(world)
 }
 
 fn run_world(mut world: World) -> Outcome {
-    if world.shape.with_store {
-        world.clients.application.get_or_insert_with(|| Arc::new(KeyValueStore));
+    if world.shape.with_store && world.clients.application.is_none() {
+        world.clients.application = Some(Arc::new(KeyValueStore));
+        world.clients.application_requests = Some(Box::new(KeyValueStore));
     }
     let seed = world.seed;
     let faults = world.plan.len() as u64;

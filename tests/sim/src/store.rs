@@ -3,7 +3,7 @@
 //! Few keys and short deadlines make commands meet: on the same key, and at the moment of its
 //! expiry. `application.rs` compares the replies, the states and the checkpoints of all replicas.
 
-use crate::application::Application;
+use crate::application::{Application, Requests};
 use crate::random::Random;
 use bytes::{BufMut, BytesMut};
 use quorate_replica::{CheckpointView, Context, StateMachine};
@@ -25,7 +25,9 @@ impl Application for KeyValueStore {
     fn machine(&self) -> Box<dyn StateMachine> {
         Box::new(Machine(Store::new(LIMITS)))
     }
+}
 
+impl Requests for KeyValueStore {
     fn command(&self, random: u64) -> Vec<u8> {
         let random = &mut Random::new(random);
         let mut out = BytesMut::new();

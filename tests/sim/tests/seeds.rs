@@ -3,8 +3,8 @@
 use quorate_replica::StateMachine;
 use quorate_rig::machines::Counter;
 use quorate_sim::{
-    Application, Coverage, CoveredBy, Row, RunKind, run, run_application, run_as, run_disaster,
-    shrink,
+    Application, Coverage, CoveredBy, Requests, Row, RunKind, run, run_application, run_as,
+    run_disaster, shrink,
 };
 use std::sync::Arc;
 
@@ -34,7 +34,9 @@ impl Application for Counting {
     fn machine(&self) -> Box<dyn StateMachine> {
         Box::new(Counter::default())
     }
+}
 
+impl Requests for Counting {
     fn command(&self, random: u64) -> Vec<u8> {
         random.to_le_bytes().to_vec()
     }
@@ -49,7 +51,7 @@ impl Application for Counting {
 fn long_same_seed_gives_the_same_trace_with_an_application() {
     let mut commands = 0;
     for seed in 0..10 {
-        let run = || run_application(Arc::new(Counting), seed, true);
+        let run = || run_application(Arc::new(Counting), Box::new(Counting), seed, true);
         let first = run();
         let second = run();
         assert_eq!(first.violation, None, "seed {seed}");

@@ -1,0 +1,74 @@
+//! [`Workload`]: the state machine and the generators of a test, without their types.
+
+use crate::host::{Hosts, lock};
+use crate::{REPLIES_MAX, REQUEST_BYTES_MAX, Rng};
+use quorate::StateMachine;
+use quorate_sim::{Application, Requests};
+use std::sync::{Arc, Mutex};
+
+/// The arguments of a [`Simulation`](crate::Simulation).
+pub(crate) struct Workload {
+    pub(crate) machine: Box<dyn Fn() -> Box<dyn StateMachine> + Send + Sync>,
+    /// Creates generators that have seen no reply.
+    pub(crate) requests: Box<dyn Fn() -> Box<dyn Requests> + Send + Sync>,
+    /// Length of the prefix of a command that determines its kind, for example its enum variant.
+    pub(crate) kind_bytes: usize,
+}
+
+/// Draws an encoded request, given the newest commands with their replies.
+pub(crate) type Generator<C, R> = Arc<dyn Fn(&mut Rng, &[(C, R)]) -> Vec<u8> + Send + Sync>;
+
+/// Decodes a command and its reply. `None` if the command was rejected.
+pub(crate) type Decoder<C, R> = fn(&[u8], &[u8]) -> Option<(C, R)>;
+
+/// The generators of one run, with the replies that they see.
+pub(crate) struct Generators<C, R> {
+    pub(crate) command: Generator<C, R>,
+    pub(crate) query: Generator<C, R>,
+    pub(crate) decode: Decoder<C, R>,
+    /// At most [`REPLIES_MAX`], the newest last.
+    pub(crate) done: Vec<(C, R)>,
+}
+
+impl<C, R> Generators<C, R> {
+    fn generate(&self, generator: &Generator<C, R>, random: u64) -> Vec<u8> {
+        let request = generator(&mut Rng::with_seed(random), &self.done);
+        let length = request.len();
+        assert!(
+            length <= REQUEST_BYTES_MAX,
+            "a simulated request has {length} bytes, the limit is {REQUEST_BYTES_MAX}"
+        );
+        request
+    }
+}
+
+impl<C, R> Requests for Generators<C, R> {
+    fn command(&self, random: u64) -> Vec<u8> {
+        self.generate(&self.command, random)
+    }
+
+    fn query(&self, random: u64) -> Vec<u8> {
+        self.generate(&self.query, random)
+    }
+
+    fn on_reply(&mut self, command: &[u8], reply: &[u8]) {
+        self.done.extend((self.decode)(command, reply));
+        if self.done.len() > REPLIES_MAX {
+            self.done.remove(0);
+        }
+    }
+}
+
+/// A workload in a simulated cluster. Each start of a replica gets another host.
+pub(crate) struct Deployment {
+    pub(crate) workload: Arc<Workload>,
+    pub(crate) hosts: Hosts,
+    pub(crate) random: Mutex<Rng>,
+}
+
+impl Application for Deployment {
+    fn machine(&self) -> Box<dyn StateMachine> {
+        let host = self.hosts.draw(lock(&self.random).u64(..));
+        Box::new(host.start(&self.workload.machine))
+    }
+}
