@@ -105,12 +105,10 @@ impl Storage {
     /// Decides whether a snapshot of slot `applied` is due. Returns whether the worker must close
     /// the previous one.
     pub(super) fn consider_snapshot(&mut self, now: Nanos, applied: Slot) -> bool {
+        let is_wanted =
+            !self.requests.is_empty() || self.is_snapshot_wanted && now >= self.retry_at;
         match &mut self.snapshot {
-            SnapshotState::None => {
-                if !self.requests.is_empty() || self.is_snapshot_wanted && now >= self.retry_at {
-                    self.snapshot = SnapshotState::Due;
-                }
-            }
+            SnapshotState::None if is_wanted => self.snapshot = SnapshotState::Due,
             SnapshotState::Open(open)
                 if open.taken.slot == applied && !self.requests.is_empty() =>
             {

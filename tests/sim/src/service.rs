@@ -209,7 +209,7 @@ impl World {
         let checked = follower.poll(&lock(&self.ledger));
         // A read that always waited would keep the replica awake, and hide a missing wake-up.
         let lag = core.applied_slot().0.saturating_sub(follower.next.0);
-        if follower.pending.is_none() && lag >= 1 + mix(process.epoch) % 60 {
+        if follower.pending.is_none() && lag > mix(process.epoch) % 60 {
             follower.pending = Some(process.handle.read_log(follower.next));
         }
         match checked {

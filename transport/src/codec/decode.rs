@@ -170,8 +170,8 @@ impl Cursor {
             },
             kind::MEMBERS_REQUEST => Message::MembersRequest {
                 configuration: self.u64()?,
-                add: NodeId(self.u16()?),
-                remove: NodeId(self.u16()?),
+                add: self.node()?,
+                remove: self.node()?,
                 address: self.rest(),
             },
             kind::MEMBERS_REFUSAL => Message::MembersRefusal {
@@ -189,11 +189,7 @@ impl Cursor {
                 Message::Fresh { incarnation: Incarnation(self.u64()?), origin: self.origin()? }
             }
             kind::BOOTSTRAP_RECORD => Message::BootstrapRecord { document: self.rest() },
-            kind::GOODBYE => {
-                let to = self.take(2)?;
-                let to = NodeId(u16::from_le_bytes([to[0], to[1]]));
-                Message::Goodbye { to, reason: self.rest() }
-            }
+            kind::GOODBYE => Message::Goodbye { to: self.node()?, reason: self.rest() },
             kind::SNAPSHOT_REQUEST => Message::SnapshotRequest {
                 at_least: self.slot()?,
                 slot: self.slot()?,
@@ -220,6 +216,11 @@ impl Cursor {
         let from = self.at;
         self.at += length;
         Ok(&self.message[from..from + length])
+    }
+
+    fn node(&mut self) -> Result<NodeId, DecodeError> {
+        let bytes = self.take(2)?;
+        Ok(NodeId(u16::from_le_bytes([bytes[0], bytes[1]])))
     }
 
     fn u32(&mut self) -> Result<u32, DecodeError> {
