@@ -83,8 +83,8 @@
 //!
 //! # Operation
 //!
-//! Members change while the cluster runs: see [`Handle::change_members`], and [`Builder::join`] for
-//! the replica to add.
+//! Members change while the cluster runs: see [`Handle::add_member`], and [`Builder::join`] for the
+//! replica to add. [`Handle::backup`] writes a backup, and [`Builder::restore`] reads it.
 //!
 //! Replicas authenticate each other with [`Builder::secret`], and encrypt their connections with
 //! `Builder::tls` (feature `tls`). The port of [`Builder::clients`] uses both, too.

@@ -3,13 +3,13 @@
 use quorate::{
     Builder, Failure, FrontEnd, LocalClient, MediumKind, Pending, Problem, Reason, Replica, Reply,
 };
-use quorate_rig::{TIMEOUT, loopback_addresses, machines::Counter};
+use quorate_rig::{TIMEOUT, loopback_addresses, machines::Counter, until};
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 type Outcome = (u64, Result<Reply, Failure>);
 
@@ -87,13 +87,19 @@ impl FrontEnd for Scripted {
     }
 }
 
-/// Starts a replica whose main thread blocks until the argument of `standby` is dropped.
-fn start_on_standby(standby: impl FnOnce(Sender<()>) -> Pass) -> Replica {
+/// Starts a replica whose main thread blocks until the argument of `standby` is dropped. Returns
+/// the outcomes that the main thread gets afterwards, too.
+fn start_on_standby(standby: impl FnOnce(Sender<()>) -> Pass) -> (Replica, Receiver<Outcome>) {
+    let (sender, outcomes) = channel();
     let (release, released) = channel::<()>();
-    let main = Box::new(move |_: &mut LocalClient| _ = released.recv_timeout(TIMEOUT));
+    let main = Box::new(move |client: &mut LocalClient| {
+        let _ = released.recv_timeout(TIMEOUT);
+        client.next_outcome().into_iter().for_each(|outcome| _ = sender.send(outcome));
+    });
     let front_end = Scripted::new(main, Some(standby(release)));
     let builder = builder(1, &loopback_addresses(1)).front_end(front_end);
-    builder.adjust(|options| options.command_bytes_max = 1_000).start(Counter::default()).unwrap()
+    let builder = builder.adjust(|options| options.command_bytes_max = 1_000);
+    (builder.start(Counter::default()).unwrap(), outcomes)
 }
 
 /// Proposes each list of commands in one pass, with their indices as IDs.
@@ -171,9 +177,8 @@ fn turns_continue_and_the_standby_front_end_runs_while_the_front_end_blocks() {
 }
 
 #[test]
-fn the_standby_front_end_gets_a_rejection_although_the_main_thread_is_back() {
-    let (sender, outcomes) = channel();
-    let _replica = start_on_standby(|release| {
+fn the_main_thread_gets_the_last_rejection_of_the_standby_front_end() {
+    let (_replica, outcomes) = start_on_standby(|release| {
         let mut release = Some(release);
         Box::new(move |client| {
             if let Some(release) = release.take() {
@@ -181,7 +186,6 @@ fn the_standby_front_end_gets_a_rejection_although_the_main_thread_is_back() {
                 drop(release);
                 std::thread::sleep(Duration::from_millis(100));
             }
-            client.next_outcome().into_iter().for_each(|outcome| sender.send(outcome).unwrap());
         })
     });
     let outcome = outcomes.recv_timeout(TIMEOUT).unwrap();
@@ -190,19 +194,14 @@ fn the_standby_front_end_gets_a_rejection_although_the_main_thread_is_back() {
 
 #[test]
 fn turns_continue_while_the_standby_front_end_repeats_a_rejected_proposal() {
-    let replica = start_on_standby(|release| {
+    let (replica, _) = start_on_standby(|release| {
         Box::new(move |client| {
             let _keeps_the_main_thread_away = &release;
             client.next_outcome();
             client.propose(7, &[0; 1_001]);
         })
     });
-    let is_reported = || matches!(replica.status().problem, Some(Problem::FrontEndSlow { .. }));
-    let start = Instant::now();
-    while !is_reported() {
-        assert!(start.elapsed() < TIMEOUT, "{:?}", replica.status().problem);
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    until("a report", || matches!(replica.status().problem, Some(Problem::FrontEndSlow { .. })));
 }
 
 #[test]
@@ -237,7 +236,7 @@ fn a_front_end_can_stop_its_replica_but_not_wait_for_it() {
 #[test]
 fn a_panic_of_the_standby_front_end_stops_the_replica() {
     let (sender, panicking) = channel();
-    let replica = start_on_standby(|release| {
+    let (replica, _) = start_on_standby(|release| {
         Box::new(move |_| {
             sender.send(release.clone()).unwrap();
             panic!("the front end has a defect")

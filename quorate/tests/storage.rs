@@ -6,8 +6,11 @@ use quorate::{
     StartError,
 };
 use quorate_rig::{loopback_addresses, machines::Counter, until};
-use std::io::{self, Cursor, Read};
+use rustix::process::Signal;
+use std::io::{self, BufRead, Cursor, Read, Write};
 use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -240,7 +243,10 @@ fn emptied_storage_comes_from_a_peer_also_after_a_failed_installation() {
     replicas.pop();
 
     site.disk(3).with(|disk| *disk = Disk { failing: "install", ..Disk::default() });
-    storage_failure(&site.start(3));
+    let replica = site.start(3);
+    storage_failure(&replica);
+    let files = replica.status().checkpoints.newest_slot;
+    replica.stop();
     site.disk(3).with(|disk| disk.failing = "");
     let replica = site.start(3);
     assert_eq!(read(&replica), state);
@@ -250,7 +256,7 @@ fn emptied_storage_comes_from_a_peer_also_after_a_failed_installation() {
     replica.handle().propose(b"a").wait().unwrap();
     until("a marker replaces the files", || {
         let checkpoints = replica.status().checkpoints;
-        checkpoints.taken > 0 && checkpoints.oldest_slot == checkpoints.newest_slot
+        checkpoints.newest_slot > files && checkpoints.oldest_slot != files
     });
     assert_eq!(site.disk(3).with(|disk| disk.installed), 1);
 }
@@ -393,4 +399,63 @@ fn the_log_is_followed_and_retained_within_its_limit() {
         panic!("the log is trimmed")
     };
     assert!(read_log(&handle, first).unwrap().len() >= 90);
+}
+
+/// The variable that makes the test below the process of replica 1: the addresses of all three.
+const PAUSED_LEADER: &str = "QUORATE_PAUSED_LEADER";
+
+fn counter(node: u16, addresses: &[String], is_eligible: &Arc<AtomicBool>) -> Replica {
+    let is_eligible = Arc::clone(is_eligible);
+    let builder = Replica::builder(node).members(addresses).medium(quorate::MediumKind::Memory);
+    let builder = builder.leader_eligible(move || is_eligible.load(Ordering::Relaxed));
+    builder.start(Counter::default()).unwrap()
+}
+
+/// Proposes under its first epoch for each line of input, and prints the outcome.
+fn lead_until_paused(addresses: &str) {
+    let addresses: Vec<_> = addresses.split(',').map(String::from).collect();
+    let replicas = [counter(1, &addresses, &Arc::new(true.into()))];
+    let (_, epoch) = leadership(&replicas);
+    for _ in io::stdin().lines() {
+        println!("outcome {:?}", epoch.propose(b"add").wait());
+    }
+}
+
+// Rule S11.
+#[test]
+fn a_paused_leader_cannot_commit_under_its_epoch() {
+    if let Ok(addresses) = std::env::var(PAUSED_LEADER) {
+        return lead_until_paused(&addresses);
+    }
+    let addresses = loopback_addresses(3);
+    let is_eligible = Arc::default();
+    let replicas = [2, 3].map(|node| counter(node, &addresses, &is_eligible));
+    let mut leader = Command::new(std::env::current_exe().unwrap())
+        .args(["a_paused_leader_cannot_commit", "--nocapture"])
+        .env(PAUSED_LEADER, addresses.join(","))
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut input = leader.stdin.take().unwrap();
+    let lines = io::BufReader::new(leader.stdout.take().unwrap()).lines().map(Result::unwrap);
+    let mut outcomes = lines.filter(|line| line.contains("outcome"));
+    let process = rustix::process::Pid::from_child(&leader);
+
+    writeln!(input).unwrap();
+    assert!(outcomes.next().unwrap().contains("Ok("));
+    rustix::process::kill_process(process, Signal::STOP).unwrap();
+    is_eligible.store(true, Ordering::Relaxed);
+    let (_, epoch) = leadership(&replicas);
+    let second = epoch.propose(b"add").wait();
+
+    // The line waits for the process, which may read it before it hears of the new leader.
+    writeln!(input).unwrap();
+    rustix::process::kill_process(process, Signal::CONT).unwrap();
+    let outcome = outcomes.next().unwrap();
+    let third = replicas[0].handle().propose(b"add").wait();
+    drop(input);
+    leader.wait().unwrap();
+    assert!(outcome.contains("EpochEnded"), "{outcome}");
+    assert_eq!((second.unwrap(), third.unwrap()), ("2".into(), "3".into()));
 }

@@ -24,8 +24,14 @@ const MISSING: [&str; 6] = ["soft-roce ", "apt ", "cargo install ", "kubectl ", 
 /// The page with the configuration of the cluster that other pages use.
 const CLUSTER: &str = "docs/tutorials/server.md";
 
-/// The page that `.ci/tutorial` executes.
-const RUST: &str = "docs/tutorials/library.md";
+/// The pages whose Rust code `.ci/tutorial` executes, or a test of the library compares with code
+/// that runs.
+const RUST: [&str; 4] = [
+    "docs/tutorials/library.md",
+    "docs/tutorials/sqlite.md",
+    "docs/transports.md",
+    "docs/shards.md",
+];
 
 struct Block {
     /// The page and the line.
@@ -105,7 +111,10 @@ fn steps(blocks: &[Block]) -> String {
             // `process_clients.rs` runs the scripts.
             "lua" => {}
             "rust,no_run" if place.starts_with("README.md") => {}
-            "rust" => assert!(place.starts_with(RUST), "{place}: no test compiles this"),
+            "rust" => assert!(
+                RUST.iter().any(|page| place.starts_with(page)),
+                "{place}: no test compiles this"
+            ),
             _ => panic!("{place}: unknown kind `{kind}`"),
         }
     }

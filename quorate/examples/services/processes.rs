@@ -111,6 +111,17 @@ fn tutorial_shows_the_job_queue() {
 }
 
 #[test]
+fn tutorial_shows_code_of_the_replicated_sqlite() {
+    let source = include_str!("sqlite.rs");
+    assert!(source.lines().count() < 300);
+    let tutorial = include_str!("../../../docs/tutorials/sqlite.md");
+    for block in tutorial.split("```rust\n").skip(1) {
+        let block = block.split("```").next().unwrap();
+        assert!(source.contains(block), "not in sqlite.rs:\n{block}");
+    }
+}
+
+#[test]
 fn examples_stay_short() {
     for source in [include_str!("counter.rs"), include_str!("jobs.rs"), include_str!("settings.rs")]
     {

@@ -180,7 +180,7 @@ impl Node {
             status.leader = core.leader();
             status.ballot = core.ballot();
             status.commit_slot = core.commit_slot();
-            status.applied_slot = core.applied_slot();
+            status.applied_slot = core.applied_slot().max(self.parts.checkpoints.stored_slot());
             status.last_slot = core.last_slot();
             status.durable_slot = core.durable_slot();
             let advanced_at = self.parts.metrics.commits.advanced_at;
@@ -206,6 +206,13 @@ impl Node {
         let known = self.parts.env.options.addresses.iter().chain(&members.addresses);
         let known = known.filter(|at| members.names(at.node) && !at.client.is_empty());
         known.map(|at| (at.node.0, at.client.clone())).collect()
+    }
+
+    /// The slot that a durable state machine has committed; 0 for any other. After a restart the
+    /// digest is that of this slot, until the core has reached it.
+    #[must_use]
+    pub fn stored_slot(&self) -> Slot {
+        self.parts.checkpoints.stored_slot()
     }
 
     /// The current [`Status::digest`].

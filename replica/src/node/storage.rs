@@ -95,7 +95,7 @@ impl Storage {
 
     /// The state machine has failed at slot `applied`: no task will run.
     pub(super) fn abandon_tasks(&mut self, applied: Slot) {
-        self.on_committed(applied, 0);
+        self.on_committed(applied.max(self.committed), 0);
         self.is_snapshot_wanted = false;
         if matches!(self.snapshot, SnapshotState::Due) {
             self.snapshot = SnapshotState::None;

@@ -67,6 +67,8 @@ pub(crate) struct Subject<'a> {
     pub(crate) epoch: u64,
     /// Digest of the applied state.
     pub(crate) digest: u64,
+    /// See [`quorate_replica::Node::stored_slot`].
+    pub(crate) stored_slot: Slot,
     pub(crate) core: &'a Paxos,
 }
 
@@ -126,6 +128,7 @@ impl Checks {
 
         // A witness applies no commands.
         if applied != seen.applied && !core.is_witness() {
+            let applied = applied.max(subject.stored_slot);
             let digest = *self.digests.entry(applied.0).or_insert(subject.digest);
             if digest != subject.digest {
                 return Err(format!("I7: the digest at slot {applied} differs"));

@@ -196,6 +196,7 @@ impl Replica {
             member: self.member(),
             epoch: process.epoch,
             digest,
+            stored_slot: process.node.stored_slot(),
             core,
         })
     }

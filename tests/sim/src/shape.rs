@@ -159,7 +159,7 @@ const SLOW_TASKS_STREAM: u64 = 72_136;
 const STORE_STREAM: u64 = 720;
 
 /// Random stream for storage services, chosen like [`MEMBERS_STREAM`].
-const SERVICE_STREAM: u64 = 1;
+const SERVICE_STREAM: u64 = 131_463;
 
 impl Shape {
     /// Draws the shape of `seed`.
