@@ -36,12 +36,12 @@ pub trait LentMemory: fmt::Debug + Send + Sync {
     fn load(&self, offset: usize) -> u64;
 }
 
-/// Regions of at least 1 MiB are mapped separately.
+/// Regions of at least 256 KiB are mapped separately.
 ///
 /// The allocator often returns memory that was used before, and then writes the zeros immediately.
 /// For the ring of a new peer (16 MiB) that blocked the replica's thread for 45 ms. The pages of a
-/// mapping are zeroed on first use.
-const MAPPED_FROM: usize = 1 << 20;
+/// mapping are zeroed on first use, so the rings of an empty shard (512 KiB each) are not resident.
+const MAPPED_FROM: usize = 256 << 10;
 
 /// Memory of the table, initially zeros.
 #[derive(Debug)]

@@ -10,4 +10,5 @@ pub(crate) mod operations;
 pub(crate) mod outcome;
 pub(crate) mod pending;
 pub(crate) mod request;
+mod request_queue;
 pub(crate) mod session_proxy;

@@ -5,6 +5,7 @@ use crate::client::leadership::EpochState;
 use crate::client::lease_reads::LeaseReads;
 use crate::client::outcome::{Committed, Failure, GroupOutcome, Reason};
 use crate::client::pending::ReplySender;
+use crate::client::request_queue::RequestQueue;
 use crate::client::session_proxy;
 use crate::node::Goal;
 use crate::options::NodeOptions;
@@ -13,7 +14,6 @@ use crate::status::Problem;
 use crate::status::{SharedStatus, Status};
 use crate::threads::Parking;
 use bytes::Bytes;
-use crossbeam_queue::ArrayQueue;
 use quorate_consensus::batch::{GROUP_HEADER_BYTES, take_item};
 use quorate_consensus::{Ballot, Change, Configuration, NodeId, RoleName, Slot};
 use quorate_transport::Wake;
@@ -166,7 +166,7 @@ pub(crate) fn has_items(items: &[u8], count: u32) -> bool {
 
 /// State that the replica's thread shares with its clients.
 pub(crate) struct Shared {
-    pub(crate) requests: ArrayQueue<Request>,
+    pub(crate) requests: RequestQueue,
     /// Payload bytes in `requests` and in the inbox.
     pub(crate) request_bytes: AtomicUsize,
     pub(crate) parking: Parking,
@@ -212,7 +212,7 @@ impl Shared {
         lease_reads: LeaseReads,
     ) -> Arc<Self> {
         Arc::new(Self {
-            requests: ArrayQueue::new(options.requests_max),
+            requests: RequestQueue::new(options.requests_max),
             request_bytes: AtomicUsize::new(0),
             parking: Parking::default(),
             stopping: AtomicBool::new(false),
