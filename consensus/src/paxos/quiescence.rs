@@ -108,8 +108,10 @@ impl Idleness<'_> {
     }
 
     fn are_peers_up_to_date(&self) -> bool {
+        // The promise counts, not the ballot of the vote. A follower that learned the last slots by
+        // catching up votes under this ballot only with the next proposal.
         let is_up_to_date = |row: &Row| {
-            row.accepted_ballot == self.state.acceptor.accepted_ballot()
+            row.promised == self.state.acceptor.promised()
                 && row.accepted_slot >= self.state.commit_slot
                 && row.commit_slot >= self.state.commit_slot
                 && row.applied_slot >= self.state.commit_slot
