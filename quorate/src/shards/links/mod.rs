@@ -4,7 +4,7 @@
 //! [`ShardTransport`], which implements [`Transport`](quorate_transport::Transport).
 //!
 //! Each end chooses a random *epoch* for each shard and peer, and sends it in a `hello`. The
-//! incarnation of a shard's channel is a hash of the link's incarnation and both epochs. So one
+//! incarnation of a shard's channel is a hash of the link's incarnations and both epochs. So one
 //! shard can reset its channels to a peer
 //! ([`Transport::reset`](quorate_transport::Transport::reset)) without an effect on the link and
 //! other shards. Contract TC5 holds, since ring records and rows contain the incarnation, and

@@ -556,7 +556,10 @@ impl Inner {
         };
 
         let control = link_epoch(link.control);
-        let data = link_epoch(link.data);
+        // The shard's data channel also ends with the link's control channel, and needs a new
+        // incarnation then. Otherwise the old records in its rings would be valid again (TC5).
+        let both = link.data.zip(link.control);
+        let data = link_epoch(both.map(|(data, control)| Incarnation(mix(data.0, control.0, 0))));
         let ended = attachment.data.is_some() && attachment.data != data;
         for (channel, now) in [(Channel::Data, data), (Channel::Control, control)] {
             let was = match channel {

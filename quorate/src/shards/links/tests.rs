@@ -201,6 +201,31 @@ fn a_reset_affects_only_one_shard() {
 }
 
 #[test]
+fn the_data_channel_of_a_shard_has_a_new_incarnation_after_the_control_channel_failed() {
+    let network = MemoryNetwork::new(10);
+    let [mut a, mut b] = [1, 2].map(|id| {
+        let endpoint = network.endpoint(NodeId(id), &[NodeId(3 - id)]);
+        End::new(&Multiplexer::new(Box::new(endpoint), id.into()), 3)
+    });
+    until(&mut [&mut a, &mut b], "both are up", all_up);
+
+    network.fail(NodeId(1), NodeId(2), Channel::Control);
+    until(&mut [&mut a, &mut b], "both are up again", |ends| {
+        ends.iter().all(|end| end.downs() == 2) && all_up(ends)
+    });
+
+    let incarnations = |end: &End| -> Vec<_> {
+        let of_data = |event: &Event| match event {
+            Event::LinkUp { channel: Channel::Data, incarnation, .. } => Some(*incarnation),
+            _ => None,
+        };
+        end.events.iter().filter_map(of_data).collect()
+    };
+    assert_eq!(incarnations(&a), incarnations(&b));
+    assert_ne!(incarnations(&a)[0], incarnations(&a)[1]);
+}
+
+#[test]
 fn the_channels_of_a_shard_come_up_when_the_peer_opens_it() {
     let [left, right] = multiplexers(11);
     let mut here = End::new(&left, 1);
