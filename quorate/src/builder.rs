@@ -499,10 +499,10 @@ impl Builder {
     }
 
     #[cfg(feature = "client")]
-    fn listen_for_clients(
+    pub(crate) fn listen_for_clients(
         &self,
         address: &str,
-        handle: Handle,
+        router: impl crate::remote::Router,
     ) -> Result<crate::remote::Listener, StartError> {
         let resolved = resolve(address)?;
         self.check_exposure(resolved)?;
@@ -511,7 +511,7 @@ impl Builder {
             #[cfg(feature = "tls")]
             tls: self.tls.clone(),
         };
-        crate::remote::Listener::bind(resolved, handle, guard).map_err(|error| {
+        crate::remote::Listener::bind(resolved, router, guard).map_err(|error| {
             StartError::Options(format!("cannot listen for clients at {address}: {error}"))
         })
     }

@@ -151,6 +151,9 @@ impl Driver {
                     self.set_limit(command_bytes_max as usize);
                     return Some(socket);
                 }
+                Ok((_, ReplicaMessage::Outcome { outcome: Err(Failure::Rejected(why)), .. })) => {
+                    self.last_error = Reason::Remote(format!("{address}: {why}"));
+                }
                 Ok(_) => {
                     let text = format!("{address} has another version of the client protocol");
                     self.last_error = Reason::Remote(text);
@@ -274,8 +277,10 @@ impl Driver {
             return None;
         }
         let known = self.nodes.iter().position(|node| *node == Some(leader));
-        // Otherwise the leader may be at an address that has not replied yet.
-        known.or_else(|| self.nodes.iter().position(Option::is_none)).map(Disconnect::To)
+        // Otherwise the leader may be at an address that has not replied yet. The search continues
+        // behind the current one, since some never reply: hosts without the shard, for example.
+        let mut others = (self.address..self.nodes.len()).chain(0..self.address);
+        known.or_else(|| others.find(|other| self.nodes[*other].is_none())).map(Disconnect::To)
     }
 
     fn is_in_flight(&self) -> bool {
@@ -450,5 +455,21 @@ async fn write_some(
     match out.is_empty() {
         true => writer.flush().await.map(|()| true),
         false => writer.write_buf(out).await.map(|_| false),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_search_for_the_leader_passes_an_address_that_never_replies() {
+        let options = ClientOptions::new(["without the shard", "follower", "leader"]);
+        let (_requests, receiver) = tokio::sync::mpsc::channel(1);
+        let mut driver = Driver::new(options, 1, receiver, Arc::default());
+        driver.address = 1;
+        driver.nodes[1] = Some(NodeId(2));
+        driver.leader = Some(NodeId(3));
+        assert!(matches!(driver.disconnect(Instant::now()), Some(Disconnect::To(2))));
     }
 }

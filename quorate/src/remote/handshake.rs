@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! client                          replica
-//! hello                      ->
+//! hello: a shard, if any     ->
 //!                            <-   challenge: its nonce        (only with a secret)
 //! proof: its nonce, a code   ->
 //!                            <-   proof: a code
@@ -52,6 +52,8 @@ fn refused(text: &str) -> io::Error {
 pub(super) struct Greeting {
     pub(super) stream: Box<dyn Duplex>,
     pub(super) incoming: BytesMut,
+    /// The shard that the client addresses.
+    pub(super) shard: Option<u16>,
 }
 
 impl Greeting {
@@ -70,12 +72,13 @@ impl Greeting {
             }
             None => stream,
         };
-        let mut greeting = Self { stream, incoming: BytesMut::new() };
+        let mut greeting = Self { stream, incoming: BytesMut::new(), shard: None };
         let take = |incoming: &mut _| take_client_message(incoming, GREETING_BYTES_MAX);
 
-        let ClientMessage::Hello { .. } = greeting.receive(take).await? else {
+        let ClientMessage::Hello { shard, .. } = greeting.receive(take).await? else {
             return Err(io::ErrorKind::InvalidData.into());
         };
+        greeting.shard = shard;
         let Some(secret) = &guard.secret else { return Ok(greeting) };
         let own = nonce()?;
         greeting.send(|out| ReplicaMessage::Challenge { nonce: own }.encode(out)).await?;
@@ -90,12 +93,17 @@ impl Greeting {
             }
             _ => {
                 let text = "the replica has another secret";
-                let outcome = Err(Failure::Rejected(Reason::Remote(text.into())));
-                let refusal = ReplicaMessage::Outcome { id: 0, leader: None, outcome };
-                greeting.send(|out| refusal.encode(out)).await?;
+                greeting.refuse(text).await?;
                 Err(refused(text))
             }
         }
+    }
+
+    /// Sends the client the reason why it is not served.
+    pub(super) async fn refuse(&mut self, text: &str) -> io::Result<()> {
+        let outcome = Err(Failure::Rejected(Reason::Remote(text.into())));
+        let refusal = ReplicaMessage::Outcome { id: 0, leader: None, outcome };
+        self.send(|out| refusal.encode(out)).await
     }
 
     /// The client's end. Returns the message that should be the welcome.
@@ -116,9 +124,10 @@ impl Greeting {
             }
             None => stream,
         };
-        let mut greeting = Self { stream, incoming: BytesMut::new() };
+        let mut greeting = Self { stream, incoming: BytesMut::new(), shard: options.shard };
 
-        greeting.send(|out| ClientMessage::Hello { version: VERSION }.encode(out)).await?;
+        let hello = ClientMessage::Hello { version: VERSION, shard: greeting.shard };
+        greeting.send(|out| hello.encode(out)).await?;
         match (greeting.receive(take_replica_message).await?, &options.secret) {
             (ReplicaMessage::Challenge { nonce }, Some(secret)) => {
                 greeting.prove(secret, nonce).await?;

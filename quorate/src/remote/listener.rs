@@ -47,6 +47,21 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the greeting of a client.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Selects the replica that serves a connection.
+pub(crate) trait Router: Send + Sync + 'static {
+    /// `shard` is what the client addresses. An error is sent to the client.
+    fn route(&self, shard: Option<u16>) -> Result<Handle, String>;
+}
+
+impl Router for Handle {
+    fn route(&self, shard: Option<u16>) -> Result<Handle, String> {
+        match shard {
+            None => Ok(self.clone()),
+            Some(_) => Err("this replica has no shards: omit `ClientOptions::shard`".into()),
+        }
+    }
+}
+
 /// A listening port with its thread. Dropping it closes all connections.
 #[derive(Debug)]
 pub(crate) struct Listener {
@@ -56,11 +71,11 @@ pub(crate) struct Listener {
 }
 
 impl Listener {
-    /// Listens on `address` for clients of the replica of `handle`.
+    /// Listens on `address` for clients of the replicas of `router`.
     ///
     /// # Errors
     /// When the address is in use, or a thread cannot be created.
-    pub(crate) fn bind(address: SocketAddr, handle: Handle, guard: Guard) -> io::Result<Self> {
+    pub(crate) fn bind(address: SocketAddr, router: impl Router, guard: Guard) -> io::Result<Self> {
         let listener = StdListener::bind(address)?;
         listener.set_nonblocking(true)?;
         let address = listener.local_addr()?;
@@ -75,7 +90,7 @@ impl Listener {
             std::thread::Builder::new().name("quorate-clients".into()).spawn(move || {
                 runtime.block_on(async {
                     tokio::select! {
-                        () = accept(listener, Port::new(handle, guard)) => {}
+                        () = accept(listener, Port::new(Box::new(router), guard)) => {}
                         _ = stopped => {}
                     }
                 });
@@ -100,7 +115,7 @@ impl Drop for Listener {
 
 /// What the connections of a port share.
 struct Port {
-    handle: Handle,
+    router: Box<dyn Router>,
     guard: Guard,
     /// A permit for each byte of [`PORT_REQUEST_BYTES_MAX`].
     request_bytes: Semaphore,
@@ -112,9 +127,9 @@ struct Port {
 }
 
 impl Port {
-    fn new(handle: Handle, guard: Guard) -> Arc<Self> {
+    fn new(router: Box<dyn Router>, guard: Guard) -> Arc<Self> {
         Arc::new(Self {
-            handle,
+            router,
             guard,
             request_bytes: Semaphore::new(PORT_REQUEST_BYTES_MAX),
             reply_bytes: AtomicUsize::new(0),
@@ -127,6 +142,8 @@ impl Port {
 /// The replies of one connection.
 struct Answers {
     port: Arc<Port>,
+    /// The replica that serves the connection.
+    handle: Handle,
     bytes: AtomicUsize,
 }
 
@@ -223,9 +240,14 @@ async fn greet(socket: TcpStream, peer: SocketAddr, port: Arc<Port>) {
     }
 }
 
-async fn serve(Greeting { stream, incoming }: Greeting, port: Arc<Port>) -> io::Result<()> {
+async fn serve(mut greeting: Greeting, port: Arc<Port>) -> io::Result<()> {
+    // Only now: a stranger must not learn which shards exist.
+    let handle = match port.router.route(greeting.shard) {
+        Ok(handle) => handle,
+        Err(text) => return timeout(HELLO_TIMEOUT, greeting.refuse(&text)).await?,
+    };
+    let Greeting { stream, incoming, .. } = greeting;
     let (reader, writer) = tokio::io::split(stream);
-    let handle = &port.handle;
     let welcome = ReplicaMessage::Welcome {
         version: VERSION,
         node: handle.status().node,
@@ -235,7 +257,7 @@ async fn serve(Greeting { stream, incoming }: Greeting, port: Arc<Port>) -> io::
 
     // The places of `IN_FLIGHT_MAX` bound this queue.
     let (sender, queue) = unbounded_channel();
-    let answers = Arc::new(Answers { port, bytes: AtomicUsize::new(0) });
+    let answers = Arc::new(Answers { port, handle, bytes: AtomicUsize::new(0) });
     let _ = sender.send(Arc::clone(&answers).count(&welcome, None));
     // A client that has stopped sending still gets its replies.
     tokio::try_join!(read(reader, incoming, answers, sender), write(writer, queue)).map(drop)
@@ -249,17 +271,17 @@ async fn read(
     sender: UnboundedSender<Answer>,
 ) -> io::Result<()> {
     let room = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
-    let handle = &answers.port.handle;
+    let handle = &answers.handle;
     loop {
         // First the place: a long request that waited for it would count for no limit.
         let place = Arc::clone(&room).acquire_owned().await.map_err(io::Error::other)?;
-        let Some(request) = next_request(&mut reader, &mut incoming, &answers.port).await? else {
+        let Some(request) = next_request(&mut reader, &mut incoming, &answers).await? else {
             return Ok(());
         };
         let sender = sender.clone();
         let owner = Arc::clone(&answers);
         let answer = move |id, outcome| {
-            let leader = owner.port.handle.leader();
+            let leader = owner.handle.leader();
             let message = ReplicaMessage::Outcome { id, leader, outcome: owner.limit(outcome) };
             // The connection may have closed.
             let _ = sender.send(owner.count(&message, Some(place)));
@@ -285,9 +307,9 @@ async fn read(
 async fn next_request(
     reader: &mut (impl AsyncRead + Unpin),
     incoming: &mut BytesMut,
-    port: &Port,
+    Answers { port, handle, .. }: &Answers,
 ) -> io::Result<Option<ClientMessage>> {
-    let bytes_max = port.handle.command_bytes_max() + FRAME_OVERHEAD_BYTES;
+    let bytes_max = handle.command_bytes_max() + FRAME_OVERHEAD_BYTES;
     loop {
         if let Some(request) = take_client_message(incoming, bytes_max)? {
             return Ok(Some(request));

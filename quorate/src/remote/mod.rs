@@ -33,6 +33,6 @@ mod wire;
 
 pub use client::{Client, ConnectError};
 pub(crate) use handshake::Guard;
-pub(crate) use listener::Listener;
 pub use listener::{CLIENTS_MAX, IN_FLIGHT_MAX};
+pub(crate) use listener::{Listener, Router};
 pub use request::ClientOptions;

@@ -14,6 +14,9 @@ pub(super) const REQUESTS_MAX: usize = 16_384;
 pub struct ClientOptions {
     /// Client addresses ([`crate::Builder::clients`]) of some or all replicas.
     pub addresses: Vec<String>,
+    /// The shard to use, if the addresses are those of hosts (`Builder::host`). Hosts on which it
+    /// is not open are skipped. `None`, the default, for single replicas.
+    pub shard: Option<u16>,
     /// Timeout of a request: it fails as rejected if it certainly was not executed, and as unknown
     /// otherwise. 10 s by default.
     pub timeout: Duration,
@@ -37,6 +40,7 @@ impl ClientOptions {
     pub fn new(addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         Self {
             addresses: addresses.into_iter().map(Into::into).collect(),
+            shard: None,
             timeout: Duration::from_secs(10),
             response_timeout: Duration::from_millis(1_500),
             session_idle: Duration::from_secs(600),

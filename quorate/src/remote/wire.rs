@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! frame    = length u32 (of what follows), kind u8, id u64, body
-//! client:    1 hello   body = "quorate", version u16                            (id 0)
+//! client:    1 hello   body = "quorate", version u16, [shard u16]               (id 0)
 //!            2 group   body = one group, as in quorate_consensus::batch
 //!            3 query   body = consistency u8 (0 linearizable, 1 stale), count u32, items
 //!            4 proof   body = nonce u64, code                                   (id 0)
@@ -13,7 +13,8 @@
 //!            4 rejected (code u8, text)              5 unknown (code u8, text)
 //! ```
 //! All integers are little endian; node 0 means none. An outcome has the ID of its group or query.
-//! Outcomes arrive in any order.
+//! Outcomes arrive in any order. A replica that refuses a connection sends an outcome with ID 0 in
+//! place of its proof or welcome.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_consensus::NodeId;
@@ -30,7 +31,7 @@ const HEADER_BYTES: usize = 13;
 /// A message from a client.
 #[derive(Clone, PartialEq, Debug)]
 pub(crate) enum ClientMessage {
-    Hello { version: u16 },
+    Hello { version: u16, shard: Option<u16> },
     Proof { nonce: u64, code: Bytes },
     Group { id: u64, group: Bytes },
     Query { id: u64, consistency: Consistency, count: u32, items: Bytes },
@@ -73,9 +74,12 @@ fn node(leader: Option<NodeId>) -> u16 {
 impl ClientMessage {
     pub(crate) fn encode(&self, out: &mut BytesMut) {
         match self {
-            Self::Hello { version } => frame(out, 1, 0, |out| {
+            Self::Hello { version, shard } => frame(out, 1, 0, |out| {
                 out.put_slice(MAGIC);
                 out.put_u16_le(*version);
+                if let Some(shard) = shard {
+                    out.put_u16_le(*shard);
+                }
             }),
             Self::Proof { nonce, code } => frame(out, 4, 0, |out| {
                 out.put_u64_le(*nonce);
@@ -92,9 +96,10 @@ impl ClientMessage {
 
     fn decode(kind: u8, id: u64, mut body: Bytes) -> Option<Self> {
         match kind {
-            1 if body.len() == 9 && body.starts_with(MAGIC) => {
+            1 if matches!(body.len(), 9 | 11) && body.starts_with(MAGIC) => {
                 body.advance(7);
-                Some(Self::Hello { version: body.get_u16_le() })
+                let version = body.get_u16_le();
+                Some(Self::Hello { version, shard: body.try_get_u16_le().ok() })
             }
             2 => Some(Self::Group { id, group: body }),
             4 if body.len() >= 8 => Some(Self::Proof { nonce: body.get_u64_le(), code: body }),
@@ -266,7 +271,8 @@ mod tests {
     fn client_messages() -> Vec<ClientMessage> {
         let items = Bytes::from_static(b"\x01a");
         vec![
-            ClientMessage::Hello { version: 1 },
+            ClientMessage::Hello { version: 1, shard: None },
+            ClientMessage::Hello { version: 1, shard: Some(0) },
             ClientMessage::Group { id: 4, group: Bytes::from_static(b"anything") },
             ClientMessage::Query {
                 id: 5,

@@ -3,12 +3,13 @@
 use super::links::{Multiplexer, ShardId};
 use super::{HostRunner, SyncPool};
 use crate::builder::{Builder, StartError};
-use crate::{Handle, NodeId, NodeOptions, StateMachine};
+use crate::{Handle, Nanos, NodeId, NodeOptions, StateMachine};
 use quorate_consensus::Incarnation;
 use quorate_pmem_log::Log;
 use quorate_replica::Node;
 use quorate_transport::Transport;
-use std::sync::Arc;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// Default limits of a shard, so that a process can have a thousand of them. [`Builder::options`]
 /// and [`Builder::adjust`] change them.
@@ -19,17 +20,24 @@ fn shard_options(options: &mut NodeOptions) {
     options.consensus.window_bytes_max = 4 << 20;
     options.consensus.window_slots_max = 1024;
     options.consensus.cache_bytes_max = 1 << 20;
-    options.consensus.quiesce_after_heartbeats = 8;
+    options.checkpoint_log_bytes = 8 << 20;
+    options.log_tail_bytes = 2 << 20;
+
+    // When all shards are active, a heartbeat waits for the turns of all others, at both ends.
+    options.consensus.heartbeat_interval = Nanos::from_millis(100);
+    options.consensus.election_timeout_min = Nanos::from_millis(500);
+    options.consensus.election_timeout_max = Nanos::from_millis(1_000);
+    options.consensus.quiesce_after_heartbeats = 2;
 }
 
 /// Threads for the fsyncs of all shards.
 const SYNC_THREADS: usize = 4;
 
-/// Default size of a shard's log segment.
-const SEGMENT_BYTES: u64 = 4 << 20;
+/// Default size of a shard's log segment. An empty log fills two of them with zeros.
+const SEGMENT_BYTES: u64 = 1 << 20;
 
 /// Many replicated state machines in one process, called *shards*. Created by [`Builder::host`].
-/// Dropping it stops all shards.
+/// Dropping it stops all shards. Threads may share it, and open and close shards at the same time.
 ///
 /// Each shard has its own log, leader, sessions and failures. The shards share one thread, a few
 /// threads for fsyncs, and the connections to the other processes.
@@ -38,9 +46,38 @@ const SEGMENT_BYTES: u64 = 4 << 20;
 /// or those of its [`ShardBuilder`]. [`Handle::change_members`] changes them for one shard.
 #[derive(Debug)]
 pub struct Host {
+    /// Dropped first, so that its clients are disconnected before the shards stop.
+    #[cfg(feature = "client")]
+    listener: Option<crate::remote::Listener>,
     runner: HostRunner,
     syncs: SyncPool,
-    builder: Builder,
+    handles: Handles,
+    /// The lock only lets threads share the builder. It is not held while a log is opened.
+    builder: Mutex<Builder>,
+}
+
+/// The handles of the open shards. Clones share them.
+#[derive(Clone, Debug, Default)]
+struct Handles(Arc<Mutex<BTreeMap<u16, Handle>>>);
+
+impl Handles {
+    fn get(&self, id: u16) -> Option<Handle> {
+        // A shard may have ended without `Host::close`, by a panic.
+        lock(&self.0).get(&id).filter(|handle| !handle.is_stopped()).cloned()
+    }
+}
+
+#[cfg(feature = "client")]
+impl crate::remote::Router for Handles {
+    fn route(&self, shard: Option<u16>) -> Result<Handle, String> {
+        let id = shard.ok_or("this is a host of shards: set `ClientOptions::shard`")?;
+        self.get(id).ok_or_else(|| format!("shard {id} is not open on this host"))
+    }
+}
+
+/// Poison can be ignored: a panic leaves neither the builder nor the handles half-updated.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Builder {
@@ -57,12 +94,6 @@ impl Builder {
         }
         if self.front_end.is_some() {
             return Err(StartError::Options("a host runs no front end: omit `front_end`".into()));
-        }
-        #[cfg(feature = "client")]
-        if self.clients.is_some() {
-            return Err(StartError::Options(
-                "a host has no port for clients: omit `clients`".into(),
-            ));
         }
         Host::start(self)
     }
@@ -87,7 +118,20 @@ impl Host {
         builder.segment_bytes.get_or_insert(SEGMENT_BYTES);
         let spin = builder.node_options()?.spin;
         let syncs = SyncPool::start(SYNC_THREADS)?;
-        Ok(Self { runner: HostRunner::start(multiplexer, spin)?, syncs, builder })
+        let handles = Handles::default();
+        #[cfg(feature = "client")]
+        let listener = match &builder.clients {
+            Some(address) => Some(builder.listen_for_clients(address, handles.clone())?),
+            None => None,
+        };
+        Ok(Self {
+            #[cfg(feature = "client")]
+            listener,
+            runner: HostRunner::start(multiplexer, spin)?,
+            syncs,
+            handles,
+            builder: Mutex::new(builder),
+        })
     }
 
     /// Starts this process's replica of shard `id` (0..=16383). Its log is in the subdirectory
@@ -102,14 +146,30 @@ impl Host {
     /// Configures this process's replica of shard `id` (0..=16383) with members of its own.
     #[must_use]
     pub fn shard(&self, id: u16) -> ShardBuilder<'_> {
-        ShardBuilder { host: self, id, members: Vec::new(), join: self.builder.join }
+        ShardBuilder { host: self, id, members: Vec::new(), join: lock(&self.builder).join }
+    }
+
+    /// The handle of shard `id`, if it is open in this process.
+    #[must_use]
+    pub fn handle(&self, id: u16) -> Option<Handle> {
+        self.handles.get(id)
+    }
+
+    /// Address of the port for [`crate::Client`]s ([`Builder::clients`]), if there is one. It
+    /// serves all open shards: a client selects one with [`crate::ClientOptions::shard`].
+    #[cfg(feature = "client")]
+    #[must_use]
+    pub fn clients_address(&self) -> Option<std::net::SocketAddr> {
+        self.listener.as_ref().map(crate::remote::Listener::address)
     }
 
     /// Stops this process's replica of a shard and notifies its peers. Requests in flight fail. The
     /// log remains, and the shard can be opened again after it has stopped
-    /// ([`Handle::is_stopped`]). After the replica was removed from the shard's members, close it
-    /// and delete its directory.
+    /// ([`Handle::is_stopped`]), which includes a running call of its state machine. After the
+    /// replica was removed from the shard's members, close it and delete its directory.
     pub fn close(&self, id: u16) {
+        let mut handles = lock(&self.handles.0);
+        handles.remove(&id);
         self.runner.stop_shard(ShardId(id));
     }
 
@@ -152,14 +212,17 @@ impl ShardBuilder<'_> {
     /// [`StartError`]; also if the shard is open in this process.
     pub fn open(self, machine: impl StateMachine) -> Result<Handle, StartError> {
         let Self { host, id, mut members, join } = self;
-        let own = host.builder.node;
+        let builder = lock(&host.builder);
+        let own = builder.node;
         if members.is_empty() {
-            members = host.builder.members.clone();
+            members = builder.members.clone();
         } else if !members.iter().any(|(node, _)| *node == own) {
-            let known = host.builder.members.iter().find(|(node, _)| *node == own);
+            let known = builder.members.iter().find(|(node, _)| *node == own);
             members.push(known.cloned().unwrap_or((own, String::new())));
         }
-        let options = host.builder.node_options_among(&members, join)?;
+        let options = builder.node_options_among(&members, join)?;
+        let mut log = builder.log_options()?;
+        drop(builder);
 
         members.retain(|(node, _)| *node != own);
         let transport = host
@@ -167,13 +230,17 @@ impl ShardBuilder<'_> {
             .open_among(ShardId(id), &members)
             .map_err(|error| StartError::Options(error.to_string()))?;
 
-        let mut log = host.builder.log_options()?;
         log.directory.push(format!("shard-{id}"));
         let waker = transport.waker();
         let wake = Arc::new(move || waker.wake());
         let incarnation = Incarnation(crate::random());
         let (log, recovered) = Log::open_with(&log, incarnation, wake, &host.syncs)?;
         let node = Node::new(options, Box::new(transport), log, recovered, Box::new(machine))?;
+
+        // The lock is held until the shard runs, so that a concurrent `close` stops it if and only
+        // if it removes the handle.
+        let mut handles = lock(&host.handles.0);
+        handles.insert(id, node.handle());
         Ok(host.runner.run(ShardId(id), node))
     }
 }
