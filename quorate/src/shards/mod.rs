@@ -1,7 +1,7 @@
 //! Shards: many replicated state machines in one process. Feature `shards`.
 //!
-//! Start with [`crate::Builder::host`]. Each shard is an ordinary replica, which cannot tell that
-//! it shares anything. Three things are shared:
+//! Start with [`crate::Builder::host`]; `docs/shards.md` has an example, defaults and costs.
+//! Each shard is an ordinary replica. Three things are shared:
 //!
 //! | what | by |
 //! | --- | --- |
@@ -42,13 +42,16 @@
 //!
 //! An idle shard is quiescent (rule E11): it has no heartbeats and no timers. A broken link wakes
 //! the shards that it affects, so no separate liveness service is needed. A process that hangs with
-//! open links is detected by the next command. Three hosts with 200 idle shards each use less than
-//! one percent of a core (`quorate/tests/idle_shards.rs`).
+//! open links is detected by the next command. Three hosts with 1,000 idle shards each use less
+//! than one percent of a core (`quorate/tests/many_shards.rs`).
 
 mod host;
 pub mod links;
 mod pool;
 mod runner;
+// Public for the simulator only.
+#[doc(hidden)]
+pub mod scheduler;
 
 pub use host::{Host, ShardBuilder};
 pub use pool::SyncPool;

@@ -6,4 +6,5 @@ mod clients;
 mod hosts;
 mod members;
 mod runner;
+mod scheduling;
 mod tcp;

@@ -84,6 +84,10 @@ pub trait Replicas: Send + 'static {
     /// Work for a state machine.
     type Task: Send;
 
+    /// Whether [`Replicas::begin_turn`] visits many replicas, and may take longer than a turn
+    /// should. The tasks then get as much time as it took, and 10 ms more.
+    const IS_MANY: bool = false;
+
     /// See [`crate::Node::has_work`].
     fn has_work(&mut self) -> bool {
         true
@@ -264,6 +268,7 @@ impl<R: Replicas> Shared<R> {
         while let Some(replicas) = held.as_mut() {
             let clock = Clock::read(self.start);
             let mut busy = replicas.begin_turn(clock);
+            let protocol_time = if R::IS_MANY { self.since(clock) } else { Duration::ZERO };
 
             while let Some(mut task) = held.as_mut().and_then(R::next_task) {
                 held = self.execute(held, standby, || R::run(&mut task));
@@ -271,9 +276,7 @@ impl<R: Replicas> Shared<R> {
                 replicas.complete(task);
                 busy = true;
                 // Many short tasks would not alert the standby thread, and still delay the votes.
-                if !replicas.has_task()
-                    || self.start.elapsed() > Duration::from_nanos(clock.now.0) + TASKS_PER_TURN
-                {
+                if !replicas.has_task() || self.since(clock) > 2 * protocol_time + TASKS_PER_TURN {
                     break;
                 }
             }
@@ -326,6 +329,10 @@ impl<R: Replicas> Shared<R> {
             std::hint::spin_loop();
         }
         false
+    }
+
+    fn since(&self, clock: Clock) -> Duration {
+        self.start.elapsed().saturating_sub(Duration::from_nanos(clock.now.0))
     }
 
     fn until(&self, turn: Turn) -> Duration {

@@ -34,7 +34,19 @@ impl Hosted {
     pub fn new(node: Node, start: Instant) -> Self {
         node.drive_checkpoints();
         node.shared().lease_reads.set_start(start);
+        Self::stepped(node)
+    }
+
+    /// Without threads and clocks, for a simulator. It runs [`Node::checkpoint_steps`] itself.
+    #[must_use]
+    pub fn stepped(node: Node) -> Self {
         Self { guard: StopGuard(Arc::clone(node.shared())), node }
+    }
+
+    /// The replica.
+    #[must_use]
+    pub fn node(&self) -> &Node {
+        &self.node
     }
 
     /// Makes clients wake the transport from now on. Returns whether the replica may be left alone:
@@ -115,6 +127,8 @@ impl Replicas for Hosted {
     }
 
     fn stop(&mut self) {
+        // Otherwise the status would report a panic for a shard that its host has closed.
+        self.guard.0.stopping.store(true, Ordering::Release);
         self.node.stop();
     }
 }

@@ -5,7 +5,7 @@
 use super::multiplexer::Multiplexer;
 use super::*;
 use bytes::Bytes;
-use quorate_consensus::NodeId;
+use quorate_consensus::{Nanos, NodeId};
 use quorate_support_network::MemoryNetwork;
 use quorate_transport::{Channel, Event, OpNumber, PostError, RegionError, Transport, Wake};
 use std::sync::Arc;
@@ -336,7 +336,8 @@ fn the_newest_address_of_a_peer_is_used_while_the_peer_is_reachable() {
     assert_eq!(address(&pair), "elsewhere");
     let late = |pair: &Pair| {
         let mut inner = pair.multiplexers[0].lock();
-        inner.unreachable.insert(B, Instant::now().checked_sub(Duration::from_secs(60)).unwrap());
+        inner.unreachable.insert(B, Some(Nanos(0)));
+        inner.now = Nanos::from_millis(60_000);
         inner.try_other_addresses();
         inner.try_other_addresses();
     };

@@ -3,7 +3,7 @@
 use super::detachments::{DetachMessages, Detachments};
 use super::{SHARDS_MAX, ShardError, ShardId, ShardTransport, shard_of};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use quorate_consensus::{Incarnation, NodeId};
+use quorate_consensus::{Incarnation, Nanos, NodeId};
 use quorate_transport::integrity::{Randomness, mix};
 use quorate_transport::{Channel, Event, Level, OpNumber, PostError, RegionId, Transport, Wake};
 use std::collections::{BTreeMap, VecDeque};
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 /// The delay before a shard reconnects to a peer after a reset. It limits the cost of a permanent
 /// protocol error.
-const RESET_PAUSE: Duration = Duration::from_millis(50);
+const RESET_PAUSE: Nanos = Nanos::from_millis(50);
 /// The number of accepted writes to remember until they are visible.
 const ACCEPTED_MAX: usize = 4096;
 /// Replaces a shard's write number after the end of the epoch of its channel.
@@ -46,13 +46,17 @@ pub(super) struct Inner {
     /// The peers that the transport was created with. Used by shards without a list of their own.
     pub(super) initial_peers: Vec<NodeId>,
     pub(super) detachments: Detachments,
-    /// Peers with a channel that is down, and when their current address was first tried.
-    pub(super) unreachable: BTreeMap<NodeId, Instant>,
-    /// Whether one thread polls and flushes for all shards. Otherwise each shard does.
-    driven: bool,
+    /// Peers with a channel that is down, and when their current address was first tried. The next
+    /// poll sets a missing time.
+    pub(super) unreachable: BTreeMap<NodeId, Option<Nanos>>,
+    /// Start of the clock while each shard polls and flushes. `None` once one thread does that for
+    /// all shards, and passes the time.
+    undriven_since: Option<Instant>,
+    /// Time of the last poll.
+    pub(super) now: Nanos,
     pub(super) random: Randomness,
     /// Shards that were reset, in order of the end of their pause.
-    pauses: VecDeque<(Instant, NodeId, ShardId)>,
+    pauses: VecDeque<(Nanos, NodeId, ShardId)>,
     events: Vec<Event>,
 }
 
@@ -115,8 +119,7 @@ impl Multiplexer {
         let waker = transport.waker();
         let initial_peers = transport.peers();
         let links = initial_peers.iter().map(|peer| (*peer, Link::default())).collect();
-        let now = Instant::now();
-        let unreachable = initial_peers.iter().map(|peer| (*peer, now)).collect();
+        let unreachable = initial_peers.iter().map(|peer| (*peer, None)).collect();
         let random = Randomness::new(seed);
         let inner = Inner {
             transport,
@@ -125,7 +128,8 @@ impl Multiplexer {
             initial_peers,
             detachments: Detachments::default(),
             unreachable,
-            driven: false,
+            undriven_since: Some(Instant::now()),
+            now: Nanos(0),
             random,
             pauses: VecDeque::new(),
             events: Vec::new(),
@@ -189,12 +193,13 @@ impl Multiplexer {
 
     /// From now on the caller polls, flushes and parks for all shards.
     pub fn drive(&self) {
-        self.lock().driven = true;
+        self.lock().undriven_since = None;
     }
 
-    /// Receives events and distributes them to the shards. Returns whether there were any.
-    pub fn poll(&self) -> bool {
-        self.lock().poll()
+    /// Receives events and distributes them to the shards. Returns whether there were any. `now`
+    /// is the monotonic time of the caller.
+    pub fn poll(&self, now: Nanos) -> bool {
+        self.lock().poll(now)
     }
 
     /// Sends what the shards have posted.
@@ -255,8 +260,8 @@ impl std::fmt::Debug for Multiplexer {
 impl Inner {
     /// Moves the events of a shard to `events`, and opens the shard at its first poll.
     pub(super) fn take_events(&mut self, id: ShardId, events: &mut Vec<Event>) {
-        if !self.driven {
-            self.poll();
+        if let Some(start) = self.undriven_since {
+            self.poll(Nanos(start.elapsed().as_nanos() as u64));
         }
 
         let Some(shard) = self.shards.get_mut(&id) else { return };
@@ -275,13 +280,14 @@ impl Inner {
     }
 
     pub(super) fn flush_undriven(&mut self) {
-        if !self.driven {
+        if self.undriven_since.is_some() {
             self.send_announcements();
             self.transport.flush();
         }
     }
 
-    fn poll(&mut self) -> bool {
+    fn poll(&mut self, now: Nanos) -> bool {
+        self.now = now;
         let mut events = std::mem::take(&mut self.events);
         self.transport.poll(&mut events);
         let came = !events.is_empty();
@@ -384,7 +390,7 @@ impl Inner {
             }
         }
 
-        self.unreachable.entry(peer).or_insert_with(Instant::now);
+        self.unreachable.entry(peer).or_default();
         self.update_peer_channels(peer, reason);
     }
 
@@ -460,7 +466,7 @@ impl Inner {
         attachment.announced = false;
         if !attachment.paused {
             attachment.paused = true;
-            self.pauses.push_back((Instant::now() + RESET_PAUSE, peer, id));
+            self.pauses.push_back((self.now + RESET_PAUSE, peer, id));
         }
         if let Some(link) = self.links.get_mut(&peer) {
             link.announcements.insert(id, None);
@@ -469,9 +475,7 @@ impl Inner {
     }
 
     fn end_pauses(&mut self) {
-        while let Some((_, peer, id)) =
-            self.pauses.pop_front_if(|(until, ..)| Instant::now() >= *until)
-        {
+        while let Some((_, peer, id)) = self.pauses.pop_front_if(|(until, ..)| self.now >= *until) {
             let attachment =
                 self.shards.get_mut(&id).and_then(|shard| shard.attachments.get_mut(&peer));
             let Some(attachment) = attachment else { continue };

@@ -2,12 +2,11 @@
 
 use super::ShardId;
 use super::multiplexer::{Attachment, Inner, Link};
-use quorate_consensus::NodeId;
+use quorate_consensus::{Nanos, NodeId};
 use quorate_transport::PeerError;
-use std::time::{Duration, Instant};
 
 /// How long a peer may be unreachable before the address of another shard is tried.
-const ADDRESS_PATIENCE: Duration = Duration::from_secs(2);
+const ADDRESS_PATIENCE: Nanos = Nanos::from_millis(2_000);
 
 impl Inner {
     /// See [`quorate_transport::Transport::add_peer`].
@@ -35,13 +34,13 @@ impl Inner {
             self.transport.add_peer(peer, address)?;
             let unreachable = &mut self.unreachable;
             let link = self.links.entry(peer).or_insert_with(|| {
-                unreachable.insert(peer, Instant::now());
+                unreachable.insert(peer, None);
                 Link::default()
             });
             if is_new_address {
                 address.clone_into(&mut link.address);
                 // The new address gets the full time.
-                unreachable.entry(peer).and_modify(|since| *since = Instant::now());
+                unreachable.entry(peer).and_modify(|since| *since = None);
             }
         }
 
@@ -99,20 +98,12 @@ impl Inner {
     /// Shards may have different addresses: one that missed a move has the old one, and after a
     /// restart it is not known which address is newer.
     pub(super) fn try_other_addresses(&mut self) {
-        if self.unreachable.is_empty() {
-            return;
-        }
+        for (&peer, since) in &mut self.unreachable {
+            if self.now.since(*since.get_or_insert(self.now)) < ADDRESS_PATIENCE {
+                continue;
+            }
 
-        let now = Instant::now();
-        let late = |since: &Instant| now.duration_since(*since) >= ADDRESS_PATIENCE;
-        let late: Vec<NodeId> = self
-            .unreachable
-            .iter()
-            .filter(|(_, since)| late(since))
-            .map(|(peer, _)| *peer)
-            .collect();
-        for peer in late {
-            self.unreachable.insert(peer, now);
+            *since = Some(self.now);
             let Some(link) = self.links.get_mut(&peer) else { continue };
             let attachments = self.shards.values().filter_map(|shard| shard.attachments.get(&peer));
             let mut named: Vec<&str> = attachments

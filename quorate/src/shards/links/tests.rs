@@ -4,7 +4,7 @@
 
 use super::*;
 use bytes::Bytes;
-use quorate_consensus::NodeId;
+use quorate_consensus::{Nanos, NodeId};
 use quorate_support_network::MemoryNetwork;
 use quorate_transport::{Channel, Event, RegionId, Transport, Wake, conformance};
 use std::sync::Arc;
@@ -284,7 +284,7 @@ fn only_the_shard_with_events_is_woken() {
     let deadline = Instant::now() + Duration::from_secs(10);
     while counts()[1] == before[1] {
         assert!(Instant::now() < deadline);
-        left.poll();
+        left.poll(Nanos(0));
     }
 
     assert_eq!(counts()[0], before[0]);
