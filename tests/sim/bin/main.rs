@@ -50,6 +50,12 @@ struct Arguments {
     /// Limit the rates of disks, links and state machines in each run, and exceed them in a burst
     #[arg(long, conflicts_with_all = ["disasters", "witnesses", "passive"])]
     overload: bool,
+    /// Run three hosts with many shards each
+    #[arg(
+        long,
+        conflicts_with_all = ["disasters", "witnesses", "passive", "overload", "focus", "steps"]
+    )]
+    shards: bool,
     /// Fail if a simulated fault was not injected or not observed, or if a fault injection point of
     /// the product was never hit
     #[arg(long)]
@@ -99,6 +105,7 @@ fn try_main(arguments: &Arguments) -> Result<bool, String> {
         None if arguments.witnesses => RunKind::Witnesses,
         None if arguments.passive => RunKind::Passive,
         None if arguments.overload => RunKind::Overload,
+        None if arguments.shards => RunKind::Shards,
         None => RunKind::Plain,
     };
 
@@ -231,7 +238,9 @@ fn explain(seed: u64, run_kind: RunKind, what: &str, trace: &[String]) {
     println!("\nseed {seed} FAILED: {what}");
     println!("commit {}", commit());
     let (items, all) = shrink(seed, run_kind, what);
-    println!("{} of {all} faults suffice:", items.len());
+    if all > 0 {
+        println!("{} of {all} faults suffice:", items.len());
+    }
     for item in &items {
         println!("  {item}");
     }
@@ -245,6 +254,7 @@ fn explain(seed: u64, run_kind: RunKind, what: &str, trace: &[String]) {
         RunKind::Witnesses => " --witnesses".to_owned(),
         RunKind::Passive => " --passive".to_owned(),
         RunKind::Overload => " --overload".to_owned(),
+        RunKind::Shards => " --shards".to_owned(),
         RunKind::Focused(focus) => format!(" --focus {focus}"),
     };
     println!("reproduce: cargo run -p quorate-sim -- --seed {seed}{run_kind} --trace");

@@ -27,6 +27,8 @@
 //! [`RunKind::Overload`] limits the rates of disks, links and state machines, and offers more than
 //! they take (`overload.rs`).
 //!
+//! [`RunKind::Shards`] runs three hosts with many shards each, in a smaller world (`shards`).
+//!
 //! The simulator cannot find defects of the real transports and media, of threads, or of anything
 //! that depends on real time.
 #![forbid(unsafe_code)]
@@ -57,6 +59,7 @@ mod run;
 mod service;
 mod sessions;
 mod shape;
+mod shards;
 mod shrink;
 mod spy;
 mod storage_faults;

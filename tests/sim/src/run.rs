@@ -12,6 +12,7 @@ use crate::plan::{self, Item};
 use crate::process::Replica;
 use crate::random::Random;
 use crate::shape::{MS, Shape};
+use crate::shards;
 use crate::store::KeyValueStore;
 use crate::transport::lock;
 use crate::world::World;
@@ -101,6 +102,8 @@ pub enum RunKind {
     Passive,
     /// Disks, links and state machines have limited rates, and a burst of commands exceeds them.
     Overload,
+    /// Three hosts share their links and their thread among many shards.
+    Shards,
     /// The run exercises some subjects.
     Focused(Focus),
 }
@@ -135,6 +138,8 @@ impl RunKind {
                 let plan = if shape.load.is_calm { Vec::new() } else { plan::draw(seed, &shape) };
                 (shape, plan)
             }
+            // These runs draw their faults as they go.
+            Self::Shards => (shards::draw_shape(seed), Vec::new()),
             Self::Passive => {
                 let shape = Shape::draw_passive(seed);
                 let plan = plan::draw(seed, &shape);
@@ -148,10 +153,14 @@ impl RunKind {
 #[must_use]
 pub fn run_as(run_kind: RunKind, seed: u64, trace: bool) -> Outcome {
     let (shape, plan) = run_kind.draw(seed);
+    if run_kind == RunKind::Shards {
+        return shards::run(seed, shape, trace);
+    }
     run_plan(seed, shape, plan, trace)
 }
 
-/// Runs `seed`, and records the steps of all cores for `tests/proof/conform.py`.
+/// Runs `seed`, and records the steps of all cores for `tests/proof/conform.py`. Not for
+/// [`RunKind::Shards`].
 #[must_use]
 pub fn run_recorded(run_kind: RunKind, seed: u64, steps: Trace) -> Outcome {
     let (shape, plan) = run_kind.draw(seed);

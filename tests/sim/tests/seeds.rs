@@ -27,6 +27,17 @@ fn long_same_seed_gives_the_same_trace() {
     }
 }
 
+#[test]
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_same_seed_gives_the_same_trace_with_shards() {
+    for seed in 0..10 {
+        let first = run_as(RunKind::Shards, seed, true);
+        let second = run_as(RunKind::Shards, seed, true);
+        assert_eq!(first.violation, None, "seed {seed}");
+        assert_eq!((first.hash, &first.trace), (second.hash, &second.trace), "seed {seed}");
+    }
+}
+
 /// Counts commands. Its clients send random bytes.
 struct Counting;
 

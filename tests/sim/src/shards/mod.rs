@@ -1,0 +1,306 @@
+//! Runs of three hosts with many shards each: the product's scheduler and multiplexer between real
+//! replicas and the simulated network.
+//!
+//! In the safety phase hosts crash, pause and are partitioned, links break, shards are closed and
+//! opened again, and tasks last across turns. Each shard has its own invariants (`checks.rs`), and
+//! its own client (`client.rs`). Then all faults end: each replica of each shard must acknowledge a
+//! write, and the replicas of a shard must reach the same slot and become quiescent.
+//!
+//! A shard runs only if the scheduler was told to run it, so a lost wake-up stalls the run.
+//!
+//! # Why not the world of the other runs
+//!
+//! That world has one log per process, and steps each replica itself. Damaged disks and membership
+//! changes are left to it: a shard is an ordinary replica.
+
+mod client;
+mod host;
+
+use crate::application::attempt;
+use crate::checks::Checks;
+use crate::coverage::Row;
+use crate::machine::Ledger;
+use crate::network::{Net, NetEvent};
+use crate::random::{Random, mix};
+use crate::run::Outcome;
+use crate::shape::{MS, Shape};
+use crate::transport::{SharedNet, lock};
+use client::Client;
+use host::Host;
+use quorate_consensus::Buggify;
+use quorate_pmem_log::MediumKind;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+const HOSTS: usize = 3;
+/// Time limit for each condition of the liveness phase. Less than the timer of a quiescent
+/// replica, which would hide a lost wake-up.
+const LIVENESS_NANOS: u64 = 30_000 * MS;
+/// Event limit of a run. A run with more events does not terminate.
+const EVENTS_MAX: u64 = 3_000_000;
+
+/// Draws the options of the replicas, the network and the disks.
+pub(crate) fn draw_shape(seed: u64) -> Shape {
+    let random = &mut Random::split(seed, 31);
+    let mut shape = Shape::draw(seed);
+    shape.nodes = HOSTS;
+    shape.initial_members = HOSTS;
+    shape.members = None;
+    shape.rates = (0..HOSTS).map(|_| random.pick(&shape.rates)).collect();
+    shape.skews_ms = (0..HOSTS).map(|_| random.exponential(500)).collect();
+    shape.quiesce_after_heartbeats = random.pick(&[1, 2, 2, 8]);
+    shape.slow_tasks_ppm = random.pick(&[0, 2_000, 20_000]);
+
+    // A link lands one write at a time, and must have time for the heartbeats of all shards.
+    shape.net.landing_mean = shape.net.landing_mean.min(10_000);
+    // More requests or losses, for each of 20 shards, would make single runs last a minute.
+    shape.think_mean = shape.think_mean.max(5 * MS);
+    shape.net.loss_ppm = shape.net.loss_ppm.min(1_000);
+    // The multiplexer relies on contract TC1. Only replicas tolerate these violations of it.
+    shape.net.duplicate_ppm = 0;
+    shape.net.damage_ppm = 0;
+    // A log that a crash erases would cost its replica the vote.
+    if shape.profile.kind == MediumKind::Memory {
+        shape.profile.kind = MediumKind::Emulated;
+    }
+    shape
+}
+
+/// Runs `seed`.
+pub(crate) fn run(seed: u64, shape: Shape, trace: bool) -> Outcome {
+    let mut world = World::new(seed, shape, trace);
+    let result = attempt(|| world.run()).unwrap_or_else(|panic| Err(format!("panic: {panic}")));
+
+    let net = lock(&world.net);
+    let shards = || world.shards.iter();
+    Outcome {
+        seed,
+        violation: result.err(),
+        hash: mix(net.hash ^ world.events),
+        events: world.events,
+        nanos: world.now,
+        commits: shards().map(|shard| shard.checks.committed).sum(),
+        leaderships: shards().map(|shard| shard.checks.leaderships()).sum(),
+        checked: shards().map(|shard| shard.client.checked).sum(),
+        faults: world.faults,
+        coverage: net.coverage.clone(),
+        trace: world.trace.take().unwrap_or_default(),
+        ..Outcome::default()
+    }
+}
+
+/// A scheduled event. Numbers are the indices of a host and, after it, of a shard.
+#[derive(Debug)]
+enum Event {
+    Net(NetEvent),
+    Turn(usize),
+    /// The sync thread and the checkpoint worker of a replica finish a step.
+    Work(usize, usize),
+    Request,
+    Fault,
+    Start(usize),
+    Open(usize, usize),
+    Unblock(usize, usize),
+}
+
+/// What the three replicas of a shard have in common.
+#[derive(Default)]
+struct Shard {
+    checks: Checks,
+    ledger: Arc<Mutex<Ledger>>,
+    client: Client,
+}
+
+struct World {
+    shape: Shape,
+    now: u64,
+    events: u64,
+    faults: u64,
+    net: SharedNet,
+    hosts: Vec<Host>,
+    shards: Vec<Shard>,
+    random: Random,
+    buggify: Buggify,
+    /// By time, then by the order in which they were scheduled.
+    queue: BTreeMap<(u64, u64), Event>,
+    /// Source of unique numbers: for events, runs of replicas, and commands.
+    serial: u64,
+    trace: Option<Vec<String>>,
+}
+
+impl World {
+    fn new(seed: u64, shape: Shape, trace: bool) -> Self {
+        let mut random = Random::split(seed, 4);
+        // Without hints each turn visits all shards, which makes the run slow.
+        let count = random.pick(&[2, 3, 5, 8, 20]).min(if shape.net.hints { 20 } else { 3 });
+        let net = Net::new(HOSTS, shape.net.clone(), Random::split(seed, 3));
+        Self {
+            now: 0,
+            events: 0,
+            faults: 0,
+            net: Arc::new(Mutex::new(net)),
+            hosts: (0..HOSTS).map(|index| Host::new(index, count, &shape)).collect(),
+            shards: (0..count).map(|_| Shard::default()).collect(),
+            buggify: Buggify::new(random.word(), shape.buggify),
+            random,
+            queue: BTreeMap::new(),
+            serial: 0,
+            trace: trace.then(|| vec![format!("{count} shards, {shape:?}")]),
+            shape,
+        }
+    }
+
+    fn run(&mut self) -> Result<(), String> {
+        for host in 0..HOSTS {
+            self.schedule_in(10 * MS, Event::Start(host));
+        }
+        self.schedule_in(MS, Event::Request);
+        self.schedule_in(300 * MS, Event::Fault);
+        self.run_until(self.shape.safety_nanos)?;
+
+        self.log(|| "no further fault begins".into());
+        lock(&self.net).calm();
+        self.buggify.stop();
+        self.shape.slow_tasks_ppm = 0;
+        for host in 0..HOSTS {
+            self.await_all("has acknowledged a write", |world, shard| world.probe(host, shard))?;
+        }
+        self.await_all("is quiescent at one slot", |world, shard| world.is_settled(shard))?;
+        self.shards.iter().try_for_each(|shard| shard.client.check_the_end(&lock(&shard.ledger)))
+    }
+
+    /// Runs until `holds` has been true for each shard.
+    fn await_all(
+        &mut self,
+        what: &str,
+        holds: impl Fn(&mut Self, usize) -> bool,
+    ) -> Result<(), String> {
+        let deadline = self.now + LIVENESS_NANOS;
+        let mut due: Vec<usize> = (0..self.shards.len()).collect();
+        while !due.is_empty() {
+            if self.now > deadline {
+                return Err(format!("liveness: none of the shards {due:?} {what}"));
+            }
+            due.retain(|shard| !holds(self, *shard));
+            self.run_until(self.now + 20 * MS)?;
+        }
+        Ok(())
+    }
+
+    fn run_until(&mut self, until: u64) -> Result<(), String> {
+        while let Some(next) = self.queue.first_entry()
+            && next.key().0 <= until
+        {
+            self.now = next.key().0;
+            let event = next.remove();
+            self.events += 1;
+            if self.events > EVENTS_MAX {
+                return Err(format!("the run does not end: {EVENTS_MAX} events"));
+            }
+
+            lock(&self.net).now = self.now;
+            self.on_event(event)?;
+            self.schedule_net();
+        }
+        self.now = until;
+        Ok(())
+    }
+
+    fn on_event(&mut self, event: Event) -> Result<(), String> {
+        let is_safety_phase = self.now < self.shape.safety_nanos;
+        match event {
+            Event::Net(event) => lock(&self.net).on_event(event),
+            Event::Turn(host) => self.turn(host)?,
+            Event::Work(host, shard) => self.work(host, shard),
+            Event::Start(host) => self.start(host),
+            Event::Open(host, shard) => self.open(host, shard)?,
+            Event::Unblock(from, to) => lock(&self.net).unblock(from, to),
+            Event::Request if is_safety_phase => {
+                self.request();
+                // After a long pause, the next request finds its shard quiescent.
+                let mean = if self.random.chance(5_000) { 300 * MS } else { self.shape.think_mean };
+                self.schedule_in(mean, Event::Request);
+            }
+            Event::Fault if is_safety_phase => {
+                self.fault();
+                let mean = self.shape.safety_nanos / (self.shape.faults as u64 + 1);
+                self.schedule_in(mean, Event::Fault);
+            }
+            Event::Request | Event::Fault => {}
+        }
+        Ok(())
+    }
+
+    /// Begins a fault, and schedules its end.
+    fn fault(&mut self) {
+        self.faults += 1;
+        let host = self.random.below(HOSTS as u64) as usize;
+        let peer = (host + self.random.between(1, 2) as usize) % HOSTS;
+        let duration = self.random.pick(&[MS, 30 * MS, 400 * MS]);
+        match self.random.below(7) {
+            0 => {
+                self.log(|| format!("host {host} crashes"));
+                self.crash(host);
+                self.schedule_in(duration, Event::Start(host));
+            }
+            1 => {
+                self.log(|| format!("host {host} pauses"));
+                self.hosts[host].paused_until = self.now + duration;
+            }
+            2 => {
+                self.log(|| format!("host {host} cannot reach host {peer}"));
+                let noticed_after = self.random.exponential(200 * MS);
+                lock(&self.net).block(host, peer, noticed_after, Row::F04);
+                self.schedule_in(duration, Event::Unblock(host, peer));
+            }
+            3 => {
+                self.log(|| format!("a channel between hosts {host} and {peer} breaks"));
+                lock(&self.net).fail(host, peer, self.random.below(2) as usize);
+            }
+            _ => {
+                let random_shard = self.random_shard();
+                let shard = self.hosts[host].executing_shard().unwrap_or(random_shard);
+                self.log(|| format!("host {host} closes shard {shard}"));
+                self.close(host, shard);
+                self.schedule_in(duration, Event::Open(host, shard));
+            }
+        }
+    }
+
+    fn random_shard(&mut self) -> usize {
+        self.random.below(self.shards.len() as u64) as usize
+    }
+
+    fn schedule_net(&mut self) {
+        let net = Arc::clone(&self.net);
+        let mut net = lock(&net);
+        for (at, event) in net.due.drain(..) {
+            self.schedule(at.max(self.now), Event::Net(event));
+        }
+        for host in net.wakes.drain(..) {
+            self.wake(host);
+        }
+    }
+
+    /// Schedules `event` after a random time with this mean.
+    fn schedule_in(&mut self, mean: u64, event: Event) {
+        let wait = self.random.exponential(mean);
+        self.schedule(self.now + 1 + wait, event);
+    }
+
+    fn schedule(&mut self, at: u64, event: Event) {
+        let order = self.next_serial();
+        self.queue.insert((at, order), event);
+    }
+
+    fn next_serial(&mut self) -> u64 {
+        self.serial += 1;
+        self.serial
+    }
+
+    fn log(&mut self, line: impl FnOnce() -> String) {
+        if let Some(trace) = &mut self.trace {
+            trace.push(format!("{:>12.6} ms  {}", self.now as f64 / 1e6, line()));
+        }
+    }
+}
