@@ -174,3 +174,8 @@ pub fn random() -> u64 {
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]
 struct Readme;
+
+/// Runs the example of the page about shards.
+#[cfg(all(doctest, feature = "client", feature = "shards"))]
+#[doc = include_str!("../../docs/shards.md")]
+struct ShardsPage;
