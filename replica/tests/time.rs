@@ -182,6 +182,36 @@ fn one_clock_does_not_decide_the_time() {
     assert!(stamp_ms.abs_diff(right_ms) < 100, "{stamp_ms} at {right_ms}");
 }
 
+// Rule T4: the last rows before a long pause are not taken for the readings of late clocks.
+#[test]
+fn quiescence_does_not_change_the_time() {
+    let network = MemoryNetwork::new(1);
+    let start = |node| {
+        let mut start = Start::of(node);
+        start.options.consensus.quiesce_after_heartbeats = 2;
+        start.node_in(&network, Stamps::default())
+    };
+    let mut nodes: Vec<Node> = members().into_iter().map(start).collect();
+
+    // Messages take no time, and then the replicas sleep until the first timer.
+    let mut now = Nanos(0);
+    let mut pause_max = Nanos(0);
+    while now < Nanos::from_millis(200_000) {
+        let clock = Clock { now, wall_ms: 1_000_000 + now.0 / 1_000_000 };
+        let mut next = Nanos::MAX;
+        for _ in 0..10 {
+            next = nodes.iter_mut().map(|node| node.step(clock).next).min().unwrap();
+        }
+        for status in nodes.iter().map(Node::status) {
+            assert!(status.clock_skew_ms.abs() < 100, "{} at {now:?}", status.clock_skew_ms);
+            assert!(status.time_skew_ms.abs() < 100, "{} at {now:?}", status.time_skew_ms);
+        }
+        pause_max = pause_max.max(next.since(now));
+        now = next.max(now + Nanos::MILLISECOND);
+    }
+    assert!(pause_max > Nanos::from_millis(10_000), "never quiescent: {pause_max:?}");
+}
+
 fn wall_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
 }

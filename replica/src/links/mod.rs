@@ -257,7 +257,10 @@ impl Links {
 
     /// Whether all pending work of the channels will be announced by an event.
     pub(crate) fn are_idle(&self) -> bool {
-        self.has_hints && !self.channels.iter().any(Channels::needs_polling)
+        // A peer's clock that is compared only after a quiescent minute would seem a minute late.
+        let is_idle =
+            |channels: &Channels| !channels.needs_polling() && channels.clock_ms.is_none();
+        self.has_hints && self.channels.iter().all(is_idle)
     }
 }
 
