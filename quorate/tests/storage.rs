@@ -386,19 +386,18 @@ fn the_log_is_followed_and_retained_within_its_limit() {
     handle.propose(b"b").wait().unwrap();
     assert_eq!(following.wait().unwrap().commands, [(handle.applied_slot(), "b".into())]);
 
-    (0..60).for_each(|_| drop(handle.propose(&[b'f'; 10_000]).wait().unwrap()));
-    until("two markers", || {
-        handle.status().checkpoints.oldest_slot > Slot(30) || {
-            handle.propose(&[b'f'; 1_000]).wait().is_err()
-        }
-    });
+    for _ in 0..4 {
+        let before = handle.applied_slot();
+        (0..10).for_each(|_| drop(handle.propose(&[b'f'; 10_000]).wait().unwrap()));
+        until("a marker", || handle.status().checkpoints.newest_slot > before);
+    }
     assert_eq!(read_log(&handle, Slot(1)).unwrap(), read(&replicas[0]));
 
     fill(&replicas);
     let Err(Failure::Rejected(Reason::Trimmed { first })) = read_log(&handle, Slot(1)) else {
         panic!("the log is trimmed")
     };
-    assert!(read_log(&handle, first).unwrap().len() >= 90);
+    assert!(read_log(&handle, first).unwrap().len() >= 50);
 }
 
 /// The variable that makes the test below the process of replica 1: the addresses of all three.

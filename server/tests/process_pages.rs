@@ -166,7 +166,7 @@ fn long_commands_on_the_pages_work() {
             let name = page.strip_prefix(ROOT).unwrap().display().to_string();
             let text = fs::read_to_string(&page).unwrap();
             let steps = steps(&blocks(&name, &text));
-            if steps.is_empty() || name == RUST || !name.contains(&only) {
+            if steps.is_empty() || RUST.contains(&&*name) || !name.contains(&only) {
                 continue;
             }
             let uses_cluster = steps.contains("10.0.0.") || steps.contains("/quorate/");

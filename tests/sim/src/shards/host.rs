@@ -264,8 +264,14 @@ impl World {
         let Some(node) = process.scheduler.node(id(shard)) else { return Ok(()) };
         let Some(core) = node.core() else { return Ok(()) };
         let member = replicas[shard].member();
-        let subject =
-            Subject { node: host, member, epoch: opened.epoch, digest: node.digest(), core };
+        let subject = Subject {
+            stored_slot: quorate_consensus::Slot::ZERO,
+            node: host,
+            member,
+            epoch: opened.epoch,
+            digest: node.digest(),
+            core,
+        };
         common.checks.note_vote(&subject, &mut opened.seen);
         common.checks.after_turn(&subject, &mut opened.seen, &self.shape)
     }
