@@ -5,7 +5,7 @@
 //! `dlsym` may allocate, and allocators call these functions while they initialize.
 
 use crate::system::{CURRENT, System, Variable};
-use libc::{c_char, c_int, c_uint, c_void, clockid_t, pid_t, time_t, timespec, timeval};
+use libc::{c_char, c_int, c_long, c_uint, c_void, clockid_t, pid_t, time_t, timespec, timeval};
 use std::ffi::CStr;
 use std::ptr;
 
@@ -111,6 +111,32 @@ unsafe extern "C" fn getrandom(out: *mut c_void, length: usize, flags: c_uint) -
     filled.unwrap_or_else(real)
 }
 
+/// Inside a system, a sync does not wait for the disk: a test loses nothing in a power failure.
+fn sync(call: c_long, file: c_int) -> c_int {
+    match replaced(System::sync_fails) {
+        // SAFETY: both system calls take only a descriptor, and reject an invalid one.
+        None => unsafe { libc::syscall(call, file) as c_int },
+        Some(false) => 0,
+        Some(true) => {
+            // SAFETY: the function has no arguments and cannot fail.
+            let errno = unsafe { libc::__errno_location() };
+            // SAFETY: the pointer is to a variable of this thread.
+            unsafe { errno.write(libc::EIO) };
+            -1
+        }
+    }
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn fsync(file: c_int) -> c_int {
+    sync(libc::SYS_fsync, file)
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn fdatasync(file: c_int) -> c_int {
+    sync(libc::SYS_fdatasync, file)
+}
+
 #[cfg(test)]
 mod tests {
     use crate::{Reads, Settings, System};
@@ -214,6 +240,23 @@ mod tests {
         });
         assert_eq!(std::process::id(), real);
         assert!(UNIX_EPOCH.elapsed().unwrap() > Duration::from_secs(1_700_000_000));
+    }
+
+    #[test]
+    fn only_the_chosen_sync_fails() {
+        // The kernel rejects a sync of this device, so `EINVAL` proves a system call.
+        let file = std::fs::File::open("/dev/null").unwrap();
+        let sync = || [file.sync_all(), file.sync_data()].map(|sync| sync.err()?.raw_os_error());
+        let system = system(1);
+        let failing = |number: u64| {
+            system.with_failing_sync(number.try_into().unwrap(), || system.enter(sync))
+        };
+
+        assert_eq!(failing(1), ([Some(libc::EIO), None], true));
+        assert_eq!(failing(2), ([None, Some(libc::EIO)], true));
+        assert_eq!(failing(3), ([None, None], false));
+        assert_eq!(system.enter(sync), [None, None]);
+        assert_eq!(sync(), [Some(libc::EINVAL); 2]);
     }
 
     #[test]

@@ -5,6 +5,9 @@
 //! glibc's. Inside [`System::enter`] they return simulated values. Everywhere else they return the
 //! real ones.
 //!
+//! It also defines `fsync` and `fdatasync`. Inside [`System::enter`] they do nothing, or fail: see
+//! [`System::with_failing_sync`]. Everywhere else they make the system call.
+//!
 //! The definitions exist only on Linux for x86-64 and AArch64 with a dynamically linked glibc.
 //! Elsewhere the crate builds and replaces nothing: see [`is_available`].
 //!

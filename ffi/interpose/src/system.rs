@@ -4,6 +4,7 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::ffi::CStr;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
+use std::num::NonZeroU64;
 use std::ptr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -57,6 +58,8 @@ pub struct System {
     uptime_us: AtomicU64,
     /// Number of random bytes so far.
     random_bytes: AtomicU64,
+    /// Number of syncs up to and including the one that fails. Zero if none will fail.
+    syncs_to_failure: AtomicU64,
     has_read_clock: AtomicBool,
     has_read_process_id: AtomicBool,
     /// The names of [`Reads::variables`], each followed by a zero. It never outgrows its capacity.
@@ -86,6 +89,7 @@ impl System {
             settings,
             uptime_us: AtomicU64::new(0),
             random_bytes: AtomicU64::new(0),
+            syncs_to_failure: AtomicU64::new(0),
             has_read_clock: AtomicBool::new(false),
             has_read_process_id: AtomicBool::new(false),
             names: Mutex::new(Vec::with_capacity(NAMES_BYTES_MAX)),
@@ -107,6 +111,14 @@ impl System {
     /// Advances the clocks to an uptime in milliseconds, unless they are past it.
     pub fn advance_to(&self, uptime_ms: u64) {
         self.uptime_us.fetch_max(uptime_ms.saturating_mul(1000), Relaxed);
+    }
+
+    /// Calls `run`. Meanwhile the sync with this number, counted from 1, fails with `EIO`. Also
+    /// returns whether `run` has reached that sync.
+    pub fn with_failing_sync<R>(&self, number: NonZeroU64, run: impl FnOnce() -> R) -> (R, bool) {
+        self.syncs_to_failure.store(number.get(), Relaxed);
+        let returned = run();
+        (returned, self.syncs_to_failure.swap(0, Relaxed) == 0)
     }
 
     /// What threads have read so far.
@@ -177,6 +189,10 @@ impl System {
 
     pub(crate) fn random_byte(&self) -> u8 {
         self.hash(self.random_bytes.fetch_add(1, Relaxed)) as u8
+    }
+
+    pub(crate) fn sync_fails(&self) -> bool {
+        self.syncs_to_failure.update(Relaxed, Relaxed, |syncs| syncs.saturating_sub(1)) == 1
     }
 
     fn hash(&self, value: impl Hash) -> u64 {
