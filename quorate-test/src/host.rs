@@ -6,6 +6,7 @@ use quorate_interpose::{Settings, System};
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher, RandomState};
 use std::io::{self, Read};
+use std::num::NonZeroU64;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -135,18 +136,32 @@ impl Drop for Host {
 
 impl Host {
     /// Calls code of the application on this host.
-    fn enter<R>(&self, run: impl FnOnce() -> R) -> R {
+    pub(crate) fn enter<R>(&self, run: impl FnOnce() -> R) -> R {
         let outcome = catch_unwind(AssertUnwindSafe(|| self.system.enter(run)));
         outcome.unwrap_or_else(|panic| {
-            if let Some(newest) = self.system.reads().variables.pop() {
-                lock(&self.hosts.reads).rejected.get_or_insert(newest);
-            }
+            self.reject_newest_variable();
             resume_unwind(panic)
         })
     }
 
+    /// Records that the application has failed, possibly at the value of a replaced variable.
+    pub(crate) fn reject_newest_variable(&self) {
+        if let Some(newest) = self.system.reads().variables.pop() {
+            lock(&self.hosts.reads).rejected.get_or_insert(newest);
+        }
+    }
+
+    /// See [`System::with_failing_sync`].
+    pub(crate) fn with_failing_sync<R>(
+        &self,
+        number: NonZeroU64,
+        run: impl FnOnce() -> R,
+    ) -> (R, bool) {
+        self.system.with_failing_sync(number, run)
+    }
+
     /// Advances the clocks to a call at replicated time `time_ms`, and makes it.
-    fn enter_at<R>(&self, time_ms: u64, run: impl FnOnce() -> R) -> R {
+    pub(crate) fn enter_at<R>(&self, time_ms: u64, run: impl FnOnce() -> R) -> R {
         match &self.pace {
             Pace::Live => self.system.advance_to(time_ms.saturating_sub(START_MS)),
             Pace::Replaying => {}

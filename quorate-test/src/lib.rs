@@ -47,6 +47,8 @@
 //! leases and IDs from there: a random number never matches one. A generated command may be lost or
 //! discarded.
 //!
+//! For a state machine with its own storage, see [`Simulation::durable`].
+//!
 //! # What a seed runs
 //!
 //! 1. **A history.** One replica executes many commands, and two replay them; one of these restarts
@@ -94,7 +96,8 @@
 //!   are not explored.
 //! - **Growth and slowness.** No seed fails because a command takes long or the state is large.
 //! - **Differences between two versions** of your program or its dependencies.
-//! - **Data that the state machine stores itself.** No crash affects its files.
+//! - **Data that a [`StateMachine`] stores itself.** No crash affects its files. Implement
+//!   [`DurableStateMachine`], and use [`Simulation::durable`].
 //! - **Defects in `prepare`, `prepare_queries`, `apply_shared`, `privileged` and
 //!   `enter_new_cluster`,** which are not called.
 //! - **Clocks, variables and the process ID on other targets** than x86-64 and AArch64 with a
@@ -103,9 +106,9 @@
 //!
 //! # Effects on the test program
 //!
-//! - The program defines `clock_gettime`, `getenv` and four other functions of glibc, which return
-//!   the real values outside of a state machine. It cannot link another crate that defines them,
-//!   such as `madsim`.
+//! - The program defines `clock_gettime`, `getenv`, `fsync` and five other functions of glibc,
+//!   which work as usual outside of a state machine. It cannot link another crate that defines
+//!   them, such as `madsim`.
 //! - A variable that holds a path is replaced too, also `HOME`. Pass its name to
 //!   [`Simulation::same_variable`], or the state machine uses a path such as `0`, or its default.
 //! - A static that the state machine initializes keeps the simulated value for later tests.
@@ -124,22 +127,26 @@
 //! If the time of a command grows with the state, lower [`Simulation::history_commands_max`].
 #![forbid(unsafe_code)]
 
+mod durable;
 mod history;
 mod host;
+mod in_memory;
+mod storage;
 mod workload;
 
 pub use fastrand::Rng;
 
-use history::{History, Plan};
+use history::Plan;
 use host::{Hosts, on_new_thread};
-use quorate::{StateMachine, Typed, TypedStateMachine};
+use quorate::{DurableStateMachine, StateMachine, Typed, TypedStateMachine};
 use quorate_sim::run_application;
 use std::collections::BTreeSet;
 use std::fmt::Debug;
-use std::io::Write;
+use std::io::{self, Write};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::path::Path;
 use std::sync::{Arc, Mutex, Once};
-use workload::{Decoder, Deployment, Generator, Generators, Workload};
+use workload::{Create, Decoder, Deployment, Generator, Generators, Machine, Workload};
 
 /// Maximum size of a command or query.
 pub const REQUEST_BYTES_MAX: usize = 1024;
@@ -153,6 +160,7 @@ const SEED_VARIABLE: &str = "QUORATE_SEED";
 /// A state machine, with generators of its commands and queries.
 #[derive(Clone)]
 pub struct Simulation {
+    machine: Machine,
     workload: Arc<Workload>,
     history_commands_max: usize,
     same_variables: BTreeSet<String>,
@@ -180,7 +188,7 @@ impl Simulation {
     ) -> Self {
         let encoded = "postcard supports the type of the request";
         Self::with_generators(
-            move || Typed::new(machine()),
+            Machine::in_memory(move || Typed::new(machine())),
             Arc::new(move |random, done| {
                 Typed::<M>::encode_command(&command(random, done)).expect(encoded).into()
             }),
@@ -197,24 +205,87 @@ impl Simulation {
 
     /// Tests a state machine with bytes. The arguments are those of [`Simulation::typed`]. The
     /// first byte of a command counts as its kind.
+    ///
+    /// A run panics if `machine` returns a [`quorate::Durable`]: see [`Simulation::durable`].
     pub fn new<S: StateMachine>(
         machine: impl Fn() -> S + Send + Sync + 'static,
         command: impl Fn(&mut Rng, &[(Vec<u8>, Vec<u8>)]) -> Vec<u8> + Send + Sync + 'static,
         query: impl Fn(&mut Rng, &[(Vec<u8>, Vec<u8>)]) -> Vec<u8> + Send + Sync + 'static,
     ) -> Self {
-        let decode = |command: &[u8], reply: &[u8]| Some((command.to_vec(), reply.to_vec()));
-        Self::with_generators(machine, Arc::new(command), Arc::new(query), decode, 1)
+        Self::with_bytes(Machine::in_memory(machine), Arc::new(command), Arc::new(query))
     }
 
-    fn with_generators<S: StateMachine, C: 'static, R: 'static>(
-        machine: impl Fn() -> S + Send + Sync + 'static,
+    /// Tests a state machine with its own storage. `open` opens it in a directory, which is empty
+    /// at the first start of a replica and must hold all of its files. The generators are those of
+    /// [`Simulation::new`]. `quorate/examples/services/sqlite_simulation.rs` is an example.
+    ///
+    /// Equal states may have different bytes, so replicas are compared by their replies alone.
+    /// **The queries must reveal the whole state,** for example with a checksum of each table.
+    ///
+    /// # What a seed runs
+    ///
+    /// One replica records a [history](crate#what-a-seed-runs). It commits about 24 times, and
+    /// answers 16 queries after each commit. Other replicas replay the history, each with its own
+    /// directory under `TMPDIR`, clocks and environment. They must give the same replies.
+    ///
+    /// | a replica that | finds |
+    /// | --- | --- |
+    /// | commits at the same slots | a state machine that is not deterministic |
+    /// | commits at other slots | a query that misses the open transaction; a commit that changes the state |
+    /// | restarts between commits, or after a failed sync in `commit` | changes that survive without their commit; a commit that is not atomic, or loses data or the position; state that is only in memory |
+    /// | takes snapshots, and continues | a file that changes before its snapshot is dropped; four failures of `snapshot` or `files` in a row |
+    /// | installs these, also with a failed read or sync | a snapshot of another state or without the position; an `install` that leaves old state or the open transaction, or is not atomic |
+    ///
+    /// A restart is a crash or a stop. A crash keeps the directory as it is while the state machine
+    /// is open, like `kill -9`. A stop only drops the state machine. Any error or panic fails the
+    /// seed, unless a method returns it after an injected fault.
+    ///
+    /// No cluster runs. `fsync` and `fdatasync` return at once; the state machine must not abort
+    /// the process if one fails.
+    ///
+    /// # What it cannot find
+    ///
+    /// The [general limits](crate#what-it-cannot-find) apply, and these:
+    ///
+    /// - **What only a power failure shows:** a missing sync of a file or a directory, a torn
+    ///   write, a wrong order of writes. A crash here keeps everything that was written.
+    /// - **A crash inside a method,** except at a sync in `commit` or `install`. Two writes
+    ///   without a sync between them appear to be atomic. The method still handles the error, so
+    ///   its cleanup can hide a defect. Syncs never fail on other targets than those with glibc,
+    ///   on threads of the storage, or through `msync` and `O_SYNC`.
+    /// - **The handling of other I/O errors,** such as a full disk or a damaged file.
+    /// - **State that no query or reply shows,** and state outside of the directory.
+    /// - **Defects in `next_deadline_ms` and `enter_new_cluster`,** which are not called, and
+    ///   with positions above 128 KiB.
+    /// - **Races.** `files` and `install` run on the thread of the commands. A crash copies the
+    ///   files one by one, so turn off background threads that change them, such as compaction:
+    ///   they can fail a seed although the storage is correct.
+    pub fn durable<D: DurableStateMachine>(
+        open: impl Fn(&Path) -> io::Result<D> + Send + Sync + 'static,
+        command: impl Fn(&mut Rng, &[(Vec<u8>, Vec<u8>)]) -> Vec<u8> + Send + Sync + 'static,
+        query: impl Fn(&mut Rng, &[(Vec<u8>, Vec<u8>)]) -> Vec<u8> + Send + Sync + 'static,
+    ) -> Self {
+        let machine = Machine::Durable(Arc::new(move |directory| Ok(Box::new(open(directory)?))));
+        Self::with_bytes(machine, Arc::new(command), Arc::new(query))
+    }
+
+    fn with_bytes(
+        machine: Machine,
+        command: Generator<Vec<u8>, Vec<u8>>,
+        query: Generator<Vec<u8>, Vec<u8>>,
+    ) -> Self {
+        let decode = |command: &[u8], reply: &[u8]| Some((command.to_vec(), reply.to_vec()));
+        Self::with_generators(machine, command, query, decode, 1)
+    }
+
+    fn with_generators<C: 'static, R: 'static>(
+        machine: Machine,
         command: Generator<C, R>,
         query: Generator<C, R>,
         decode: Decoder<C, R>,
         kind_bytes: usize,
     ) -> Self {
         let workload = Workload {
-            machine: Box::new(move || Box::new(machine())),
             requests: Box::new(move || {
                 let command = Arc::clone(&command);
                 let query = Arc::clone(&query);
@@ -223,6 +294,7 @@ impl Simulation {
             kind_bytes,
         };
         Self {
+            machine,
             workload: Arc::new(workload),
             history_commands_max: 100_000,
             same_variables: BTreeSet::new(),
@@ -266,7 +338,7 @@ impl Simulation {
     /// The seed that failed.
     ///
     /// # Panics
-    /// If there is no seed, or a generator panics.
+    /// If there is no seed, a generator panics, or a temporary directory cannot be written.
     pub fn check(&self, seeds: impl IntoIterator<Item = u64>) -> Result<(), Violation> {
         self.check_seeds(seeds, false)
     }
@@ -294,8 +366,13 @@ impl Simulation {
             let hosts = Hosts::new(same_variables.clone());
             let outcome = catch_unwind(AssertUnwindSafe(|| {
                 let plan = Plan::new(seed, self.history_commands_max, trace);
-                History::check(&self.workload, &hosts, plan)?;
-                self.check_cluster(&hosts, seed, trace)
+                match &self.machine {
+                    Machine::InMemory(create) => {
+                        in_memory::Replays::check(&self.workload, &**create, &hosts, plan)?;
+                        self.check_cluster(create, &hosts, plan)
+                    }
+                    Machine::Durable(open) => durable::check(&self.workload, &**open, &hosts, plan),
+                }
             }));
 
             // A correct program may panic at an invalid setting. The loop ends, because each
@@ -313,9 +390,10 @@ impl Simulation {
         }
     }
 
-    fn check_cluster(&self, hosts: &Hosts, seed: u64, trace: bool) -> Result<(), String> {
+    fn check_cluster(&self, create: &Arc<Create>, hosts: &Hosts, plan: Plan) -> Result<(), String> {
+        let Plan { seed, trace, .. } = plan;
         let deployment = Arc::new(Deployment {
-            workload: Arc::clone(&self.workload),
+            create: Arc::clone(create),
             hosts: hosts.clone(),
             random: Mutex::new(Rng::with_seed(seed)),
         });
@@ -335,7 +413,7 @@ fn warn_of_real_hosts() {
         if !quorate_interpose::is_available() {
             // The test harness would capture `eprintln!`, and hide it for a test that passes.
             let _ = writeln!(
-                std::io::stderr(),
+                io::stderr(),
                 "quorate-test: all replicas read the real clock and environment. To give each its \
                  own, test on x86-64 or AArch64 with a dynamically linked glibc"
             );

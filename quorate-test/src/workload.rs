@@ -1,14 +1,44 @@
-//! [`Workload`]: the state machine and the generators of a test, without their types.
+//! [`Machine`] and [`Workload`]: the state machine and the generators of a test, without types.
 
 use crate::host::{Hosts, lock};
 use crate::{REPLIES_MAX, REQUEST_BYTES_MAX, Rng};
-use quorate::StateMachine;
+use quorate::{DurableStateMachine, StateMachine};
 use quorate_sim::{Application, Requests};
+use std::io;
+use std::path::Path;
 use std::sync::{Arc, Mutex};
 
-/// The arguments of a [`Simulation`](crate::Simulation).
+/// Creates the initial state of a replica.
+pub(crate) type Create = dyn Fn() -> Box<dyn StateMachine> + Send + Sync;
+
+/// Opens the storage of a replica in a directory.
+pub(crate) type Open = dyn Fn(&Path) -> io::Result<Box<dyn DurableStateMachine>> + Send + Sync;
+
+/// The state machine of a [`Simulation`](crate::Simulation).
+#[derive(Clone)]
+pub(crate) enum Machine {
+    InMemory(Arc<Create>),
+    Durable(Arc<Open>),
+}
+
+impl Machine {
+    pub(crate) fn in_memory<S: StateMachine>(
+        create: impl Fn() -> S + Send + Sync + 'static,
+    ) -> Self {
+        Self::InMemory(Arc::new(move || {
+            let mut machine = create();
+            assert!(
+                machine.as_durable().is_none(),
+                "`Simulation::new` cannot crash the storage of a `Durable`: call \
+                 `Simulation::durable` with a function that opens the `DurableStateMachine`"
+            );
+            Box::new(machine)
+        }))
+    }
+}
+
+/// The generators of a [`Simulation`](crate::Simulation).
 pub(crate) struct Workload {
-    pub(crate) machine: Box<dyn Fn() -> Box<dyn StateMachine> + Send + Sync>,
     /// Creates generators that have seen no reply.
     pub(crate) requests: Box<dyn Fn() -> Box<dyn Requests> + Send + Sync>,
     /// Length of the prefix of a command that determines its kind, for example its enum variant.
@@ -59,9 +89,9 @@ impl<C, R> Requests for Generators<C, R> {
     }
 }
 
-/// A workload in a simulated cluster. Each start of a replica gets another host.
+/// A state machine in a simulated cluster. Each start of a replica gets another host.
 pub(crate) struct Deployment {
-    pub(crate) workload: Arc<Workload>,
+    pub(crate) create: Arc<Create>,
     pub(crate) hosts: Hosts,
     pub(crate) random: Mutex<Rng>,
 }
@@ -69,6 +99,6 @@ pub(crate) struct Deployment {
 impl Application for Deployment {
     fn machine(&self) -> Box<dyn StateMachine> {
         let host = self.hosts.draw(lock(&self.random).u64(..));
-        Box::new(host.start(&self.workload.machine))
+        Box::new(host.start(&*self.create))
     }
 }

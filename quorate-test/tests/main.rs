@@ -4,5 +4,6 @@
 
 mod deadlines;
 mod defects;
+mod durable;
 mod generators;
 mod planted;

@@ -53,6 +53,7 @@ pub use offline::restore::{RestoreError, RestoredBackup, check_backup, restore};
 pub use offline::skip::Skip;
 pub use options::{LeaderEligibility, NodeOptions, REQUESTS_MAX, SPIN};
 pub use state::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile};
+pub use state::durable::{pack_files, unpack_files};
 pub use state::state_machine::{
     CheckpointView, Context, REPLY_BYTES_MAX, StateMachine, StateReader,
 };

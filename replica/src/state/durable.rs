@@ -182,6 +182,27 @@ impl std::fmt::Debug for ReceivedFiles<'_> {
     }
 }
 
+/// The part of a snapshot's image that contains `files`, in memory. For `quorate-test`: a replica
+/// reads the same bytes block by block.
+///
+/// # Errors
+/// If a file cannot be read.
+pub fn pack_files(files: &mut [SnapshotFile]) -> io::Result<Vec<u8>> {
+    let mut image = Vec::new();
+    for file in files {
+        let size = file.contents.seek(io::SeekFrom::End(0))?;
+        image.extend(file.header(size)?);
+        file.contents.rewind()?;
+        file.contents.by_ref().take(size).read_to_end(&mut image)?;
+    }
+    Ok(image)
+}
+
+/// The files in `image`, which has the format of [`pack_files`].
+pub fn unpack_files(image: &mut dyn Read) -> ReceivedFiles<'_> {
+    ReceivedFiles { image: Read::take(image, 0) }
+}
+
 /// Runs a [`DurableStateMachine`] in a replica. That needs a log that survives a restart.
 pub struct Durable {
     pub(crate) machine: Box<dyn DurableStateMachine>,
@@ -266,7 +287,7 @@ impl StateMachine for Durable {
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        self.machine.install(&mut ReceivedFiles { image: Read::take(image, 0) })
+        self.machine.install(&mut unpack_files(image))
     }
 
     fn as_durable(&mut self) -> Option<&mut Durable> {

@@ -1,0 +1,168 @@
+//! [`Replays`] of a history for a state machine in memory, whose checkpoints are compared.
+
+use crate::Rng;
+use crate::history::{Call, History, Plan, Recorder};
+use crate::host::{Host, HostedMachine, Hosts, hash, on_new_thread};
+use crate::workload::{Create, Workload};
+use quorate::{BytesMut, Context, StateMachine};
+use quorate_sim::{attempt, serialize};
+
+impl Recorder for HostedMachine {
+    const SAVES: usize = 12;
+    const QUERIES_PER_SAVE: usize = 0;
+
+    fn description(&self) -> fn(&[u8]) -> String {
+        self.describe()
+    }
+
+    fn call(&mut self, context: &Context, call: &Call) -> Result<BytesMut, String> {
+        let mut reply = BytesMut::new();
+        let outcome = attempt(|| match call {
+            Call::Advance => self.advance(context.time_ms),
+            Call::Command(command) => self.apply(context, command, &mut reply),
+            Call::Query(query) => self.query(context, query, &mut reply),
+        });
+        outcome.map(|()| reply).map_err(|panic| format!("panic: {panic}"))
+    }
+
+    fn save(&mut self, _: usize) -> Result<Option<Vec<u8>>, String> {
+        checkpoint(self)
+    }
+}
+
+/// The serialized state. `None` if the state machine has no checkpoints.
+fn checkpoint(machine: &HostedMachine) -> Result<Option<Vec<u8>>, String> {
+    attempt(|| machine.checkpoint().map(serialize))
+        .map_err(|panic| format!("checkpoint after it: panic: {panic}"))
+}
+
+/// The replicas that run a history.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Replica {
+    /// It recorded the history.
+    First,
+    /// It applies all commands on one host.
+    Steady,
+    /// It restarts from every checkpoint, each time on another host.
+    Restarting,
+}
+
+/// A history, and the means to start replicas that replay it.
+pub(crate) struct Replays<'a> {
+    create: &'a Create,
+    hosts: &'a Hosts,
+    history: History,
+}
+
+impl<'a> Replays<'a> {
+    /// Records a history, and compares it with its replay at two other replicas.
+    pub(crate) fn check(
+        workload: &Workload,
+        create: &'a Create,
+        hosts: &'a Hosts,
+        plan: Plan,
+    ) -> Result<(), String> {
+        let record =
+            || History::record(workload, &mut hosts.reference(plan.seed).start(create), plan);
+        let history = on_new_thread(hash((plan.seed, Replica::First)), record)?;
+        let replays = Self { create, hosts, history };
+        replays.compare(Replica::Steady)?;
+        replays.compare(Replica::Restarting)
+    }
+
+    fn compare(&self, replica: Replica) -> Result<(), String> {
+        // The last steps after which the states were found equal and different.
+        let mut equal = None;
+        let mut different = None;
+        let replayed =
+            self.replay(replica, self.history.steps.len() - 1, |index, machine, reply| {
+                let step = &self.history.steps[index];
+                if *reply != step.reply {
+                    return Err(replies_differ(&step.reply, reply));
+                }
+                if step.checkpoint.is_none() {
+                    return Ok(());
+                }
+                // A state machine may decline a checkpoint.
+                let state = checkpoint(machine)?;
+                if state.is_some() && state != step.checkpoint {
+                    different = Some(index);
+                    return Err(STATES_DIFFER.into());
+                }
+                equal = Some(index);
+                Ok(())
+            });
+        let Some(mut different) = different else { return replayed.map(drop) };
+
+        // Bisection finds the call that made the states differ.
+        let mut first = equal.map_or(0, |index| index + 1);
+        while first < different {
+            let middle = first.midpoint(different);
+            let state = |replica| self.replay(replica, middle, |_, _, _| Ok(()));
+            if state(Replica::First)? == state(replica)? {
+                first = middle + 1;
+            } else {
+                different = middle;
+            }
+        }
+        Err(self.history.at(&self.history.steps[different], STATES_DIFFER))
+    }
+
+    /// Runs the steps up to index `last` at a new replica, and returns its state. `inspect`
+    /// receives the index of each step, the state machine after it, and its reply.
+    fn replay(
+        &self,
+        replica: Replica,
+        last: usize,
+        mut inspect: impl FnMut(usize, &HostedMachine, &BytesMut) -> Result<(), String> + Send,
+    ) -> Result<Option<Vec<u8>>, String> {
+        let seed = hash((self.history.plan.seed, replica));
+        on_new_thread(seed, || {
+            let random = &mut Rng::with_seed(seed);
+            let host = match replica {
+                Replica::First => self.hosts.reference(self.history.plan.seed),
+                Replica::Steady | Replica::Restarting => self.hosts.draw(random.u64(..)),
+            };
+            let mut machine = host.start(self.create);
+            for (index, step) in self.history.steps[..=last].iter().enumerate() {
+                // Each replica of a cluster receives other queries.
+                if step.is_query() && replica != Replica::First && random.bool() {
+                    continue;
+                }
+
+                let at = |problem: String| self.history.at(step, &problem);
+                let reply = machine.call(&step.context, &step.call).map_err(at)?;
+                inspect(index, &machine, &reply).map_err(at)?;
+                if let Some(image) = &step.checkpoint
+                    && replica == Replica::Restarting
+                {
+                    let host = self.hosts.draw(random.u64(..));
+                    let restored = self.restore(host, image);
+                    machine = restored.map_err(|why| at(format!("checkpoint after it: {why}")))?;
+                }
+            }
+            checkpoint(&machine)
+                .map_err(|problem| self.history.at(&self.history.steps[last], &problem))
+        })
+    }
+
+    fn restore(&self, host: Host, image: &[u8]) -> Result<HostedMachine, String> {
+        let mut machine = host.start(self.create);
+        let restored = attempt(|| machine.restore(&mut &*image));
+        restored.map_err(|panic| format!("panic: {panic}"))?.map_err(|error| error.to_string())?;
+        if checkpoint(&machine)?.is_some_and(|again| again != image) {
+            return Err("the restored state serializes to other bytes".into());
+        }
+        Ok(machine)
+    }
+}
+
+const STATES_DIFFER: &str = "not deterministic: the states of two replicas differ after it";
+
+fn replies_differ(there: &[u8], here: &[u8]) -> String {
+    format!(
+        "not deterministic: one replica replies \"{}\", another one \"{}\"",
+        there.escape_ascii(),
+        here.escape_ascii()
+    )
+}

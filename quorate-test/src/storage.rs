@@ -1,0 +1,281 @@
+//! [`Storage`]: a durable state machine in a temporary directory, which can crash and restart.
+
+use crate::Rng;
+use crate::history::{Call, Recorder};
+use crate::host::{Host, hash};
+use crate::workload::Open;
+use quorate::{BytesMut, Context, DurableStateMachine, Snapshot, SnapshotFile};
+use quorate_replica::{pack_files, unpack_files};
+use quorate_sim::attempt;
+use std::io::{self, Read};
+use std::num::NonZeroU64;
+use std::path::{Path, PathBuf};
+use std::{fs, iter};
+use tempfile::TempDir;
+
+const TEMPORARY: &str = "the directory of a replica, under TMPDIR, can be written and copied";
+
+/// The position that a replica commits after the step with this index: random bytes, usually some
+/// hundred.
+pub(crate) fn position_after(index: usize) -> Vec<u8> {
+    let mut random = Rng::with_seed(hash(index));
+    let bytes_max = if random.u8(..16) == 0 { 128 << 10 } else { 400 };
+    let length = random.usize(100..bytes_max);
+    iter::repeat_with(|| random.u8(..)).take(length).collect()
+}
+
+/// How the run of a replica ends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Ending {
+    /// No destructor has an effect on the files, as with `kill -9`.
+    Crash,
+    /// The state machine is dropped, as after a shutdown or an error.
+    Stop,
+}
+
+/// What goes wrong inside a method.
+#[derive(Clone, Copy)]
+pub(crate) enum Fault {
+    /// The sync with this number fails, if the method has that many.
+    Sync(NonZeroU64),
+    /// The received snapshot is unreadable from this offset on.
+    Read(usize),
+}
+
+/// The result of a method that a [`Fault`] may have hit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Done,
+    /// The replica must restart.
+    Interrupted,
+}
+
+/// The open snapshot of a state machine.
+struct Frozen {
+    /// `None` before [`Snapshot::files`]. They are dropped before the snapshot, as in a replica.
+    files: Option<Vec<SnapshotFile>>,
+    snapshot: Box<dyn Snapshot>,
+}
+
+/// The state machine of one replica, with its files. An error of a method is the text for the user.
+pub(crate) struct Storage<'a> {
+    open: &'a Open,
+    host: Host,
+    /// `None` only during a restart, or after a failed one.
+    machine: Option<Box<dyn DurableStateMachine>>,
+    frozen: Option<Frozen>,
+    /// Holds the directory of the state machine, and its copy during a crash.
+    root: TempDir,
+}
+
+impl<'a> Storage<'a> {
+    /// Opens the state machine in an empty directory.
+    pub(crate) fn new(open: &'a Open, host: Host) -> Result<Self, String> {
+        let root = TempDir::with_prefix("quorate-test-").expect(TEMPORARY);
+        let mut storage = Self { open, host, machine: None, frozen: None, root };
+        fs::create_dir(storage.directory()).expect(TEMPORARY);
+        storage.start()?;
+        if storage.position()?.is_some() {
+            return Err("`position` must return `None` for an empty directory".into());
+        }
+        Ok(storage)
+    }
+
+    fn directory(&self) -> PathBuf {
+        self.root.path().join("storage")
+    }
+
+    fn start(&mut self) -> Result<(), String> {
+        let directory = self.directory();
+        let opened = checked("open", || self.host.enter(|| (self.open)(&directory)));
+        self.machine = Some(opened.inspect_err(|_| self.host.reject_newest_variable())?);
+        Ok(())
+    }
+
+    fn close(&mut self) -> Result<(), String> {
+        self.drop_snapshot()?;
+        let machine = self.machine.take();
+        attempt(|| self.host.enter(|| drop(machine))).map_err(panicked("drop"))
+    }
+
+    /// Ends this run without a commit, and opens the directory again on `host`.
+    pub(crate) fn restart(&mut self, ending: Ending, host: Host) -> Result<(), String> {
+        match ending {
+            Ending::Stop => self.close()?,
+            Ending::Crash => {
+                // A leaked state machine would keep its descriptors and locks. So it is dropped,
+                // and a copy from before takes the place of its directory.
+                let copy = self.root.path().join("copy");
+                copy_directory(&self.directory(), &copy).expect(TEMPORARY);
+                self.close()?;
+                fs::remove_dir_all(self.directory()).expect(TEMPORARY);
+                fs::rename(copy, self.directory()).expect(TEMPORARY);
+            }
+        }
+        self.host = host;
+        self.start()
+    }
+
+    /// Calls the method with this name on the host.
+    fn method<R>(
+        &mut self,
+        name: &str,
+        call: impl FnOnce(&mut dyn DurableStateMachine) -> io::Result<R>,
+    ) -> Result<R, String> {
+        let machine = self.machine.as_deref_mut().expect(IS_OPEN);
+        checked(name, || self.host.enter(|| call(machine)))
+    }
+
+    /// Like [`Self::method`], with a [`Fault::Sync`] if there is one.
+    fn method_with_fault(
+        &mut self,
+        name: &str,
+        fault: Option<Fault>,
+        call: impl FnOnce(&mut dyn DurableStateMachine) -> io::Result<()>,
+    ) -> Result<Outcome, String> {
+        let Some(Fault::Sync(number)) = fault else {
+            return self.method(name, call).map(|()| Outcome::Done);
+        };
+        let machine = self.machine.as_deref_mut().expect(IS_OPEN);
+        let run = || checked(name, || self.host.enter(|| call(machine)));
+        match self.host.with_failing_sync(number, run) {
+            (Ok(()), _) => Ok(Outcome::Done),
+            (Err(_), true) => Ok(Outcome::Interrupted),
+            (Err(problem), false) => Err(problem),
+        }
+    }
+
+    pub(crate) fn position(&mut self) -> Result<Option<Vec<u8>>, String> {
+        self.method("position", |machine| machine.position())
+    }
+
+    /// Commits the state after the step with this index.
+    pub(crate) fn commit(&mut self, index: usize, fault: Option<Fault>) -> Result<Outcome, String> {
+        let position = position_after(index);
+        self.method_with_fault("commit", fault, |machine| machine.commit(&position))
+    }
+
+    pub(crate) fn install(
+        &mut self,
+        image: &[u8],
+        fault: Option<Fault>,
+    ) -> Result<Outcome, String> {
+        let (readable, is_damaged) = match fault {
+            Some(Fault::Read(offset)) => (&image[..offset], true),
+            _ => (image, false),
+        };
+        let mut reader = ImageReader { readable, is_damaged, has_failed: false };
+        let installed = self.method_with_fault("install", fault, |machine| {
+            machine.install(&mut unpack_files(&mut reader))
+        });
+        if installed.is_err() && reader.has_failed { Ok(Outcome::Interrupted) } else { installed }
+    }
+
+    /// Calls `snapshot`. The inner error is its refusal, which leaves a replica in service.
+    pub(crate) fn take_snapshot(&mut self) -> Result<io::Result<()>, String> {
+        let taken = self.method("snapshot", |machine| Ok(machine.snapshot()))?;
+        Ok(taken.map(|snapshot| self.frozen = Some(Frozen { files: None, snapshot })))
+    }
+
+    /// Reads the files of the open snapshot; the first call requests them. The inner error is that
+    /// of [`Self::take_snapshot`].
+    pub(crate) fn read_snapshot(&mut self) -> Result<io::Result<Vec<u8>>, String> {
+        let Frozen { files, snapshot } = self.frozen.as_mut().expect("a snapshot is open");
+        let read = || match files {
+            Some(files) => pack_files(files),
+            None => pack_files(files.insert(snapshot.files()?)),
+        };
+        attempt(|| self.host.enter(read)).map_err(panicked("files"))
+    }
+
+    pub(crate) fn drop_snapshot(&mut self) -> Result<(), String> {
+        let frozen = self.frozen.take();
+        attempt(|| self.host.enter(|| drop(frozen))).map_err(panicked("drop"))
+    }
+}
+
+const IS_OPEN: &str = "a seed ends when a restart fails";
+
+impl Drop for Storage<'_> {
+    fn drop(&mut self) {
+        // A panic here must not hide the result of the seed. Restarts report it.
+        let _ = self.close();
+    }
+}
+
+impl Recorder for Storage<'_> {
+    const SAVES: usize = 24;
+    const QUERIES_PER_SAVE: usize = 16;
+
+    fn description(&self) -> fn(&[u8]) -> String {
+        self.machine.as_ref().expect(IS_OPEN).describe()
+    }
+
+    fn call(&mut self, context: &Context, call: &Call) -> Result<BytesMut, String> {
+        let machine = self.machine.as_deref_mut().expect(IS_OPEN);
+        let name = match call {
+            Call::Advance => "advance",
+            Call::Command(_) => "apply",
+            Call::Query(_) => "query",
+        };
+        let mut reply = BytesMut::new();
+        let run = || match call {
+            Call::Advance => machine.advance(context.time_ms),
+            Call::Command(command) => machine.apply(context, command, &mut reply),
+            Call::Query(query) => machine.query(context, query, &mut reply),
+        };
+        checked(name, || self.host.enter_at(context.time_ms, run))?;
+        Ok(reply)
+    }
+
+    fn save(&mut self, index: usize) -> Result<Option<Vec<u8>>, String> {
+        self.commit(index, None).map(|_| None)
+    }
+}
+
+/// Runs the function of the application with this name, and describes its error or its panic.
+fn checked<R>(name: &str, run: impl FnOnce() -> io::Result<R>) -> Result<R, String> {
+    let returned = attempt(run).map_err(panicked(name))?;
+    returned
+        .map_err(|error| format!("`{name}` fails, which takes a replica out of service: {error}"))
+}
+
+fn panicked(name: &str) -> impl FnOnce(String) -> String {
+    move |panic| format!("panic in `{name}`: {panic}")
+}
+
+/// A received snapshot on the disk of a replica.
+struct ImageReader<'a> {
+    readable: &'a [u8],
+    /// Whether an error follows `readable`, instead of the end.
+    is_damaged: bool,
+    has_failed: bool,
+}
+
+impl Read for ImageReader<'_> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        if self.is_damaged && self.readable.is_empty() {
+            self.has_failed = true;
+            return Err(io::Error::other("injected failure of a read"));
+        }
+        self.readable.read(into)
+    }
+}
+
+/// Copies files, directories and symbolic links. Sockets and pipes hold no state.
+fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
+    fs::create_dir(to)?;
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let kind = entry.file_type()?;
+        let target = to.join(entry.file_name());
+        if kind.is_dir() {
+            copy_directory(&entry.path(), &target)?;
+        } else if kind.is_symlink() {
+            std::os::unix::fs::symlink(fs::read_link(entry.path())?, target)?;
+        } else if kind.is_file() {
+            fs::copy(entry.path(), target)?;
+        }
+    }
+    Ok(())
+}
