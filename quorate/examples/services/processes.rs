@@ -127,4 +127,5 @@ fn examples_stay_short() {
     {
         assert!(source.lines().count() < 150, "an example is too long");
     }
+    assert!(include_str!("sqlite.rs").lines().count() < 300, "the database is too long");
 }

@@ -23,10 +23,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+#[cfg(test)]
+mod sqlite_simulation;
+
 /// Functions whose results differ between replicas, or after a restart.
 const FORBIDDEN_FUNCTIONS: &str = "random randomblob changes total_changes last_insert_rowid \
     date time datetime julianday unixepoch strftime timediff current_date current_time \
     current_timestamp sqlite_version sqlite_source_id";
+
+/// Not in commands: `OR ROLLBACK` discards those of other clients, and `AUTOINCREMENT` can report a
+/// full disk. The tables differ between replicas, and the authorizer misses some reads of them.
+const FORBIDDEN_WORDS: &str = "rollback autoincrement sqlite_ dbstat quorate_position";
 
 /// The first byte of a reply.
 const SUCCESS: u8 = b'+';
@@ -38,6 +45,8 @@ struct Database {
     connection: Connection,
     /// Whether the SQL that runs now is a client's.
     is_restricted: Arc<AtomicBool>,
+    /// Whether that SQL has used the highest row ID, after which SQLite draws them at random.
+    has_used_last_id: Arc<AtomicBool>,
 }
 
 impl Database {
@@ -46,7 +55,7 @@ impl Database {
         // A deferred foreign key would fail the commit of other clients' commands.
         connection.execute_batch(
             "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA foreign_keys = OFF;
-             CREATE TABLE IF NOT EXISTS quorate (id INTEGER PRIMARY KEY, position BLOB);
+             CREATE TABLE IF NOT EXISTS quorate_position (id INTEGER PRIMARY KEY, position BLOB);
              BEGIN",
         )?;
         for name in FORBIDDEN_FUNCTIONS.split(' ') {
@@ -61,7 +70,12 @@ impl Database {
             let is_denied = is_client.load(Ordering::Relaxed) && !is_allowed(&request);
             if is_denied { Authorization::Deny } else { Authorization::Allow }
         }));
-        Ok(Self { file, connection, is_restricted })
+        let has_used_last_id = Arc::new(AtomicBool::new(false));
+        let is_last = Arc::clone(&has_used_last_id);
+        connection.update_hook(Some(move |_, _: &str, _: &str, row_id| {
+            is_last.fetch_or(row_id == i64::MAX, Ordering::Relaxed);
+        }));
+        Ok(Self { file, connection, is_restricted, has_used_last_id })
     }
 
     /// Runs the statements of a client, all or none, and replies with their rows or their error.
@@ -69,8 +83,11 @@ impl Database {
         self.connection.prepare_cached("SAVEPOINT client")?.execute([])?;
         reply.extend_from_slice(&[SUCCESS]);
         self.is_restricted.store(true, Ordering::Relaxed);
-        let outcome = self.write_rows(&String::from_utf8_lossy(sql), may_write, reply);
+        let mut outcome = self.write_rows(&String::from_utf8_lossy(sql), may_write, reply);
         self.is_restricted.store(false, Ordering::Relaxed);
+        if self.has_used_last_id.swap(false, Ordering::Relaxed) {
+            outcome = Err(refusal("a row ID must be below 9223372036854775807"));
+        }
 
         match outcome {
             Ok(()) => {}
@@ -85,14 +102,18 @@ impl Database {
     }
 
     fn write_rows(&self, sql: &str, may_write: bool, reply: &mut BytesMut) -> rusqlite::Result<()> {
-        // `INSERT OR ROLLBACK` and its relatives would discard the commands of other clients.
-        if sql.to_ascii_lowercase().contains("rollback") {
-            return Err(refusal("the word ROLLBACK is not allowed"));
+        let lowercase = sql.to_ascii_lowercase();
+        let forbidden = FORBIDDEN_WORDS.split(' ').find(|word| lowercase.contains(word));
+        if may_write && let Some(word) = forbidden {
+            return Err(refusal(&format!("a command must not contain `{word}`")));
         }
         let mut statements = Batch::new(&self.connection, sql);
         while let Some(mut statement) = statements.next()? {
             if !may_write && !statement.readonly() {
                 return Err(refusal("this statement writes: send it to /execute"));
+            }
+            if may_write && statement.is_explain() > 0 {
+                return Err(refusal("a plan differs between replicas: send EXPLAIN to /query"));
             }
             let columns = statement.column_count();
             let mut rows = statement.raw_query();
@@ -108,19 +129,16 @@ impl Database {
     }
 }
 
-/// Clients may use tables, indexes and views of the main database, except for the position.
+/// Clients may use the tables, indexes and views of the main database.
 fn is_allowed(request: &AuthContext<'_>) -> bool {
     use AuthAction::*;
-    let table = match request.action {
-        Select | Function { .. } | Recursive | Reindex { .. } | DropIndex { .. } => "",
-        CreateView { .. } | DropView { .. } => "",
-        Read { table_name, .. } | Insert { table_name } | Update { table_name, .. } => table_name,
-        Delete { table_name } | CreateTable { table_name } | DropTable { table_name } => table_name,
-        CreateIndex { table_name, .. } | AlterTable { table_name, .. } => table_name,
-        _ => return false,
-    };
-    let is_temporary = request.database_name == Some("temp") && !table.starts_with("sqlite_");
-    !table.eq_ignore_ascii_case("quorate") && table != "dbstat" && !is_temporary
+    match request.action {
+        CreateTable { .. } | CreateView { .. } => request.database_name == Some("main"),
+        CreateIndex { .. } | DropIndex { .. } | Reindex { .. } | Function { .. } => true,
+        AlterTable { .. } | DropTable { .. } | DropView { .. } | Select | Recursive => true,
+        Read { .. } | Insert { .. } | Update { .. } | Delete { .. } => true,
+        _ => false,
+    }
 }
 
 /// Whether another replica may not have this error, so that it must not become a reply.
@@ -147,8 +165,8 @@ fn text(value: ValueRef<'_>) -> String {
 
 impl DurableStateMachine for Database {
     fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
-        let row = self.connection.query_row("SELECT position FROM quorate", [], |row| row.get(0));
-        row.optional().map_err(io::Error::other)
+        let sql = "SELECT position FROM quorate_position";
+        self.connection.query_row(sql, [], |row| row.get(0)).optional().map_err(io::Error::other)
     }
 
     fn apply(&mut self, _: &Context, sql: &[u8], reply: &mut BytesMut) -> io::Result<()> {
@@ -160,10 +178,9 @@ impl DurableStateMachine for Database {
     }
 
     fn commit(&mut self, position: &[u8]) -> io::Result<()> {
-        let stored = self.connection.execute("REPLACE INTO quorate VALUES (1, ?)", [position]);
-        stored
-            .and_then(|_| self.connection.execute_batch("COMMIT; BEGIN"))
-            .map_err(io::Error::other)
+        let sql = "REPLACE INTO quorate_position VALUES (1, ?)";
+        self.connection.execute(sql, [position]).map_err(io::Error::other)?;
+        self.connection.execute_batch("COMMIT; BEGIN").map_err(io::Error::other)
     }
 
     fn snapshot(&mut self) -> io::Result<Box<dyn Snapshot>> {
@@ -178,7 +195,7 @@ impl DurableStateMachine for Database {
             }
             let reader = Connection::open(&self.file)?;
             reader.execute_batch("BEGIN")?;
-            reader.query_row("SELECT count(*) FROM quorate", [], |_| Ok(()))?;
+            reader.query_row("SELECT count(*) FROM quorate_position", [], |_| Ok(()))?;
             Ok(Frozen { file: self.file.clone(), _reader: reader })
         };
         Ok(Box::new(freeze().map_err(io::Error::other)?))
@@ -219,7 +236,9 @@ impl Snapshot for Frozen {
     }
 }
 
-fn respond(outcome: Result<Bytes, Failure>) -> (StatusCode, Bytes) {
+type Response = (StatusCode, Bytes);
+
+fn respond(outcome: Result<Bytes, Failure>) -> Response {
     match outcome {
         Ok(reply) if reply[0] == SUCCESS => (StatusCode::OK, reply.slice(1..)),
         Ok(reply) => (StatusCode::BAD_REQUEST, reply.slice(1..)),
@@ -227,23 +246,17 @@ fn respond(outcome: Result<Bytes, Failure>) -> (StatusCode, Bytes) {
     }
 }
 
-async fn execute(State(replica): State<Handle>, sql: Bytes) -> (StatusCode, Bytes) {
+async fn execute(State(replica): State<Handle>, sql: Bytes) -> Response {
     respond(replica.propose(&sql).await)
 }
 
-async fn query(State(replica): State<Handle>, sql: Bytes) -> (StatusCode, Bytes) {
+async fn query(State(replica): State<Handle>, sql: Bytes) -> Response {
     respond(replica.query(&sql, Consistency::Linearizable).await)
 }
 
-async fn add_member(
-    State(replica): State<Handle>,
-    Path(node): Path<u16>,
-    address: String,
-) -> (StatusCode, String) {
-    match replica.add_member(node, address).await {
-        Ok(members) => (StatusCode::OK, format!("{} voters\n", members.voters.len())),
-        Err(failure) => (StatusCode::SERVICE_UNAVAILABLE, format!("{failure}\n")),
-    }
+async fn add_member(State(replica): State<Handle>, Path(node): Path<u16>, at: String) -> Response {
+    let added = replica.add_member(node, at).await;
+    respond(added.map(|members| format!("+{} voters\n", members.voters.len()).into()))
 }
 
 async fn status(State(replica): State<Handle>) -> String {
