@@ -59,8 +59,10 @@ pub struct Settings {
     /// Seed of the election timeouts, the only randomness in the core.
     pub seed: u64,
     /// Fault injection; inactive outside the simulator.
+    #[doc(hidden)]
     pub buggify: Buggify,
     /// Where the steps of the core are recorded; inactive outside the tests.
+    #[doc(hidden)]
     pub trace: Trace,
 }
 

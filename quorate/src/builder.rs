@@ -1,12 +1,12 @@
 //! [`Builder`] and [`Replica`]: configures and runs a replica.
 
 use crate::{
-    Durability, Failure, Handle, LogOptions, MediumKind, NodeId, NodeOptions, Pending, Reason,
-    Runner, StateMachine, Status,
+    Durability, Failure, Handle, MediumKind, NodeId, NodeOptions, Pending, Reason, StateMachine,
+    Status,
 };
 use quorate_consensus::Incarnation;
-use quorate_pmem_log::{Log, OpenError};
-use quorate_replica::{LeaderEligibility, Node, NodeError, RestoreError, RestoredBackup};
+use quorate_pmem_log::{Log, LogOptions, OpenError};
+use quorate_replica::{LeaderEligibility, Node, NodeError, RestoreError, RestoredBackup, Runner};
 use quorate_transport::Transport;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -720,9 +720,11 @@ impl Builder {
 
 #[cfg(feature = "tcp")]
 fn resolve(address: &str) -> Result<std::net::SocketAddr, StartError> {
-    crate::listen_addresses(address).map(|addresses| addresses[0]).map_err(|error| {
-        StartError::Options(format!(
-            "the address '{address}' is invalid ({error}): expected HOST:PORT"
-        ))
-    })
+    quorate_transport_tcp::listen_addresses(address).map(|addresses| addresses[0]).map_err(
+        |error| {
+            StartError::Options(format!(
+                "the address '{address}' is invalid ({error}): expected HOST:PORT"
+            ))
+        },
+    )
 }

@@ -88,15 +88,17 @@
 //!
 //! Replicas authenticate each other with [`Builder::secret`], and encrypt their connections with
 //! `Builder::tls` (feature `tls`). The port of [`Builder::clients`] uses both, too.
+//!
+//! # What is public
+//!
+//! The interface is what these pages show, and every type of Quorate in it has a name in this
+//! crate. The crates below it, and items that are hidden from these pages, may change in any
+//! release.
 #![forbid(unsafe_code)]
 // On docs.rs, an item shows the feature that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod builder;
-#[cfg(feature = "client")]
-pub mod connections;
-#[cfg(any(feature = "tcp", feature = "client"))]
-mod listen;
 #[cfg(feature = "client")]
 mod remote;
 #[cfg(feature = "shards")]
@@ -108,30 +110,22 @@ pub mod typed;
 
 pub use builder::{Builder, Replica, SEGMENT_BYTES, StartError};
 pub use bytes::{Bytes, BytesMut};
-#[cfg(any(feature = "tcp", feature = "client"))]
-pub use listen::listen_addresses;
-pub use quorate_consensus::batch::{put_item, take_item};
 pub use quorate_consensus::{
-    Address, Ballot, BootstrapRecord, Change, Configuration, LATE_SLOTS, Member, Nanos, NodeId,
-    PROTOCOL_FIRST, PROTOCOL_NEWEST, PROTOCOL_RISES_TO, QuorumSizes, ReconfigurationError,
-    RoleName, Settings, Slot, ValueKind,
+    Address, Ballot, Change, Configuration, ConfigurationError, Incarnation, Member, Nanos, NodeId,
+    PROTOCOL_NEWEST, QuorumSizes, ReconfigurationError, RoleName, Settings, Slot,
 };
-pub use quorate_pmem_log::{self as log, Durability, LogOptions, MediumKind};
+pub use quorate_pmem_log::{
+    CheckpointError, Durability, Fault, LogError, LogStatistics, MediumKind, OpenError,
+};
+use quorate_replica::random;
 pub use quorate_replica::{
     BUCKET_BOUNDS, BackupError, Buckets, CheckpointStatus, CheckpointTaken, CheckpointView,
-    Commands, Committed, Consistency, Context, Counters, Durable, DurableStateMachine, Failure,
-    FrontEnd, GroupOutcome, Handle, Latencies, LeaderEligibility, Leadership, LocalClient,
-    NOTIFICATIONS_MAX, Node, NodeError, NodeOptions, Notification, PeerStatus, Pending, Problem,
-    Quantiles, Reason, ReceivedFiles, RecoverError, RecoveredCluster, Recovery, Replay,
-    ReplayError, Replayed, Reply, Responder, RestoreError, RestoredBackup, Runner, SPIN, Skip,
-    Snapshot, SnapshotFile, Stage, StageLatency, StateMachine, StateReader, Status, check_backup,
-    restore,
+    Committed, Consistency, Context, Counters, Durable, DurableStateMachine, Failure, FrontEnd,
+    Handle, Latencies, LeaderEligibility, Leadership, LocalClient, NodeError, NodeOptions,
+    Notification, PeerStatus, Pending, Problem, Quantiles, Reason, ReceivedFiles, Receiving,
+    RecoverError, RecoveredCluster, Recovery, Reply, RestoreError, RestoredBackup, Skip, Snapshot,
+    SnapshotFile, Stage, StageLatency, StateMachine, StateReader, Status, Subscription,
 };
-pub use quorate_transport::{self as transport, Transport};
-#[cfg(feature = "rdma")]
-pub use quorate_transport_rdma as rdma;
-#[cfg(feature = "shm")]
-pub use quorate_transport_rdma::shm::FORMAT as SHARED_MEMORY_FORMAT;
 #[cfg(feature = "tcp")]
 pub use quorate_transport_tcp::Secret;
 #[cfg(feature = "client")]
@@ -163,11 +157,19 @@ pub mod tls {
     pub use quorate_transport_tcp::{Tls, TlsConfig, rustls};
 }
 
-/// A random odd number from the system's entropy, through the standard library's hash seeds.
-#[must_use]
-pub fn random() -> u64 {
-    use std::hash::{BuildHasher, Hasher, RandomState};
-    RandomState::new().build_hasher().finish() | 1
+/// The choice of an RDMA device, for [`Builder::rdma_with`].
+#[cfg(feature = "rdma")]
+pub mod rdma {
+    pub use quorate_transport_rdma::AdapterOptions;
+}
+
+/// A transport with one-sided writes of its own, for [`Builder::transport`]: the trait, its types,
+/// and the conformance suite. A byte stream needs only a `streams::Connector`.
+pub mod transport {
+    pub use quorate_transport::{
+        Channel, Event, Level, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId,
+        Signaling, Transport, Wake, conformance,
+    };
 }
 
 /// Compiles the example of the front page.

@@ -196,7 +196,7 @@ fn a_replica_that_was_down_for_long_fetches_a_checkpoint() {
     let taken = replicas[0].handle().checkpoint().wait().unwrap();
     let mut received = Vec::new();
     until("a notification of the checkpoint", || {
-        received.extend(std::iter::from_fn(|| notifications.try_recv().ok()));
+        received.extend(std::iter::from_fn(|| notifications.try_recv()));
         received.contains(&Notification::CheckpointTaken(taken.slot))
     });
 
@@ -206,7 +206,7 @@ fn a_replica_that_was_down_for_long_fetches_a_checkpoint() {
     replicas[2] = Runner::start(third, Duration::ZERO).unwrap();
     let mut received = Vec::new();
     until("notifications of the fetched and restored checkpoint", || {
-        received.extend(std::iter::from_fn(|| notifications.try_recv().ok()));
+        received.extend(std::iter::from_fn(|| notifications.try_recv()));
         let slot = received.iter().find_map(|notification| match notification {
             Notification::CheckpointReceived(slot) => Some(*slot),
             _ => None,

@@ -213,7 +213,7 @@ fn leadership_transfers_on_request_and_to_eligible_replicas() {
     let answer = handles[old].transfer(Some(to)).wait().unwrap();
     assert_eq!(answer, to);
     until("the new leader's notification", || {
-        matches!(notifications.try_recv(), Ok(Notification::Leading(_)))
+        matches!(notifications.try_recv(), Some(Notification::Leading(_)))
     });
     let error = handles[old].transfer(Some(to)).wait().unwrap_err();
     assert!(matches!(error, Failure::Rejected(Reason::NotTransferred(_))), "{error}");

@@ -4,9 +4,8 @@
 //! An optional key overrides the default of [`NodeOptions`] or [`Settings`], which state it.
 
 use clap::ValueEnum;
-use quorate::{
-    Address, MediumKind, Nanos, NodeId, NodeOptions, PROTOCOL_FIRST, PROTOCOL_NEWEST, Settings,
-};
+use quorate::{Address, MediumKind, Nanos, NodeId, NodeOptions, PROTOCOL_NEWEST, Settings};
+use quorate_consensus::PROTOCOL_FIRST;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -341,7 +340,7 @@ fn default_durability() -> MediumKind {
 /// The default of [`ReplicaConfig::spin_us`].
 #[must_use]
 pub const fn default_spin_us() -> u64 {
-    quorate::SPIN.as_micros() as u64
+    quorate_replica::SPIN.as_micros() as u64
 }
 
 fn default_segment_bytes() -> u64 {

@@ -2,8 +2,10 @@
 //! them.
 
 use crate::process::{Directory, quorate};
-use quorate::log::{Boot, Log, LogOptions, MappedMedium, Medium, MediumKind, Record, open_medium};
 use quorate_consensus::{Ballot, Entry, Incarnation, NodeId, Slot, Value, ValueKind};
+use quorate_pmem_log::{
+    Boot, Log, LogOptions, MappedMedium, Medium, MediumKind, Record, open_medium,
+};
 use serde_json::Value as Json;
 use std::collections::BTreeMap;
 use std::fs;

@@ -16,6 +16,7 @@
 
 mod channel;
 mod connection;
+pub mod connections;
 mod connector;
 #[cfg(feature = "tls")]
 mod encrypted;
@@ -23,6 +24,7 @@ mod encrypted;
 pub mod fuzzing;
 mod greeting;
 mod links;
+mod listen;
 mod options;
 mod queue;
 mod readiness;
@@ -40,6 +42,7 @@ mod wire;
 pub use channel::{BACK_OFF_MAX, BACK_OFF_MIN, CONNECT_TIMEOUT, GREETING_TIMEOUT, PEER_TIMEOUT};
 pub use connector::{ByteStream, Connector, Target};
 pub use links::PENDING_MAX;
+pub use listen::listen_addresses;
 pub use mio::net;
 pub use options::{BindError, Statistics, StreamOptions, TcpOptions};
 pub use queue::{SEND_QUEUE_BYTES_MAX, SEND_QUEUE_PIECES_MAX};

@@ -59,12 +59,14 @@ impl Secret {
     /// A code over `message`, for other protocols with the same secret. It is no valid proof
     /// between replicas.
     #[must_use]
+    #[doc(hidden)]
     pub fn sign(&self, message: &[u8]) -> [u8; 32] {
         self.begin(OTHER_PROTOCOL).chain_update(message).finalize().into_bytes().into()
     }
 
     /// Whether `code` is that of [`Secret::sign`]. Takes the same time for each wrong one.
     #[must_use]
+    #[doc(hidden)]
     pub fn verifies(&self, message: &[u8], code: &[u8]) -> bool {
         self.begin(OTHER_PROTOCOL).chain_update(message).verify_slice(code).is_ok()
     }

@@ -80,6 +80,7 @@ impl Configuration {
 
     /// The configuration as a value of the log.
     #[must_use]
+    #[doc(hidden)]
     pub fn to_value(&self) -> Value {
         let bytes = self.encode();
         Value { kind: ValueKind::Configuration, checksum: crc32c(&bytes), bytes: bytes.into() }

@@ -2,10 +2,10 @@
 
 use super::handshake::{Greeting, Guard};
 use super::wire::{ClientMessage, FRAME_BYTES_MAX, ReplicaMessage, VERSION, take_client_message};
-use crate::connections::{self, takes_reserved_descriptor};
 use bytes::BytesMut;
 use quorate_consensus::batch::take_item;
 use quorate_replica::{Failure, GroupOutcome, Handle, Reason};
+use quorate_transport_tcp::connections::{self, takes_reserved_descriptor};
 use std::collections::VecDeque;
 use std::io;
 use std::net::{SocketAddr, TcpListener as StdListener};

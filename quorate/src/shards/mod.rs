@@ -46,6 +46,7 @@
 //! than one percent of a core (`quorate/tests/many_shards.rs`).
 
 mod host;
+#[doc(hidden)]
 pub mod links;
 mod pool;
 mod runner;
@@ -54,5 +55,7 @@ mod runner;
 pub mod scheduler;
 
 pub use host::{Host, ShardBuilder};
+#[doc(hidden)]
 pub use pool::SyncPool;
+#[doc(hidden)]
 pub use runner::HostRunner;

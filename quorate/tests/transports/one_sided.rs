@@ -1,9 +1,9 @@
 //! The required methods of [`Transport`] are enough.
 
 use quorate::transport::{
-    Event, Incarnation, LinkStatus, OpNumber, PostError, RegionError, RegionId, Wake, conformance,
+    Event, LinkStatus, OpNumber, PostError, RegionError, RegionId, Transport, Wake, conformance,
 };
-use quorate::{Bytes, MediumKind, NodeId, Replica, Transport};
+use quorate::{Bytes, Incarnation, MediumKind, NodeId, Replica};
 use quorate_rig::machines::Counter;
 use quorate_support_network::MemoryNetwork;
 use std::sync::Arc;

@@ -3,7 +3,8 @@
 use crate::client::commands::{Commands, LENGTH_BYTES_MAX};
 use crate::client::outcome::{Committed, GroupOutcome};
 use crate::client::pending::Pending;
-use crate::client::request::{Consistency, Notification, Request, Shared};
+use crate::client::request::{Consistency, Request, Shared};
+use crate::client::subscription::Subscription;
 use crate::clock::Clock;
 use crate::status::metrics::Page;
 use crate::status::{CheckpointTaken, Status};
@@ -11,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use quorate_consensus::{Change, NodeId, Slot, batch};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tokio::sync::{broadcast, oneshot};
+use tokio::sync::oneshot;
 
 /// Sends requests to the local replica. Clones share the replica. All methods may be called from
 /// any thread, inside or outside an async runtime.
@@ -33,6 +34,7 @@ impl Handle {
     /// Resolves to one reply per command, again as items. Once these exceed 16 MiB, the remaining
     /// commands are not executed and have no reply: propose them again.
     #[must_use]
+    #[doc(hidden)]
     pub fn propose_items(&self, count: u32, commands: impl Into<Commands>) -> Pending {
         let (reply, receiver) = oneshot::channel();
         self.shared.submit(Request::Propose { count, commands: commands.into(), reply });
@@ -44,6 +46,7 @@ impl Handle {
     /// open and close such sessions. Resolves when the group is applied here; a retry returns the
     /// first outcome.
     #[must_use]
+    #[doc(hidden)]
     pub fn propose_group(&self, group: Bytes) -> Pending<GroupOutcome> {
         let (reply, receiver) = oneshot::channel();
         self.shared.submit(Request::Group { bytes: group, reply });
@@ -59,6 +62,7 @@ impl Handle {
     /// Runs `count` queries, each a length-prefixed item, on one state. Once the replies exceed
     /// 2 MiB, the remaining queries have none: repeat them.
     #[must_use]
+    #[doc(hidden)]
     pub fn query_items(&self, count: u32, queries: Bytes, consistency: Consistency) -> Pending {
         self.read(None, count, queries, consistency)
     }
@@ -72,6 +76,7 @@ impl Handle {
 
     /// The same as [`Handle::query`] at a given time, for simulations that step the replica.
     #[must_use]
+    #[doc(hidden)]
     pub fn query_at(&self, clock: Clock, query: &[u8], consistency: Consistency) -> Pending {
         self.read(Some(clock), 1, item(query), consistency).single()
     }
@@ -137,6 +142,7 @@ impl Handle {
     /// and nothing after the last one. All blocks together are a backup, which
     /// [`crate::restore`] turns into a new cluster.
     #[must_use]
+    #[doc(hidden)]
     pub fn checkpoint_blocks(&self, slot: Slot, first: u64) -> Pending {
         let (reply, receiver) = oneshot::channel();
         self.shared.submit(Request::Blocks { slot, first, reply });
@@ -174,11 +180,10 @@ impl Handle {
         Pending::receiving(receiver)
     }
 
-    /// Subscribes to notifications. A subscriber that is more than
-    /// [`crate::NOTIFICATIONS_MAX`] behind loses the oldest ones.
+    /// Subscribes to the notifications from now on.
     #[must_use]
-    pub fn subscribe(&self) -> broadcast::Receiver<Notification> {
-        self.shared.notifications.subscribe()
+    pub fn subscribe(&self) -> Subscription {
+        Subscription(self.shared.notifications.subscribe())
     }
 
     /// Sets the application tag of this replica. Each other replica shows it in

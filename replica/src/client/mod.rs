@@ -12,3 +12,4 @@ pub(crate) mod pending;
 pub(crate) mod request;
 mod request_queue;
 pub(crate) mod session_proxy;
+pub(crate) mod subscription;

@@ -45,6 +45,7 @@ impl Responder {
 impl Pending {
     /// Creates a pending reply to a single command or query, and its sender.
     #[must_use]
+    #[doc(hidden)]
     pub fn channel() -> (Responder, Self) {
         let (reply, receiver) = oneshot::channel();
         (Responder(reply), Self::receiving(receiver).single())

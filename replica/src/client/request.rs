@@ -26,7 +26,7 @@ pub const REQUEST_BYTES_MAX: usize = 512 << 20;
 
 /// Capacity of a subscription. A subscriber that falls behind loses the oldest notifications and
 /// receives their number.
-pub const NOTIFICATIONS_MAX: usize = 256;
+pub(crate) const NOTIFICATIONS_MAX: usize = 256;
 
 /// Freshness of a read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -47,6 +47,8 @@ pub enum Consistency {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Notification {
+    /// The subscriber was too slow, and lost this many notifications.
+    Missed(u64),
     /// This replica became leader under this ballot.
     Leading(Ballot),
     /// This replica is no longer leader under this ballot.

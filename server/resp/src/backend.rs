@@ -3,7 +3,8 @@
 use crate::commands::cluster_protocol::ClusterProtocol;
 use crate::pubsub::Broker;
 use bytes::Bytes;
-use quorate::{Commands, PROTOCOL_NEWEST};
+use quorate::PROTOCOL_NEWEST;
+use quorate_replica::Commands;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};

@@ -39,7 +39,7 @@ pub use connection::event_loop::EventLoop;
 pub use connection::handshake::TLS_REQUIRED;
 pub use connection::listener::serve;
 pub use connection::local_writes::propose_items;
-pub use quorate::Commands;
+pub use quorate_replica::Commands;
 pub use session::Session;
 pub use settings::{Settings, Tls};
 pub use statistics::Statistics;

@@ -9,7 +9,7 @@ use crate::doctor::connection_check::Connection;
 use crate::node::serve;
 use anyhow::{Context, Result};
 use quorate::MediumKind;
-use quorate::log::{FileMedium, MappedMedium, OpenError};
+use quorate_pmem_log::{FileMedium, MappedMedium, OpenError};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -103,7 +103,7 @@ fn check_machine(args: &DoctorArgs, found: &mut Findings) -> Result<()> {
 /// RDMA if this machine has a usable device.
 fn default_transport() -> TransportKind {
     #[cfg(feature = "rdma")]
-    if !quorate::rdma::diagnosis::diagnose(false).usable.is_empty() {
+    if !quorate_transport_rdma::diagnosis::diagnose(false).usable.is_empty() {
         return TransportKind::Rdma;
     }
     TransportKind::Tcp
@@ -187,7 +187,7 @@ fn selection(file: &Path, found: &mut Findings) -> Result<()> {
     if config.replica.transport == TransportKind::Rdma
         && let Some(options) = serve::network(&config).rdma_options()?
     {
-        match quorate::rdma::diagnosis::selection(&options) {
+        match quorate_transport_rdma::diagnosis::selection(&options) {
             Ok(selected) => found.good(&format!("{name}: selects {selected}")),
             Err(error) => found.bad(&format!("{name}: selects no RDMA device: {error}")),
         }
@@ -200,7 +200,7 @@ fn selection(file: &Path, found: &mut Findings) -> Result<()> {
 /// The supported transports, and the device for passive followers or why there is none.
 #[cfg(feature = "rdma")]
 fn transports(quick: bool, found: &mut Findings) -> (Vec<String>, Result<String, String>) {
-    let diagnosis = quorate::rdma::diagnosis::diagnose(!quick);
+    let diagnosis = quorate_transport_rdma::diagnosis::diagnose(!quick);
     for line in &diagnosis.lines {
         if line.good {
             found.good(&format!("rdma: {}", line.text));

@@ -4,9 +4,10 @@ use crate::admin::code;
 use crate::config::OnFollower;
 use crate::node::health::Health;
 use quorate::{
-    Bytes, Commands, Consistency, Failure, Handle, LATE_SLOTS, NodeId, Reason,
-    ReconfigurationError, RoleName, Slot,
+    Bytes, Consistency, Failure, Handle, NodeId, Reason, ReconfigurationError, RoleName, Slot,
 };
+use quorate_consensus::LATE_SLOTS;
+use quorate_replica::Commands;
 use quorate_resp::pubsub::Broker;
 use quorate_resp::{Backend, ClusterProtocol, Freshness, Memory, SubmitError};
 use std::fmt::Write;

@@ -2,10 +2,11 @@
 
 use crate::cli::{LogCommand, SkipArgs};
 use anyhow::{Context, Result};
-use quorate::log::{
+use quorate::{Skip, Slot};
+use quorate_consensus::ValueKind;
+use quorate_pmem_log::{
     Damage, End, RecordSummary, Report, Truncation, export, inspect, truncation, verify,
 };
-use quorate::{Skip, Slot, ValueKind};
 use quorate_resp::hex;
 use serde_json::json;
 use std::io::{BufWriter, Write};
@@ -247,7 +248,7 @@ fn summary(report: &Report) -> String {
     let cluster = identity
         .bootstrap_record
         .as_ref()
-        .and_then(|document| quorate::BootstrapRecord::decode(document));
+        .and_then(|document| quorate_consensus::BootstrapRecord::decode(document));
     let cluster = cluster.map_or_else(
         || "no cluster yet".to_string(),
         |record| {

@@ -8,7 +8,8 @@ use crate::node::machine::KvMachine;
 use crate::progress::{Counted, Progress, megabytes};
 use crate::shell::quoted;
 use anyhow::{Context, Result, bail};
-use quorate::{LogOptions, MediumKind, NodeId};
+use quorate::{MediumKind, NodeId};
+use quorate_pmem_log::LogOptions;
 use quorate_store::Limits;
 use std::fs::File;
 use std::io::Seek;
@@ -69,13 +70,14 @@ fn restore(backup: &Path, configs: &[Config]) -> Result<()> {
     let (bytes, input) = file.with_context(|| format!("cannot read {}", backup.display()))?;
     // A pipe can be read only once.
     if input.metadata()?.is_file() {
-        quorate::check_backup(&input, &mut KvMachine::new(Limits::default()))
+        quorate_replica::check_backup(&input, &mut KvMachine::new(Limits::default()))
             .with_context(|| format!("{} was not restored", backup.display()))?;
         (&input).rewind()?;
     }
     let mut progress = Progress::new("restored");
     progress.set_total(bytes);
-    let restored = quorate::restore(Counted { input, progress }, &members, quorate::random);
+    let restored =
+        quorate_replica::restore(Counted { input, progress }, &members, quorate_replica::random);
     let restored = restored.with_context(|| format!("{} was not restored", backup.display()))?;
 
     print(&format!(

@@ -58,6 +58,7 @@ pub struct AdapterOptions {
     /// Index of the partition key in the port's table, for InfiniBand partitions.
     pub partition_index: u16,
     /// Whether the fence must be proved before the device is used.
+    #[doc(hidden)]
     pub fence_proof: FenceProof,
 }
 

@@ -7,7 +7,8 @@
 
 use super::event_loop::lock;
 use bytes::Bytes;
-use quorate::{Commands, Failure, Handle, LocalClient, Reason};
+use quorate::{Failure, Handle, LocalClient, Reason};
+use quorate_replica::Commands;
 use std::cell::RefCell;
 use std::sync::{Arc, Mutex};
 use tokio::sync::oneshot;

@@ -86,7 +86,7 @@ impl Interpreter {
             Ok(hex::encode(&Sha1::digest(&*text.as_bytes())))
         })?;
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude");
-        let run = prelude.call((is_over_time, sha1hex, quorate::random() as u32))?;
+        let run = prelude.call((is_over_time, sha1hex, quorate_replica::random() as u32))?;
         Ok(Self { lua, run, deadline })
     }
 

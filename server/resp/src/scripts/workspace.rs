@@ -6,7 +6,7 @@ use crate::commands::{Handler, Local, accepts, lookup};
 use crate::users::User;
 use crate::wire::errors::ErrorText;
 use bytes::{Bytes, BytesMut};
-use quorate::PROTOCOL_FIRST;
+use quorate_consensus::PROTOCOL_FIRST;
 use quorate_store::frame::take_bytes;
 use quorate_store::{
     Args, Command, Condition, ExpireOptions, Expiry, Items, PackedItems, SetForm, Store,
