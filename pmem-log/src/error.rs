@@ -119,7 +119,7 @@ pub enum OpenError {
     /// The file system does not provide the durability of the medium.
     #[error(
         "{} is on {filesystem}, which does not provide the durability of '{asked}': use a local \
-         disk, or set durability = \"emulated\"",
+         disk, or choose the medium 'emulated'",
         directory.display()
     )]
     WeakFileSystem {
@@ -133,8 +133,8 @@ pub enum OpenError {
     /// The directory is not on persistent memory with DAX.
     #[error(
         "{} is on {filesystem}, where flushed cache lines are not durable ({why}): 'dax' requires \
-         ext4 or xfs on persistent memory, mounted with -o dax; use such a directory, or set \
-         durability = \"file\"",
+         ext4 or xfs on persistent memory, mounted with -o dax; use such a directory, or choose \
+         the medium 'file'",
         directory.display()
     )]
     NotDax {
@@ -148,7 +148,7 @@ pub enum OpenError {
     /// The boot ID of the machine is not available.
     #[error(
         "cannot read {}, the boot ID, which 'emulated' requires to detect a reboot ({source}): \
-         mount /proc, or set durability = \"file\"",
+         mount /proc, or choose the medium 'file'",
         path.display()
     )]
     NoBoot {

@@ -258,8 +258,8 @@ impl NodeOptions {
         }
 
         if !self.join {
-            return Err("a witness joins an existing cluster: set `join` too, and add it with \
-                        `quorate member add --witness`"
+            return Err("a witness joins an existing cluster: set `join` too, and add it as a \
+                        witness"
                 .into());
         }
         if self.passive {
@@ -268,7 +268,7 @@ impl NodeOptions {
         if *protocol < quorate_consensus::PROTOCOL_WITNESSES {
             return Err(format!(
                 "witnesses need protocol version {}, and this replica is limited to {protocol}: \
-                 remove `protocol_max` from the configuration",
+                 remove the limit on its protocol version",
                 quorate_consensus::PROTOCOL_WITNESSES
             ));
         }
@@ -306,7 +306,7 @@ impl NodeOptions {
         if self.passive && durability != Durability::Volatile {
             return Err(format!(
                 "passive followers vote with their memory alone, and this log survives \
-                 {durability}: set `durability = \"memory\"`, or remove `passive`"
+                 {durability}: keep the log in memory, or remove `passive`"
             ));
         }
         if self.command_bytes_max + BATCH_OVERHEAD_BYTES > value_bytes_max {

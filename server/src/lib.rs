@@ -7,6 +7,7 @@
 //! | [`local`] | `quorate cluster`: a cluster of processes on this machine |
 //! | [`admin`] | commands for a running cluster, and their client |
 //! | [`offline`] | commands for the directory of a stopped replica |
+//! | [`advice`] | the commands that remedy what the library reports |
 //! | [`doctor`] | `quorate doctor`: what this machine supports |
 //!
 //! The deterministic store is the crate [`quorate_store`], and the Redis protocol the crate
@@ -28,6 +29,7 @@
 mod output;
 
 pub mod admin;
+pub mod advice;
 pub mod cli;
 pub mod command_docs;
 pub mod config;

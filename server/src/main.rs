@@ -8,7 +8,7 @@ use quorate_server::config::Config;
 use quorate_server::local::cluster;
 use quorate_server::node::serve;
 use quorate_server::offline::{log_command, recover, replay, restore};
-use quorate_server::{command_docs, doctor, logging};
+use quorate_server::{advice, command_docs, doctor, logging};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use std::process::ExitCode;
@@ -22,7 +22,7 @@ fn main() -> ExitCode {
     // New files contain data of users, or the way to it.
     umask(Mode::RWXG | Mode::RWXO);
     let code = run(&cli).unwrap_or_else(|error| {
-        logging::print(&format!("error: {}", chain(&error)));
+        logging::print(&format!("error: {}", advice::for_text(&chain(&error))));
         ExitCode::from(2)
     });
     logging::finish();

@@ -361,6 +361,11 @@ fn memory_durability_restarted_replica_does_not_vote() {
     let printed = String::from_utf8_lossy(&output.stdout).into_owned();
     assert_eq!(output.status.code(), Some(1), "{printed}");
     assert!(printed.contains("does not vote until it is made a member again"), "{printed}");
+    let command = format!("`quorate member replace {victim} {victim}`");
+    for output in [output, cluster.status(true)] {
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert!(printed.contains(&command), "{printed}");
+    }
     // One of two voters is no quorum: writes must fail.
     cluster.kill(cluster.leader());
     let left = (1..=3).find(|node| *node != victim && cluster.report(*node).is_some());

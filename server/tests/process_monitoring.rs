@@ -223,6 +223,7 @@ fn a_replica_without_its_directory_is_not_ready_and_can_be_backed_up() {
     fs::remove_dir_all(&directory).unwrap();
     let (code, reason) = get(&endpoints[0], "/ready");
     assert!(code == 503 && reason.contains("were removed"), "{code}: {reason}");
+    assert!(reason.contains("`quorate backup`"), "{reason}");
     assert_eq!(cluster.status(false).status.code(), Some(1));
 
     // The remedy, into a pipe.

@@ -121,6 +121,9 @@ fn new_cluster_starts_from_two_of_five_replicas_and_rejects_the_old_one() {
         (told.link.last_error.contains("lost its majority") && report.leader.is_none())
             .then_some(())
     });
+    wait("the command in the log of replica 4", PATIENCE, || {
+        cluster.replica(4).logged().contains("`quorate member add`").then_some(())
+    });
     wait("a status that names replica 2 and the recovery", PATIENCE, || {
         let status = text(&cluster.status(false));
         let named = status.contains("replica 2 (") && status.contains("was recovered as cluster");

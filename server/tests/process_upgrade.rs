@@ -76,7 +76,8 @@ fn protocol_version_rises_with_the_last_upgrade_and_never_falls() {
     let printed = cluster.replica(follower).logged();
     assert!(
         printed.contains(&format!("uses protocol version {NEW}"))
-            && printed.contains("supports only 1"),
+            && printed.contains("supports only 1")
+            && printed.contains("`protocol_max`"),
         "{printed}"
     );
     restart(&mut cluster, follower, None);

@@ -169,8 +169,8 @@ fn conformance(library: &Library, options: &AdapterOptions, name: &str, found: &
         found.good(format!("{name}: all {count} scenarios of the transport's contract pass"));
     } else {
         found.bad(format!(
-            "{name}: scenarios of the transport's contract fail: {}. Use transport = \"tcp\", and \
-             report it",
+            "{name}: scenarios of the transport's contract fail: {}. Report it, and use the TCP \
+             transport",
             failures.join("; ")
         ));
     }

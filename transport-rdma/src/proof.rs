@@ -48,8 +48,8 @@ pub enum ProofError {
     /// Writes landed after the fence.
     #[error(
         "the fence of {device} does not hold: in {late} of {rounds} rounds with writes of {bytes} \
-         bytes, data landed after ibv_dereg_mr had returned. Do not use passive followers on this \
-         device: set followers = \"active\" (`passive` in the library)"
+         bytes, data landed after ibv_dereg_mr had returned. This device cannot have passive \
+         followers: use active followers"
     )]
     Late {
         /// Name of the device.
@@ -64,8 +64,7 @@ pub enum ProofError {
     /// Too few rounds had writes in flight.
     #[error(
         "cannot test the fence of {device}: writes were in flight in only {rounds} of {asked} \
-         rounds. Restart this replica when the machine is less busy, or set followers = \"active\" \
-         (`passive` in the library)"
+         rounds. Restart this replica when the machine is less busy, or use active followers"
     )]
     Idle {
         /// Name of the device.

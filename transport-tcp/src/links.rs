@@ -328,8 +328,8 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         if self.recovered_from == Some(theirs) {
             return Err(format!(
                 "cluster {theirs:016x} lost its majority and was recovered as cluster {ours:016x}, \
-                 without the data of this replica: start it with an empty directory, then run \
-                 `quorate member add`"
+                 without the data of this replica: start it with an empty directory, then add it \
+                 as a member"
             ));
         }
         Err(format!("wrong cluster: {theirs:016x} there, {ours:016x} here"))

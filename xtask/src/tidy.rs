@@ -23,6 +23,21 @@ const UNSAFE_CRATES: [(&str, &str); 3] = [
 const MACHINE_PATHS: [&str; 4] =
     [concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/fa", "rm/"), concat!("/ho", "me/")];
 
+/// The sources of the library.
+const LIBRARY: [&str; 8] = [
+    "consensus/src/",
+    "ffi/src/",
+    "pmem-log/src/",
+    "quorate/src/",
+    "replica/src/",
+    "transport/src/",
+    "transport-rdma/src/",
+    "transport-tcp/src/",
+];
+
+/// What marks a command of the server, or a line of its configuration, in a string.
+const SERVER_WORDS: [&str; 4] = ["`quorate ", "`CONFIG ", "`ACL", " = \\\""];
+
 pub(crate) fn run() -> Result<Report, String> {
     let mut report = Report::new("tidy", "files");
     for source in &sources()? {
@@ -44,6 +59,7 @@ fn check(source: &Source, report: &mut Report) {
     if source.path.ends_with(".rs") {
         size(source, report);
         crate_root(source, report);
+        server_words(source, report);
     }
 }
 
@@ -70,6 +86,23 @@ fn crate_root(source: &Source, report: &mut Report) {
     let may_be_unsafe = UNSAFE_CRATES.iter().any(|(directory, _)| path.starts_with(directory));
     if is_root && !may_be_unsafe && !source.text.contains("#![forbid(unsafe_code)]") {
         report.fault(format!("{path}: `#![forbid(unsafe_code)]` is missing"));
+    }
+}
+
+/// Checks that messages of the library suit any application.
+fn server_words(source: &Source, report: &mut Report) {
+    let path = &source.path;
+    if !LIBRARY.iter().any(|directory| path.starts_with(directory)) {
+        return;
+    }
+    for (number, line) in (1..).zip(source.text.lines()) {
+        let is_comment = line.trim_start().starts_with("//");
+        if !is_comment && SERVER_WORDS.iter().any(|word| line.contains(word)) {
+            report.fault(format!(
+                "{path}:{number}: a command or setting of the server: state the remedy in words, \
+                 and add the command in server/src/advice.rs"
+            ));
+        }
     }
 }
 
@@ -125,6 +158,14 @@ mod tests {
         assert_fault("a/src/b.rs", &"\n".repeat(LINES_MAX + 1), "split it");
         assert_eq!(faults("a/src/b.rs", &"\n".repeat(LINES_MAX)), [""; 0]);
         assert_fault("a/src/b.rs", &format!("// {}", "word ".repeat(21)), "b.rs:1: more than");
+    }
+
+    #[test]
+    fn only_the_server_names_its_commands_and_settings() {
+        for message in ["\"run `quorate backup`\"", r#""set transport = \"tcp\"""#] {
+            assert_fault("replica/src/a.rs", message, "advice.rs");
+            assert_eq!(faults("server/src/a.rs", message), [""; 0]);
+        }
     }
 
     #[test]

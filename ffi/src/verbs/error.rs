@@ -11,7 +11,7 @@ pub enum VerbsError {
     /// libibverbs is missing or too old.
     #[error(
         "RDMA is unavailable: cannot load {library} ({why}). Install it (Debian: `apt-get install \
-         rdma-core libibverbs1 ibverbs-providers`), or use transport = \"tcp\""
+         rdma-core libibverbs1 ibverbs-providers`), or use the TCP transport"
     )]
     NoLibrary {
         /// File name of the library.

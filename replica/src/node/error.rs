@@ -23,7 +23,7 @@ pub enum NodeError {
     /// The cluster uses a protocol version that this replica does not support.
     #[error(
         "the cluster uses protocol version {active}, and this replica supports only {supported}: \
-         start a newer version, or remove `protocol_max` from the configuration. The version of a \
+         start a newer version, or remove the limit on its protocol version. The version of a \
          cluster never decreases"
     )]
     Protocol {

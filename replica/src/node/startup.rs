@@ -465,15 +465,15 @@ fn rejection(ours: &BootstrapRecord, theirs: &BootstrapRecord) -> String {
     if ours.recovered_from == Some(their_cluster) {
         return format!(
             "cluster {their_cluster:016x} lost its majority and was recovered as cluster \
-             {our_cluster:016x}: start the replica with an empty directory, then run \
-             `quorate member add`"
+             {our_cluster:016x}: start the replica with an empty directory, then add it as a \
+             member"
         );
     }
     if theirs.recovered_from == Some(our_cluster) {
         return format!(
             "cluster {our_cluster:016x} of this replica lost its majority and was recovered as \
-             cluster {their_cluster:016x}: start this replica with an empty directory, then run \
-             `quorate member add`"
+             cluster {their_cluster:016x}: start this replica with an empty directory, then add it \
+             as a member"
         );
     }
     format!(

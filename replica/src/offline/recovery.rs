@@ -86,7 +86,7 @@ impl Survivor {
         if recovered.lost_by_reboot || recovered.end_lost || !recovered.damaged.is_empty() {
             return Err(unfit(
                 "its log lost something that it had acknowledged, so its replica could not vote. \
-                 Use another directory, or export its data with `quorate replay --export`",
+                 Use another directory, or export its data by a replay",
             ));
         }
         let document = recovered.identity.bootstrap_record.as_ref();
@@ -435,7 +435,7 @@ fn surviving_values(
     if count < newest.certain.0 - first.certain.0 {
         return Err(newest.unfit(format!(
             "its commit slot is {}, that of the first directory {}, and its log does not reach \
-             back that far: recover this directory, and name the other one with --and",
+             back that far: recover this directory, and name the other one as a further survivor",
             newest.certain, first.certain
         )));
     }

@@ -5,7 +5,8 @@ use quorate_consensus::{NodeId, Slot};
 use serde::{Deserialize, Serialize};
 
 /// The most important problem of a replica. Programs match on the variant. Its text is for people:
-/// one line with the fault and its remedy, and its wording may change.
+/// one line with the fault and its remedy, and its wording may change. The remedy is in words,
+/// so that an application can add its own command for it.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 #[non_exhaustive]
@@ -42,8 +43,8 @@ pub enum Problem {
     DiskStalled { seconds: u64 },
     #[error(
         "the files in {directory} were removed or replaced while this replica runs, so a restart \
-         loses them. Do not stop it yet: create the directory again if it is gone, and run \
-         `quorate backup`. Then replace the affected replicas one at a time, or restore the backup"
+         loses them. Do not stop it yet: create the directory again if it is gone, and take a \
+         backup. Then replace the affected replicas one at a time, or restore the backup"
     )]
     DirectoryGone { directory: String },
     #[error(
@@ -57,15 +58,15 @@ pub enum Problem {
     },
     #[error(
         "{parts} damaged part(s) of the log: this replica does not vote until it has received {}. \
-         Start all replicas with their own directories; `quorate log verify` shows the damage",
+         Start all replicas with their own directories",
         if *.end_lost { "everything that a leader has" } else { "the lost entries from its peers" }
     )]
     LogDamaged { parts: usize, end_lost: bool },
     #[error(
         "the machine was restarted, and the medium of the log does not survive that: the newest \
          records may be missing, so this replica does not vote. If the others serve writes, start \
-         it with an empty directory. If not, keep the directory, and see `quorate recover --help`. \
-         `file` and `dax` durability avoid this"
+         it with an empty directory. If not, keep the directory, and recover the cluster. The \
+         media `file` and `dax` avoid this"
     )]
     LogLostByReboot,
     #[error(
@@ -99,7 +100,7 @@ pub enum Problem {
     },
     #[error(
         "{cause}. This replica votes, but it executes no further command. Start a repaired \
-         program, or skip the slot on all replicas with `quorate log skip`"
+         program, or skip the slot on all replicas"
     )]
     StateMachineFailed { cause: String },
     #[error(
@@ -144,27 +145,27 @@ pub enum Problem {
         own: Option<Slot>,
     },
     #[error(
-        "this replica is not a member yet: run `quorate member add{}` for it",
-        if *.witness { " --witness" } else { "" }
+        "this replica is not a member yet: add it to the cluster{}",
+        if *.witness { " as a witness" } else { "" }
     )]
     NotAdded { witness: bool },
-    #[error("this replica is not a member: run `quorate member add` for it")]
+    #[error("this replica is not a member: add it to the cluster")]
     NotMember,
     #[error("this replica was removed from the cluster; it can be shut down")]
     Removed,
     #[error(
         "this replica lost its voting state (new disk, rolled-back directory, or `memory` \
-         durability and a restart): it does not vote until it is made a member again. Run \
-         `quorate member replace {node} {node}`"
+         durability and a restart): it does not vote until it is made a member again. Replace \
+         member {node} by itself"
     )]
     VoteLost {
         #[serde(with = "json")]
         node: NodeId,
     },
     #[error(
-        "this replica lost its voting state (its directory was rolled back: replica {peer} has \
-         its vote for slot {slot}): it does not vote until it is made a member again. Run \
-         `quorate member replace {node} {node}`"
+        "this replica lost its voting state (its directory was rolled back: replica {peer} has its \
+         vote for slot {slot}): it does not vote until it is made a member again. Replace member \
+         {node} by itself"
     )]
     RolledBack {
         #[serde(with = "json")]
@@ -179,7 +180,7 @@ pub enum Problem {
     NoLeader,
     #[error(
         "no write has committed for {seconds} s: too few voters are up, or their disks hang. Start \
-         those that are down; with a witness, every write needs `min-data-copies` other voters"
+         those that are down; with a witness, every write needs the minimum number of data copies"
     )]
     NoCommit { seconds: u64 },
     #[error(
@@ -210,13 +211,13 @@ pub enum Problem {
     )]
     CertificateExpires { key: String, seconds_left: i64 },
     #[error(
-        "the data has reached maxmemory ({bytes} bytes), so commands that add data fail: delete \
-         keys, or raise the limit with `CONFIG SET maxmemory`"
+        "the data has reached its memory limit ({bytes} bytes), so commands that add data fail: \
+         delete data, or raise the limit"
     )]
     MemoryFull { bytes: u64 },
     #[error(
-        "the users of this replica differ from those of replica {peer}: repeat the `ACL` command at \
-         each. Or send `ACL SAVE` where they are right, copy that file, and send the others `ACL LOAD`"
+        "the users of this replica differ from those of replica {peer}: give all replicas the same \
+         users"
     )]
     UsersDiffer {
         #[serde(with = "json")]
@@ -228,8 +229,8 @@ pub enum Problem {
     )]
     LeasesSuspended,
     #[error(
-        "the clock of this machine is {} s {} those of a majority: check its time \
-         synchronization. Keys expire on time as long as a majority is right",
+        "the clock of this machine is {} s {} those of a majority: check its time synchronization. \
+         The replicated time is right as long as a majority is",
         .ahead_ms.unsigned_abs() / 1_000,
         if *.ahead_ms > 0 { "ahead of" } else { "behind" }
     )]
@@ -284,8 +285,7 @@ impl Problem {
     }
 }
 
-const REBUILD: &str =
-    "Keep a copy of its directory for analysis, then run `quorate rebuild` with its address";
+const REBUILD: &str = "Keep a copy of its directory for analysis, then rebuild it from a peer";
 const REPLACE: &str = "Start it with an empty directory, and make it a member again";
 
 fn bootstrapping(missing: &[NodeId]) -> String {
@@ -356,7 +356,7 @@ mod tests {
         let problem = Some(Problem::VoteLost { node: NodeId(2) });
         let written = keys::serialize(&problem, serde_json::value::Serializer).unwrap();
         assert_eq!(written["problem"], json!({ "kind": "vote_lost", "node": 2 }));
-        assert!(written["unhealthy_reason"].as_str().unwrap().contains("member replace 2 2"));
+        assert!(written["unhealthy_reason"].as_str().unwrap().contains("Replace member 2"));
         assert_eq!(keys::deserialize(written).unwrap(), problem);
 
         let newer = json!({ "problem": { "kind": "on_fire" }, "unhealthy_reason": "run" });

@@ -6,6 +6,7 @@
 pub mod request;
 
 use crate::admin::{self, ChangeReply};
+use crate::advice;
 use crate::cli::{MemberArgs, MemberCommand};
 use crate::config::{Config, MemberConfig};
 use anyhow::{Context, Result, bail};
@@ -301,7 +302,7 @@ impl Client {
 
             // Outdated fields may come from an earlier process that had more state.
             if !peer.link.data_up || peer.outdated {
-                self.wait(|| match peer.link.last_error.as_str() {
+                self.wait(|| match advice::for_text(&peer.link.last_error).as_str() {
                     "" => format!("replica {node} is not connected; is it running?"),
                     error => format!("the leader has no connection to replica {node}: {error}"),
                 })?;

@@ -1,6 +1,7 @@
 //! `quorate rebuild`: replaces the state of a diverged replica by that of its peers.
 
 use crate::admin;
+use crate::advice;
 use crate::cli::RebuildArgs;
 use anyhow::{Context, Result, bail};
 use std::process::ExitCode;
@@ -35,7 +36,7 @@ pub fn run(args: &RebuildArgs) -> Result<ExitCode> {
                 "timed out after {} checkpoint(s) of peers (--timeout). Replica {} reports: {}",
                 status.checkpoints.received.saturating_sub(before.checkpoints.received),
                 status.node,
-                status.unhealthy_reason()
+                advice::for_status(&status)
             );
         }
     }

@@ -1,6 +1,7 @@
 //! `quorate status`: the state of a cluster as a table, its problems, and what to do about them.
 
 use crate::admin::{self, Poll};
+use crate::advice;
 use crate::cli::StatusArgs;
 use crate::node::health;
 use anyhow::Result;
@@ -68,7 +69,7 @@ fn json(polls: &[Poll]) -> String {
         .iter()
         .map(|poll| match &poll.status {
             Ok(status) => {
-                let mut value = serde_json::to_value(status).unwrap_or_default();
+                let mut value = advice::status_json(status).unwrap_or_default();
                 value["address"] = poll.address.clone().into();
                 value["reachable"] = true.into();
                 value
@@ -210,7 +211,7 @@ fn problems(polls: &[Poll], missing: &[Problem]) -> Vec<String> {
     let is_reported = leader.and_then(|leader| leader.problem.as_ref()).is_some_and(is_stuck);
     let commits = leader.is_some() && !is_reported && !missing.iter().any(is_stuck);
     let unreported = missing.iter().filter(|problem| !(is_reported && is_stuck(problem)));
-    problems.extend(unreported.map(ToString::to_string));
+    problems.extend(unreported.map(advice::for_problem));
     problems.extend(polls.iter().filter_map(|poll| not_joined(poll, newest?)));
     problems.extend(leader.iter().flat_map(|leader| other_users(polls, leader)));
 
@@ -305,13 +306,13 @@ fn other_users(polls: &[Poll], leader: &Status) -> Vec<String> {
             && !status.witness
             && is_named(leader, status.node)
     };
-    let problem = Problem::UsersDiffer { peer: leader.node };
+    let problem = advice::for_problem(&Problem::UsersDiffer { peer: leader.node });
     let replicas = polls.iter().filter_map(Poll::reachable).filter(differs);
     replicas.map(|status| format!("replica {}: {problem}", status.node)).collect()
 }
 
 fn reason(poll: &Poll, status: &Status) -> String {
-    format!("replica {} ({}): {}", status.node, poll.address, status.unhealthy_reason())
+    format!("replica {} ({}): {}", status.node, poll.address, advice::for_status(status))
 }
 
 /// Whether `node` is a member of the cluster of `newest`.
@@ -457,7 +458,7 @@ fn lagging(polls: &[Poll], leader: &Status, peer: &PeerStatus) -> Option<String>
         ));
     }
     if !peer.link.data_up && own.is_some() {
-        let error = &peer.link.last_error;
+        let error = &advice::for_text(&peer.link.last_error);
         return Some(format!(
             "replica {} is up, but the leader has no connection to it: {}",
             peer.node,

@@ -2,6 +2,7 @@
 
 pub(crate) mod connection_check;
 
+use crate::advice;
 use crate::cli::DoctorArgs;
 use crate::config::{Config, TransportKind};
 use crate::doctor::connection_check::Connection;
@@ -27,7 +28,7 @@ impl Findings {
     }
 
     pub(crate) fn bad(&mut self, text: &str) {
-        self.line(format!("missing  {text}"));
+        self.line(format!("missing  {}", advice::for_text(text)));
     }
 
     pub(crate) fn line(&mut self, text: String) {

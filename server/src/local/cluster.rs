@@ -1,6 +1,7 @@
 //! `quorate cluster`: runs a local cluster and shows its status.
 
 use crate::admin::{self, Poll};
+use crate::advice;
 use crate::cli::ClusterArgs;
 use crate::config::{check_followers, check_transport};
 use crate::local::cluster_directory::ClusterDirectory;
@@ -188,10 +189,10 @@ impl Display {
 
     /// Reports problems that last, once.
     fn report_problems(&mut self, polls: &[Poll]) {
-        let reasons = polls
-            .iter()
-            .filter_map(Poll::reachable)
-            .map(|status| Some(format!("replica {}: {}", status.node, status.problem.as_ref()?)));
+        let reasons = polls.iter().filter_map(Poll::reachable).map(|status| {
+            let problem = advice::for_problem(status.problem.as_ref()?);
+            Some(format!("replica {}: {problem}", status.node))
+        });
         let reasons: Vec<String> = reasons.flatten().collect();
         if reasons.is_empty() {
             self.problem = None;

@@ -1,6 +1,7 @@
 //! Connects the Redis front end to the replica in the same process.
 
 use crate::admin::code;
+use crate::advice;
 use crate::config::OnFollower;
 use crate::node::health::Health;
 use quorate::{
@@ -210,8 +211,10 @@ impl Backend for ReplicaBackend {
     }
 
     fn status_json(&self) -> String {
-        serde_json::to_string(&self.health.status())
-            .unwrap_or_else(|error| format!("{{\"error\":\"{error}\"}}"))
+        match advice::status_json(&self.health.status()) {
+            Ok(json) => json.to_string(),
+            Err(error) => format!("{{\"error\":\"{error}\"}}"),
+        }
     }
 
     async fn change_members(&self, what: &str) -> Result<u64, String> {

@@ -6,6 +6,7 @@
 //! none, they start one, a *probe*.
 
 use super::machine::Keyspace;
+use crate::advice;
 use bytes::BytesMut;
 use quorate::{Handle, MediumKind, Problem, Slot, Status};
 use quorate_resp::pubsub::Broker;
@@ -121,7 +122,7 @@ impl Health {
                 continue;
             }
             if let Some(problem) = status.problem.as_ref().filter(|problem| !problem.is_warning()) {
-                return Err(problem.to_string());
+                return Err(advice::for_problem(problem));
             }
             if !status.votes || status.witness {
                 return Err("this replica is a learner or a witness".into());
@@ -134,7 +135,9 @@ impl Health {
                 .find(|problem| of_cluster || matches!(problem, Problem::NoCommit { .. }));
             match missing.or((!is_current).then_some(own)) {
                 None => return Ok(()),
-                Some(problem) if Instant::now() >= deadline => return Err(problem.to_string()),
+                Some(problem) if Instant::now() >= deadline => {
+                    return Err(advice::for_problem(&problem));
+                }
                 Some(_) => self.probe(),
             }
             sleep(EVIDENCE_INTERVAL).await;
@@ -152,7 +155,7 @@ impl Health {
             let problems = self.own_problems(&status);
             let kind = |problem: &Problem| (std::mem::discriminant(problem), problem.is_warning());
             for problem in problems.iter().filter(|problem| !logged.contains(&kind(problem))) {
-                tracing::warn!("{problem}");
+                tracing::warn!("{}", advice::for_problem(problem));
             }
             logged = problems.iter().map(kind).collect();
 

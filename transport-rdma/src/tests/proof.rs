@@ -64,7 +64,7 @@ fn long_fault_a_broken_fence_is_rejected_and_its_proof_deleted() {
     for _ in 0..2 {
         let refused = rounds(fabric, home.path(), "second").unwrap_err();
         assert!(matches!(refused, ProofError::Late { late: 1.., .. }), "{refused}");
-        assert!(refused.to_string().contains("followers = \"active\""), "{refused}");
+        assert!(refused.to_string().contains("use active followers"), "{refused}");
         assert!(!home.path().join(PROOF_FILE).exists());
     }
 }
