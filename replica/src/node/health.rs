@@ -125,7 +125,8 @@ impl Parts {
         if latest.protocol > supported {
             return Some(Problem::ProtocolTooOld { active: latest.protocol, supported });
         }
-        if core.is_removed() {
+        // A replica that joins passes through configurations from before its time.
+        if core.is_removed() && (self.was_member || !self.env.options.join) {
             return Some(Problem::Removed);
         }
 

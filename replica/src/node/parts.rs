@@ -39,6 +39,8 @@ pub(super) struct Parts {
     pub(super) throttle: Throttle,
     pub(super) clients: Clients,
     pub(super) metrics: Metrics,
+    /// Whether a check since the start has found this replica in the newest configuration.
+    pub(super) was_member: bool,
     /// Time of the last periodic checks.
     pub(super) checked_at: Nanos,
 }

@@ -95,6 +95,7 @@ impl Parts {
             throttle: Throttle::default(),
             clients: Clients::new(local, epochs),
             metrics,
+            was_member: false,
             checked_at: Nanos(0),
         })
     }

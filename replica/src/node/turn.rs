@@ -86,6 +86,7 @@ impl Running<'_> {
         let Parts { application, env, divergence, log, .. } = self.parts;
         application.report_to(self.core, env, divergence, log);
         self.parts.expire_requests(self.core.leader().is_some());
+        self.parts.was_member |= self.core.configurations().latest().names(self.core.node());
         self.follow_leadership();
         self.admission().pursue_members();
         self.checkpointer().consider_checkpoint();
