@@ -252,8 +252,8 @@ impl Builder {
     }
 
     /// Joins an existing cluster instead of bootstrapping one. The replica is idle until
-    /// [`Handle::change_members`] adds it. The members of this builder are the replica itself and
-    /// some members of that cluster.
+    /// [`Handle::add_member`] or [`Handle::replace_member`] adds it. The members of this builder
+    /// are the replica itself and some members of that cluster. Later starts may keep both.
     #[must_use]
     pub fn join(mut self) -> Self {
         self.join = true;
@@ -462,7 +462,8 @@ impl Builder {
 
     /// Writes a backup of [`Handle::backup`] into the empty directory of this replica, before its
     /// first start. The members then form a new cluster with that state, once all of them run. The
-    /// others may have restored the same backup, or be empty.
+    /// others may have restored the same backup, or be empty. The storage of a durable state
+    /// machine must be empty at every member.
     ///
     /// # Errors
     /// If the backup is damaged, or the directory cannot be used. That is empty again then.

@@ -90,6 +90,7 @@ impl DurableStateMachine for Journal {
 
     fn install(&mut self, files: &mut ReceivedFiles<'_>) -> io::Result<()> {
         self.disk.call("install")?;
+        std::thread::sleep(Duration::from_millis(300));
         let mut contents = [Vec::new(), Vec::new()];
         for bytes in &mut contents {
             files.next_file()?;
@@ -224,6 +225,10 @@ fn storage_and_directory_must_belong_together() {
     let error = site.builder(1).start(Counter::default()).unwrap_err();
     assert!(matches!(error, StartError::Node(NodeError::MachineKind { .. })), "{error}");
 
+    let new = Site::new(1);
+    let replica = new.builder(1).start(site.machine(1)).unwrap();
+    assert!(storage_failure(&replica).contains("does not continue"));
+
     let other = Site::new(1);
     read(&other.start(1));
     let error = other.builder(1).start(site.machine(1)).unwrap_err();
@@ -275,6 +280,7 @@ fn a_follower_adds_replaces_and_removes_members() {
 
     replicas.push(site.start(3));
     assert_eq!(voters(handle.add_member(3, &site.addresses[2]).wait()), [1, 2, 3]);
+    assert_eq!(site.disk(3).with(|disk| disk.installed), 1, "it votes before it has the state");
     assert_eq!(read(&replicas[2]), state);
     let moved = handle.add_member(3, &site.addresses[3]).wait();
     assert!(matches!(moved, Err(Failure::Rejected(Reason::Members(_)))), "{moved:?}");

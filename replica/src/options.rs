@@ -59,21 +59,23 @@ pub struct NodeOptions {
     /// Take a checkpoint after this many log bytes; 0 disables this trigger. A small state is
     /// written earlier, and a large one after as many log bytes as it has. A log in memory is
     /// trimmed without checkpoints: it holds at most this size times `checkpoints_kept`, and the
-    /// tail.
+    /// tail. By default 256 MiB.
     pub checkpoint_log_bytes: u64,
     /// Take a checkpoint after this many applied slots; 0 disables this trigger.
     pub checkpoint_slots: u64,
     /// Take a checkpoint after this time, if entries were applied; zero disables this trigger.
     pub checkpoint_interval: Duration,
     /// Number of checkpoints to keep, at least 1. The log reaches back to the oldest one, which
-    /// replaces a damaged newer one.
+    /// replaces a damaged newer one. By default 2.
     pub checkpoints_kept: usize,
-    /// Log bytes to keep for lagging replicas, in addition to what the checkpoints need.
+    /// Log bytes to keep for lagging replicas, in addition to what the checkpoints need. By
+    /// default 64 MiB.
     pub log_tail_bytes: u64,
     /// The first slot that the log keeps for the application from the start of the replica on: see
     /// [`crate::Handle::retain_log`].
     pub retain_log_from: Option<Slot>,
-    /// The size to which the log may grow for that. Beyond it the oldest entries are trimmed.
+    /// The size to which the log may grow for that. Beyond it the oldest entries are trimmed. By
+    /// default 4 GiB.
     pub retained_log_bytes_max: u64,
     /// As leader, slow writes to three quarters of the rate at which a replica catches up, if it
     /// needs more than 5 s. Without this, a replica that is slower than the writes never finishes.
@@ -312,7 +314,8 @@ impl NodeOptions {
         if self.command_bytes_max + BATCH_OVERHEAD_BYTES > value_bytes_max {
             return Err(format!(
                 "the largest command ({} bytes) does not fit a log segment, which holds values of \
-                 up to {value_bytes_max} bytes: increase segment_bytes, or limit commands",
+                 up to {value_bytes_max} bytes: increase segment_bytes, or lower \
+                 command_bytes_max",
                 self.command_bytes_max
             ));
         }

@@ -266,7 +266,10 @@ impl Readiness<'_> {
         if member.incarnation == Incarnation(0) || !self.state.is_voter_alive(member, within) {
             return Err(ReconfigurationError::NotReady { node });
         }
-        if !self.is_ready(leader, member) {
+        // In a short log, even a replica that waits for a snapshot is few slots behind.
+        let has_state = self.state.is_me(member)
+            || leader.matched(node) >= leader.barrier.max(self.state.configurations.latest_slot());
+        if !has_state || !self.is_ready(leader, member) {
             let behind = self.slots_behind(leader, node);
             return Err(ReconfigurationError::NotCaughtUp { node, behind });
         }

@@ -17,6 +17,9 @@ impl Parts {
     /// The most important problem. Causes come before their effects: a replica with a failed log
     /// may have no leader either, but the operator has to look at the disk.
     pub(super) fn problem(&self, phase: &Phase) -> Option<Problem> {
+        if phase.core().is_none() && self.application.has_failed() {
+            return self.application.failure.clone();
+        }
         let local = self
             .log_problem()
             .or_else(|| self.divergence())
@@ -135,7 +138,8 @@ impl Parts {
         }
         let node = core.node();
         if !latest.names(node) {
-            return Some(Problem::NotMember);
+            let is_fetching = self.checkpoints.transfer.is_some();
+            return Some(if is_fetching { Problem::Restoring } else { Problem::NotMember });
         }
         Some(match self.divergence.rollback.found {
             Some((peer, slot)) => Problem::RolledBack { node, peer, slot },

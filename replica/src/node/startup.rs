@@ -30,6 +30,7 @@ use crate::state::replicated_time::ReplicatedTime;
 use crate::state::state_machine::StateMachine;
 use crate::state::state_machine::catch;
 use crate::state::witness_machine::WitnessMachine;
+use crate::status::Problem;
 use bytes::Bytes;
 use quorate_consensus::{
     BootstrapRecord, Configuration, Configurations, Member, Message, Nanos, NodeId, Origin, Paxos,
@@ -432,6 +433,10 @@ impl Node {
             }
             Err(error) => {
                 tracing::error!(%error, "the replica cannot participate");
+                if matches!(error, NodeError::Storage(_) | NodeError::ForeignState { .. }) {
+                    let cause = error.to_string();
+                    parts.application.failure = Some(Problem::StorageFailed { cause });
+                }
                 parts.log.failure = Some(error.to_string());
             }
         }

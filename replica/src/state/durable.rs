@@ -57,8 +57,9 @@ pub trait DurableStateMachine: Send + 'static {
     fn snapshot(&mut self) -> io::Result<Box<dyn Snapshot>>;
 
     /// Discards the open transaction, and replaces the whole state by the files of a snapshot,
-    /// atomically and durably: write them under temporary names, sync them, and rename them. Called
-    /// on another thread, while no other method is called and no own snapshot exists.
+    /// atomically and durably: write them under temporary names, sync them, and rename them, or
+    /// copy their contents in one transaction. Called on another thread, while no other method is
+    /// called and no own snapshot exists.
     ///
     /// # Errors
     /// If the storage fails. The next start of the replica calls this again.
@@ -116,8 +117,8 @@ pub struct SnapshotFile {
 }
 
 impl SnapshotFile {
-    /// All of `contents`, usually a [`std::fs::File`], under a name of at most 65,535 bytes. The
-    /// name means something to the application only.
+    /// All of `contents`, usually a [`std::fs::File`] at any position, under a name of at most
+    /// 65,535 bytes. The name means something to the application only.
     pub fn new(name: impl Into<String>, contents: impl Read + Seek + Send + 'static) -> Self {
         Self { name: name.into(), contents: Box::new(contents) }
     }
