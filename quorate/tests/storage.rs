@@ -2,8 +2,8 @@
 
 use quorate::{
     Builder, BytesMut, Consistency, Context, Durable, DurableStateMachine, Failure, Handle,
-    Leadership, NodeError, Problem, Reason, ReceivedFiles, Replica, Slot, Snapshot, SnapshotFile,
-    StartError,
+    Leadership, NodeError, NodeId, Problem, Reason, ReceivedFiles, Replica, Slot, Snapshot,
+    SnapshotFile, StartError,
 };
 use quorate_rig::{loopback_addresses, machines::Counter, until};
 use rustix::process::Signal;
@@ -283,12 +283,17 @@ fn a_follower_adds_replaces_and_removes_members() {
     assert_eq!(site.disk(3).with(|disk| disk.installed), 1, "it votes before it has the state");
     assert_eq!(read(&replicas[2]), state);
     let moved = handle.add_member(3, &site.addresses[3]).wait();
-    assert!(matches!(moved, Err(Failure::Rejected(Reason::Members(_)))), "{moved:?}");
+    assert_eq!(moved, Err(Failure::Rejected(Reason::AlreadyVoter(NodeId(3)))));
+    let mistyped = handle.replace_member(9, 4, &site.addresses[3]).wait();
+    assert_eq!(mistyped, Err(Failure::Rejected(Reason::NotMember(NodeId(9)))));
 
     replicas.pop();
     std::fs::remove_dir_all(site.directory.path().join("3")).unwrap();
     replicas.push(site.start(3));
-    assert_eq!(voters(handle.replace_member(3, 3, &site.addresses[2]).wait()), [1, 2, 3]);
+    assert_eq!(
+        voters(replicas[2].handle().replace_member(3, 3, &site.addresses[2]).wait()),
+        [1, 2, 3]
+    );
     until("the new disk votes", || replicas[2].status().votes);
 
     replicas.push(site.start(4));
@@ -306,6 +311,51 @@ fn a_member_that_never_appears_fails_with_the_reason() {
     until("a leader", || replica.handle().barrier().wait().is_ok());
     let failure = replica.handle().add_member(2, &site.addresses[1]).wait().unwrap_err();
     assert!(failure.to_string().contains("replica 2 cannot vote"), "{failure}");
+}
+
+#[test]
+fn a_replica_without_a_quorum_does_not_confirm_a_membership() {
+    let site = Site::new(2);
+    let builder = site.builder(1).adjust(|it| it.request_timeout = Duration::from_millis(300));
+    let replica = builder.start(site.machine(1)).unwrap();
+    read(&site.start(2));
+    let outcome = replica.handle().remove_member(4).wait();
+    assert!(matches!(outcome, Err(Failure::Rejected(_))), "{outcome:?}");
+}
+
+#[test]
+fn a_learner_whose_storage_has_failed_does_not_replace_a_voter() {
+    let site = Site::new(1);
+    let replica = site.start(1);
+    let handle = replica.handle();
+    handle.propose(b"a").wait().unwrap();
+    site.disk(2).with(|disk| disk.failing = "apply");
+    let learner = site.start(2);
+    let replacing = handle.replace_member(1, 2, &site.addresses[1]);
+    storage_failure(&learner);
+    std::thread::sleep(Duration::from_millis(500));
+
+    assert_eq!(handle.remove_member(2).wait().unwrap().voters[0].node, NodeId(1));
+    assert_eq!(replacing.wait(), Err(Failure::Unknown(Reason::Busy)));
+}
+
+#[test]
+fn storage_that_the_log_does_not_reach_is_reported() {
+    let site = Site::new(1);
+    let directory = site.directory.path().join("1");
+    let older = site.directory.path().join("older");
+    read(&site.start(1));
+    assert!(Command::new("cp").arg("-r").args([&directory, &older]).status().unwrap().success());
+    fill(&[site.start(1)]);
+
+    let disk = site.disk(1).with(std::mem::take);
+    let replica = site.start(1);
+    until("a problem", || matches!(replica.status().problem, Some(Problem::StateMissing { .. })));
+    replica.stop();
+
+    site.disk(1).with(|empty| *empty = disk);
+    let replica = site.builder(1).directory(older).start(site.machine(1)).unwrap();
+    assert!(storage_failure(&replica).contains("logs of a quorum have lost"));
 }
 
 #[test]

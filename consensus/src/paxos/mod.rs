@@ -514,6 +514,13 @@ impl Paxos {
         self.state.applied_slot = slot;
         self.learner().after_apply();
     }
+
+    /// The state machine has failed: frees the memory of chosen values, which it will never apply.
+    pub fn release_chosen_values(&mut self) {
+        let slots_max = self.state.settings.window_slots_max as usize;
+        let bytes_max = self.state.settings.cache_bytes_max;
+        self.state.acceptor.window.shrink(self.state.commit_slot, bytes_max, slots_max);
+    }
 }
 
 impl Paxos {

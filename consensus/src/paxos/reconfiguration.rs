@@ -266,9 +266,10 @@ impl Readiness<'_> {
         if member.incarnation == Incarnation(0) || !self.state.is_voter_alive(member, within) {
             return Err(ReconfigurationError::NotReady { node });
         }
-        // In a short log, even a replica that waits for a snapshot is few slots behind.
+        // In a short log, a replica is few slots behind even without a working state machine.
+        let needed = leader.barrier.max(self.state.configurations.latest_slot());
         let has_state = self.state.is_me(member)
-            || leader.matched(node) >= leader.barrier.max(self.state.configurations.latest_slot());
+            || self.state.peers.get(node).is_some_and(|peer| peer.row.applied_slot >= needed);
         if !has_state || !self.is_ready(leader, member) {
             let behind = self.slots_behind(leader, node);
             return Err(ReconfigurationError::NotCaughtUp { node, behind });

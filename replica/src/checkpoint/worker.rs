@@ -126,7 +126,6 @@ impl Worker {
             }
             Job::CloseSnapshot => {
                 self.close_snapshot();
-                self.report(Done::SnapshotClosed);
                 0
             }
             Job::Read { to, at_least, want, bytes_max, .. }
@@ -407,6 +406,7 @@ impl Worker {
         let snapshot = self.snapshot.take();
         // The panic hook has reported a panic of its destructor.
         let _ = crate::state::state_machine::catch(|| drop(snapshot));
+        self.report(Done::SnapshotClosed);
     }
 
     /// Verifies blocks of the oldest checkpoint from `slot` on.
@@ -496,7 +496,9 @@ impl Worker {
 
     /// Restores the state machine from the newest checkpoint that is valid and that it accepts.
     fn restore(&mut self, mut machine: Box<dyn StateMachine>, at_least: Slot) {
-        self.close_snapshot();
+        if self.snapshot.is_some() {
+            self.close_snapshot();
+        }
         let mut result = Ok(None);
         while let Some(checkpoint) = self.store.installed().last().copied()
             && checkpoint.id.slot >= at_least

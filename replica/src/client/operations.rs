@@ -1,14 +1,15 @@
 //! Operations on the cluster that take one call each, at any member.
 
 use crate::client::handle::Handle;
-use crate::client::outcome::Failure;
+use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::Pending;
 use crate::client::request::Request;
 use crate::node::Goal;
 use crate::status::CheckpointTaken;
-use quorate_consensus::{Configuration, NodeId};
-use quorate_pmem_log::BLOCK_BYTES;
-use std::io::{self, Write};
+use bytes::{Buf, Bytes};
+use quorate_consensus::{Configuration, NodeId, Slot};
+use quorate_pmem_log::{BLOCK_BYTES, BlockStream};
+use std::io::{self, Read, Write};
 use tokio::sync::oneshot;
 
 /// Why a backup is incomplete. What was written cannot be restored.
@@ -27,10 +28,12 @@ impl Handle {
     /// Makes replica `node`, which runs as one that joins at `address`, a voter. It catches up as a
     /// learner first. Resolves to the new configuration when that is the only one in force.
     ///
-    /// This takes as long as the catch-up. After two request timeouts without progress it fails as
-    /// [`Failure::Unknown`] with the leader's reason, and the replica may remain a learner: call it
-    /// again, or remove that member. Dropping the future ends it in the same way. While another
-    /// change of this replica's callers is in progress, it fails with [`crate::Reason::Busy`].
+    /// It waits for as long as that replica is connected and has not caught up, also if its status
+    /// shows a problem. Any other obstacle fails it after two request timeouts, as
+    /// [`Failure::Unknown`] with the leader's reason. The replica may then remain a learner: call
+    /// this again, or remove that member. Dropping the future gives up, too, and so does
+    /// [`Handle::remove_member`] of that replica. Any other call at this replica meanwhile fails
+    /// with [`Reason::Busy`].
     #[must_use]
     pub fn add_member(&self, node: u16, address: impl Into<String>) -> Pending<Configuration> {
         self.pursue(Goal { add: Some((NodeId(node), address.into())), remove: None })
@@ -64,22 +67,50 @@ impl Handle {
     /// that was acknowledged before the call. To sync a file is up to the caller.
     ///
     /// # Errors
-    /// [`BackupError`], also without a leader.
+    /// [`BackupError`], also without a leader, and if `out` blocks for 30 s.
     ///
     /// # Panics
     /// Inside an async runtime, since it blocks: use `spawn_blocking` there.
-    pub fn backup(&self, mut out: impl Write) -> Result<CheckpointTaken, BackupError> {
+    pub fn backup(&self, out: impl Write) -> Result<CheckpointTaken, BackupError> {
         self.barrier().wait()?;
         let taken = self.checkpoint().wait()?;
-        let mut first = 0;
-        loop {
-            let blocks = self.checkpoint_blocks(taken.slot, first).wait()?;
-            if blocks.is_empty() {
-                out.flush()?;
-                return Ok(taken);
-            }
-            out.write_all(&blocks)?;
-            first += blocks.len().div_ceil(BLOCK_BYTES) as u64;
+        let mut blocks =
+            Blocks { handle: self, slot: taken.slot, next: 0, rest: Bytes::new(), out };
+        // After a long pause, the blocks may be those of another snapshot of the same slot.
+        let verified =
+            BlockStream::new(&mut blocks).and_then(|mut it| io::copy(&mut it, &mut io::sink()));
+        verified.map_err(|error| -> BackupError {
+            error.downcast().unwrap_or_else(|damage| {
+                Failure::Rejected(Reason::CheckpointUnreadable(damage.to_string())).into()
+            })
+        })?;
+        blocks.out.flush()?;
+        Ok(taken)
+    }
+}
+
+/// Reads the blocks of a checkpoint, and copies them to `out`. Its errors contain a [`BackupError`].
+struct Blocks<'a, W> {
+    handle: &'a Handle,
+    slot: Slot,
+    next: u64,
+    rest: Bytes,
+    out: W,
+}
+
+impl<W: Write> Blocks<'_, W> {
+    fn fetch(&mut self) -> Result<(), BackupError> {
+        self.rest = self.handle.checkpoint_blocks(self.slot, self.next).wait()?;
+        self.next += self.rest.len().div_ceil(BLOCK_BYTES) as u64;
+        Ok(self.out.write_all(&self.rest)?)
+    }
+}
+
+impl<W: Write> Read for Blocks<'_, W> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        if self.rest.is_empty() {
+            self.fetch().map_err(io::Error::other)?;
         }
+        (&mut self.rest).reader().read(into)
     }
 }

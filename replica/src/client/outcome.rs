@@ -32,6 +32,12 @@ pub enum Reason {
     /// The membership change was rejected.
     #[error("{0}")]
     Members(ReconfigurationError),
+    /// The member to replace does not exist.
+    #[error("replica {0} is not a member")]
+    NotMember(NodeId),
+    /// The replica to add is a voter already, at another address or beside the one to replace.
+    #[error("replica {0} is a voter already: give the new one another ID, or replace that one")]
+    AlreadyVoter(NodeId),
     /// There was no leader within the time limit.
     #[error("no leader is known: fewer than a majority of the replicas can reach each other")]
     NoLeader,

@@ -115,7 +115,7 @@ impl Request {
 
     /// Whether the request concerns leadership or membership, and not the state machine.
     pub(crate) fn is_for_leader(&self) -> bool {
-        matches!(self, Self::Transfer { .. } | Self::Members { .. } | Self::Change { .. })
+        matches!(self, Self::Transfer { .. } | Self::Change { .. })
     }
 
     /// Whether the payload consists of whole items, or of one whole group.

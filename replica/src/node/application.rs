@@ -340,6 +340,9 @@ impl Application {
     ) {
         tracing::error!("{problem}");
         self.failure = Some(problem);
+        if let Some(machine) = self.machine.take() {
+            machine.discard();
+        }
         clients.fail_all(&Reason::StateMachineFailed);
         checkpoints.fail_requests(&Failure::Rejected(Reason::StateMachineFailed));
     }
@@ -425,6 +428,9 @@ impl Application {
     ) {
         self.check_eligibility(env, divergence);
         core.set_executing(!self.is_idle());
+        if self.has_failed() {
+            core.release_chosen_values();
+        }
         core.set_app_tag(env.shared.app_tag.load(Ordering::Relaxed));
         // A full log has its own reason to give up the leadership.
         if !log.is_full() {

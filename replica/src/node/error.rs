@@ -47,15 +47,15 @@ pub enum NodeError {
     Backup,
     /// The position of a durable state machine is unreadable.
     #[error(
-        "the state machine cannot read its position: {0}. Repair its storage, or empty that: the \
-         replica then gets the state from its log or from a peer"
+        "the state machine cannot read its position: {0}. Repair its storage. If a peer has the \
+         state, the replica may also start with empty storage"
     )]
     Storage(std::io::Error),
     /// The storage of a durable state machine does not belong to the data directory.
     #[error(
         "the storage of the state machine has the state of cluster {cluster:016x} at slot {slot}, \
          which the log of this replica does not continue: start it with the data directory of that \
-         state, or with empty storage"
+         state. Or move the storage away, if this cluster does not need what it contains"
     )]
     ForeignState {
         /// The cluster that the position names.

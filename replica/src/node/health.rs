@@ -2,6 +2,7 @@
 
 use super::Phase;
 use super::bootstrap::Bootstrap;
+use super::checkpoints::Checkpoints;
 use super::divergence::Agreement;
 use super::parts::Parts;
 use crate::status::Problem;
@@ -22,6 +23,7 @@ impl Parts {
         }
         let local = self
             .log_problem()
+            .or_else(|| self.application.failure.clone())
             .or_else(|| self.divergence())
             .or_else(|| self.application.problem(phase.core(), self.env.now()));
         local.or_else(|| match phase {
@@ -31,6 +33,7 @@ impl Parts {
                 .is_restoring()
                 .then_some(Problem::Restoring)
                 .or_else(|| self.lost_state(core))
+                .or_else(|| self.missing_state(core))
                 .or_else(|| self.membership_problem(core))
                 .or_else(|| self.commit_problem(core))
                 .or_else(|| leadership_problem(core))
@@ -120,6 +123,16 @@ impl Parts {
             return Some(Problem::LogDamaged { parts, end_lost: recovered.end_lost });
         }
         recovered.lost_by_reboot.then_some(Problem::LogLostByReboot)
+    }
+
+    /// Whether a durable state machine is older than the log, and no peer sends a snapshot.
+    fn missing_state(&self, core: &Paxos) -> Option<Problem> {
+        let Checkpoints { storage: Some(storage), transfer: None, .. } = &self.checkpoints else {
+            return None;
+        };
+        let stored = storage.committed.max(core.applied_slot());
+        let log_first = core.log_first();
+        (stored.next() < log_first).then_some(Problem::StateMissing { stored, log_first })
     }
 
     fn membership_problem(&self, core: &Paxos) -> Option<Problem> {

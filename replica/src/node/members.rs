@@ -7,10 +7,12 @@
 
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
+use bytes::Bytes;
 use quorate_consensus::ReconfigurationError;
 use quorate_consensus::{
     Address, Change, Configuration, ConfigurationError, Member, Nanos, NodeId,
 };
+use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
 /// Time between two repetitions.
 const REPEAT_INTERVAL: Nanos = Nanos::from_millis(100);
@@ -33,23 +35,39 @@ impl Goal {
         self.add.as_ref().is_some_and(|(node, _)| Some(*node) == self.remove)
     }
 
-    /// Rejects what no step can reach from `latest`.
-    fn check(&self, latest: &Configuration) -> Result<(), ReconfigurationError> {
+    /// Whether this removes the replica that `other` is to add.
+    pub(super) fn cancels(&self, other: &Self) -> bool {
+        self.add.is_none() && other.add.as_ref().map(|(node, _)| *node) == self.remove
+    }
+
+    /// Rejects what no step can reach from `latest`, and what looks like a mistake.
+    fn check(&self, latest: &Configuration) -> Result<(), Reason> {
+        let invalid = |error| Err(Reason::Members(ReconfigurationError::Invalid(error)));
+        let voters = nodes(&latest.voters);
         let Some((node, address)) = &self.add else {
-            let is_last = nodes(&latest.voters).iter().all(|voter| Some(*voter) == self.remove);
-            let error = ReconfigurationError::Invalid(ConfigurationError::NoVoters);
-            return if is_last { Err(error) } else { Ok(()) };
+            let is_last = voters.iter().all(|voter| Some(*voter) == self.remove);
+            return if is_last { invalid(ConfigurationError::NoVoters) } else { Ok(()) };
         };
-        let is_elsewhere = nodes(&latest.voters).contains(node)
-            && latest.address(*node).is_some_and(|known| known.peer != *address);
+        if node.0 == 0 {
+            return invalid(ConfigurationError::Members);
+        }
         if address.len() > Configuration::ADDRESS_BYTES_MAX {
-            Err(ReconfigurationError::Invalid(ConfigurationError::TooLarge))
-        } else if nodes(&latest.witnesses).contains(node) {
-            Err(ReconfigurationError::RoleMismatch { node: *node, witness: true })
-        } else if node.0 == 0 || is_elsewhere && !self.is_readmission() {
-            Err(ReconfigurationError::Invalid(ConfigurationError::Members))
-        } else {
-            Ok(())
+            return invalid(ConfigurationError::TooLarge);
+        }
+        if nodes(&latest.witnesses).contains(node) {
+            let error = ReconfigurationError::RoleMismatch { node: *node, witness: true };
+            return Err(Reason::Members(error));
+        }
+
+        // The repetition of a call that has succeeded finds the new voter, and not the old one.
+        let is_elsewhere = latest.address(*node).is_some_and(|known| known.peer != *address);
+        let has_old = self.remove.is_some_and(|old| latest.names(old));
+        match (voters.contains(node), self.remove) {
+            (true, _) if (is_elsewhere || has_old) && !self.is_readmission() => {
+                Err(Reason::AlreadyVoter(*node))
+            }
+            (false, Some(old)) if !has_old => Err(Reason::NotMember(old)),
+            _ => Ok(()),
         }
     }
 
@@ -87,11 +105,16 @@ impl Goal {
     }
 }
 
+/// The outcome of a linearizable read without queries.
+type Barrier = Receiver<Result<Bytes, Failure>>;
+
 /// The request of a caller at this replica. There is at most one.
 pub(crate) struct MembersRequest {
     pub(super) goal: Goal,
     reply: ReplySender<Configuration>,
-    /// The member to remove, with the disk that it had at the time of the request.
+    /// Until it has passed, the configuration of this replica may be outdated.
+    barrier: Option<Barrier>,
+    /// The member to remove, with the disk that it had after the barrier.
     leaving: Option<Member>,
     /// The newest configuration so far.
     configuration: u64,
@@ -102,26 +125,30 @@ pub(crate) struct MembersRequest {
 }
 
 impl MembersRequest {
-    /// Returns `None` after it has rejected the request.
-    pub(super) fn new(
-        goal: Goal,
-        reply: ReplySender<Configuration>,
-        latest: &Configuration,
-        now: Nanos,
-    ) -> Option<Self> {
-        if let Err(error) = goal.check(latest) {
-            let _ = reply.send(Err(Failure::Rejected(Reason::Members(error))));
-            return None;
-        }
-        Some(Self {
-            leaving: latest.electors().find(|member| Some(member.node) == goal.remove),
+    pub(super) fn new(goal: Goal, reply: ReplySender<Configuration>, barrier: Barrier) -> Self {
+        Self {
             goal,
             reply,
-            configuration: latest.id,
-            progressed_at: now,
-            repeat_at: now,
+            barrier: Some(barrier),
+            leaving: None,
+            configuration: 0,
+            progressed_at: Nanos(0),
+            repeat_at: Nanos(0),
             obstacle: Reason::NoLeader,
-        })
+        }
+    }
+
+    /// Whether the request has begun: its barrier has passed, and `latest` admits it.
+    fn begin(&mut self, latest: &Configuration) -> Result<bool, Reason> {
+        let Some(barrier) = &mut self.barrier else { return Ok(true) };
+        match barrier.try_recv() {
+            Ok(Ok(_)) => self.barrier = None,
+            Ok(Err(Failure::Rejected(reason) | Failure::Unknown(reason))) => return Err(reason),
+            Err(TryRecvError::Empty) => return Ok(false),
+            Err(TryRecvError::Closed) => return Err(Reason::Stopped),
+        }
+        self.leaving = latest.electors().find(|member| Some(member.node) == self.goal.remove);
+        self.goal.check(latest).map(|()| true)
     }
 
     fn is_reached(&self, latest: &Configuration) -> bool {
@@ -142,6 +169,14 @@ impl MembersRequest {
         now: Nanos,
         patience: Nanos,
     ) -> Option<Self> {
+        match self.begin(latest) {
+            Ok(true) => {}
+            Ok(false) => return Some(self),
+            Err(reason) => {
+                let _ = self.reply.send(Err(Failure::Rejected(reason)));
+                return None;
+            }
+        }
         if latest.id != self.configuration {
             self.configuration = latest.id;
             self.progressed_at = now;
@@ -161,7 +196,7 @@ impl MembersRequest {
 
     /// Whether the leader is to be asked now. If so, the next interval begins.
     pub(super) fn begin_repetition(&mut self, now: Nanos) -> bool {
-        let is_due = now >= self.repeat_at;
+        let is_due = self.barrier.is_none() && now >= self.repeat_at;
         if is_due {
             self.repeat_at = now + REPEAT_INTERVAL;
         }

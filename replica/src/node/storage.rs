@@ -60,7 +60,9 @@ pub(super) struct OpenSnapshot {
     taken: CheckpointTaken,
     blocks: u64,
     opened_at: Nanos,
-    /// Until when each reader needs it; `None` is a backup.
+    /// Backups that have begun to read it, and have not reached the end.
+    backups: usize,
+    /// Until when each reader needs it; `None` stands for all backups.
     readers: Vec<(Option<NodeId>, Nanos)>,
 }
 
@@ -112,7 +114,7 @@ impl Storage {
             SnapshotState::Open(open)
                 if open.taken.slot == applied && !self.requests.is_empty() =>
             {
-                open.keep_for(None, now + UNREAD_TIMEOUT);
+                open.keep_for(None, open.needed_until().max(now + UNREAD_TIMEOUT));
                 answer(&mut self.requests, &Ok(open.taken));
             }
             SnapshotState::Open(open) if now >= open.needed_until() => {
@@ -136,20 +138,41 @@ impl Storage {
         self.is_snapshot_wanted = false;
         match opened {
             Ok((taken, blocks)) => {
-                let open = OpenSnapshot { taken, blocks, opened_at: now, readers: Vec::new() };
+                let open =
+                    OpenSnapshot { taken, blocks, opened_at: now, backups: 0, readers: Vec::new() };
                 self.snapshot = SnapshotState::Open(open);
             }
             Err(_) => self.retry_at = now + RETRY_DELAY,
         }
     }
 
+    /// The worker has dropped a snapshot: on request, or because it failed. So it may report one
+    /// twice, but not after the next one has opened.
+    pub(super) fn on_closed(&mut self) {
+        if matches!(self.snapshot, SnapshotState::Open(_) | SnapshotState::Closing) {
+            self.snapshot = SnapshotState::None;
+        }
+    }
+
+    /// A backup asks for the blocks from `first` on. Its last request is for none.
+    pub(super) fn on_export(&mut self, now: Nanos, slot: Slot, first: u64) {
+        if let SnapshotState::Open(open) = &mut self.snapshot
+            && open.taken.slot == slot
+        {
+            open.backups += usize::from(first == 0);
+            open.backups = open.backups.saturating_sub(usize::from(first >= open.blocks));
+            let is_finished = open.backups == 0 && first >= open.blocks;
+            open.keep_for(None, now + if is_finished { FINISHED_TIMEOUT } else { READER_TIMEOUT });
+        }
+    }
+
     /// `reader` gets the blocks of the snapshot below `end`.
-    pub(super) fn on_read(&mut self, now: Nanos, reader: Option<NodeId>, slot: Slot, end: u64) {
+    pub(super) fn on_read(&mut self, now: Nanos, reader: NodeId, slot: Slot, end: u64) {
         if let SnapshotState::Open(open) = &mut self.snapshot
             && open.taken.slot == slot
         {
             let timeout = if end >= open.blocks { FINISHED_TIMEOUT } else { READER_TIMEOUT };
-            open.keep_for(reader, now + timeout);
+            open.keep_for(Some(reader), now + timeout);
         }
     }
 

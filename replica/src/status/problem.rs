@@ -104,11 +104,21 @@ pub enum Problem {
     )]
     StateMachineFailed { cause: String },
     #[error(
-        "the storage of the state machine failed ({cause}). This replica votes, but it executes no \
-         further command. Repair the storage and restart the replica. Or restart it with empty \
-         storage: it then gets the state from its log or from a peer"
+        "the storage of the state machine failed ({cause}). This replica executes no further \
+         command, and its log grows. Repair the storage and restart the replica. If a peer has the \
+         state, it may also restart with empty storage"
     )]
     StorageFailed { cause: String },
+    #[error(
+        "the storage of the state machine is at slot {stored}, the log begins at slot {log_first}, \
+         and no peer has offered the state: start a replica that has it, or restore a backup"
+    )]
+    StateMissing {
+        #[serde(with = "json")]
+        stored: Slot,
+        #[serde(with = "json")]
+        log_first: Slot,
+    },
     #[error("the state machine has executed {subject} for {seconds} s")]
     StateMachineSlow { subject: String, seconds: u64 },
     #[error(
@@ -259,6 +269,7 @@ impl Problem {
                 | Rebuilding
                 | StateMachineFailed { .. }
                 | StorageFailed { .. }
+                | StateMissing { .. }
                 | NotMember
                 | Removed
                 | NoLeader

@@ -24,8 +24,10 @@ use crate::options::nanos;
 use bytes::Bytes;
 use quorate_consensus::batch::{CONTROL_SESSION, groups_are_whole, take_group, take_item};
 use quorate_consensus::{
-    Address, BootstrapRecord, Change, Message, Nanos, NodeId, Paxos, ReconfigurationError, Slot,
+    Address, BootstrapRecord, Change, Configuration, Message, Nanos, NodeId, Paxos,
+    ReconfigurationError, Slot,
 };
+use tokio::sync::oneshot;
 
 /// Admits or rejects the requests of clients, and the commands of followers.
 pub(crate) struct Admission<'a> {
@@ -220,18 +222,12 @@ impl Admission<'_> {
             Request::Blocks { slot, first, reply } => {
                 let now = self.env.now();
                 if let Some(storage) = &mut self.checkpoints.storage {
-                    storage.on_read(now, None, slot, first);
+                    storage.on_export(now, slot, first);
                 }
                 self.checkpoints.steps.submit(Job::Export { slot, first, reply, now });
             }
             Request::Transfer { to, reply } => self.transfer_leadership(to, reply),
-            Request::Members { .. } if self.clients.members.is_some() => {
-                self.reject(request, Reason::Busy)
-            }
-            Request::Members { goal, reply } => {
-                let latest = self.core.configurations().latest();
-                self.clients.members = MembersRequest::new(goal, reply, latest, self.env.now());
-            }
+            Request::Members { goal, reply } => self.begin_members(goal, reply, arrived_at),
             Request::Change { change, reply } => {
                 let outcome = self.change_members(change).inspect_err(|error| {
                     tracing::warn!(%error, "membership change rejected");
@@ -296,6 +292,19 @@ impl Admission<'_> {
         let slot = self.core.propose_configuration(&change)?;
         tracing::info!(%slot, ?change, "membership change proposed");
         Ok(slot)
+    }
+
+    fn begin_members(&mut self, goal: Goal, reply: ReplySender<Configuration>, arrived_at: Nanos) {
+        if let Some(other) = self.clients.members.take_if(|other| goal.cancels(&other.goal)) {
+            other.fail(Reason::Busy);
+        }
+        if self.clients.members.is_some() {
+            return self.reject(Request::Members { goal, reply }, Reason::Busy);
+        }
+        let (passed, barrier) = oneshot::channel();
+        let read = Read { count: 0, queries: Bytes::new(), reply: passed, arrived_at };
+        self.read(Consistency::Linearizable, read);
+        self.clients.members = Some(MembersRequest::new(goal, reply, barrier));
     }
 
     /// Completes the membership change that a caller waits for, or asks for its next step.

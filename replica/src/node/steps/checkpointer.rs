@@ -25,7 +25,7 @@ use crate::state::digests::Sample;
 use crate::state::durable::Snapshot;
 use crate::state::replicated_state::ReplicatedState;
 use crate::state::state_machine::CheckpointView;
-use crate::state::state_machine::StateMachine;
+use crate::state::state_machine::{StateMachine, catch};
 use crate::state::witness_machine::WitnessMachine;
 use crate::status::{CheckpointTaken, Problem};
 use quorate_consensus::{BootstrapRecord, Message, Nanos, NodeId, Paxos};
@@ -282,7 +282,7 @@ impl Checkpointer<'_> {
                 Done::SnapshotOpened(opened) => self.on_snapshot_opened(opened),
                 Done::SnapshotClosed => {
                     if let Some(storage) = &mut self.checkpoints.storage {
-                        storage.snapshot = SnapshotState::None;
+                        storage.on_closed();
                     }
                 }
                 Done::Blocks { to, message } => self.send_blocks(to, message),
@@ -303,7 +303,7 @@ impl Checkpointer<'_> {
             (None, _) => {}
             (Some(storage), _) => {
                 let end = *first + bytes.len().div_ceil(BLOCK_BYTES) as u64;
-                storage.on_read(self.env.now(), Some(to), *slot, end);
+                storage.on_read(self.env.now(), to, *slot, end);
             }
         }
         if *blocks > 0 {
@@ -354,20 +354,22 @@ impl Checkpointer<'_> {
         machine: Box<dyn StateMachine>,
         result: Result<Option<Preamble>, String>,
     ) {
+        if self.checkpoints.storage.is_some()
+            && let Err(cause) = result
+        {
+            // No method is called after an error, and the destructor may panic.
+            let _ = catch(|| drop(machine));
+            self.checkpoints.restoring = false;
+            let problem = Problem::StorageFailed { cause };
+            return self.application.fail(problem, self.clients, self.checkpoints);
+        }
+
         self.application.change(|state| state.machine = machine);
         match result {
             Ok(Some(restored)) => self.adopt(restored),
             // There is no valid checkpoint, and the state machine is unchanged. The log may reach
             // back to the first slot, or a peer has a checkpoint.
             Ok(None) => self.checkpoints.restoring = false,
-            Err(cause) if self.checkpoints.storage.is_some() => {
-                self.checkpoints.restoring = false;
-                if let Some(machine) = self.application.machine.take() {
-                    machine.discard();
-                }
-                let problem = Problem::StorageFailed { cause };
-                self.application.fail(problem, self.clients, self.checkpoints);
-            }
             Err(error) => {
                 self.log.leave_quorum(
                     &format!("the state machine could not be restored from {error}"),

@@ -48,6 +48,9 @@ impl Executor<'_> {
         if self.checkpoints.is_restoring() || self.env.role.is_witness() {
             return None;
         }
+        if self.checkpoints.storage.is_some() {
+            self.check_position();
+        }
         let mut machine = self.application.machine.take()?;
         let Some(work) = self.next_work(&mut machine) else {
             self.application.machine = Some(machine);
@@ -80,6 +83,18 @@ impl Executor<'_> {
         }
         let time_ms = self.time.at(self.env.now());
         Some(Work::Read { slot: self.core.applied_slot(), time_ms, bytes_left })
+    }
+
+    /// The barrier of a leader follows all slots that were chosen before its start. If it does not
+    /// follow the stored one, logs were rolled back, and skipping would drop new commands.
+    fn check_position(&mut self) {
+        let stored = self.checkpoints.stored_slot();
+        let has_barrier = self.core.is_leader() && self.core.has_committed_barrier();
+        let is_ahead = self.core.applied_slot() < stored && self.core.commit_slot() <= stored;
+        if has_barrier && is_ahead && !self.application.has_failed() {
+            let cause = format!("it is at slot {stored}, which the logs of a quorum have lost");
+            self.fail_application("", Fault::Storage(cause));
+        }
     }
 
     /// Counts chosen slots as applied that a durable state machine had committed before its start.
