@@ -447,7 +447,7 @@ fn dax_without_persistent_memory_fails_with_advice() {
         assert!(named.contains(filesystem) || filesystem == "ext", "{refused}");
         assert!(why.contains("MAP_SYNC"), "{refused}");
         let said = refused.to_string();
-        assert!(said.contains("-o dax") && said.contains("\"file\""), "{said}");
+        assert!(said.contains("-o dax") && said.contains("'file'"), "{said}");
         assert_eq!(refused.fault(), Fault::Operator);
         // The directory is unlocked and empty, so that another medium can use it.
         let names: Vec<_> =

@@ -135,6 +135,7 @@ impl Site {
                 options.batch_bytes_max = 16 << 10;
                 options.checkpoint_log_bytes = 32 << 10;
                 options.log_tail_bytes = 0;
+                options.consensus.cache_bytes_max = 1;
             });
         match usize::from(node) > self.size {
             true => builder.member(node, &self.addresses[usize::from(node) - 1]).join(),

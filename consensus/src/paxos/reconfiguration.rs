@@ -5,7 +5,7 @@
 use super::state::State;
 use crate::configuration::ConfigurationError;
 use crate::role::Leader;
-use crate::{Address, Configuration, Incarnation, Member, NodeId, QuorumSizes};
+use crate::{Address, Configuration, Incarnation, Member, NodeId, QuorumSizes, Slot};
 use alloc::vec::Vec;
 use core::fmt;
 
@@ -267,7 +267,7 @@ impl Readiness<'_> {
             return Err(ReconfigurationError::NotReady { node });
         }
         // In a short log, a replica is few slots behind even without a working state machine.
-        let needed = leader.barrier.max(self.state.configurations.latest_slot());
+        let needed = self.state.configurations.latest_slot().max(Slot(1));
         let has_state = self.state.is_me(member)
             || self.state.peers.get(node).is_some_and(|peer| peer.row.applied_slot >= needed);
         if !has_state || !self.is_ready(leader, member) {

@@ -295,6 +295,7 @@ mod tests {
     use super::*;
     use bytes::{BufMut, BytesMut};
     use quorate_consensus::batch::put_item;
+    use quorate_consensus::session::EPOCH_IDLE_MS;
 
     /// Replies with the number of applied commands.
     #[derive(Default)]
@@ -351,6 +352,22 @@ mod tests {
         bytes.put_slice(&commands);
         let bytes = bytes.freeze();
         Value { kind: ValueKind::Commands, checksum: crc32c(&bytes), bytes: bytes.into() }
+    }
+
+    // Rule S11.
+    #[test]
+    fn a_fenced_command_behind_a_barrier_has_no_effect() {
+        let mut state = ReplicatedState::new(Box::new(Counter::default()));
+        for (session, idle_ms) in [(7, EPOCH_IDLE_MS), (8, 0)] {
+            state.sessions.control(Slot(1), SessionCommand::Open { session, owner: 0, idle_ms });
+        }
+
+        let mut calls = Calls::default();
+        for (value, slot) in [batch(7, 1), Value::noop(), batch(7, 2), batch(8, 1)].iter().zip(2..)
+        {
+            state.apply(Slot(slot), value, &mut calls);
+        }
+        assert_eq!(calls.0, ["applied", "no session", "applied"]);
     }
 
     // Rules S1, S2.
