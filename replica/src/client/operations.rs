@@ -89,7 +89,7 @@ impl Handle {
     }
 }
 
-/// Reads the blocks of a checkpoint, and copies them to `out`. Its errors contain a [`BackupError`].
+/// Reads the blocks of a checkpoint, and copies them to `out`. Errors contain a [`BackupError`].
 struct Blocks<'a, W> {
     handle: &'a Handle,
     slot: Slot,
