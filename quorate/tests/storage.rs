@@ -90,6 +90,7 @@ impl DurableStateMachine for Journal {
 
     fn install(&mut self, files: &mut ReceivedFiles<'_>) -> io::Result<()> {
         self.disk.call("install")?;
+        // A slow installation: a member must not become a voter meanwhile.
         std::thread::sleep(Duration::from_millis(300));
         let mut contents = [Vec::new(), Vec::new()];
         for bytes in &mut contents {
@@ -334,6 +335,7 @@ fn a_learner_whose_storage_has_failed_does_not_replace_a_voter() {
     let learner = site.start(2);
     let replacing = handle.replace_member(1, 2, &site.addresses[1]);
     storage_failure(&learner);
+    // No event shows that nothing happens. The leader tries five times in this interval.
     std::thread::sleep(Duration::from_millis(500));
 
     assert_eq!(handle.remove_member(2).wait().unwrap().voters[0].node, NodeId(1));

@@ -228,7 +228,7 @@ fn rate(mut transaction: impl FnMut()) -> f64 {
 }
 
 #[test]
-#[ignore = "a measurement: run it by name, in an optimized build"]
+#[ignore = "by hand: `cargo test -r -p quorate-examples -- --ignored insert_rate`"]
 fn insert_rate_beside_one_local_sqlite() {
     let cluster = Cluster::start(11);
     let local = rusqlite::Connection::open(cluster.directory.path().join("local.db")).unwrap();

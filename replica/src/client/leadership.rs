@@ -9,7 +9,7 @@ use quorate_consensus::Ballot;
 use std::sync::atomic::Ordering;
 use tokio::sync::oneshot;
 
-/// What the application knows of the epoch of its replica.
+/// The state of the epoch, as the replica publishes it to the application.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum EpochState {
     None,
@@ -79,7 +79,7 @@ impl Leadership {
         Pending::receiving(receiver).single()
     }
 
-    /// Whether this replica knows that the epoch has ended.
+    /// Whether this replica has reported the end of the epoch.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         *self.handle.shared.epoch.borrow() != EpochState::Leading(self.ballot)

@@ -1,5 +1,5 @@
-//! What a replica knows of the storage of a [`crate::DurableStateMachine`]: when it commits, and
-//! when it has a snapshot (rules K11 to K13).
+//! [`Storage`] schedules the commits and snapshots of a [`crate::DurableStateMachine`] (rules K11
+//! to K13).
 
 use super::transfer::RETRY_DELAY;
 use crate::checkpoint::READER_TIMEOUT;
