@@ -3,8 +3,9 @@
 //! * [`cache`]: stores that bypass the CPU cache, for persistent memory. The standard library has
 //!   no intrinsic for them.
 //! * [`crc`]: short checksums without a call.
+//! * `memory` (feature `memory`): memory that others may write while this process reads it.
 //! * `verbs` (feature `rdma`): safe objects over libibverbs and librdmacm, which are loaded at run
-//!   time; and `memory`, which peers may write while this process reads it.
+//!   time.
 //! * `provider` (feature `provider`): the same functions in front of a device written in Rust.
 //! * `shm` (feature `shm`): such a device, between processes of one machine.
 //!
@@ -13,7 +14,7 @@
 
 pub mod cache;
 pub mod crc;
-#[cfg(feature = "rdma")]
+#[cfg(feature = "memory")]
 pub mod memory;
 #[cfg(feature = "provider")]
 pub mod provider;

@@ -1,15 +1,19 @@
 //! Shared memory that changes while this process reads it: peers write it through their network
-//! card, other threads through their own handles.
+//! card, other threads and processes through their own handles.
 //!
 //! There is no reference to its bytes, because a reference promises that they do not change. Words
 //! are loaded and stored as atomics; everything else is copied out first and inspected afterwards.
 
-use core::sync::atomic::{AtomicU64, Ordering};
+use core::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use memmap2::{MmapOptions, MmapRaw};
+use rustix::fs::{SealFlags, fcntl_get_seals};
+use rustix::thread::futex;
+use std::fs::File;
 use std::io;
 use std::sync::{Arc, RwLock};
+use std::time::Duration;
 
-/// Zeroed pages of this process, mapped until the last handle is dropped.
+/// Pages of this process or of a file, mapped until the last handle is dropped.
 #[derive(Debug)]
 pub struct SharedMemory {
     map: MmapRaw,
@@ -26,6 +30,21 @@ impl SharedMemory {
         let whole = whole.filter(|whole| isize::try_from(*whole).is_ok());
         let whole = whole.ok_or(io::ErrorKind::OutOfMemory)?.max(size_of::<u64>());
         let map = MmapOptions::new().len(whole).map_anon()?.into();
+
+        Ok(Arc::new(Self { map, length }))
+    }
+
+    /// Maps the whole words of a file from memfd_create(2), which other processes may map too.
+    ///
+    /// # Errors
+    /// Out of memory. `InvalidInput` without `F_SEAL_SHRINK`: an access behind the end of a
+    /// shortened file would end the process.
+    pub fn of_file(file: &File) -> io::Result<Arc<Self>> {
+        if !fcntl_get_seals(file).is_ok_and(|seals| seals.contains(SealFlags::SHRINK)) {
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the file can shrink"));
+        }
+        let map = MmapRaw::map_raw(file)?;
+        let length = map.len() - map.len() % size_of::<u64>();
 
         Ok(Arc::new(Self { map, length }))
     }
@@ -97,6 +116,35 @@ impl SharedMemory {
     pub fn store(&self, offset: usize, word: u64) {
         let _unmoved = writers(self.address()).read();
         self.word(offset).store(word.to_le(), Ordering::Release);
+    }
+
+    /// Sleeps until [`SharedMemory::wake`] or the timeout, unless the low 32 bits of a word differ
+    /// from those of `word`. It may return earlier. See futex(2).
+    ///
+    /// # Panics
+    /// If `offset` is not a multiple of 8 or out of bounds.
+    pub fn sleep_while(&self, offset: usize, word: u64, timeout: Option<Duration>) {
+        let timeout = timeout.and_then(|timeout| timeout.try_into().ok());
+        let low = (word as u32).to_le();
+        // Each error is one of the reasons to return.
+        let _ = futex::wait(self.futex(offset), futex::Flags::empty(), low, timeout.as_ref());
+    }
+
+    /// Wakes one thread of any process that sleeps on a word.
+    ///
+    /// # Panics
+    /// If `offset` is not a multiple of 8 or out of bounds.
+    pub fn wake(&self, offset: usize) {
+        // It fails only for an invalid address.
+        let _ = futex::wake(self.futex(offset), futex::Flags::empty(), 1);
+    }
+
+    /// The first half of a word, for the kernel only.
+    fn futex(&self, offset: usize) -> &AtomicU32 {
+        // SAFETY: `from_ptr` requires aligned memory that is valid as long as the reference, and no
+        // racing atomic accesses of another size. It is half of a word that `self` keeps. The
+        // callers only pass its address to the kernel.
+        unsafe { AtomicU32::from_ptr(self.word(offset).as_ptr().cast()) }
     }
 
     /// [`SharedMemory::copy_out`] by atomic words: atomic accesses of different sizes must not
@@ -334,6 +382,25 @@ mod tests {
         assert!(std::panic::catch_unwind(|| memory.load(96)).is_err(), "beyond the end");
         assert!(std::panic::catch_unwind(|| memory.load(4)).is_err(), "unaligned");
         assert!(SharedMemory::new(usize::MAX).is_err());
+    }
+
+    #[test]
+    fn two_mappings_of_a_sealed_file_share_words_and_wake_each_other() {
+        use rustix::fs::{MemfdFlags, fcntl_add_seals, memfd_create};
+        let file = File::from(memfd_create("test", MemfdFlags::ALLOW_SEALING).unwrap());
+        file.set_len(100).unwrap();
+        assert_eq!(SharedMemory::of_file(&file).unwrap_err().kind(), io::ErrorKind::InvalidInput);
+        fcntl_add_seals(&file, SealFlags::SHRINK).unwrap();
+        let [own, other] = [(); 2].map(|()| SharedMemory::of_file(&file).unwrap());
+        assert_eq!(own.len(), 96);
+
+        own.sleep_while(8, 1, None);
+        own.sleep_while(8, 0, Some(Duration::from_millis(1)));
+        let sleeper = std::thread::spawn(move || other.sleep_while(8, 0, None));
+        while !sleeper.is_finished() {
+            own.wake(8);
+            std::thread::yield_now();
+        }
     }
 
     #[test]

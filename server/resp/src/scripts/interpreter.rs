@@ -1,5 +1,6 @@
 //! A Luau state with its compiled scripts. It exists only in a worker process.
 
+use super::mailbox::BUFFER_BYTES;
 use super::{conversion, json, message_pack, sha_of};
 use crate::commands::info::REDIS_VERSION;
 use crate::wire::errors::ErrorText;
@@ -10,8 +11,9 @@ use mlua::{
     Error, Function, IntoLuaMulti, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value,
 };
 use quorate_store::{Aborted, Args};
+use std::cell::OnceCell;
 use std::collections::HashMap;
-use std::sync::{Arc, OnceLock};
+use std::rc::Rc;
 
 /// Maximum memory of one script, besides the compiled scripts.
 const MEMORY_BYTES_MAX: usize = 64 << 20;
@@ -24,9 +26,12 @@ const IDLE_BYTES_MAX: usize = 32 << 20;
 /// an encoded value, or the reply.
 const TEXT_BYTES_MAX: usize = 16 << 20;
 
+/// Most bytes that a value takes in Lua for each byte of its encoding.
+const EXPANSION_MAX: usize = 128;
+
 /// Why the current script has no effect, once it has met a limit. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Limits(Arc<OnceLock<Aborted>>);
+pub(super) struct Limits(Rc<OnceCell<Aborted>>);
 
 impl Limits {
     /// Ends the script without an effect.
@@ -40,6 +45,21 @@ impl Limits {
         if length > TEXT_BYTES_MAX { Err(self.abort(OVER_MEMORY.into())) } else { Ok(()) }
     }
 }
+
+/// Runs a conversion from this many bytes into values. It lifts the limit of memory if the values
+/// cannot reach that: under a limit, the bindings make each of their steps a protected call.
+fn convert<T>(lua: &Lua, bytes: usize, run: impl FnOnce() -> mlua::Result<T>) -> mlua::Result<T> {
+    let limit = lua.set_memory_limit(0)?;
+    if lua.used_memory() + bytes * EXPANSION_MAX > limit {
+        lua.set_memory_limit(limit)?;
+    }
+    let result = run();
+    lua.set_memory_limit(limit)?;
+    result
+}
+
+/// Executes a command of a script, and appends its reply.
+pub(super) type Execute = Box<dyn FnMut(Args<'_>, &mut BytesMut) -> Result<(), Aborted>>;
 
 /// Returns the bytecode, and whether the script has the flag `no-writes`.
 fn compile(source: &[u8]) -> Result<(Vec<u8>, bool), ErrorText> {
@@ -94,17 +114,17 @@ fn internal(error: Error) -> ErrorText {
 }
 
 impl Machine {
-    pub(super) fn new() -> Result<Self, ErrorText> {
-        Self::create().map_err(internal)
+    pub(super) fn new(execute: Execute) -> Result<Self, ErrorText> {
+        Self::create(execute).map_err(internal)
     }
 
-    fn create() -> mlua::Result<Self> {
+    fn create(execute: Execute) -> mlua::Result<Self> {
         let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH | StdLib::BIT;
         let lua = Lua::new_with(libraries, LuaOptions::default())?;
         let limits = Limits::default();
 
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude");
-        let (environment, run) = prelude.call(natives(&lua, &limits)?)?;
+        let (environment, run) = prelude.call(natives(&lua, &limits, execute)?)?;
         Ok(Self { lua, environment, run, limits, scripts: HashMap::new() })
     }
 
@@ -123,7 +143,6 @@ impl Machine {
     }
 
     /// Runs a loaded script on `KEYS` and `ARGV`, and appends its reply, which may be an error.
-    /// `execute` runs a command and appends the command's reply.
     ///
     /// # Errors
     /// If the script has met a limit. This state must then be dropped.
@@ -131,10 +150,9 @@ impl Machine {
         &self,
         sha: &[u8],
         lists: [Args<'_>; 2],
-        execute: impl FnMut(Args<'_>, &mut BytesMut) -> Result<(), Aborted>,
         reply: &mut BytesMut,
     ) -> Result<(), Aborted> {
-        let result = self.call(sha, lists, execute, reply);
+        let result = self.call(sha, lists, reply);
         match (self.limits.0.get().cloned(), result) {
             (Some(reason), _) => Err(reason),
             (None, Err(Error::MemoryError(_))) => Err(OVER_MEMORY.into()),
@@ -143,15 +161,9 @@ impl Machine {
         }
     }
 
-    fn call(
-        &self,
-        sha: &[u8],
-        lists: [Args<'_>; 2],
-        mut execute: impl FnMut(Args<'_>, &mut BytesMut) -> Result<(), Aborted>,
-        reply: &mut BytesMut,
-    ) -> mlua::Result<()> {
+    fn call(&self, sha: &[u8], lists: [Args<'_>; 2], reply: &mut BytesMut) -> mlua::Result<()> {
         let Self { lua, environment, limits, .. } = self;
-        lua.set_memory_limit(lua.used_memory() + MEMORY_BYTES_MAX)?;
+        let limit = lua.used_memory() + MEMORY_BYTES_MAX;
         environment.set_readonly(false);
         for (name, arguments) in ["KEYS", "ARGV"].into_iter().zip(lists) {
             let list = lua.create_table_with_capacity(arguments.len(), 0)?;
@@ -162,26 +174,38 @@ impl Machine {
         }
         environment.set_readonly(true);
 
-        let mut args = OwnedArgs::default();
-        let mut buffer = BytesMut::new();
-        let result: Value = lua.scope(|scope| {
-            let command = |lua: &Lua, (is_resp3, words): (bool, MultiValue)| {
-                buffer.clear();
-                if conversion::take_arguments(words, limits, &mut args, &mut buffer)? {
-                    execute(args.args(), &mut buffer).map_err(|reason| limits.abort(reason))?;
-                }
-                conversion::to_lua(lua, &mut &buffer[..], is_resp3)
-            };
-            self.run.call((&self.scripts[sha], scope.create_function_mut(command)?))
-        })?;
+        lua.set_memory_limit(limit)?;
+        let result: Value = self.run.call(&self.scripts[sha])?;
+        lua.set_memory_limit(0)?;
         conversion::to_reply(&result, limits, reply)
     }
 }
 
+/// The core of `redis.call`. Its first argument is whether the script expects RESP3.
+fn command_function(lua: &Lua, limits: Limits, mut execute: Execute) -> mlua::Result<Function> {
+    let mut args = OwnedArgs::default();
+    let mut reply = BytesMut::new();
+    lua.create_function_mut(move |lua, (is_resp3, words): (bool, MultiValue)| {
+        if conversion::take_arguments(words, &limits, &mut args, &mut reply)? {
+            execute(args.args(), &mut reply).map_err(|reason| limits.abort(reason))?;
+        }
+        let value =
+            convert(lua, reply.len(), || conversion::to_lua(lua, &mut &reply[..], is_resp3));
+
+        if args.len() + reply.len() > BUFFER_BYTES {
+            args = OwnedArgs::default();
+            reply = BytesMut::new();
+        }
+        reply.clear();
+        value
+    })
+}
+
 /// The functions in Rust that the prelude builds on.
-fn natives(lua: &Lua, limits: &Limits) -> mlua::Result<Table> {
+fn natives(lua: &Lua, limits: &Limits, execute: Execute) -> mlua::Result<Table> {
     let natives = lua.create_table()?;
     natives.set("version", REDIS_VERSION)?;
+    natives.set("execute", command_function(lua, limits.clone(), execute)?)?;
     natives.set("null", Value::NULL)?;
     natives.set("seed", quorate_replica::random() as i32)?;
     natives.set("sha1hex", lua.create_function(|_, it: LuaString| Ok(sha_of(&it.as_bytes())))?)?;
@@ -192,17 +216,24 @@ fn natives(lua: &Lua, limits: &Limits) -> mlua::Result<Table> {
     }
 
     type Codec = fn(&Lua, &Limits, MultiValue) -> mlua::Result<MultiValue>;
-    let codecs: [(&str, Codec); 5] = [
-        ("encode_json", json::encode),
-        ("decode_json", json::decode),
-        ("pack", message_pack::pack),
-        ("unpack", message_pack::unpack),
-        ("unpack_limit", message_pack::unpack_limit),
+    let codecs: [(&str, Codec, bool); 5] = [
+        ("encode_json", json::encode, false),
+        ("decode_json", json::decode, true),
+        ("pack", message_pack::pack, false),
+        ("unpack", message_pack::unpack, true),
+        ("unpack_limit", message_pack::unpack_limit, true),
     ];
-    for (name, codec) in codecs {
-        // Returns a flag first, as `pcall` does. Errors that Rust raises would end the script.
+    for (name, codec, is_decoder) in codecs {
         let limits = limits.clone();
-        let protected = move |lua: &Lua, values| match codec(lua, &limits, values) {
+        let run = move |lua: &Lua, values: MultiValue| match values.front() {
+            Some(Value::String(text)) if is_decoder => {
+                let bytes = text.as_bytes().len();
+                convert(lua, bytes, || codec(lua, &limits, values))
+            }
+            _ => codec(lua, &limits, values),
+        };
+        // Returns a flag first, as `pcall` does. Errors that Rust raises would end the script.
+        let protected = move |lua: &Lua, values| match run(lua, values) {
             Ok(values) => (true, values).into_lua_multi(lua),
             Err(Error::RuntimeError(text)) => (false, text).into_lua_multi(lua),
             Err(error) => Err(error),

@@ -7,6 +7,7 @@
 mod conversion;
 mod interpreter;
 mod json;
+mod mailbox;
 mod message_pack;
 mod worker;
 

@@ -3,8 +3,9 @@
 
 local natives = ...
 local find = string.find
--- Executes a command of the current script, and whether that expects replies of RESP3.
-local execute, is_resp3
+local execute = natives.execute
+-- Whether the current script expects replies of RESP3.
+local is_resp3
 
 local function pick(library, names)
     local picked = {}
@@ -252,8 +253,8 @@ setmetatable(globals, table.freeze({
     end,
 }))
 
-return globals, function(script, execute_command)
-    execute, is_resp3 = execute_command, false
+return globals, function(script)
+    is_resp3 = false
     if next_seed then
         math.randomseed(next_seed)
         next_seed = nil

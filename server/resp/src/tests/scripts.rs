@@ -194,6 +194,8 @@ async fn a_script_that_meets_a_limit_has_no_effect_also_if_it_catches_the_error(
         "local s = ('x'):rep(4e6) for i = 1, 200 do redis.pcall('set', 'k', s) end",
         "local s = ('x'):rep(9e6) pcall(cmsgpack.pack, {s, s})",
         "return ('x'):rep(9e6)",
+        "local s, t = cjson.encode({('x'):rep(1e4)}), {} \
+         for i = 1, 1e4 do t[i] = ('y'):rep(1e4) .. i cjson.decode(s) redis.call('ping') end",
         "local function f() return 1 + f() end pcall(f)",
     ] {
         check_stopped(script).await;
