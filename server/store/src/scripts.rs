@@ -176,39 +176,59 @@ impl Store {
 
         let max_reply_bytes = max_reply_bytes.min(self.limits.max_reply_bytes);
         let mut room_left = room;
-        let mut scratch = BytesMut::new();
-        let resolve = |command: &&[u8]| {
+        let mut replacements: Vec<Option<Bytes>> = Vec::with_capacity(end);
+        let apply = |store: &mut Self, command: &[u8]| {
+            store.apply_within(max_reply_bytes, now_ms, command, &mut BytesMut::new());
+        };
+        // Each savepoint costs a copy of the paths to all changed elements, and few scripts must be
+        // undone. So those from `first` on share one. No command is repeated more than once.
+        let mut first = 0;
+        let mut shared = self.savepoint();
+        for command in &commands[..end] {
+            if !is_unresolved(command) {
+                apply(self, command);
+                replacements.push(None);
+                continue;
+            }
+
             let bytes_max = room_left + command.len();
             let limits = (max_reply_bytes, room + command.len());
-            let effects = is_unresolved(command)
-                .then(|| self.run_ahead(command, limits, bytes_max, interpreter))
-                .flatten();
-            match &effects {
-                Some(effects) => room_left = bytes_max - effects.len(),
-                None => {
-                    scratch.clear();
-                    self.apply_within(max_reply_bytes, now_ms, command, &mut scratch);
-                }
-            }
-            effects
-        };
-        let replacements = commands[..end].iter().map(resolve).collect();
+            let ran = self.run_ahead(command, limits, interpreter);
+            let is_kept = ran.as_ref().is_ok_and(|effects| effects.len() <= bytes_max);
+            // If it only exceeds the room that its neighbours have left, it stays unresolved.
+            let effects = ran.map_or_else(|failure| failure, Some);
+            let effects = effects.filter(|effects| effects.len() <= bytes_max);
+            room_left = bytes_max - effects.as_ref().map_or(command.len(), Bytes::len);
+            replacements.push(effects);
 
+            if !is_kept {
+                self.roll_back(shared);
+                for (command, effects) in commands[first..].iter().zip(&replacements[first..]) {
+                    apply(self, effects.as_deref().unwrap_or(command));
+                }
+                first = replacements.len();
+                shared = self.savepoint();
+            }
+        }
+
+        self.roll_back(shared);
         self.roll_back(savepoint);
         self.events = events;
         replacements
     }
 
-    /// Runs one script or transaction, and returns its effects. Beyond `bytes_max` it fails. If it
-    /// only exceeds the `room` that its neighbours have left, it stays unresolved.
+    /// Runs one script or transaction, and returns its effects.
+    ///
+    /// # Errors
+    /// If it has met a limit, such as `bytes_max`: effects with only an error, unless the command is
+    /// malformed. The caller must undo its writes.
     fn run_ahead(
         &mut self,
         command: &[u8],
         (max_reply_bytes, bytes_max): (usize, usize),
-        room: usize,
         interpreter: &mut dyn Interpreter,
-    ) -> Option<Bytes> {
-        let (database, command) = Command::decode_addressed(command).ok()?;
+    ) -> Result<Bytes, Option<Bytes>> {
+        let (database, command) = Command::decode_addressed(command).map_err(|_| None)?;
         let (sequence, time_ms) = (self.sequence + 1, self.time_ms);
         let encode = |writes: &PackedItems, reply: &[u8]| {
             let mut out = BytesMut::new();
@@ -216,7 +236,6 @@ impl Store {
             out.freeze()
         };
 
-        let savepoint = self.savepoint();
         self.sequence = sequence;
         self.select(database);
         let budget = Budget::new(max_reply_bytes);
@@ -228,20 +247,13 @@ impl Store {
             let effects = encode(&workspace.writes, &reply);
             if effects.len() <= bytes_max { Ok(effects) } else { Err(TOO_LARGE.into()) }
         });
-        match &ran {
-            Ok(effects) if effects.len() <= room => self.release(savepoint),
-            _ => self.roll_back(savepoint),
-        }
         self.selected = 0;
 
-        let effects = ran.unwrap_or_else(|reason| {
+        ran.map_err(|reason| {
             reply.clear();
             put_error(&mut reply, &reason);
-            encode(&PackedItems::default(), &reply)
-        });
-        let effects = Some(effects).filter(|effects| effects.len() <= room)?;
-        self.sequence = sequence;
-        Some(effects)
+            Some(encode(&PackedItems::default(), &reply))
+        })
     }
 
     /// Applies [`Command::Effects`].

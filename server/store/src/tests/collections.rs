@@ -65,17 +65,18 @@ fn write_without_a_change_keeps_the_version() {
     assert_eq!((store.len(), store.memory_bytes()), (0, 0));
 }
 
-/// Every script increments `n`.
+/// Every script increments `n`. One that is read-only meets a limit afterwards.
 struct Increment;
 
 impl Interpreter for Increment {
     fn run(
         &mut self,
-        _: &Script<'_>,
+        script: &Script<'_>,
         workspace: &mut Workspace<'_>,
         reply: &mut BytesMut,
     ) -> Result<(), Aborted> {
-        workspace.execute(&Command::IncrBy { key: b"n", by: 1 }, reply)
+        workspace.execute(&Command::IncrBy { key: b"n", by: 1 }, reply)?;
+        if script.is_read_only { Err("ERR limit".into()) } else { Ok(()) }
     }
 }
 
@@ -116,6 +117,29 @@ fn effects_of_a_script_apply_only_behind_the_commands_that_it_saw() {
     assert_eq!(last_reply(&[&first, effects]), ("6".into(), "\"6\"".into()));
     assert_eq!(last_reply(&[effects]), (format!("-{NOT_RESOLVED}"), "nil".into()));
     assert_eq!(last_reply(&[&script]), (format!("-{NOT_RESOLVED}"), "nil".into()));
+}
+
+#[test]
+fn script_that_is_undone_leaves_the_writes_of_its_neighbours() {
+    let Command::Eval(call) = script() else { unreachable!() };
+    let failing = encode(&Command::Eval(Script { is_read_only: true, ..call }));
+    let plain = encode(&Command::IncrBy { key: b"n", by: 10 });
+    let script = encode(&script());
+    let batch: [&[u8]; 8] =
+        [&script, &plain, &failing, &script, &failing, &failing, &plain, &script];
+
+    let mut store = Store::default();
+    let before = image(&store.freeze());
+    let replaced = store.resolve((1_000, 7), &batch, 1_000, &mut Increment);
+    assert_eq!(image(&store.freeze()), before);
+
+    let replies = batch.iter().zip(&replaced).map(|(command, effects)| {
+        let mut reply = BytesMut::new();
+        store.apply(7, effects.as_deref().unwrap_or(command), &mut reply);
+        show(&reply)
+    });
+    let limit = "-ERR limit";
+    assert_eq!(replies.collect::<Vec<_>>(), ["1", "11", limit, "12", limit, limit, "22", "23"]);
 }
 
 #[test]
