@@ -101,18 +101,21 @@ impl Collection {
         [self.last_id.0, self.last_id.1, self.deleted_id.0, self.deleted_id.1, self.added]
     }
 
+    /// Whether the store keeps it packed. That depends only on the content, so all replicas count
+    /// the same memory.
+    pub(crate) fn is_small(&self) -> bool {
+        self.kind != Kind::Stream
+            && self.len() <= PACKED_LEN_MAX
+            && self.elements.iter().map(Element::bytes).sum::<usize>() <= PACKED_BYTES_MAX
+    }
+
     /// The kind, followed by the names and values as frames. `None` unless the collection is small.
-    /// That depends only on the content, so all replicas count the same memory.
     pub(crate) fn pack(&self) -> Option<BytesMut> {
-        if self.kind == Kind::Stream || self.len() > PACKED_LEN_MAX {
-            return None;
-        }
-        let bytes: usize = self.elements.iter().map(Element::bytes).sum();
-        if bytes > PACKED_BYTES_MAX {
+        if !self.is_small() {
             return None;
         }
 
-        let mut packed = BytesMut::with_capacity(1 + bytes + 4 * self.len());
+        let mut packed = BytesMut::with_capacity(1 + PACKED_BYTES_MAX + 4 * self.len());
         packed.put_u8(self.kind as u8);
         for element in self.elements.iter() {
             put_bytes(&mut packed, element.name());
@@ -131,6 +134,13 @@ impl Collection {
             collection.push(Element::new(order, name, take_bytes(&mut rest)?)).then_some(())?;
         }
         (collection.len() > 0).then_some(collection)
+    }
+
+    /// The value of a field of a packed hash. It allocates nothing, unlike unpacking.
+    pub(crate) fn find_packed<'a>(packed: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
+        let mut rest = packed.get(1..)?;
+        let mut pairs = std::iter::from_fn(|| take_bytes(&mut rest).zip(take_bytes(&mut rest)));
+        pairs.find_map(|(field, value)| (field == name).then_some(value))
     }
 
     /// The type.
@@ -234,7 +244,7 @@ impl Collection {
         self.bytes += self.bytes_of(&element);
         if self.kind == Kind::SortedSet {
             let order = number(element.value());
-            let place = self.ranked.partition_point(|it| it.is_before(order, element.name()));
+            let place = self.ranked.rank(order, element.name());
             self.ranked.insert(place, element.with_order(order));
         }
         self.elements.insert(rank, element);

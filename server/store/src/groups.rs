@@ -79,7 +79,8 @@ impl Collection {
     /// The ranks of the records from one order to another.
     fn record_ranks(&self, first: u64, last: u64) -> Range<usize> {
         let groups = self.groups();
-        groups.partition_point(|it| it.order < first)..groups.partition_point(|it| it.order <= last)
+        groups.rank(first, b"")
+            ..last.checked_add(1).map_or(groups.len(), |end| groups.rank(end, b""))
     }
 
     pub(crate) fn group(&self, name: &[u8]) -> Option<Group> {

@@ -247,6 +247,19 @@ impl Page {
         })
     }
 
+    /// The collection of a key, unless it is packed, and the version of the key.
+    pub(crate) fn collection_mut(
+        &mut self,
+        hash: u64,
+        key: &[u8],
+    ) -> Option<(&mut Arc<Collection>, &mut u64)> {
+        let Place::Large(index) = self.find(hash, key)? else { return None };
+        match &mut self.large_entries_mut()[index] {
+            LargeEntry { value: Value::Collection(it), version, .. } => Some((it, version)),
+            _ => None,
+        }
+    }
+
     /// All entries with their hashes, unordered. `hash` is the hash function.
     pub(crate) fn hashed_entries(
         &self,

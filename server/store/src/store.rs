@@ -17,6 +17,7 @@ use crate::subscriptions::Subscriptions;
 use crate::table::{HashKey, Table};
 use bytes::{Bytes, BytesMut};
 use siphasher::sip::SipHasher13;
+use std::borrow::Cow;
 use std::hash::Hasher;
 use std::sync::Arc;
 
@@ -396,33 +397,49 @@ impl Store {
         event: &'static str,
         change: impl FnOnce(&mut Collection) -> bool,
     ) -> Outcome {
-        let version = self.entry_of(key, kind)?.map_or(0, |entry| entry.version);
-        let (mut collection, deadline_ms) = match self.take(key) {
-            Some((Value::Collection(collection), deadline_ms)) => (collection, deadline_ms),
-            Some((Value::Packed(packed), deadline_ms)) => {
-                (Arc::new(Collection::unpack(&packed).expect("packed by the store")), deadline_ms)
-            }
-            _ => (Arc::new(Collection::new(kind)), 0),
+        let entry = self.entry_of(key, kind)?;
+        let deadline_ms = entry.map_or(0, |entry| entry.deadline_ms);
+        let is_tree = entry.is_some_and(|entry| entry.collection.is_some());
+        let mut unpacked;
+        let next_version = self.modifications + 1;
+        let (collection, version) = if is_tree {
+            self.record_entry(key);
+            self.selected_mut().table.collection_mut(key).expect("found above")
+        } else {
+            let old = entry.and_then(|entry| entry.unpacked());
+            unpacked = (Arc::new(old.map_or(Collection::new(kind), Cow::into_owned)), 0);
+            (&mut unpacked.0, &mut unpacked.1)
         };
-        let old_len = collection.len();
-        let is_changed = change(Arc::make_mut(&mut collection));
-        let len = collection.len();
-        let value = NewValue::Moved(Value::Collection(collection));
 
+        let (old_len, old_bytes) = (collection.len(), collection.bytes());
+        let is_changed = change(Arc::make_mut(collection));
+        let (len, bytes) = (collection.len(), collection.bytes());
+        // The table must learn of a collection that it does not share, or that it has to pack.
+        let moved = (!is_tree || collection.is_small()).then(|| Arc::clone(collection));
+        if is_changed {
+            *version = next_version;
+        }
+        if is_tree {
+            let memory_bytes = &mut self.selected_mut().memory_bytes;
+            *memory_bytes = *memory_bytes + bytes - old_bytes;
+        }
         if !is_changed {
-            if version != 0 {
-                self.insert(key, value, deadline_ms, version);
-            }
-        } else if len == 0 && kind != Kind::Stream {
-            self.modifications += 1;
+            return Ok(());
+        }
+
+        self.modifications = next_version;
+        if len == 0 && kind != Kind::Stream {
+            self.take(key);
             self.notify(event, key);
             self.notify("del", key);
-        } else {
-            self.put_until(key, value, deadline_ms);
-            self.notify(event, key);
-            if len > old_len && !matches!(kind, Kind::Hash | Kind::Set) {
-                self.notify_ready(key);
-            }
+            return Ok(());
+        }
+        if let Some(moved) = moved {
+            self.insert(key, NewValue::Moved(Value::Collection(moved)), deadline_ms, next_version);
+        }
+        self.notify(event, key);
+        if len > old_len && !matches!(kind, Kind::Hash | Kind::Set) {
+            self.notify_ready(key);
         }
         Ok(())
     }

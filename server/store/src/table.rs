@@ -10,6 +10,7 @@
 //!
 //! Hashes are keyed: a client that does not know the key cannot choose keys that collide.
 
+use crate::collection::Collection;
 use crate::page::{Entry, NewValue, Page, Value};
 use siphasher::sip::SipHasher13;
 use std::hint::black_box;
@@ -124,6 +125,15 @@ impl Table {
     pub(crate) fn value(&self, key: &[u8]) -> Option<Value> {
         let hash = self.hasher.hash(key);
         self.page(hash).value(hash, key)
+    }
+
+    /// See [`Page::collection_mut`].
+    pub(crate) fn collection_mut(
+        &mut self,
+        key: &[u8],
+    ) -> Option<(&mut Arc<Collection>, &mut u64)> {
+        let hash = self.hasher.hash(key);
+        self.page_mut(hash).collection_mut(hash, key)
     }
 
     /// Reads the entries of keys, so that they are in the processor's cache. Each step is done for

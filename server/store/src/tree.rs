@@ -7,25 +7,32 @@
 //! The maintained persistent collections do not serve here: the maps of `rpds` and `imbl` have no
 //! access by rank, which `ZRANK` and `ZRANGE` need.
 
+use Content::{Branch, Leaf};
 use std::ops::Range;
 use std::sync::Arc;
 
 /// Most children or elements of a node. Two neighbours merge when they fit into three quarters.
 const WIDTH: usize = 32;
+const LENGTH_BYTES: usize = size_of::<u32>();
 
 /// An element of a collection. Sorted trees compare `order`, and then the name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Element {
     pub(crate) order: u64,
-    name_bytes: u32,
-    /// The name, followed by the value.
+    /// The length of the name, the name, and the value. A field for that length would make the
+    /// leaves a third larger.
     data: Arc<[u8]>,
 }
 
 impl Element {
     pub(crate) fn new(order: u64, name: &[u8], value: &[u8]) -> Self {
-        let data = if value.is_empty() { name.into() } else { [name, value].concat().into() };
-        Self { order, name_bytes: name.len() as u32, data }
+        let end = LENGTH_BYTES + name.len();
+        let mut data: Arc<[u8]> = std::iter::repeat_n(0, end + value.len()).collect();
+        let bytes = Arc::make_mut(&mut data);
+        bytes[..LENGTH_BYTES].copy_from_slice(&(name.len() as u32).to_le_bytes());
+        bytes[LENGTH_BYTES..end].copy_from_slice(name);
+        bytes[end..].copy_from_slice(value);
+        Self { order, data }
     }
 
     /// The same name and value, without a copy.
@@ -34,16 +41,21 @@ impl Element {
     }
 
     pub(crate) fn name(&self) -> &[u8] {
-        &self.data[..self.name_bytes as usize]
+        self.parts().0
     }
 
     pub(crate) fn value(&self) -> &[u8] {
-        &self.data[self.name_bytes as usize..]
+        self.parts().1
+    }
+
+    fn parts(&self) -> (&[u8], &[u8]) {
+        let (length, rest) = self.data.split_first_chunk().expect("written by `new`");
+        rest.split_at(u32::from_le_bytes(*length) as usize)
     }
 
     /// The length of name and value.
     pub(crate) fn bytes(&self) -> usize {
-        self.data.len()
+        self.data.len() - LENGTH_BYTES
     }
 
     /// Whether this element sorts before the given one. Reads the name only for equal orders.
@@ -58,32 +70,45 @@ pub(crate) struct Tree {
     root: Option<Node>,
 }
 
+/// A subtree, with what a search needs to pass it by. In a large tree, each look into a node waits
+/// for memory.
 #[derive(Clone, Debug)]
-enum Node {
+struct Node {
+    /// The number of elements.
+    len: usize,
+    /// The order of the first element.
+    order: u64,
+    content: Content,
+}
+
+#[derive(Clone, Debug)]
+enum Content {
     Leaf(Arc<Vec<Element>>),
-    /// The children, and the number of elements below them.
-    Branch(Arc<Vec<Node>>, usize),
+    Branch(Arc<Vec<Node>>),
 }
 
 impl Tree {
     pub(crate) fn len(&self) -> usize {
-        self.root.as_ref().map_or(0, Node::len)
+        self.root.as_ref().map_or(0, |root| root.len)
     }
 
     pub(crate) fn get(&self, rank: usize) -> Option<&Element> {
         (rank < self.len()).then(|| self.leaf(rank)).and_then(|(leaf, at)| leaf.get(at))
     }
 
-    /// The number of elements that satisfy `is_before`. They must precede all others.
-    pub(crate) fn partition_point(&self, is_before: impl Fn(&Element) -> bool) -> usize {
+    /// The number of elements of a sorted tree that precede this order and name.
+    pub(crate) fn rank(&self, order: u64, name: &[u8]) -> usize {
+        let is_before = |element: &Element| element.is_before(order, name);
+        let starts_before =
+            |node: &Node| node.order < order || (node.order == order && is_before(node.first()));
         let Some(mut node) = self.root.as_ref() else { return 0 };
         let mut rank = 0;
         loop {
-            match node {
-                Node::Leaf(elements) => return rank + elements.partition_point(&is_before),
-                Node::Branch(children, _) => {
-                    let index = children[1..].partition_point(|child| is_before(child.first()));
-                    rank += children[..index].iter().map(Node::len).sum::<usize>();
+            match &node.content {
+                Leaf(elements) => return rank + elements.partition_point(is_before),
+                Branch(children) => {
+                    let index = children[1..].partition_point(starts_before);
+                    rank += total_len(&children[..index]);
                     node = &children[index];
                 }
             }
@@ -92,7 +117,7 @@ impl Tree {
 
     /// The rank of an element in a sorted tree, or else the rank at which it belongs.
     pub(crate) fn search(&self, order: u64, name: &[u8]) -> Result<usize, usize> {
-        let rank = self.partition_point(|element| element.is_before(order, name));
+        let rank = self.rank(order, name);
         let is_found = self.get(rank).is_some_and(|it| it.order == order && it.name() == name);
         if is_found { Ok(rank) } else { Err(rank) }
     }
@@ -122,7 +147,7 @@ impl Tree {
     /// Inserts an element at a rank up to the length.
     pub(crate) fn insert(&mut self, rank: usize, element: Element) {
         let Some(mut root) = self.root.take() else {
-            self.root = Some(Node::Leaf(Arc::new(vec![element])));
+            self.root = Some(Node::leaf(vec![element]));
             return;
         };
         self.root = Some(match root.insert(rank, element) {
@@ -135,12 +160,12 @@ impl Tree {
     pub(crate) fn remove(&mut self, rank: usize) -> Element {
         let mut root = self.root.take().expect("the rank is below the length");
         let element = root.remove(rank);
-        while let Node::Branch(children, _) = &root
+        while let Branch(children) = &root.content
             && let [only] = &children[..]
         {
             root = only.clone();
         }
-        self.root = Some(root).filter(|root| root.len() > 0);
+        self.root = Some(root).filter(|root| root.len > 0);
         element
     }
 
@@ -148,103 +173,106 @@ impl Tree {
     fn leaf(&self, mut rank: usize) -> (&[Element], usize) {
         let Some(mut node) = self.root.as_ref() else { return (&[], 0) };
         loop {
-            match node {
-                Node::Leaf(elements) => return (elements, rank),
-                Node::Branch(children, _) => node = &children[descend(children, &mut rank)],
+            match &node.content {
+                Leaf(elements) => return (elements, rank),
+                Branch(children) => node = &children[descend(children, &mut rank)],
             }
         }
     }
 }
 
 impl Node {
-    fn branch(children: Vec<Node>) -> Self {
-        let len = children.iter().map(Node::len).sum();
-        Node::Branch(Arc::new(children), len)
+    fn leaf(elements: Vec<Element>) -> Self {
+        Self { len: elements.len(), order: elements[0].order, content: Leaf(Arc::new(elements)) }
     }
 
-    fn len(&self) -> usize {
-        match self {
-            Node::Leaf(elements) => elements.len(),
-            Node::Branch(_, len) => *len,
-        }
+    fn branch(children: Vec<Node>) -> Self {
+        let len = total_len(&children);
+        Self { len, order: children[0].order, content: Branch(Arc::new(children)) }
     }
 
     fn width(&self) -> usize {
-        match self {
-            Node::Leaf(elements) => elements.len(),
-            Node::Branch(children, _) => children.len(),
+        match &self.content {
+            Leaf(_) => self.len,
+            Branch(children) => children.len(),
         }
     }
 
     /// The first element. No node of a tree is empty.
     fn first(&self) -> &Element {
-        match self {
-            Node::Leaf(elements) => &elements[0],
-            Node::Branch(children, _) => children[0].first(),
+        match &self.content {
+            Leaf(elements) => &elements[0],
+            Branch(children) => children[0].first(),
         }
     }
 
     /// Returns the second half of this node if it was full.
     fn insert(&mut self, mut rank: usize, element: Element) -> Option<Node> {
-        match self {
-            Node::Leaf(elements) => insert_or_split(Arc::make_mut(elements), rank, element)
-                .map(|half| Node::Leaf(Arc::new(half))),
-            Node::Branch(children, len) => {
-                *len += 1;
+        if rank == 0 {
+            self.order = element.order;
+        }
+        let half = match &mut self.content {
+            Leaf(elements) => {
+                insert_or_split(Arc::make_mut(elements), rank, element).map(Node::leaf)
+            }
+            Branch(children) => {
                 let children = Arc::make_mut(children);
                 let index = descend(children, &mut rank);
-                let sibling = children[index].insert(rank, element)?;
-                let half = Node::branch(insert_or_split(children, index + 1, sibling)?);
-                *len -= half.len();
-                Some(half)
+                let sibling = children[index].insert(rank, element);
+                sibling.and_then(|it| insert_or_split(children, index + 1, it)).map(Node::branch)
             }
-        }
+        };
+        self.len = self.len + 1 - half.as_ref().map_or(0, |half| half.len);
+        half
     }
 
     fn remove(&mut self, mut rank: usize) -> Element {
-        let (children, len) = match self {
-            Node::Leaf(elements) => return Arc::make_mut(elements).remove(rank),
-            Node::Branch(children, len) => (Arc::make_mut(children), len),
+        self.len -= 1;
+        let children = match &mut self.content {
+            Leaf(elements) => {
+                let element = Arc::make_mut(elements).remove(rank);
+                self.order = elements.first().map_or(0, |first| first.order);
+                return element;
+            }
+            Branch(children) => Arc::make_mut(children),
         };
-        *len -= 1;
         let index = descend(children, &mut rank);
         let element = children[index].remove(rank);
 
-        if children[index].len() == 0 {
-            children.remove(index);
-            return element;
-        }
         let fits = |right: &usize| {
             (1..children.len()).contains(right)
                 && children[right - 1].width() + children[*right].width() <= WIDTH * 3 / 4
         };
-        if let Some(right) = [index, index + 1].into_iter().find(fits) {
+        if children[index].len == 0 {
+            children.remove(index);
+        } else if let Some(right) = [index, index + 1].into_iter().find(fits) {
             let merged = children.remove(right);
             children[right - 1].append(merged);
         }
+        self.order = children.first().map_or(0, |first| first.order);
         element
     }
 
     fn append(&mut self, other: Node) {
-        match (self, other) {
-            (Node::Leaf(own), Node::Leaf(more)) => {
-                Arc::make_mut(own).extend(Arc::unwrap_or_clone(more));
-            }
-            (Node::Branch(own, len), Node::Branch(more, more_len)) => {
-                Arc::make_mut(own).extend(Arc::unwrap_or_clone(more));
-                *len += more_len;
-            }
+        self.len += other.len;
+        match (&mut self.content, other.content) {
+            (Leaf(own), Leaf(more)) => Arc::make_mut(own).extend(Arc::unwrap_or_clone(more)),
+            (Branch(own), Branch(more)) => Arc::make_mut(own).extend(Arc::unwrap_or_clone(more)),
             _ => unreachable!("all leaves have the same depth"),
         }
     }
+}
+
+fn total_len(nodes: &[Node]) -> usize {
+    nodes.iter().map(|node| node.len).sum()
 }
 
 /// The child with the element at `rank`, which becomes the rank in that child. A rank behind all
 /// elements belongs to the last child.
 fn descend(children: &[Node], rank: &mut usize) -> usize {
     let mut index = 0;
-    while index + 1 < children.len() && *rank >= children[index].len() {
-        *rank -= children[index].len();
+    while index + 1 < children.len() && *rank >= children[index].len {
+        *rank -= children[index].len;
         index += 1;
     }
     index

@@ -1,17 +1,25 @@
 //! Hashes.
 
 use super::call::{Call, Outcome, integer};
+use crate::collection::Collection;
 use crate::collection::Kind::Hash;
 use crate::database::Database;
 use crate::number::{FloatError, add_decimals, parse_integer};
+use crate::page::Entry;
 use crate::reply::Token;
 use crate::store::Store;
 use crate::tree::Element;
 
-/// The field that the second argument names.
-fn field(store: &Database, call: &Call<'_>) -> Outcome<Option<Element>> {
-    let hash = store.collection(call.key(), Hash)?;
-    Ok(hash.and_then(|hash| hash.find(call.args[1]).cloned()))
+fn find<'a>(hash: Entry<'a>, field: &[u8]) -> Option<&'a [u8]> {
+    match hash.collection {
+        Some(hash) => hash.find(field).map(Element::value),
+        None => Collection::find_packed(hash.value, field),
+    }
+}
+
+/// The value of the field that the second argument names.
+fn field<'a>(store: &'a Database, call: &Call<'_>) -> Outcome<Option<&'a [u8]>> {
+    Ok(store.entry_of(call.key(), Hash)?.and_then(|hash| find(hash, call.args[1])))
 }
 
 fn put(store: &mut Store, call: &Call<'_>, event: &'static str, value: &[u8]) -> Outcome {
@@ -22,18 +30,18 @@ fn put(store: &mut Store, call: &Call<'_>, event: &'static str, value: &[u8]) ->
 }
 
 pub(super) fn get(store: &Database, call: &mut Call<'_>) -> Outcome {
-    call.bulk_or_nil(field(store, call)?.as_ref().map(Element::value))
+    call.bulk_or_nil(field(store, call)?)
 }
 
 pub(super) fn value_len(store: &Database, call: &mut Call<'_>) -> Outcome {
-    call.count(field(store, call)?.map_or(0, |field| field.value().len()))
+    call.count(field(store, call)?.map_or(0, <[u8]>::len))
 }
 
 pub(super) fn get_many(store: &Database, call: &mut Call<'_>) -> Outcome {
-    let hash = store.collection(call.key(), Hash)?;
+    let hash = store.entry_of(call.key(), Hash)?;
     let fields = &call.args[1..];
     call.array(fields.len());
-    let mut values = fields.iter().map(|field| hash.as_ref()?.find(field).map(Element::value));
+    let mut values = fields.iter().map(|field| find(hash?, field));
     values.try_for_each(|value| call.bulk_or_nil(value))
 }
 
@@ -77,7 +85,7 @@ pub(super) fn set_if_absent(store: &mut Store, call: &mut Call<'_>) -> Outcome {
 
 pub(super) fn increment(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let by = integer(call.args[2])?;
-    let old = field(store, call)?.map_or(Some(0), |field| parse_integer(field.value()));
+    let old = field(store, call)?.map_or(Some(0), parse_integer);
     let new = old.ok_or("ERR hash value is not an integer")?.checked_add(by);
     let new = new.ok_or("ERR increment or decrement would overflow")?;
     put(store, call, "hincrby", new.to_string().as_bytes())?;
@@ -92,13 +100,10 @@ pub(super) fn increment_float(store: &mut Store, call: &mut Call<'_>) -> Outcome
         FloatError::NotFinite => "ERR value is NaN or Infinity",
     })?;
     let old = field(store, call)?;
-    let new =
-        add_decimals(old.as_ref().map_or(b"0", Element::value), by).map_err(
-            |error| match error {
-                FloatError::NotANumber => "ERR hash value is not a float",
-                FloatError::NotFinite => "ERR increment would produce NaN or Infinity",
-            },
-        )?;
+    let new = add_decimals(old.unwrap_or(b"0"), by).map_err(|error| match error {
+        FloatError::NotANumber => "ERR hash value is not a float",
+        FloatError::NotFinite => "ERR increment would produce NaN or Infinity",
+    })?;
     call.bulk(new.as_bytes())?;
     put(store, call, "hincrbyfloat", new.as_bytes())
 }

@@ -115,7 +115,7 @@ pub(super) fn scan(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome
 
     let elements = collection.elements();
     let count = if elements.len() <= SMALL_LEN { SMALL_LEN } else { count as usize };
-    let start = elements.partition_point(|element| element.order < first);
+    let start = elements.rank(first, b"");
     let mut found = Vec::new();
     let mut bytes = 0;
     let mut last_cursor = u64::MAX;

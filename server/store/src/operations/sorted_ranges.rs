@@ -48,7 +48,7 @@ impl<'a> Cut<'a> {
 
     fn rank(self, members: &Tree) -> usize {
         match self {
-            Cut::Score(order) => members.partition_point(|member| member.order < order),
+            Cut::Score(order) => members.rank(order, b""),
             // Names are sorted only among equal scores. With others, Redis leaves the result open,
             // but here it must not depend on the shape of the tree: the lowest score counts.
             Cut::Name(name, is_behind) => {

@@ -53,8 +53,9 @@ pub(super) fn parse_limit(text: &[u8], is_upper: bool) -> Outcome<StreamId> {
 
 /// The ranks of the entries from `first` to `last`.
 pub(super) fn ranks(stream: &Collection, first: StreamId, last: StreamId) -> Range<usize> {
-    let start = stream.elements().partition_point(|entry| id_of(entry) < first);
-    start..stream.elements().partition_point(|entry| id_of(entry) <= last).max(start)
+    let start = stream.elements().rank(first.0, &first.1.to_be_bytes());
+    let found = stream.elements().search(last.0, &last.1.to_be_bytes());
+    start..found.map_or_else(|rank| rank, |rank| rank + 1).max(start)
 }
 
 pub(super) fn put_id(call: &mut Call<'_>, (time, sequence): StreamId) -> Outcome {
