@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 /// Size of what all connections may hold.
-const LIMIT_BYTES: usize = 256 << 20;
+pub(crate) const LIMIT_BYTES: usize = 256 << 20;
 /// What a connection may hold without being counted.
 const UNCOUNTED_BYTES: usize = 16 << 10;
 /// For this long a client may keep memory that others wait for.

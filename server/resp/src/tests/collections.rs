@@ -220,6 +220,24 @@ async fn a_blocked_client_that_disconnects_takes_nothing() {
 }
 
 #[tokio::test]
+async fn a_blocked_client_is_closed_if_others_wait_for_its_memory() {
+    let backend = Single::new(1);
+    let statistics = Arc::<crate::statistics::Statistics>::default();
+    let mut others = crate::memory::Account::new(Arc::clone(&statistics.memory), 0);
+    others.set(crate::memory::LIMIT_BYTES / 4 * 3 - 500_000);
+    let [mut worker, mut producer] = [1, 2].map(|id| {
+        let session = Session::new(id, None, Arc::clone(&statistics), Arc::default());
+        Client::connect_as(&backend, session, 1 << 20)
+    });
+    worker.send(&encode(&["BLPOP", &"k".repeat(200_000), "0"])).await;
+    until_blocked(&backend, 1).await;
+
+    producer.send(&encode(&["LPUSH", "jobs", &"v".repeat(400_000)])).await;
+    producer.expect(":1\r\n").await;
+    until_blocked(&backend, 0).await;
+}
+
+#[tokio::test]
 async fn all_blocked_readers_of_a_stream_get_the_next_entry() {
     let backend = Single::new(1);
     let mut producer = Client::connect(&backend);
