@@ -220,8 +220,8 @@ impl Store {
     /// Runs one script or transaction, and returns its effects.
     ///
     /// # Errors
-    /// If it has met a limit, such as `bytes_max`: effects with only an error, unless the command is
-    /// malformed. The caller must undo its writes.
+    /// If it has met a limit, such as `bytes_max`: effects with only an error, unless the command
+    /// is malformed. The caller must undo its writes.
     fn run_ahead(
         &mut self,
         command: &[u8],
