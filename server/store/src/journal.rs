@@ -1,38 +1,37 @@
 //! Savepoints: changes that can be undone.
 //!
-//! While there is a savepoint, the first change of each key records its old entry. Values and
-//! collections are shared, not copied.
+//! For each savepoint, the first change of a key records its old entry, and the first flush of a
+//! database its old keys. Values and collections are shared, not copied. So the journal keeps only
+//! data that existed at a savepoint or at such a flush, however often that is replaced afterwards.
 
 use crate::collection::Collection;
 use crate::database::Database;
 use crate::page::{NewValue, Value};
-use crate::store::Store;
+use crate::store::{Store, free_database};
 use crate::subscriptions::Subscriptions;
 use crate::table::Table;
+use std::collections::BTreeMap;
 
-/// The records since the outermost savepoint.
+/// For each savepoint, the outermost first: the records until the next one, by database.
 #[derive(Debug, Default)]
-pub(crate) struct Journal {
-    /// The number of modifications at the innermost savepoint. `None` without one.
-    since: Option<u64>,
-    /// Each with the number of its database.
-    records: Vec<(u8, Undo)>,
-}
+pub(crate) struct Journal(Vec<BTreeMap<u8, Records>>);
 
-#[derive(Debug)]
-pub(crate) enum Undo {
-    /// A key with its value, deadline and version, if it existed.
-    Entry(Box<[u8]>, Option<(Value, u64, u64)>),
-    /// All keys.
-    Database(Box<Database>),
+/// A value with its deadline and version.
+type OldEntry = (Value, u64, u64);
+
+/// What undoes the changes of one database.
+#[derive(Debug, Default)]
+struct Records {
+    /// The keys that changed before the first flush, each with its entry if it had one.
+    entries: BTreeMap<Box<[u8]>, Option<OldEntry>>,
+    /// The database at that flush.
+    flushed: Option<Box<Database>>,
 }
 
 /// A state to return to. Savepoints end in the reverse order of their beginning.
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct Savepoint {
-    outer: Option<u64>,
-    records: usize,
     modifications: u64,
     sequence: u64,
     time_ms: u64,
@@ -47,15 +46,25 @@ pub(crate) struct Savepoint {
 
 impl Journal {
     pub(crate) fn is_active(&self) -> bool {
-        self.since.is_some()
+        !self.0.is_empty()
+    }
+
+    /// Where the changes of a database are recorded. `None` if they need no record.
+    #[inline]
+    fn records(&mut self, database: u8) -> Option<&mut Records> {
+        let records = self.0.last_mut()?.entry(database).or_default();
+        records.flushed.is_none().then_some(records)
+    }
+
+    fn pop(&mut self) -> BTreeMap<u8, Records> {
+        self.0.pop().expect("each savepoint has its records")
     }
 }
 
 impl Store {
     pub(crate) fn savepoint(&mut self) -> Savepoint {
+        self.journal.0.push(BTreeMap::new());
         Savepoint {
-            outer: self.journal.since.replace(self.modifications),
-            records: self.journal.records.len(),
             modifications: self.modifications,
             sequence: self.sequence,
             time_ms: self.time_ms,
@@ -70,16 +79,15 @@ impl Store {
     }
 
     /// Keeps the changes since a savepoint.
-    pub(crate) fn release(&mut self, savepoint: Savepoint) {
-        self.journal.since = savepoint.outer;
-        for (database, record) in self.journal.records.split_off(savepoint.records) {
-            match (record, savepoint.outer) {
-                // The outer savepoint has an earlier record of this key.
-                (Undo::Entry(_, Some((.., version))), Some(since)) if version > since => {}
-                (record, Some(_)) => self.journal.records.push((database, record)),
-                (Undo::Entry(_, old), None) => self.discard(old.map(|(value, ..)| value)),
-                (Undo::Database(old), None) => crate::store::free_database(*old),
+    pub(crate) fn release(&mut self, _: Savepoint) {
+        for (database, Records { entries, flushed }) in self.journal.pop() {
+            for (key, old) in entries {
+                match self.journal.records(database) {
+                    Some(outer) => drop(outer.entries.entry(key).or_insert(old)),
+                    None => self.discard(old.map(|(value, ..)| value)),
+                }
             }
+            flushed.into_iter().for_each(|old| self.record_flush(database, *old));
         }
         self.free_discarded();
     }
@@ -87,16 +95,19 @@ impl Store {
     /// Undoes the changes since a savepoint, and drops their events.
     pub(crate) fn roll_back(&mut self, savepoint: Savepoint) {
         self.free_discarded();
-        self.journal.since = None;
-        let records = self.journal.records.split_off(savepoint.records);
-        for (database, record) in records.into_iter().rev() {
+        let mut outer = std::mem::take(&mut self.journal);
+        for (database, Records { entries, flushed }) in outer.pop() {
             self.selected = database;
-            match record {
-                Undo::Entry(key, Some((value, deadline_ms, version))) => {
-                    self.insert(&key, NewValue::Moved(value), deadline_ms, version);
+            if let Some(old) = flushed {
+                *self.selected_mut() = *old;
+            }
+            for (key, old) in entries {
+                match old {
+                    Some((value, deadline_ms, version)) => {
+                        self.insert(&key, NewValue::Moved(value), deadline_ms, version);
+                    }
+                    None => drop(self.remove_entry(&key, false)),
                 }
-                Undo::Entry(key, None) => drop(self.remove_entry(&key, false)),
-                Undo::Database(old) => *self.selected_mut() = *old,
             }
         }
         // Only what was built since the savepoint is freed, however large the collections are. A
@@ -104,7 +115,7 @@ impl Store {
         self.discarded_bytes = 0;
         self.free_discarded();
 
-        self.journal.since = savepoint.outer;
+        self.journal = outer;
         self.modifications = savepoint.modifications;
         self.sequence = savepoint.sequence;
         self.set_time(savepoint.time_ms);
@@ -121,13 +132,13 @@ impl Store {
     /// Records the entry of a key that is about to change.
     #[inline]
     pub(crate) fn record_entry(&mut self, key: &[u8]) {
-        let Some(since) = self.journal.since else { return };
-        let entry = self.table.get(key);
-        // A later version has a record already.
-        if entry.is_none_or(|entry| entry.version <= since) {
-            let old = entry.zip(self.table.value(key));
-            let old = old.map(|(entry, value)| (value, entry.deadline_ms, entry.version));
-            self.journal.records.push((self.selected, Undo::Entry(key.into(), old)));
+        let Some(records) = self.journal.records(self.selected) else { return };
+        if !records.entries.contains_key(key) {
+            let table = &self.databases[usize::from(self.selected)].table;
+            let old = table
+                .get(key)
+                .and_then(|entry| Some((table.value(key)?, entry.deadline_ms, entry.version)));
+            records.entries.insert(key.into(), old);
         }
     }
 
@@ -135,9 +146,72 @@ impl Store {
     pub(crate) fn replace_table(&mut self, empty: Table) {
         let empty = Database::new(empty, self.time_ms);
         let old = std::mem::replace(self.selected_mut(), empty);
-        match self.journal.is_active() {
-            true => self.journal.records.push((self.selected, Undo::Database(Box::new(old)))),
-            false => crate::store::free_database(old),
+        self.record_flush(self.selected, old);
+    }
+
+    fn record_flush(&mut self, database: u8, old: Database) {
+        match self.journal.records(database) {
+            Some(records) => records.flushed = Some(Box::new(old)),
+            None => free_database(old),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::collection::Kind;
+    use quorate_consensus::prng::Prng;
+    use std::sync::Arc;
+
+    #[test]
+    fn nested_savepoints_return_to_their_states() {
+        let mut random = Prng::new(1);
+        let mut store = Store::default();
+        let mut open = Vec::new();
+        for _ in 0..20_000 {
+            store.select(random.below(2) as u8);
+            let key = [random.below(4) as u8];
+            let state = (store.digest(), store.memory_bytes());
+            match random.below(12) {
+                0 | 1 if open.len() < 3 => open.push((store.savepoint(), state)),
+                2 if let Some((savepoint, _)) = open.pop() => store.release(savepoint),
+                3 if let Some((savepoint, before)) = open.pop() => {
+                    store.roll_back(savepoint);
+                    assert_eq!((store.digest(), store.memory_bytes()), before);
+                }
+                4 => store.clear(),
+                5 => drop(store.remove(&key)),
+                // Two of these members are too long to be packed.
+                _ => {
+                    let member = [random.below(256) as u8; 300];
+                    store.change(&key, Kind::Set, "sadd", |set| set.put(&member, b"")).unwrap();
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn journal_keeps_no_value_that_came_and_went_since_the_savepoint() {
+        let mut store = Store::default();
+        let add = |store: &mut Store, has_version| {
+            let member = [store.modifications as u8; 500];
+            let put = |set: &mut Collection| set.put(&member, b"") && has_version;
+            store.change(b"key", Kind::Set, "sadd", put).unwrap();
+            Arc::downgrade(store.entry(b"key").unwrap().collection.unwrap())
+        };
+        add(&mut store, true);
+        let savepoint = store.savepoint();
+
+        // The changes of consumer groups leave the version as it is.
+        let first = add(&mut store, false);
+        add(&mut store, false);
+        assert_eq!(first.strong_count(), 0);
+
+        store.clear();
+        let second = add(&mut store, true);
+        store.clear();
+        assert_eq!(second.strong_count(), 0);
+        store.roll_back(savepoint);
     }
 }
