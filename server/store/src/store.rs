@@ -411,9 +411,11 @@ impl Store {
             (&mut unpacked.0, &mut unpacked.1)
         };
 
-        let (old_len, old_bytes) = (collection.len(), collection.bytes());
+        let old_len = collection.len();
+        let old_bytes = collection.bytes();
         let is_changed = change(Arc::make_mut(collection));
-        let (len, bytes) = (collection.len(), collection.bytes());
+        let len = collection.len();
+        let bytes = collection.bytes();
         // The table must learn of a collection that it does not share, or that it has to pack.
         let moved = (!is_tree || collection.is_small()).then(|| Arc::clone(collection));
         if is_changed {
