@@ -64,6 +64,13 @@ impl FlowWindow {
         self.limit = limit.clamp(*self.range.start(), *self.range.end());
     }
 
+    /// The work in flight is given up. It may be too much to ever arrive, so the limit is halved.
+    pub fn on_timeout(&mut self) {
+        self.limit = (self.limit / 2).max(*self.range.start());
+        self.completed = 0;
+        self.busy = Nanos(0);
+    }
+
     /// How long the work in flight has made no progress.
     #[must_use]
     pub fn stalled_for(&self, now: Nanos) -> Nanos {

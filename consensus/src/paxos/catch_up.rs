@@ -188,6 +188,7 @@ impl CatchUp {
             Some((failed, _)) => {
                 if self.window.stalled_for(state.now) >= self.timeout.get() {
                     self.timeout.back_off();
+                    self.window.on_timeout();
                 }
                 self.requested = None;
                 state.note_lacking(failed, state.commit_slot.next());
@@ -416,6 +417,24 @@ mod tests {
             assert_eq!(state.outbox.poll_message().map(|(to, _)| to), Some(NodeId(source)));
             catch_up.on_catch_up_timer(&mut state);
             assert_eq!(state.outbox.poll_message(), None, "one request at a time");
+        }
+    }
+
+    #[test]
+    fn a_request_without_a_reply_is_followed_by_a_smaller_one() {
+        let mut state = State::of_three();
+        let mut catch_up = CatchUp::new(Slot(1), &state.settings);
+        catch_up.raise_target(state.now, state.commit_slot, Slot(9));
+
+        for kibibytes in [256, 128, 64, 64] {
+            state.now = state.now + Nanos::from_millis(60_000);
+            for peer in state.peers.iter_mut() {
+                peer.row.commit_slot = Slot(9);
+                peer.last_contact = Some(state.now);
+            }
+            catch_up.on_catch_up_timer(&mut state);
+            let request = Message::CatchUpRequest { first: Slot(1), bytes_max: kibibytes << 10 };
+            assert_eq!(state.outbox.poll_message().map(|(_, message)| message), Some(request));
         }
     }
 }
