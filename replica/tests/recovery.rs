@@ -31,6 +31,15 @@ fn write(
     commit: u64,
     slots: &[(u64, Ballot, &str)],
 ) -> PathBuf {
+    let entries = slots.iter().map(|(slot, ballot, text)| Entry {
+        slot: Slot(*slot),
+        ballot: *ballot,
+        value: value(text),
+    });
+    write_entries(home, node, count, commit, &entries.collect::<Vec<_>>())
+}
+
+fn write_entries(home: &Path, node: u16, count: u16, commit: u64, entries: &[Entry]) -> PathBuf {
     let options = LogOptions {
         directory: home.join(node.to_string()),
         medium: MediumKind::Emulated,
@@ -43,11 +52,10 @@ fn write(
     let record =
         BootstrapRecord { cluster: LOST, configuration, recovered_from: None, origin: None };
     log.set_bootstrap_record(record.encode()).unwrap();
-    for (slot, ballot, text) in slots {
-        let entry = Entry { slot: Slot(*slot), ballot: *ballot, value: value(text) };
-        log.append(&Record::Entry(entry), Slot(commit.min(slot - 1))).unwrap();
+    for entry in entries {
+        log.append(&Record::Entry(entry.clone()), Slot(commit.min(entry.slot.0 - 1))).unwrap();
     }
-    let newest = slots.iter().map(|(_, ballot, _)| *ballot).max().unwrap();
+    let newest = entries.iter().map(|entry| entry.ballot).max().unwrap();
     log.append(&Record::Promise(newest), Slot(commit)).unwrap();
     log.close().unwrap();
     options.directory
@@ -143,6 +151,23 @@ fn a_majority_is_not_recovered_and_half_of_four_loses_nothing() {
     std::fs::create_dir(&stranger).unwrap();
     let more = write(&stranger, 5, 4, 1, &slots);
     assert!(Recovery::plan(&one, &[more]).unwrap().may_lose());
+}
+
+// Rule C11.
+#[test]
+fn a_survivor_with_a_gap_does_not_decide_who_is_a_member() {
+    let home = tempfile::tempdir().unwrap();
+    let five = Configuration { id: 2, ..voters(5) };
+    let values = [value("a"), five.to_value(), value("b"), value("c")];
+    let entries: Vec<Entry> = (1..)
+        .zip(values)
+        .map(|(slot, value)| Entry { slot: Slot(slot), ballot: ballot(1, 1), value })
+        .collect();
+    let complete = write_entries(home.path(), 1, 3, 3, &entries);
+    let with_gap = write_entries(home.path(), 2, 3, 4, &entries[2..]);
+
+    let plan = Recovery::plan(&complete, &[with_gap]).unwrap();
+    assert_eq!((plan.configuration(), plan.certain()), (&five, Slot(4)));
 }
 
 #[test]

@@ -133,9 +133,7 @@ impl Survivor {
         self.each(covered.next(), self.certain, &mut |entry| {
             count += 1;
             has_digests |= entry.value.is_digest_only();
-            if entry.value.kind == ValueKind::Configuration {
-                configurations.note(entry.slot, Configuration::decode(&entry.value.bytes));
-            }
+            note(&mut configurations, &entry);
         })?;
         self.complete = count == self.certain.0 - covered.0;
         self.configurations = configurations.as_of(self.certain);
@@ -175,6 +173,13 @@ impl Survivor {
 
     fn unfit(&self, what: impl Into<String>) -> RecoverError {
         RecoverError::Unfit { directory: self.directory.clone(), what: what.into() }
+    }
+}
+
+/// Adds `entry` to `configurations` if it is one.
+fn note(configurations: &mut Configurations, entry: &Entry) {
+    if entry.value.kind == ValueKind::Configuration {
+        configurations.note(entry.slot, Configuration::decode(&entry.value.bytes));
     }
 }
 
@@ -243,8 +248,13 @@ impl Recovery {
 
         let all = || std::iter::once(&first).chain(&others);
         let newest = all().max_by_key(|survivor| survivor.certain).unwrap_or(&first);
-        // This configuration decides the first open slot.
-        let configuration = newest.configurations.latest().clone();
+        // This configuration decides the first open slot. A survivor with a gap may have missed it
+        // (rule C11), so only its later entries count.
+        let complete = all().filter(|survivor| survivor.complete);
+        let base = complete.max_by_key(|survivor| survivor.certain).unwrap_or(&first);
+        let mut known = base.configurations.clone();
+        newest.each(base.certain.next(), newest.certain, &mut |entry| note(&mut known, &entry))?;
+        let configuration = known.latest().clone();
         let voting = all().filter(|survivor| survivor.votes_in(&configuration));
         let voting: Vec<NodeId> = voting.map(|survivor| survivor.identity().node).collect();
         if configuration.is_election_quorum(|member| voting.contains(&member.node)) {
