@@ -135,9 +135,10 @@ fn new_cluster_starts_from_two_of_five_replicas_and_rejects_the_old_one() {
     }
     // With empty disks they can join. Replica 3 has taken a checkpoint for them, since one of the
     // old cluster is not valid in the new one.
-    wait("a checkpoint and a trimmed log", PATIENCE, || {
+    let report = wait("a checkpoint and a trimmed log", PATIENCE, || {
         cluster.report(3).filter(|it| it.checkpoints.taken > 0 && it.checkpoints.log_first.0 > 1)
     });
+    assert!(report.checkpoints.newest_slot > before.commit_slot, "it names the lost members");
     for node in [2, 4] {
         cluster.restart(node);
         let peer = cluster.ports.peer(node);

@@ -6,6 +6,7 @@
 use crate::process::client::{Client, Outcome, Reply};
 use crate::process::load::{Account, Load};
 use crate::process::{self, Cluster, PATIENCE, wait};
+use crate::process_backup::{ran, text};
 use quorate::{RoleName, Slot, Status};
 use std::time::Duration;
 
@@ -19,6 +20,11 @@ fn start(name: &str, copies: &str) -> Cluster {
         config.limits.cache_bytes_max = Some(16 << 10);
     });
     cluster.start_all();
+    add_witness(&mut cluster, copies);
+    cluster
+}
+
+fn add_witness(cluster: &mut Cluster, copies: &str) {
     cluster.leader();
     let node = cluster.join_with(|config| {
         config.replica.witness = true;
@@ -39,7 +45,6 @@ fn start(name: &str, copies: &str) -> Cluster {
         let report = cluster.report(WITNESS)?;
         (report.role == RoleName::Witness && report.votes && report.witness).then_some(())
     });
-    cluster
 }
 
 /// The leader.
@@ -247,4 +252,28 @@ fn witness_rejects_clients_stores_no_payloads_and_remains_a_witness() {
         let printed = cluster.replica(node).logged();
         assert!(printed.contains("empty its directory"), "{printed}");
     }
+}
+
+// Rule W2: the log of such a cluster begins after slots that the witness has not applied.
+#[test]
+fn witness_joins_a_restored_cluster() {
+    let mut cluster = Cluster::prepare_of(2, "witness-restored", "file", |_| {});
+    cluster.start_all();
+    let address = cluster.address(cluster.leader());
+    assert!(Client::new(&address).insist("SET key old").is_ok());
+    let file = text(&cluster.root.path().join("backup"));
+    ran(&["backup", &address, &file], 0);
+    cluster.kill_all();
+    for node in 1..=2 {
+        let replica = cluster.replica(node);
+        std::fs::remove_dir_all(&replica.config.replica.directory).expect("it is there");
+        ran(&["restore", &file, "--config", &text(&replica.file)], 0);
+    }
+
+    cluster.start_all();
+    add_witness(&mut cluster, "1");
+    assert!(Client::new(&address).insist("SET key new").is_ok());
+    cluster.wait("the witness has applied all slots", || {
+        cluster.report(WITNESS).filter(|report| report.applied_slot == report.commit_slot)
+    });
 }

@@ -69,12 +69,16 @@ impl CatchUp {
             return None;
         }
         // A witness uses only the configurations of a snapshot (rule W2).
-        if state.settings.witness {
-            return self.is_catch_up_stalled(state).then_some(state.commit_slot.next());
+        let is_witness = state.settings.witness;
+        if is_witness && self.is_catch_up_stalled(state) {
+            return Some(state.commit_slot.next());
         }
         let next = state.applied_slot.next();
         if next < self.log_first && next < state.acceptor.window.first() {
             return Some(self.log_first.previous());
+        }
+        if is_witness {
+            return None;
         }
 
         // A peer may have the slot and fail to deliver it, for example because its disk hangs. It

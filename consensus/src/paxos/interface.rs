@@ -236,11 +236,18 @@ impl Paxos {
     }
 
     /// The configurations between the newest readable checkpoint and slot `first` may be lost. This
-    /// replica does not campaign until a snapshot of a peer restores them (rule C11), since it
+    /// replica does not campaign until a later state restores them (rule C11), since it
     /// would count the promises of former members. It promises and votes as before: the candidate
     /// counts.
     pub fn on_membership_history_lost(&mut self, first: Slot) {
         self.state.membership.history_lost_below = Some(first);
+    }
+
+    /// `configurations` are in force after the applied slot. They restore the membership history if
+    /// that slot is beyond its gap.
+    pub fn on_applied_configurations(&mut self, configurations: &Configurations) {
+        let slot = self.state.applied_slot;
+        self.members().restore_history(slot, configurations);
     }
 
     /// This replica continues as another member, whose disk no configuration names yet: its log has

@@ -195,6 +195,13 @@ impl State {
         newest_first.find_map(|configuration| configuration.address(node))
     }
 
+    /// Whether this replica knows the configuration in force at its commit slot. See
+    /// [`Paxos::on_membership_history_lost`](super::Paxos::on_membership_history_lost).
+    #[must_use]
+    pub fn is_membership_history_complete(&self) -> bool {
+        self.membership.history_lost_below.is_none()
+    }
+
     /// Whether this replica has learned that it was removed from the cluster.
     #[must_use]
     pub fn is_removed(&self) -> bool {

@@ -229,11 +229,6 @@ impl Membership {
         Self { announced, met_leader: false, history_lost_below: None }
     }
 
-    /// Whether no configuration can be missing.
-    pub(super) fn is_history_complete(&self) -> bool {
-        self.history_lost_below.is_none()
-    }
-
     /// Feeds everything that affects later effects to `hasher`.
     pub(super) fn hash_canonical<H: core::hash::Hasher>(&self, hasher: &mut H) {
         use core::hash::Hash;

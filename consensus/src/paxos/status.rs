@@ -228,7 +228,7 @@ impl State {
         self.configurations.at(self.commit_slot.next()).votes(node, incarnation)
             && self.has_valid_votes()
             && self.is_leader_eligible()
-            && self.membership.is_history_complete()
+            && self.is_membership_history_complete()
     }
 
     /// Whether this replica stores no payloads.

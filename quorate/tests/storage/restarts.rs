@@ -40,6 +40,29 @@ fn a_restart_after_a_crash_keeps_the_retained_log() {
     assert_eq!(read_log(&handle, first).unwrap(), b"ab");
 }
 
+// Rules C11, K14.
+#[test]
+fn storage_ahead_of_the_commit_slot_replaces_lost_markers() {
+    let site = Site::new(1);
+    fill(&[site.start(1)]);
+
+    // A commit does not wait for the log. An older copy of that stands for a crash in between.
+    let directory = site.directory.path().join("1");
+    let older = site.directory.path().join("older");
+    assert!(Command::new("cp").arg("-r").args([&directory, &older]).status().unwrap().success());
+    let replica = site.start(1);
+    let state = replica.handle().propose(b"a").wait().unwrap();
+    until("a commit", || site.disk(1).with(|disk| disk.commands == state));
+    drop(replica);
+    for file in std::fs::read_dir(&older).unwrap().flatten() {
+        if file.file_name().to_string_lossy().starts_with("checkpoint-") {
+            std::fs::write(file.path(), "damage").unwrap();
+        }
+    }
+
+    assert_eq!(read(&site.builder(1).directory(older).start(site.machine(1)).unwrap()), state);
+}
+
 // Rule K11.
 #[test]
 fn a_recovered_cluster_refuses_later_storage_of_the_lost_one() {

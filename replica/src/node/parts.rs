@@ -115,6 +115,7 @@ impl Running<'_> {
     pub(super) fn executor(&mut self) -> Executor<'_> {
         Executor {
             env: &self.parts.env,
+            record: self.record,
             core: self.core,
             log: &mut self.parts.log,
             application: &mut self.parts.application,

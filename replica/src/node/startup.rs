@@ -374,7 +374,6 @@ impl Running<'_> {
         });
         let uninstalled = uninstalled.map(|files| files.id.slot);
         storage.has_copy = files.is_some();
-        storage.cluster = self.record.cluster;
 
         if let Some(StoredPosition { preamble: stored, ballot }) = stored {
             let CheckpointId { slot, digest, .. } = stored.head.id;

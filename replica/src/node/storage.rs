@@ -28,8 +28,6 @@ pub(crate) struct Storage {
     pub(super) at_start: Option<StoredPosition>,
     /// That position, until its slot is known to be chosen.
     pub(super) ahead: Option<Ahead>,
-    /// The cluster that positions name.
-    pub(super) cluster: u64,
     /// The slot of the stored position. After a restart it may be above the applied slot.
     pub(super) committed: Slot,
     position_bytes: u64,
@@ -60,8 +58,8 @@ impl Ahead {
         Self { membership, ballot, waiting: None }
     }
 
-    /// A peer waits for a snapshot. Returns for how long the commit slot has not moved meanwhile.
-    pub(super) fn on_peer_waiting(&mut self, now: Nanos, commit_slot: Slot) -> Nanos {
+    /// The position is waited for. Returns for how long the commit slot has not moved meanwhile.
+    pub(super) fn on_waiting(&mut self, now: Nanos, commit_slot: Slot) -> Nanos {
         self.waiting.take_if(|(slot, _)| *slot != commit_slot);
         now.since(self.waiting.get_or_insert((commit_slot, now)).1)
     }

@@ -12,7 +12,8 @@ use quorate_consensus::batch::{
 };
 use quorate_consensus::session::{Admission, SessionTable};
 use quorate_consensus::{
-    Configuration, Configurations, Payload, ReplyPayload, Slot, Value, ValueKind, prng,
+    BootstrapRecord, Configuration, Configurations, Payload, ReplyPayload, Slot, Value, ValueKind,
+    prng,
 };
 use quorate_pmem_log::CheckpointId;
 use quorate_transport::integrity::crc32c;
@@ -30,6 +31,9 @@ pub(crate) struct ReplicatedState<M: StateMachine + ?Sized> {
     pub(crate) digest: u64,
     /// The last cluster that took over this state from another one; 0 if none did.
     pub(crate) entered: u64,
+    /// The last configuration that was applied, and its slot. The core cannot supply it: after a
+    /// restart that knows the configuration at the commit slot only, or not even that (rule C11).
+    configuration: Option<(Slot, Configuration)>,
     /// The command that is being applied.
     pub(crate) position: Position,
     replies: Replies,
@@ -124,6 +128,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             time_ms: 0,
             digest: 0,
             entered: 0,
+            configuration: None,
             position: Position::default(),
             replies: Replies::default(),
             room: 0,
@@ -137,27 +142,55 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         self.entered = head.entered;
         self.sessions = sessions;
         self.omissions = omissions;
+        self.resume_configurations(&head.configurations);
+    }
+
+    /// Takes over the configurations of a checkpoint.
+    pub(crate) fn resume_configurations(&mut self, configurations: &Configurations) {
+        self.configuration = Some((configurations.latest_slot(), configurations.latest().clone()));
+    }
+
+    /// The configuration in force after the applied slot, in the cluster of `record`.
+    pub(crate) fn configurations(&self, record: &BootstrapRecord) -> Configurations {
+        let (beginning, mut known) = record.beginning();
+        // The backup from which a cluster starts names the members of another cluster.
+        if let Some((slot, configuration)) = &self.configuration
+            && *slot > beginning
+        {
+            known.note(*slot, Some(configuration.clone()));
+            known.forget_below(*slot);
+        }
+        known
     }
 
     /// Everything but the state machine, for a checkpoint. `slot` is the applied one.
     pub(crate) fn preamble(
         &self,
-        (slot, cluster): (Slot, u64),
-        configurations: Configurations,
+        slot: Slot,
+        record: &BootstrapRecord,
         contents: Contents,
     ) -> Preamble {
         let head = Head {
-            id: CheckpointId { slot, digest: self.digest, cluster },
+            id: CheckpointId { slot, digest: self.digest, cluster: record.cluster },
             time_ms: self.time_ms,
             session_times: self.sessions.times(),
             entered: self.entered,
-            configurations,
+            configurations: self.configurations(record),
             contents,
         };
         // The next batch does the same first, so the restored state behaves like this one.
         let mut sessions = self.sessions.clone();
         sessions.shrink();
         Preamble { head, sessions, omissions: self.omissions.clone() }
+    }
+
+    /// Keeps the committed value of `slot` if it is a configuration.
+    pub(crate) fn apply_configuration(&mut self, slot: Slot, value: &Value) {
+        if value.kind == ValueKind::Configuration
+            && let Some(configuration) = Configuration::decode(&value.bytes)
+        {
+            self.configuration = Some((slot, configuration));
+        }
     }
 
     /// Applies the committed value of `slot`.
@@ -170,6 +203,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             if value.kind == ValueKind::Noop {
                 self.sessions.end_epoch();
             }
+            self.apply_configuration(slot, value);
             return;
         };
 

@@ -58,3 +58,18 @@ fn incomplete_membership_history_prevents_campaigns() {
     assert_eq!(core.configurations().latest(), &later);
     assert_eq!(asks(&mut core, 10_000), [NodeId(4)]);
 }
+
+// Rule C11.
+#[test]
+fn applied_state_beyond_the_gap_restores_the_membership_history() {
+    let later = Configuration::of_voters(2, [1, 4].map(member).to_vec());
+    let configurations = Configurations::new(later);
+
+    for (applied, asked) in [(13, vec![]), (14, vec![NodeId(4)])] {
+        let mut core = core();
+        core.on_membership_history_lost(Slot(15));
+        core.on_applied(Slot(applied));
+        core.on_applied_configurations(&configurations);
+        assert_eq!(asks(&mut core, 0), asked, "applied slot {applied}");
+    }
+}

@@ -97,7 +97,20 @@ impl Members {
         for (slot, configuration) in known {
             self.insert(slot.0, configuration)?;
         }
-        Ok(())
+
+        // Rule C11. An older configuration would count former members, and a later one would count
+        // members that need not have the slots in between.
+        let used = core.configurations().at(commit.next());
+        match self.deciding(commit.next()) {
+            Some(chosen) if chosen != used && core.is_membership_history_complete() => {
+                Err(format!(
+                    "C11: {} is in force after slot {commit}, and not {}",
+                    brief(chosen),
+                    brief(used)
+                ))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Whether a quorum of `configuration` voted for `slot` under one ballot.

@@ -118,11 +118,16 @@ impl Checkpointer<'_> {
         if is_busy || self.divergence.agreement == Agreement::Rebuilding {
             return;
         }
+        self.restore_membership_history();
         if self.consider_position() {
             return;
         }
 
         let slot = self.core.applied_slot();
+        // Rule N7: the members of a recovered cluster are in the slot after those of the lost one.
+        if self.record.recovered_from.is_some_and(|lost| slot <= lost.last) {
+            return;
+        }
         let cluster = self.record.cluster;
         let newest = self.checkpoints.newest_slot();
         self.checkpoints.is_wanted |= (newest.next()..=slot).contains(&self.scrub.damaged_slot);
@@ -144,6 +149,18 @@ impl Checkpointer<'_> {
             self.on_view(Ok(WitnessMachine.checkpoint()));
         } else {
             self.checkpoints.needs_view = true;
+        }
+    }
+
+    /// A durable state machine may be beyond a gap in the log, and then needs no snapshot of a
+    /// peer. Its state closes the gap in the membership history, too (rule C11).
+    fn restore_membership_history(&mut self) {
+        let is_at_applied_slot = self.core.applied_slot() >= self.checkpoints.stored_slot();
+        if !self.core.is_membership_history_complete()
+            && is_at_applied_slot
+            && let Some(state) = self.application.state()
+        {
+            self.core.on_applied_configurations(&state.configurations(self.record));
         }
     }
 
@@ -181,12 +198,12 @@ impl Checkpointer<'_> {
             return false;
         }
 
-        // The log serves other peers more cheaply than snapshots do. So it is given up for a peer
-        // only after an election had time to commit the slot.
+        // The log serves other peers more cheaply than snapshots do. So it is given up for a peer,
+        // or for the right to campaign (C11), only after an election had time to commit the slot.
         let patience = Nanos(4 * self.env.options.consensus.election_timeout_max.0);
-        let blocks_peer =
-            storage.is_snapshot_wanted && ahead.on_peer_waiting(now, commit_slot) >= patience;
-        let is_needed = blocks_peer || self.core.snapshot_needed().is_some();
+        let is_awaited = storage.is_snapshot_wanted || !self.core.is_membership_history_complete();
+        let is_overdue = is_awaited && ahead.on_waiting(now, commit_slot) >= patience;
+        let is_needed = is_overdue || self.core.snapshot_needed().is_some();
         if !is_needed || !may_write {
             return false;
         }
@@ -199,9 +216,7 @@ impl Checkpointer<'_> {
         let membership = ahead.membership.clone();
         let slot = membership.slot;
         tracing::info!(%slot, %commit_slot, "the position of the state machine replaces the log");
-        let configurations = membership.configurations.clone();
-        let preamble =
-            state.preamble((slot, self.record.cluster), configurations, Contents::Marker);
+        let preamble = state.preamble(slot, self.record, Contents::Marker);
         let id = preamble.head.id;
         self.checkpoints.take_membership(membership, id, Source::new(preamble, empty_view()), now);
         true
@@ -241,10 +256,8 @@ impl Checkpointer<'_> {
 
     /// The replicated state at the applied slot, without the state machine.
     fn preamble(&self, contents: Contents) -> Option<Preamble> {
-        let slot = self.core.applied_slot();
-        let configurations = self.core.configurations().as_of(slot);
         let state = self.application.state()?;
-        Some(state.preamble((slot, self.record.cluster), configurations, contents))
+        Some(state.preamble(self.core.applied_slot(), self.record, contents))
     }
 
     /// A task has asked the state machine for a view of its state at the applied slot.
@@ -440,7 +453,13 @@ impl Checkpointer<'_> {
         }
         let outdated_at_ms = self.application.summary.outdated_at_ms();
         self.env.shared.lease_reads.on_applied(slot, head.time_ms, outdated_at_ms);
-        self.core.on_checkpoint(self.env.now(), slot, head.configurations);
+        // A backup names the members of another cluster.
+        let configurations = self.application.state().map(|it| it.configurations(self.record));
+        self.core.on_checkpoint(
+            self.env.now(),
+            slot,
+            configurations.unwrap_or(head.configurations),
+        );
         self.comparer().on_state_replaced(Sample { slot, digest: head.id.digest });
         if !self.env.role.is_witness() {
             self.complete_restored_commands();
@@ -469,6 +488,7 @@ impl Checkpointer<'_> {
     pub(crate) fn adopt_membership(&mut self, membership: MembershipSnapshot) {
         let MembershipSnapshot { slot, configurations } = membership;
         if slot > self.core.applied_slot() {
+            self.application.change(|state| state.resume_configurations(&configurations));
             self.core.on_checkpoint(self.env.now(), slot, configurations);
             self.env.shared.applied.store(slot.0, Ordering::Release);
         }

@@ -24,13 +24,14 @@ use crate::status::stages::Stage;
 use quorate_consensus::batch::SessionCommand;
 use quorate_consensus::buggify::Point;
 use quorate_consensus::session::SessionTable;
-use quorate_consensus::{Entry, Paxos, Slot, Value};
+use quorate_consensus::{BootstrapRecord, Entry, Paxos, Slot, Value};
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
 /// Gives the state machine its tasks, and replies with their results.
 pub(crate) struct Executor<'a> {
     pub(crate) env: &'a Environment,
+    pub(crate) record: &'a BootstrapRecord,
     pub(crate) core: &'a mut Paxos,
     pub(crate) log: &'a mut ReplicaLog,
     pub(crate) application: &'a mut Application,
@@ -128,9 +129,7 @@ impl Executor<'_> {
         let storage = self.checkpoints.storage.as_ref()?;
         let slot = self.core.applied_slot();
         if slot > storage.committed && (storage.has_task() || self.checkpoints.needs_view) {
-            let configurations = self.core.configurations().as_of(slot);
-            let preamble =
-                machine.state.preamble((slot, storage.cluster), configurations, Contents::Marker);
+            let preamble = machine.state.preamble(slot, self.record, Contents::Marker);
             let position = StoredPosition { preamble, ballot: self.core.snapshot_ballot() };
             return Some(Work::Commit { position: Some(Box::new(position)), bytes: 0 });
         }
@@ -391,7 +390,9 @@ impl Executor<'_> {
     pub(crate) fn skip_committed(&mut self) -> bool {
         let mut busy = false;
         let is_due = !self.checkpoints.is_restoring();
-        while is_due && let Some(slot) = self.next_committed(&mut Value::noop()) {
+        let mut value = Value::noop();
+        while is_due && let Some(slot) = self.next_committed(&mut value) {
+            self.application.change(|state| state.apply_configuration(slot, &value));
             self.note_applied(slot);
             busy = true;
         }

@@ -325,7 +325,7 @@ impl Fetcher<'_> {
             return false;
         }
         let slot = self.core.commit_slot();
-        if slot >= at_least {
+        if slot >= at_least && self.core.is_membership_history_complete() {
             let bytes = self.core.configurations().as_of(slot).encode();
             let ballot = self.core.snapshot_ballot();
             let reply =
@@ -337,9 +337,9 @@ impl Fetcher<'_> {
 
     /// A voter sent this witness the membership as of `slot`. It takes effect once it is durable
     /// (rule K3).
-    pub(crate) fn on_membership(&mut self, slot: Slot, bytes: &Bytes) {
+    fn on_membership(&mut self, slot: Slot, bytes: &Bytes) {
         let Some(configurations) = Configurations::decode(bytes) else { return };
-        if slot <= self.core.commit_slot() || self.checkpoints.is_taking() {
+        if self.checkpoints.is_taking() {
             return;
         }
 
