@@ -408,7 +408,9 @@ impl Walk {
             replica.paused = pauses;
         }
         if !pauses {
-            self.cluster.event(node, |_, _| ());
+            // The log may have failed during the pause.
+            let has_failed = self.cluster.replica(node).is_some_and(|replica| replica.log_failed);
+            self.cluster.event(node, |core, _| has_failed.then(|| core.on_log_failure()));
         }
     }
 
