@@ -5,7 +5,9 @@ use quorate_consensus::{
     Ballot, BootstrapRecord, Configuration, Entry, Incarnation, Member, NodeId, Slot, Value,
     ValueKind,
 };
-use quorate_pmem_log::{Log, LogOptions, LogReader, MediumKind, Record};
+use quorate_pmem_log::{
+    CheckpointId, CheckpointStore, Log, LogOptions, LogReader, MediumKind, Record, open_medium,
+};
 use quorate_replica::{RecoverError, Recovery};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -170,18 +172,43 @@ fn a_survivor_with_a_gap_does_not_decide_who_is_a_member() {
     assert_eq!((plan.configuration(), plan.certain()), (&five, Slot(4)));
 }
 
+// Rule K4.
+#[test]
+fn a_log_that_a_lost_snapshot_has_replaced_is_not_recovered() {
+    let home = tempfile::tempdir().unwrap();
+    let directory = write(home.path(), 1, 3, 0, &[(1, ballot(1, 1), "a")]);
+    let medium = open_medium(MediumKind::Emulated, &directory).unwrap();
+    let mut store = CheckpointStore::open(medium, 2).unwrap();
+    let id = CheckpointId { slot: Slot(9), digest: 1, cluster: LOST };
+    let mut writer = store.create(id).unwrap();
+    writer.write(b"a snapshot of a peer").unwrap();
+    store.install(writer.finish().unwrap(), Slot(10)).unwrap();
+    drop(store);
+    damage(&directory, b"a snapshot");
+
+    let message = error(Recovery::plan(&directory, &[]));
+    assert!(message.contains("its state is lost"), "{message}");
+}
+
+/// Changes one bit of `text` in the file that contains it.
+fn damage(directory: &Path, text: &[u8]) {
+    for file in std::fs::read_dir(directory).unwrap().flatten() {
+        let mut bytes = std::fs::read(file.path()).unwrap();
+        if let Some(offset) = bytes.windows(text.len()).position(|window| window == text) {
+            bytes[offset] ^= 1;
+            return std::fs::write(file.path(), bytes).unwrap();
+        }
+    }
+    panic!("no file contains the text");
+}
+
 #[test]
 fn a_damaged_log_is_rejected() {
     let home = tempfile::tempdir().unwrap();
     let slots: Vec<(u64, Ballot, &str)> =
         (1..=20).map(|slot| (slot, ballot(1, 1), "something of some length")).collect();
     let one = write(home.path(), 1, 3, 10, &slots);
-    let segment = std::fs::read_dir(&one).unwrap().flatten().map(|file| file.path());
-    let segment = segment.filter(|path| path.to_string_lossy().contains("segment-")).min().unwrap();
-    let mut bytes = std::fs::read(&segment).unwrap();
-    let at = bytes.windows(9).position(|window| window == b"something").unwrap();
-    bytes[at] ^= 1;
-    std::fs::write(&segment, bytes).unwrap();
+    damage(&one, b"something");
     let message = error(Recovery::plan(&one, &[]));
     assert!(message.contains("its log lost something"), "{message}");
 }

@@ -102,11 +102,13 @@ impl Survivor {
             found => found.unwrap_or((Slot::ZERO, first)),
         };
         let log_from = store.log_from().max(recovered.valid_from);
+        // A snapshot that has replaced the log covered chosen slots, even if it is damaged now.
+        let replaced = store.log_from().previous();
         let mut survivor = Self {
             directory: directory.to_owned(),
             cluster: record.cluster,
             origin: record.origin,
-            certain: recovered.commit_slot.max(covered).max(beginning),
+            certain: recovered.commit_slot.max(covered).max(replaced).max(beginning),
             log_from,
             configurations,
             complete: false,
