@@ -63,6 +63,32 @@ fn storage_ahead_of_the_commit_slot_replaces_lost_markers() {
     assert_eq!(read(&site.builder(1).directory(older).start(site.machine(1)).unwrap()), state);
 }
 
+// Rules A10, K14.
+#[test]
+fn storage_that_contains_a_damaged_entry_replaces_the_log() {
+    let site = Site::new(1);
+    let start = || {
+        let builder = site.builder(1).adjust(|options| options.checkpoint_log_bytes = 1 << 30);
+        builder.start(site.machine(1)).unwrap()
+    };
+    let replica = start();
+    replica.handle().propose(b"the only copy").wait().unwrap();
+    let state = replica.handle().propose(b"a").wait().unwrap();
+    until("a commit", || site.disk(1).with(|disk| disk.commands == state));
+    drop(replica);
+
+    let files = std::fs::read_dir(site.directory.path().join("1")).unwrap().flatten();
+    let is_segment =
+        |file: &std::fs::DirEntry| file.file_name().to_string_lossy().starts_with("seg");
+    let segment = files.filter(is_segment).map(|file| file.path()).min().unwrap();
+    let mut bytes = std::fs::read(&segment).unwrap();
+    let offset = bytes.windows(9).position(|window| window == b"only copy").unwrap();
+    bytes[offset] ^= 1;
+    std::fs::write(&segment, bytes).unwrap();
+
+    assert_eq!(read(&start()), state);
+}
+
 // Rule K11.
 #[test]
 fn a_recovered_cluster_refuses_later_storage_of_the_lost_one() {

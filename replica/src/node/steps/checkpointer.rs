@@ -126,6 +126,10 @@ impl Checkpointer<'_> {
         let slot = self.core.applied_slot();
         // Rule N7: the members of a recovered cluster are in the slot after those of the lost one.
         if self.record.recovered_from.is_some_and(|lost| slot <= lost.last) {
+            for reply in self.checkpoints.requests.drain(..) {
+                let cause = "this replica has not yet applied the recovery of its cluster".into();
+                let _ = reply.send(Err(Failure::Rejected(Reason::CheckpointFailed(cause))));
+            }
             return;
         }
         let cluster = self.record.cluster;
@@ -199,9 +203,11 @@ impl Checkpointer<'_> {
         }
 
         // The log serves other peers more cheaply than snapshots do. So it is given up for a peer,
-        // or for the right to campaign (C11), only after an election had time to commit the slot.
+        // a campaign (C11) or a repair (A10) only after an election had time to commit the slot.
         let patience = Nanos(4 * self.env.options.consensus.election_timeout_max.0);
-        let is_awaited = storage.is_snapshot_wanted || !self.core.is_membership_history_complete();
+        let is_awaited = storage.is_snapshot_wanted
+            || !self.core.is_membership_history_complete()
+            || self.core.is_repairing();
         let is_overdue = is_awaited && ahead.on_waiting(now, commit_slot) >= patience;
         let is_needed = is_overdue || self.core.snapshot_needed().is_some();
         if !is_needed || !may_write {

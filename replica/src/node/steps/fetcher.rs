@@ -97,7 +97,9 @@ impl Fetcher<'_> {
     pub(crate) fn fetch_snapshot(&mut self) {
         let writing =
             self.checkpoints.transfer.as_ref().is_some_and(|transfer| transfer.writes > 0);
-        let witness_is_busy = self.env.role.is_witness() && self.checkpoints.is_taking();
+        let cannot_take =
+            self.checkpoints.is_taking() || self.env.now() < self.checkpoints.retry_at;
+        let witness_is_busy = self.env.role.is_witness() && cannot_take;
         let cannot_restore = self.checkpoints.will_restore() || self.application.has_failed();
         if writing || witness_is_busy || cannot_restore || self.log.has_failed() {
             return;
