@@ -50,6 +50,11 @@ fn set(session: &Session, pairs: Args<'_>, backend: &impl Backend) -> Result<(),
         } else if is(name, "slowlog-max-len") {
             let length = parse_integer(value).filter(|it| (0..=LEN_MAX as i64).contains(it));
             len_max = length.ok_or_else(|| invalid(&format!("0 to {LEN_MAX}")))? as usize;
+        } else if is(name, "maxmemory-policy") {
+            // The guides of queues and of JuiceFS demand this value, which always holds here.
+            if !is(value, "noeviction") {
+                return Err(invalid("only noeviction: a full store rejects new data").into());
+            }
         } else {
             return Err(UNSUPPORTED.into());
         }
