@@ -66,6 +66,10 @@ pub struct NodeOptions {
     pub checkpoint_slots: u64,
     /// Take a checkpoint after this time, if entries were applied; zero disables this trigger.
     pub checkpoint_interval: Duration,
+    /// Take a checkpoint once the entries after the last one took about this long to apply, plus a
+    /// second for each 10 MB of that checkpoint; zero disables this trigger. A restart applies them
+    /// again. Without effect for a durable state machine, and for a log in memory. By default 5 s.
+    pub checkpoint_replay_time: Duration,
     /// Number of checkpoints to keep, at least 1. The log reaches back to the oldest one, which
     /// replaces a damaged newer one. By default 2.
     pub checkpoints_kept: usize,
@@ -129,6 +133,9 @@ const LOG_BYTES_MIN: u64 = 16 << 20;
 const LOG_BYTES_PER_STATE_BYTE: u64 = 16;
 /// Minimum time between two checkpoints of a small state.
 const SMALL_STATE_INTERVAL: Nanos = Nanos::from_millis(5_000);
+/// Replay time that each byte of the state allows. Writing a byte takes a fraction of it, so a
+/// large state with costly commands is not written all the time.
+const REPLAY_NANOS_PER_STATE_BYTE: u64 = 100;
 
 /// When a replica takes a checkpoint, and how much of the log it keeps.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -139,6 +146,8 @@ pub(crate) struct CheckpointPolicy {
     pub(crate) slots: u64,
     /// Time between two checkpoints; 0 disables this trigger.
     pub(crate) interval: Nanos,
+    /// Time spent applying between two checkpoints of an empty state; 0 disables this trigger.
+    pub(crate) replay_time: Nanos,
     /// Number of checkpoints to keep.
     pub(crate) kept: usize,
     /// Log bytes to keep for lagging replicas.
@@ -167,6 +176,15 @@ impl CheckpointPolicy {
             log_bytes => log_bytes.min(small).max(state_bytes),
         }
     }
+
+    /// Time spent applying after which a checkpoint is due, if the last one has `state_bytes`; 0
+    /// disables this trigger.
+    pub(crate) fn replay_time_due(&self, state_bytes: u64) -> Nanos {
+        match self.replay_time {
+            Nanos(0) => Nanos(0),
+            time => time + Nanos(state_bytes.saturating_mul(REPLAY_NANOS_PER_STATE_BYTE)),
+        }
+    }
 }
 
 impl NodeOptions {
@@ -193,6 +211,7 @@ impl NodeOptions {
             checkpoint_log_bytes: 256 << 20,
             checkpoint_slots: 0,
             checkpoint_interval: Duration::from_secs(3600),
+            checkpoint_replay_time: Duration::from_secs(5),
             checkpoints_kept: 2,
             log_tail_bytes: 64 << 20,
             retain_log_from: None,
@@ -328,6 +347,7 @@ impl NodeOptions {
             log_bytes: self.checkpoint_log_bytes,
             slots: self.checkpoint_slots,
             interval: nanos(self.checkpoint_interval),
+            replay_time: nanos(self.checkpoint_replay_time),
             kept: self.checkpoints_kept,
             log_tail_bytes: self.log_tail_bytes,
             on_demand: false,
@@ -367,5 +387,9 @@ mod tests {
         assert_eq!(disabled.log_bytes_due(500 * MIB, SMALL_STATE_INTERVAL), 0);
         let often = CheckpointPolicy { log_bytes: MIB, ..policy };
         assert_eq!(often.log_bytes_due(0, SMALL_STATE_INTERVAL), MIB);
+
+        assert_eq!(policy.replay_time_due(100_000_000), Nanos::from_millis(15_000));
+        let disabled = CheckpointPolicy { replay_time: Nanos(0), ..policy };
+        assert_eq!(disabled.replay_time_due(MIB), Nanos(0));
     }
 }

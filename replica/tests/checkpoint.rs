@@ -163,6 +163,39 @@ fn restored_and_replayed_replicas_have_the_same_state() {
     });
 }
 
+/// Sleeps for as many milliseconds as the first byte of a command states.
+#[derive(Default)]
+struct Sleeper(Appender);
+
+impl StateMachine for Sleeper {
+    fn apply(&mut self, _: &Context, command: &[u8], _: &mut BytesMut) {
+        std::thread::sleep(Duration::from_millis(command[0].into()));
+    }
+
+    fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+    fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
+        self.0.checkpoint()
+    }
+}
+
+#[test]
+fn short_commands_that_take_long_make_a_checkpoint_due() {
+    // The first are sampled. The standby thread runs turns during the others.
+    for (milliseconds, count) in [(2, 150), (200, 3)] {
+        let cluster = Cluster::new(1, |options| {
+            options.checkpoint_replay_time = Duration::from_millis(100);
+        });
+        let replicas = [1, 2, 3].map(|node| cluster.start_with(node, Sleeper::default()));
+        for _ in 0..count {
+            replicas[0].handle().propose(&[milliseconds]).wait().unwrap();
+        }
+        until("a checkpoint at each replica", || {
+            replicas.iter().all(|replica| replica.handle().status().checkpoints.taken > 0)
+        });
+    }
+}
+
 /// A checkpoint every 100 slots, so that the logs are trimmed soon.
 fn often(options: &mut NodeOptions) {
     options.checkpoint_slots = 100;

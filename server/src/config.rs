@@ -311,6 +311,8 @@ pub struct CheckpointConfig {
     pub slots: Option<u64>,
     /// Take a checkpoint after this many seconds, if entries were applied; 0 disables this trigger.
     pub interval_s: Option<u64>,
+    /// Take a checkpoint when a restart would apply the log for N seconds; 0 disables this.
+    pub replay_s: Option<u64>,
     /// Number of checkpoints to keep.
     pub keep: Option<usize>,
     /// Log bytes to keep beside the checkpoints, for lagging replicas.
@@ -388,6 +390,7 @@ impl CheckpointConfig {
         replace(&mut options.checkpoint_log_bytes, self.log_bytes);
         replace(&mut options.checkpoint_slots, self.slots);
         replace(&mut options.checkpoint_interval, self.interval_s.map(Duration::from_secs));
+        replace(&mut options.checkpoint_replay_time, self.replay_s.map(Duration::from_secs));
         replace(&mut options.checkpoints_kept, self.keep);
         replace(&mut options.log_tail_bytes, self.log_tail_bytes);
         replace(&mut options.checkpoint_bytes_per_second, self.bytes_per_second);

@@ -202,6 +202,7 @@ fn commits_continue_while_a_large_checkpoint_is_taken() {
     let mut cluster = Cluster::prepare("checkpoint-stall", "file", |config| {
         config.checkpoints.log_bytes = Some(0);
         config.checkpoints.interval_s = Some(0);
+        config.checkpoints.replay_s = Some(0);
     });
     cluster.start_all();
     let leader = cluster.leader();

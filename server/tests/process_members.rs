@@ -241,6 +241,7 @@ fn membership_changes_under_a_constant_load() {
         config.replica.segment_bytes = 64 << 20;
         config.checkpoints.log_bytes = Some(0);
         config.checkpoints.interval_s = Some(0);
+        config.checkpoints.replay_s = Some(0);
         config.checkpoints.log_tail_bytes = Some(64 << 20);
     });
     cluster.start_all();

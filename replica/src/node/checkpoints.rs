@@ -1,6 +1,7 @@
 //! When to take a checkpoint, and how the state is restored.
 
 use super::application::Application;
+use super::replay_time::ReplayTime;
 use super::storage::Storage;
 use super::transfer::Transfer;
 use super::witness::MembershipSnapshot;
@@ -49,6 +50,7 @@ pub(crate) struct Checkpoints {
     /// When the last checkpoint was begun.
     pub(super) started_at: Nanos,
     pub(super) retry_at: Nanos,
+    pub(super) replay_time: ReplayTime,
     /// The checkpoint that is being fetched from a peer.
     pub(super) transfer: Option<Transfer>,
     pub(super) retry_transfer_at: Nanos,
@@ -114,6 +116,7 @@ impl Checkpoints {
             readers: Vec::new(),
             started_at: Nanos(0),
             retry_at: Nanos(0),
+            replay_time: ReplayTime::default(),
             transfer: None,
             retry_transfer_at: Nanos(0),
             totals: Totals::default(),
@@ -257,7 +260,10 @@ impl Checkpoints {
         let CheckpointPolicy { slots, interval, .. } = self.policy;
         let after = |limit: u64, count: u64| limit > 0 && count >= limit;
         let elapsed = now.since(self.started_at);
+        // A durable state machine resumes at its last commit, whatever its checkpoints are.
+        let replay_time = if self.storage.is_some() { Nanos(0) } else { self.replay_time.get() };
         let is_old = after(self.policy.log_bytes_due(self.newest_bytes(), elapsed), bytes)
+            || after(self.policy.replay_time_due(self.newest_bytes()).0, replay_time.0)
             || after(interval.0, elapsed.0);
         // A volatile log is trimmed only while the state machine is known to return views.
         let has_copy = self.storage.as_ref().is_some_and(|storage| storage.has_copy);

@@ -26,6 +26,7 @@ mod outbox;
 mod parts;
 mod peer_reads;
 mod reads;
+mod replay_time;
 mod report;
 mod scrub;
 mod startup;

@@ -258,6 +258,9 @@ pub(crate) fn options(
     options.checkpoint_log_bytes = u64::from(on_demand);
     options.checkpoint_slots = if on_demand { 0 } else { shape.checkpoint_slots };
     options.checkpoint_interval = Duration::ZERO;
+    if shape.checkpoint_slots == 0 {
+        options.checkpoint_replay_time = Duration::ZERO;
+    }
     options.scrub_interval = Duration::from_millis(200);
     options.checkpoints_kept = shape.checkpoints_kept;
     options.log_tail_bytes = shape.log_tail_bytes;

@@ -304,6 +304,7 @@ impl Checkpointer<'_> {
         let requests = std::mem::take(&mut checkpoints.requests);
         checkpoints.taking = Some(Taking { requests, membership: None, waiting });
         checkpoints.started_at = self.env.now();
+        checkpoints.replay_time.on_checkpoint_begun();
         checkpoints.supported = true;
         tracing::info!(%slot, "taking a checkpoint");
         self.submit_waiting_checkpoint();
@@ -388,6 +389,7 @@ impl Checkpointer<'_> {
                 let bytes = checkpoint.bytes;
                 tracing::info!(%slot, bytes, "checkpoint taken");
                 checkpoints.totals.taken += 1;
+                checkpoints.replay_time.on_checkpoint_taken();
                 if let Some(storage) = &mut checkpoints.storage {
                     storage.has_copy = false;
                 }

@@ -59,6 +59,9 @@ impl Executor<'_> {
         };
 
         let slot = if let Work::Apply(slot) = work { Some(slot) } else { None };
+        if let Some(slot) = slot {
+            self.checkpoints.replay_time.begin_slot(slot, || self.env.precise_now());
+        }
         self.application.task = Some(Running { slot, since: self.env.now() });
         Some(Task { machine, work, result: Ok(self.application.summary) })
     }
@@ -180,6 +183,10 @@ impl Executor<'_> {
                 self.clients.reads.postpone(&mut machine.reads);
             }
             Work::Apply(slot) => {
+                if let Some(Running { since, .. }) = running {
+                    let by_turns = self.env.now().since(since);
+                    self.checkpoints.replay_time.end_slot(by_turns, || self.env.precise_now());
+                }
                 if machine.value.bytes.as_shared().is_some() {
                     machine.value = Value::noop();
                 }
