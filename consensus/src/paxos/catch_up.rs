@@ -217,7 +217,7 @@ impl CatchUp {
             && !state.peers.get(source).is_some_and(|peer| peer.is_alive(state.now, within))
     }
 
-    /// A peer in contact whose log has the next slot. Prefers followers to the leader, which has
+    /// A reachable peer whose log has the next slot. Prefers followers to the leader, which has
     /// other work, and any peer to `failed`, which did not answer.
     fn catch_up_source(&self, state: &State, failed: Option<NodeId>) -> Option<NodeId> {
         let first = state.commit_slot.next();
@@ -367,13 +367,13 @@ impl State {
         candidates.map(|peer| peer.node).min_by_key(|node| rank(*node))
     }
 
-    /// Peers in contact with a higher commit slot that can deliver values.
+    /// Reachable peers with a higher commit slot that can deliver values.
     pub(super) fn peers_ahead(&self) -> impl Iterator<Item = &Peer> + '_ {
         let within = self.settings.election_timeout_min;
         self.peers.iter().filter(move |peer| {
             peer.row.commit_slot > self.commit_slot
                 && !peer.is_witness()
-                && peer.is_alive(self.now, within)
+                && peer.is_reachable(self.now, within)
         })
     }
 

@@ -107,6 +107,12 @@ impl State {
         self.acceptor.emitted()
     }
 
+    /// Whether a row of `peer` is less than `within` old, or it is connected and quiescent.
+    #[must_use]
+    pub fn is_peer_reachable(&self, peer: NodeId, within: Nanos) -> bool {
+        self.peers.get(peer).is_some_and(|peer| peer.is_reachable(self.now, within))
+    }
+
     /// A peer that may have a snapshot of `at_least` or later. Avoids the leader, and the peer
     /// `failed`, if there is a choice.
     #[must_use]
@@ -114,7 +120,7 @@ impl State {
         let within = self.settings.election_timeout_min;
         let able = self.peers.iter().filter(|peer| {
             peer.row.applied_slot >= at_least
-                && peer.is_alive(self.now, within)
+                && peer.is_reachable(self.now, within)
                 && !peer.is_witness()
         });
         self.preferred_source(able, failed)

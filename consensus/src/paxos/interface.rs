@@ -269,8 +269,8 @@ impl Paxos {
         self.timers.quiescence.active
     }
 
-    /// Leaves the quiescent state. Called when a command is on its way to the leader. All other
-    /// requests wake the core themselves.
+    /// Leaves the quiescent state. Called for a request that the core does not see: a command on
+    /// its way to the leader, or a peer's request for a snapshot.
     pub fn wake_up(&mut self, now: Nanos) {
         self.advance_clock(now);
         self.timers.leave_quiescence(&mut self.state);

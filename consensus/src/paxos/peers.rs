@@ -106,6 +106,13 @@ impl Peer {
         self.last_contact.is_some_and(|at| now.since(at) < within)
     }
 
+    /// Whether a request may be answered: the peer is alive, or silent on purpose (rule E11). The
+    /// request wakes it. This is no evidence that it runs, so no quorum counts it.
+    pub(super) fn is_reachable(&self, now: Nanos, within: Nanos) -> bool {
+        let is_quiescent = self.row_is_current && self.row.flags.has(RowFlags::QUIESCENT);
+        self.is_alive(now, within) || self.linked && is_quiescent
+    }
+
     pub(super) fn is_witness(&self) -> bool {
         self.row.flags.has(RowFlags::WITNESS)
     }

@@ -11,6 +11,8 @@
 //!   leader's last row. An active follower of a quiescent leader requests a probe in its rows. A
 //!   follower that is active only because its leader is requests none, since the two would
 //!   otherwise keep each other awake.
+//! * A replica that lags requests values or a snapshot from quiescent peers, too. Without a link to
+//!   the leader, a learner has no other way to wake them.
 //! * All timers restart on wake-up.
 
 use super::catch_up::CatchUp;
@@ -130,8 +132,8 @@ impl Idleness<'_> {
     ///
     /// A quiescent replica has no timers, so a row must end that state whenever a timer may be
     /// needed. For a leader, that is any change of a follower. For a follower, it is an active
-    /// leader or a rival. A follower that cannot become quiescent with its leader shows that in a
-    /// row of its own.
+    /// leader, a rival, or a commit that it has missed. A follower that cannot become quiescent
+    /// with its leader shows that in a row of its own.
     pub(super) fn update_quiescence(&mut self, from: NodeId, before: Row, row: Row) {
         let is_leading = row.flags.has(RowFlags::LEADING);
         if self.state.is_leader() {
@@ -148,7 +150,7 @@ impl Idleness<'_> {
         } else {
             is_leading || row.promised > self.state.acceptor.promised()
         };
-        if is_news {
+        if is_news || row.commit_slot > self.state.commit_slot {
             self.timers.leave_quiescence(self.state);
         }
         if !is_from_leader || !self.state.is_leader_quiescent() || self.timers.quiescence.active {

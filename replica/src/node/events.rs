@@ -48,6 +48,8 @@ impl Running<'_> {
             }
             Message::Forward { groups } => self.admission().on_forward(from, groups),
             Message::SnapshotRequest { at_least, slot, digest, first, bytes_max } => {
+                // The peer takes a source without heartbeats for failed (rule E11).
+                self.core.wake_up(self.parts.env.now());
                 self.fetcher().on_snapshot_request(
                     from,
                     at_least,

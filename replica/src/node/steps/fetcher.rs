@@ -116,8 +116,7 @@ impl Fetcher<'_> {
         let transfer = self.checkpoints.transfer.as_ref();
         // A timeout that has grown is for slow sources only.
         let is_waiting = transfer.is_some_and(|transfer| {
-            let contact = self.core.peer_row(transfer.source);
-            now < transfer.timeout_at && contact.is_some_and(|(_, age)| age < timeout_min)
+            now < transfer.timeout_at && self.core.is_peer_reachable(transfer.source, timeout_min)
         });
         if now < self.checkpoints.retry_transfer_at || is_waiting {
             return;

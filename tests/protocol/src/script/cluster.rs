@@ -275,7 +275,11 @@ impl Cluster {
     ) -> Option<R> {
         let now = self.now;
         let replica = self.replicas.get_mut(&node).filter(|replica| replica.runs())?;
-        let answer = event(&mut replica.epoch.as_mut()?.core, now);
+        let core = &mut replica.epoch.as_mut()?.core;
+        // As in each turn of a replica. Not all events carry the time, and a quiescent core would
+        // otherwise wake with an old clock.
+        core.update_time(now);
+        let answer = event(core, now);
         self.drain(node);
         Some(answer)
     }

@@ -273,9 +273,12 @@ pub fn state(replica: &Replica) -> String {
 #[must_use]
 pub fn snapshots(replica: &Replica) -> String {
     let node = replica.node;
-    match replica.core().and_then(quorate_consensus::Paxos::snapshot_needed) {
-        Some(slot) => format!("{node:?} needs a snapshot of {slot:?} or later"),
-        None => format!("{node:?} needs no snapshot"),
+    let Some(slot) = replica.core().and_then(quorate_consensus::Paxos::snapshot_needed) else {
+        return format!("{node:?} needs no snapshot");
+    };
+    match replica.core().and_then(|core| core.snapshot_source(slot, None)) {
+        Some(source) => format!("{node:?} needs a snapshot of {slot:?} or later from {source:?}"),
+        None => format!("{node:?} needs a snapshot of {slot:?} or later, and has no source"),
     }
 }
 
