@@ -57,7 +57,7 @@ pub(crate) fn exceeded_limit(mut reply: &[u8]) -> Option<&'static str> {
 /// Limits of values and replies. They must be **equal on all replicas**, or the replicas diverge.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Longest value that `APPEND` and `SETRANGE` may build, in bytes.
+    /// Longest value that `APPEND`, `SETRANGE` and the writes of bits may build, in bytes.
     pub max_value_bytes: usize,
     /// Longest reply of one command, in bytes. `KEYS`, `MGET` and transactions beyond it return an
     /// error.

@@ -16,7 +16,7 @@ use std::io::Write as _;
 pub(crate) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
 /// As in Redis.
 pub(crate) const OUT_OF_MEMORY: &str = "OOM command not allowed when used memory > 'maxmemory'.";
-const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
+pub(crate) const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
 
 /// The longest `i64` in decimal, with its sign.
 const MAX_INTEGER_BYTES: usize = 20;

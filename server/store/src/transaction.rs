@@ -230,12 +230,14 @@ impl Store {
 
     /// The work for a change in place, which copies a value that a savepoint shares.
     pub(crate) fn copied_bytes(&self, write: &Command<'_>) -> usize {
-        match write {
-            Command::Append { key, .. } | Command::SetRange { key, .. } => {
-                self.value(key).map_or(0, <[u8]>::len) / 4
+        let key = match *write {
+            Command::Append { key, .. } | Command::SetRange { key, .. } => Some(key),
+            Command::Collection { operation, args, .. } if operation.changes_string() => {
+                args.iter().next()
             }
-            _ => 0,
-        }
+            _ => None,
+        };
+        key.and_then(|key| self.value(key)).map_or(0, <[u8]>::len) / 4
     }
 }
 
@@ -247,7 +249,9 @@ fn is_open_ended(command: &Command<'_>) -> bool {
 /// Whether later commands can find strings that `admit` has not seen.
 fn hides_strings(command: &Command<'_>) -> bool {
     match command {
-        Command::Collection { operation, .. } => matches!(operation.name, "copy" | "restore"),
+        Command::Collection { operation, .. } => {
+            matches!(operation.name, "copy" | "restore") || operation.changes_string()
+        }
         command => matches!(command, Command::Select { .. }),
     }
 }

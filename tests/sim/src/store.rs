@@ -20,7 +20,7 @@ const LIMITS: Limits = Limits { max_value_bytes: 200, max_reply_bytes: 400 };
 
 /// Commands on collections. `h`, `l`, `s`, `z` and `x` are mostly keys of their kinds.
 #[rustfmt::skip]
-const WRITES: [&str; 32] = [
+const WRITES: [&str; 34] = [
     "hset h V V", "hdel h V", "hincrby h n 1", "rpush l V V", "lpush l V", "lpop l 2", "lrem l 0 V",
     "lmove l K left right", "ltrim l 0 5", "brpop K l 1", "sadd s V V", "spop s", "srem s V",
     "sunionstore K s K", "zadd z V V", "zincrby z 1.5 V", "zpopmin z", "zremrangebyrank z 0 1",
@@ -28,11 +28,13 @@ const WRITES: [&str; 32] = [
     "xgroup create x g 0 mkstream", "xreadgroup group g V count 2 streams x >", "xgroup destroy x g",
     "xreadgroup group g V streams x 0", "xautoclaim x g V 5 0", "xgroup delconsumer x g V",
     "copy z K replace", "move K 1", "copy x x db 2 replace", "sort s alpha store l",
+    "setbit K 77 1", "bitfield K overflow sat incrby u16 #2 9000 get i5 3",
 ];
 #[rustfmt::skip]
-const READS: [&str; 11] = [
+const READS: [&str; 12] = [
     "hgetall h", "lrange l 0 -1", "srandmember s 2", "sscan s 0", "zrange z 0 -1 withscores",
     "zrangebylex z [0 +", "xrange x - +", "xinfo stream x full", "xpending x g", "dump x", "dump h",
+    "bitcount K",
 ];
 
 /// Creates the stores and draws their commands.

@@ -27,7 +27,7 @@ impl Notifications {
     /// Whether an event goes to the channel of its key, and whether to that of its name.
     pub(super) fn channels(self, event: &str) -> [bool; 2] {
         let class = match event {
-            "append" | "incrby" | "incrbyfloat" | "set" | "setrange" => b'$',
+            "append" | "incrby" | "incrbyfloat" | "set" | "setbit" | "setrange" => b'$',
             "expired" => b'x',
             "rpop" | "rpush" | "sortstore" => b'l',
             _ => match event.as_bytes().first() {

@@ -11,8 +11,16 @@ const COMMANDS: u64 = 30_000;
 /// Commands, separated by commas. `k` is a key of the group's kind, or sometimes of another one;
 /// `m` a member, `i` an integer, `f` a float, `r` a limit of scores, `l` one of names, `d` an ID.
 /// For the stream `g`: `n` is a new ID, `e` an old one, `G` a group and `C` a consumer.
+/// For bits: `T` is a type, `O` an offset and `V` a value.
 /// `a|b` is one of both, and `_` nothing. Replies behind `~` are compared without their order.
-const GROUPS: [(&str, &str); 7] = [
+const GROUPS: [(&str, &str); 8] = [
+    (
+        "b",
+        "BITFIELD k SET|INCRBY T O V GET T O,BITFIELD k OVERFLOW SAT|FAIL|WRAP|x SET|INCRBY T O V,\
+         BITFIELD k OVERFLOW SAT|FAIL INCRBY T O V INCRBY T O V,BITFIELD k GET|x|_ T|_ O|_,\
+         BITFIELD_RO k GET T O GET T O,BITFIELD_RO k SET T O V,SETBIT k O 0|1|1|2,GETBIT k O,\
+         BITCOUNT k,BITCOUNT k i i|_ BIT|BYTE|x|_,BITCOUNT k 0|3|-20|i 17|-3|-70|i BIT,GET k",
+    ),
     (
         "h",
         "HSET k m m|i|f,HSET k m i m m,HSET k m m m,HMSET k m m,HSETNX k m m,HDEL k m m|_,\
@@ -107,6 +115,9 @@ fn generate(random: &mut Prng) -> (Vec<String>, bool) {
             "e" => "1-0|1-1|1-2|1-3|1-5",
             "G" => "one|one|one|two",
             "C" => "ann|bob",
+            "T" => "u1|i1|u4|i5|u8|i8|u16|i33|u63|i64|i64|u64|i0|U8",
+            "O" => "0|0|1|3|7|8|13|#0|#1|#3|-1|4294967296",
+            "V" => "0|1|-1|7|-100|200|65535|9223372036854775807|-9223372032559808512|x",
             literal => literal,
         };
         Some(pick(random, choices, '|').to_owned())

@@ -1,4 +1,4 @@
-//! The commands on collections and on keys of any type.
+//! The commands on collections, on bits, and on keys of any type.
 //!
 //! A row of [`OPERATIONS`] declares one completely: the front end
 //! takes its name, arity and keys from there, and the log carries its arguments as text.
@@ -7,6 +7,7 @@
 //! writes a long reply before its first change, so that an error leaves no effect.
 
 mod algebra;
+mod bits;
 mod call;
 mod claims;
 mod consumers;
@@ -101,6 +102,11 @@ impl Operation {
     /// Whether it can change the store.
     pub fn is_write(&self) -> bool {
         matches!(self.run, Run::Write(_))
+    }
+
+    /// Whether it changes the string of its key in place.
+    pub(crate) fn changes_string(&self) -> bool {
+        matches!(self.name, "bitfield" | "setbit")
     }
 
     /// The keys among `args`, which lack the name.
@@ -353,4 +359,10 @@ pub static OPERATIONS: &[Operation] = &[
     add("restore", -4, copies::restore).costly(),
     add("sort", -2, sort::sort).keys(Keys::Sorted).costly(),
     read("sort_ro", -2, sort::sort_read_only).costly(),
+
+    read("bitcount", -2, bits::count).costly(),
+    add("bitfield", -2, bits::fields).costly(),
+    read("bitfield_ro", -2, bits::read_fields),
+    read("getbit", 3, bits::get),
+    add("setbit", 4, bits::set).costly(),
 ];
