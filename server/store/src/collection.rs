@@ -14,7 +14,7 @@
 //! The store keeps a small collection packed, like a string, and a command unpacks it. Trees would
 //! take five times the memory.
 
-use crate::frame::{put_bytes, take_bytes};
+use crate::frame::{frames, put_bytes, take_bytes};
 use crate::tree::{Element, Tree};
 use bytes::{BufMut, BytesMut};
 use siphasher::sip::SipHasher13;
@@ -383,8 +383,7 @@ pub(crate) fn id_of(entry: &Element) -> StreamId {
 
 /// The fields and values of a stream entry, alternating.
 pub(crate) fn fields_of(entry: &Element) -> impl Iterator<Item = &[u8]> {
-    let mut rest = entry.value();
-    std::iter::from_fn(move || take_bytes(&mut rest))
+    frames(entry.value())
 }
 
 /// A stream entry with these fields and values.

@@ -111,6 +111,11 @@ pub fn take_bytes<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
     Some(bytes)
 }
 
+/// The contents of consecutive frames, up to the first one that is truncated.
+pub fn frames(mut input: &[u8]) -> impl Iterator<Item = &[u8]> {
+    std::iter::from_fn(move || take_bytes(&mut input))
+}
+
 fn varint_width(value: u64) -> usize {
     let bits = (64 - value.leading_zeros()).max(1) as usize;
     bits.div_ceil(7)

@@ -1,7 +1,7 @@
 //! A Luau state with its compiled scripts. It exists only in a worker process.
 
 use super::mailbox::BUFFER_BYTES;
-use super::{conversion, json, message_pack, sha_of, varargs};
+use super::{conversion, json, message_pack, sha_of, statements, varargs};
 use crate::commands::info::REDIS_VERSION;
 use crate::wire::errors::ErrorText;
 use crate::wire::owned_args::OwnedArgs;
@@ -58,11 +58,29 @@ fn convert<T>(lua: &Lua, bytes: usize, run: impl FnOnce() -> mlua::Result<T>) ->
     result
 }
 
-/// Executes a command of a script, and appends its reply.
-pub(super) type Execute = Box<dyn FnMut(Args<'_>, &mut BytesMut) -> Result<(), Aborted>>;
+/// What a script requires of the replica.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Request<'a> {
+    /// The reply to a command.
+    Call(Args<'a>),
+    /// A command whose reply matters only if it is an error. It may be executed with a later request
+    /// or at the end of the script, and has no reply until then.
+    Defer(Args<'a>),
+    /// The execution of the deferred commands. It has no reply of its own.
+    Flush,
+}
+
+/// Passes a request to the replica, and appends the reply. If a deferred command fails, its error
+/// is the reply, and no later command was executed.
+pub(super) type Execute = Box<dyn FnMut(Request<'_>, &mut BytesMut) -> Result<(), Aborted>>;
 
 /// Returns the bytecode, and whether the script has the flag `no-writes`.
 fn compile(source: &[u8]) -> Result<(Vec<u8>, bool), ErrorText> {
+    if source.contains(&0) {
+        // Luau would take it for the end, and run the part before it.
+        return Err(format!("{SYNTAX_ERROR} the source contains a zero byte: write \\0").into());
+    }
+
     let mut is_read_only = false;
     let mut body = source;
     if source.starts_with(b"#!") {
@@ -88,15 +106,18 @@ fn compile(source: &[u8]) -> Result<(Vec<u8>, bool), ErrorText> {
     }
 
     let declared = varargs::declare_arg(body);
-    let bytecode =
-        Compiler::new().compile(declared.as_deref().unwrap_or(body)).map_err(|error| {
-            let message = match error {
-                Error::SyntaxError { message, .. } => message,
-                error => error.to_string(),
-            };
-            format!("{SYNTAX_ERROR}{message}")
-        })?;
-    Ok((bytecode, is_read_only))
+    let body = declared.as_deref().unwrap_or(body);
+    let bytecode = Compiler::new().compile(body).map_err(|error| {
+        let message = match error {
+            Error::SyntaxError { message, .. } => message,
+            error => error.to_string(),
+        };
+        format!("{SYNTAX_ERROR}{message}")
+    })?;
+
+    // Only now: the marks could complete a malformed source.
+    let marked = statements::mark_calls(body).and_then(|it| Compiler::new().compile(it).ok());
+    Ok((marked.unwrap_or(bytecode), is_read_only))
 }
 
 /// A Luau state with the environment of `prelude.lua`.
@@ -182,16 +203,25 @@ impl Machine {
     }
 }
 
-/// The core of `redis.call`. Its first argument is whether the script expects RESP3.
+/// The core of `redis.call`. Its first argument is 2 or 3 for a call with a reply of this version
+/// of RESP, 1 for a command that may be deferred, and 0 for a flush.
 fn command_function(lua: &Lua, limits: Limits, mut execute: Execute) -> mlua::Result<Function> {
     let mut args = OwnedArgs::default();
     let mut reply = BytesMut::new();
-    lua.create_function_mut(move |lua, (is_resp3, words): (bool, MultiValue)| {
-        if conversion::take_arguments(words, &limits, &mut args, &mut reply)? {
-            execute(args.args(), &mut reply).map_err(|reason| limits.abort(reason))?;
+    lua.create_function_mut(move |lua, (mode, words): (u8, MultiValue)| {
+        if mode == 0 || conversion::take_arguments(words, &limits, &mut args, &mut reply)? {
+            let request = match mode {
+                0 => Request::Flush,
+                1 => Request::Defer(args.args()),
+                _ => Request::Call(args.args()),
+            };
+            execute(request, &mut reply).map_err(|reason| limits.abort(reason))?;
+        }
+        if reply.is_empty() {
+            return Ok(Value::Nil);
         }
         let value =
-            convert(lua, reply.len(), || conversion::to_lua(lua, &mut &reply[..], is_resp3));
+            convert(lua, reply.len(), || conversion::to_lua(lua, &mut &reply[..], mode == 3));
 
         if args.len() + reply.len() > BUFFER_BYTES {
             args = OwnedArgs::default();

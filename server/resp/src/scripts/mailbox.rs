@@ -8,7 +8,7 @@
 
 use bytes::BytesMut;
 use quorate_ffi::memory::SharedMemory;
-use quorate_store::frame::{put_bytes, take_bytes};
+use quorate_store::frame::{frames, put_bytes};
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use rustix::thread::sched_getcpu;
 use std::cell::Cell;
@@ -185,8 +185,7 @@ impl Mailbox {
 
     /// The frames of the received message.
     pub(super) fn frames(&self) -> impl Iterator<Item = &[u8]> {
-        let mut rest = &self.buffer[..];
-        std::iter::from_fn(move || take_bytes(&mut rest))
+        frames(&self.buffer)
     }
 
     /// The first of them.

@@ -9,6 +9,8 @@ mod interpreter;
 mod json;
 mod mailbox;
 mod message_pack;
+mod statements;
+mod tokens;
 mod varargs;
 mod worker;
 

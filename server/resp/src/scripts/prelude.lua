@@ -4,8 +4,8 @@
 local natives = ...
 local find = string.find
 local execute = natives.execute
--- Whether the current script expects replies of RESP3.
-local is_resp3
+-- The version of RESP in which the current script expects replies.
+local resp
 
 local function pick(library, names)
     local picked = {}
@@ -42,6 +42,25 @@ end
 
 local function raising(native)
     return function(...) return raise_unless(native(...)) end
+end
+
+-- Deferred commands (`statements.rs`). The error of one surfaces at a later call, or at the end of
+-- the script. That is invisible only if the script cannot catch it: whatever catches errors begins
+-- with `stop_deferring`.
+
+local FLUSH, DEFER = 0, 1
+local may_defer
+
+local function checked(reply)
+    if type(reply) == 'table' and reply.err then error(reply, 0) end
+    return reply
+end
+
+local function defer(...) checked(execute(may_defer and DEFER or resp, ...)) end
+
+local function stop_deferring()
+    if may_defer then checked(execute(FLUSH)) end
+    may_defer = false
 end
 
 -- The libraries of Lua 5.1
@@ -178,17 +197,17 @@ local redis = {
     log = function() end,
 }
 
-function redis.pcall(...) return execute(is_resp3, ...) end
-
-function redis.call(...)
-    local reply = execute(is_resp3, ...)
-    if type(reply) == 'table' and reply.err then error(reply, 0) end
-    return reply
+function redis.pcall(...)
+    stop_deferring()
+    return execute(resp, ...)
 end
+
+local function call(...) return checked(execute(resp, ...)) end
+redis.call = call
 
 function redis.setresp(version)
     if version ~= 2 and version ~= 3 then error('RESP version must be 2 or 3.', 2) end
-    is_resp3 = version == 3
+    resp = version
 end
 
 function redis.sha1hex(text)
@@ -238,9 +257,15 @@ function globals.unpack(list, first, last)
     return unpack(list, first, last)
 end
 
-function globals.pcall(...) return as_text(caught(pcall(...))) end
+function globals.__statement(callee) return rawequal(callee, call) and defer or callee end
+
+function globals.pcall(...)
+    stop_deferring()
+    return as_text(caught(pcall(...)))
+end
 
 function globals.xpcall(action, handler)
+    stop_deferring()
     local function finish(is_ok, ...)
         if is_ok then return true, ... end
         return false, handler(...)
@@ -255,7 +280,8 @@ setmetatable(globals, table.freeze({
 }))
 
 return globals, function(script)
-    is_resp3 = false
+    resp = 2
+    may_defer = true
     if next_seed then
         math.randomseed(next_seed)
         next_seed = nil

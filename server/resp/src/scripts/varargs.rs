@@ -1,6 +1,8 @@
 //! The local table `arg`, which a function with `...` has in Redis (`LUA_COMPAT_VARARG` of Lua 5.1)
 //! and not in Luau. The queue qless depends on it.
 
+use super::tokens::{insert, tokenize};
+
 /// These have no line end, so errors keep their line numbers.
 const TABLE: &[u8] = b" local arg = {n = _G.select('#', ...), ...};";
 /// For a function whose body uses `...`.
@@ -22,11 +24,9 @@ pub(super) fn declare_arg(source: &[u8]) -> Option<Vec<u8>> {
     let mut open: Vec<Function> = Vec::new();
     let mut insertions = Vec::new();
     let mut last_use = None;
-    let mut offset = 0;
-    while offset < source.len() {
-        let token = &source[offset..][..token_length(&source[offset..])?];
-        offset += token.len();
-        match (token, open.last_mut()) {
+    for token in tokenize(source)? {
+        let offset = token.end();
+        match (token.text, open.last_mut()) {
             (b"arg", _) => last_use = Some(offset),
             (b"function", _) => open.push(Function::default()),
             (b"...", Some(function)) if function.body.is_none() => {
@@ -45,46 +45,5 @@ pub(super) fn declare_arg(source: &[u8]) -> Option<Vec<u8>> {
             _ => {}
         }
     }
-
-    insertions.sort_unstable();
-    let mut declared = Vec::new();
-    let mut copied = 0;
-    for (offset, declaration) in insertions {
-        declared.extend_from_slice(&source[copied..offset]);
-        declared.extend_from_slice(declaration);
-        copied = offset;
-    }
-    declared.extend_from_slice(&source[copied..]);
-    Some(declared)
-}
-
-/// The length of the first word, string, comment or `...`, and otherwise 1. `None` for a string
-/// without an end.
-fn token_length(text: &[u8]) -> Option<usize> {
-    let is_letter = |byte: &&u8| byte.is_ascii_alphanumeric() || **byte == b'_';
-    Some(match text {
-        [b'.', b'.', b'.', ..] => 3,
-        [b'-', b'-', rest @ ..] => {
-            let line_length = || rest.iter().take_while(|byte| !b"\r\n".contains(byte)).count();
-            2 + long_string_length(rest).unwrap_or_else(line_length)
-        }
-        [b'[', ..] => long_string_length(text).unwrap_or(1),
-        [quote @ (b'"' | b'\''), ..] => {
-            let mut end = 1;
-            while text.get(end)? != quote {
-                end += if text[end] == b'\\' { 2 } else { 1 };
-            }
-            end + 1
-        }
-        _ => text.iter().take_while(is_letter).count().max(1),
-    })
-}
-
-/// The length of `[[…]]` or `[=[…]=]`, if the text begins with one.
-fn long_string_length(text: &[u8]) -> Option<usize> {
-    let level = text.strip_prefix(b"[")?.iter().take_while(|byte| **byte == b'=').count();
-    let body = text[1 + level..].strip_prefix(b"[")?;
-    let closing = [b"]", &text[1..1 + level], b"]"].concat();
-    let end = body.windows(closing.len()).position(|window| window == closing);
-    Some(end.map_or(text.len(), |end| end + 2 * closing.len()))
+    Some(insert(source, insertions))
 }

@@ -5,16 +5,19 @@
 //! deadline, and the kernel limits its memory. A crash costs one script.
 //!
 //! A message is a tag and frames. The file of the mailbox is the standard input of the worker.
+//! The first frame from a running script holds its deferred commands, each as a frame of arguments.
 
-use super::interpreter::{Machine, SYNTAX_ERROR};
+use super::interpreter::{Machine, Request, SYNTAX_ERROR};
 use super::mailbox::{CHECK_INTERVAL, Mailbox, Side};
 use crate::wire::owned_args::OwnedArgs;
 use bytes::{BufMut, BytesMut};
-use quorate_store::{Aborted, Args, Script};
+use quorate_store::frame::{frames, put_bytes, put_framed};
+use quorate_store::{Aborted, Args, Script, Token};
 use rustix::process::{Resource, Rlimit, Signal, set_parent_process_death_signal, setrlimit};
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::io;
+use std::iter::once;
 use std::os::fd::AsFd;
 use std::os::unix::process::parent_id;
 use std::process::{Child, Command, Stdio};
@@ -26,9 +29,10 @@ use std::time::{Duration, Instant};
 const LOAD: u8 = 1;
 /// To the worker: the SHA-1, the number of keys, and the arguments.
 const RUN: u8 = 2;
-/// From the worker: the arguments of a command. To the worker: its reply.
+/// From the worker: deferred commands, and the arguments of a further one, if any. To the worker:
+/// the reply to that one, or the error of a deferred one.
 const CALL: u8 = 3;
-/// From the worker: the reply of the script. An empty one follows its start.
+/// From the worker: deferred commands, and the reply of the script. An empty one follows its start.
 const DONE: u8 = 4;
 /// The same, from a worker that holds too much memory to continue.
 const DONE_AND_FULL: u8 = 5;
@@ -41,6 +45,8 @@ const PARENT: &str = "QUORATE_PARENT";
 const ADDRESS_BYTES_MAX: u64 = 256 << 20;
 /// Most messages are shorter, so their buffers do not grow.
 const USUAL_BYTES: usize = 1 << 10;
+/// Maximum length of the arguments of the deferred commands, with their framing.
+const DEFERRED_BYTES_MAX: usize = 8 << 10;
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 const CRASHED: &str =
     "ERR the interpreter ended, probably for lack of memory or stack; nothing was executed";
@@ -145,7 +151,7 @@ impl Worker {
             self.is_usable = self.mailbox.first().starts_with(SYNTAX_ERROR.as_bytes());
             return Ok(Err(self.error()));
         }
-        let is_read_only = self.mailbox.first() == [1];
+        let is_read_only = self.mailbox.frames().nth(1) == Some(&[1]);
         self.scripts.insert(sha.into(), is_read_only);
         Ok(Ok(is_read_only))
     }
@@ -155,28 +161,111 @@ impl Worker {
         &mut self,
         script: &Script<'_>,
         deadline: Deadline,
-        mut execute: impl FnMut(Args<'_>, &mut BytesMut) -> Result<(), Aborted>,
+        execute: impl FnMut(Args<'_>, &mut BytesMut) -> Result<(), Aborted>,
         reply: &mut BytesMut,
     ) -> Result<(), Aborted> {
         let key_count = script.key_count.to_le_bytes();
-        let frames = [script.sha, &key_count].into_iter().chain(script.arguments.iter());
-        let mut tag = self.ask(RUN, frames, deadline)?;
+        let request = [script.sha, &key_count].into_iter().chain(script.arguments.iter());
+        let mut tag = self.ask(RUN, request, deadline)?;
 
-        let mut args = OwnedArgs::with_capacity(USUAL_BYTES);
-        let mut result = BytesMut::with_capacity(USUAL_BYTES);
+        let mut commands = Commands {
+            execute,
+            args: OwnedArgs::with_capacity(USUAL_BYTES),
+            reply: BytesMut::with_capacity(USUAL_BYTES),
+        };
         while tag == CALL {
-            args.clear();
-            result.clear();
-            self.mailbox.frames().for_each(|arg| args.push(arg));
-            args.args().get(0).ok_or(CRASHED)?;
-            execute(args.args(), &mut result)?;
-            tag = self.ask(CALL, [&result[..]], deadline)?;
+            if commands.run_deferred(self.mailbox.first(), deadline)? {
+                commands.run(self.mailbox.frames().skip(1))?;
+            }
+            tag = self.ask(CALL, [&commands.reply[..]], deadline)?;
         }
         if tag == ABORTED {
             return Err(self.error());
         }
-        reply.extend_from_slice(self.mailbox.first());
+
+        let has_succeeded = commands.run_deferred(self.mailbox.first(), deadline)?;
+        let returned = self.mailbox.frames().nth(1).ok_or(CRASHED)?;
+        reply.extend_from_slice(if has_succeeded { returned } else { &commands.reply });
         Ok(())
+    }
+}
+
+/// Executes the commands of one script in the replica.
+struct Commands<F> {
+    execute: F,
+    args: OwnedArgs,
+    /// The reply to the last command.
+    reply: BytesMut,
+}
+
+impl<F: FnMut(Args<'_>, &mut BytesMut) -> Result<(), Aborted>> Commands<F> {
+    /// Without arguments, the reply is empty.
+    fn run<'a>(&mut self, args: impl Iterator<Item = &'a [u8]>) -> Result<(), Aborted> {
+        self.reply.clear();
+        self.args.clear();
+        args.for_each(|arg| self.args.push(arg));
+        if self.args.args().get(0).is_none() {
+            return Ok(());
+        }
+        (self.execute)(self.args.args(), &mut self.reply)
+    }
+
+    /// Returns `false` at the first error, which is then the reply. It would have ended the script
+    /// if that had waited, so the later commands are not executed.
+    fn run_deferred(&mut self, commands: &[u8], deadline: Deadline) -> Result<bool, Aborted> {
+        let (deadline, over_time) = deadline;
+        for command in frames(commands) {
+            if Instant::now() >= deadline {
+                return Err(over_time.into());
+            }
+            self.run(frames(command))?;
+            if let Some(Token::Error(_)) = Token::take(&mut &self.reply[..]) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// The worker's end of the mailbox.
+struct Link {
+    mailbox: Mailbox,
+    /// Commands that the next message carries.
+    deferred: BytesMut,
+}
+
+impl Link {
+    /// See [`Execute`](super::interpreter::Execute).
+    fn execute(&mut self, request: Request<'_>, reply: &mut BytesMut) -> Result<(), Aborted> {
+        let args = match request {
+            Request::Defer(args) if self.has_room_for(args) => {
+                put_framed(&mut self.deferred, |out| args.iter().for_each(|it| put_bytes(out, it)));
+                return Ok(());
+            }
+            Request::Defer(args) | Request::Call(args) => Some(args),
+            Request::Flush if self.deferred.is_empty() => return Ok(()),
+            Request::Flush => None,
+        };
+
+        let message = once(&self.deferred[..]).chain(args.iter().flat_map(|args| args.iter()));
+        self.mailbox.ask(CALL, message, &mut || Ok(())).map_err(|_| CRASHED)?;
+        self.deferred.clear();
+        reply.put_slice(self.mailbox.first());
+        Ok(())
+    }
+
+    fn has_room_for(&self, args: Args<'_>) -> bool {
+        let bytes: usize = args.iter().map(|arg| 1 + arg.len()).sum();
+        self.deferred.len() + bytes <= DEFERRED_BYTES_MAX
+    }
+
+    /// Sends the outcome of a request of the replica. Returns the tag of its next one.
+    fn finish(&mut self, tag: u8, text: &[u8]) -> io::Result<u8> {
+        // A script that has met a limit has no effect, so its deferred commands are dropped.
+        let deferred = (tag != ABORTED).then_some(&self.deferred[..]);
+        let next = self.mailbox.ask(tag, deferred.into_iter().chain([text]), &mut || Ok(()));
+        self.deferred.clear();
+        next
     }
 }
 
@@ -191,13 +280,10 @@ pub fn serve_scripts() -> io::Result<()> {
         return Err(io::Error::other("no replica is the parent of this process"));
     }
     let mailbox = Mailbox::open(&io::stdin().as_fd().try_clone_to_owned()?.into(), Side::Worker)?;
-    let mailbox = Rc::new(RefCell::new(mailbox));
-    let shared = Rc::clone(&mailbox);
-    let execute = move |args: Args<'_>, reply: &mut BytesMut| {
-        let mut mailbox = shared.borrow_mut();
-        mailbox.ask(CALL, args.iter(), &mut || Ok(())).map_err(|_| CRASHED)?;
-        reply.put_slice(mailbox.first());
-        Ok(())
+    let link = Rc::new(RefCell::new(Link { mailbox, deferred: BytesMut::new() }));
+    let shared = Rc::clone(&link);
+    let execute = move |request: Request<'_>, reply: &mut BytesMut| {
+        shared.borrow_mut().execute(request, reply)
     };
     let mut machine =
         Machine::new(Box::new(execute)).map_err(|error| io::Error::other(error.to_string()))?;
@@ -208,10 +294,10 @@ pub fn serve_scripts() -> io::Result<()> {
         let _ = setrlimit(resource, Rlimit { current: Some(limit), maximum: Some(limit) });
     }
 
-    let mut tag = mailbox.borrow_mut().ask(DONE, [], &mut || Ok(()))?;
+    let mut tag = link.borrow_mut().finish(DONE, &[])?;
     loop {
         let mut request = OwnedArgs::with_capacity(USUAL_BYTES);
-        mailbox.borrow().frames().for_each(|frame| request.push(frame));
+        link.borrow().mailbox.frames().for_each(|frame| request.push(frame));
         let request = request.args();
         let mut reply = BytesMut::with_capacity(USUAL_BYTES);
         let result = if tag == LOAD {
@@ -227,6 +313,6 @@ pub fn serve_scripts() -> io::Result<()> {
             Ok(()) => (DONE, &reply[..]),
             Err(text) => (ABORTED, text.as_bytes()),
         };
-        tag = mailbox.borrow_mut().ask(outcome, [text], &mut || Ok(()))?;
+        tag = link.borrow_mut().finish(outcome, text)?;
     }
 }

@@ -16,7 +16,16 @@ const DEPTH: u64 = 4;
 ///
 /// It avoids the differences of `docs/redis.md`: no fraction or large number becomes a text by
 /// itself, positions are small, and no result depends on the order of `pairs`.
-const RULES: [(char, &str, &str); 8] = [
+const RULES: [(char, &str, &str); 9] = [
+    // Statements. Some commands fail, since the key has another type.
+    (
+        'c',
+        "redis.call('incr', 'n');redis.call('rpush', 'l', 'x');redis.call('del', 'k');x = x + 1",
+        "$c $c;$c $c $c;redis.call('set', 'k', $s);redis.call('rpush', 'l', $s, $i);\
+         redis.call('append', 'k', ('x'):rep(3000));redis.call('sadd', 'k', $s);x = $i;\
+         if $v then $c else $c end;for _ = 1, 3 do $c end;pcall(function() $c $c end);\
+         redis.pcall('sadd', 'k', $s);local call = redis.call call('incrby', 'n', $i)",
+    ),
     // Small integers.
     (
         'i',
@@ -103,7 +112,8 @@ fn expand(random: &mut Prng, template: &str, depth: u64, out: &mut Vec<String>) 
 /// The pieces of a script. JSON carries its numbers, whose fractions a reply would lose.
 fn generate(random: &mut Prng) -> Vec<String> {
     let mut pieces = Vec::new();
-    expand(random, "return {$v, $b, cjson.encode({$n, $t})}", DEPTH + 1, &mut pieces);
+    let script = "local x = 0 $c return {x, $v, $b, cjson.encode({$n, $t})}";
+    expand(random, script, DEPTH + 1, &mut pieces);
     pieces
 }
 
@@ -120,12 +130,15 @@ pub(super) async fn start() -> std::net::SocketAddr {
     address
 }
 
-/// The reply to a script, or `None` for an error: their texts differ.
-async fn run(stream: &mut TcpStream, script: &str) -> Option<String> {
-    let reply = ask(stream, &encode(&["EVAL", script, "1", "key", "first, 2nd"])).await;
-    let reply = reply.escape_ascii().to_string();
-    let end = reply.rfind("-ERR DISCARD").expect("the mark");
-    (!reply.starts_with('-')).then(|| reply[..end].to_owned())
+/// The reply to a script, or `None` for an error, since their texts differ. Also what it has written.
+async fn run(stream: &mut TcpStream, script: &str) -> (Option<String>, String) {
+    let text = |reply: Vec<u8>| {
+        let reply = reply.escape_ascii().to_string();
+        reply[..reply.rfind("-ERR DISCARD").expect("the mark")].to_owned()
+    };
+    let reply = text(ask(stream, &encode(&["EVAL", script, "1", "key", "first, 2nd"])).await);
+    let written = text(ask(stream, b"MGET n k\r\nLLEN l\r\n").await);
+    ((!reply.starts_with('-')).then_some(reply), written)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
@@ -145,7 +158,7 @@ async fn long_generated_scripts_match_redis() {
         let script = generate(&mut random).concat();
         let got = run(&mut ours, &script).await;
         let expected = run(&mut theirs, &script).await;
-        errors += u64::from(expected.is_none());
+        errors += u64::from(expected.0.is_none());
         if got != expected {
             differences.push(format!("{script}\n   ours: {got:?}\n  Redis: {expected:?}\n"));
         }

@@ -66,6 +66,7 @@ async fn errors_name_their_cause_and_keep_earlier_writes() {
         ("return redis.pcall('incr', 'text').err", "$43\r\nERR value is not an integer"),
         ("local ok, e = pcall(redis.call, 'incr', 'text') return e", "$43\r\nERR value is not"),
         ("return 1 +", "-ERR Error compiling script (new function): user_script:1: "),
+        ("redis.call('del', 'a') --\0\nreturn 1", "-ERR Error compiling script"),
         ("error('mine')", "-ERR user_script:1: mine\r\n"),
         ("return redis.call('multi')", "-ERR This Redis command is not allowed from script"),
         ("return redis.call('nosuch')", "-ERR Unknown Redis command called from script"),
@@ -95,6 +96,38 @@ async fn errors_name_their_cause_and_keep_earlier_writes() {
 }
 
 const NOT_AN_INTEGER: &str = "-ERR value is not an integer or out of range\r\n";
+
+#[tokio::test]
+async fn a_command_whose_reply_is_discarded_fails_at_its_place() {
+    let failing = "redis.call('incr', 'n') redis.call('incr', 'text') redis.call('incr', 'n')";
+    let later = "redis.call('incr', 'n')";
+    let caught = ":0\r\n";
+    for (script, expected) in [
+        (format!("{failing} return 1"), NOT_AN_INTEGER),
+        (format!("{failing} error('mine')"), NOT_AN_INTEGER),
+        (format!("{failing} return {later}"), NOT_AN_INTEGER),
+        (format!("{failing} redis.call('get', {{}})"), NOT_AN_INTEGER),
+        (format!("{failing} while true do {later} end"), NOT_AN_INTEGER),
+        (format!("{failing} redis.pcall('ping') {later}"), NOT_AN_INTEGER),
+        (format!("{failing} pcall(redis.call, 'ping') {later}"), NOT_AN_INTEGER),
+        (format!("{failing} xpcall(function() {later} end, type) {later}"), NOT_AN_INTEGER),
+        (
+            format!(
+                "{later} redis.call('incr', pcall(type, 1) and 'text') pcall(redis.call, 'ping')"
+            ),
+            NOT_AN_INTEGER,
+        ),
+        (format!("local x = 0 pcall(function() {failing} x = 1 end) return x"), caught),
+        (format!("local x = 0 xpcall(function() {failing} x = 1 end, type) return x"), caught),
+        // Luau's conditional expression looks like a statement.
+        (format!("return if true then {later} else 7"), ":1\r\n"),
+    ] {
+        let mut c = Client::connect(&Single::new(1));
+        c.check("SET text abc", "+OK\r\n").await;
+        eval(&mut c, &script, "0", expected).await;
+        c.check("GET n", "$1\r\n1\r\n").await;
+    }
+}
 
 #[tokio::test]
 async fn scripts_are_remembered_by_their_hash() {
@@ -180,7 +213,9 @@ async fn check_stopped(script: &str) {
     c.check("RPUSH list a b", ":2\r\n").await;
     let before = backend.store().digest();
 
-    let writes = "redis.call('lpop', 'list') redis.call('flushall') redis.call('set', 'a', 1)";
+    // The last one is not deferred, so all are executed.
+    let writes =
+        "redis.call('lpop', 'list') redis.call('flushall') assert(redis.call('incr', 'a'))";
     eval(&mut c, &format!("{writes} {script}"), "0", "-ERR the ").await;
     assert_eq!(backend.store().digest(), before, "{script}");
     eval(&mut Client::connect(&backend), "return 1", "0", ":1\r\n").await;
@@ -190,11 +225,14 @@ async fn check_stopped(script: &str) {
 async fn a_script_that_meets_a_limit_has_no_effect_also_if_it_catches_the_error() {
     for script in [
         "pcall(string.rep, 'x', 1e9)",
+        // The command would fail, but is deferred.
+        "redis.call('lpush', 'a', 1) return ('x'):rep(1e9)",
         "pcall(redis.call, 'mget', ('x'):rep(9e6), ('x'):rep(9e6))",
         "local s = ('x'):rep(4e6) for i = 1, 200 do redis.pcall('set', 'k', s) end",
         "local s = ('x'):rep(9e6) pcall(cmsgpack.pack, {s, s})",
         "return ('x'):rep(9e6)",
         "for i = 1, 6 do redis.pcall('setrange', i, 8e6, 'x') end",
+        "for i = 1, 30 do redis.call('setbit', 'bits', 64e6 + i, 1) end",
         "redis.call('sadd', 's', 1) redis.pcall('srandmember', 's', -1e6)",
         &format!("return redis.error_reply('{}')", quorate_store::NOT_RESOLVED),
         "local s, t = cjson.encode({('x'):rep(1e4)}), {} \
@@ -216,6 +254,8 @@ async fn long_endless_scripts_are_stopped() {
         "local s, t = ('0'):rep(3e7), {} for i = 1, 7000 do t[i] = s end math.max(unpack(t))",
         "local a, t = ('a'):rep(1e7), {} local b = a .. 'b' \
          for i = 1, 1e5 do t[i] = i % 2 == 0 and a or b end table.sort(t)",
+        "for i = 1, 2e4 do redis.call('sadd', 's', i) end \
+         while true do redis.call('sinterstore', 't', 's', 's') end",
         "pcall(cjson.decode, '[' .. ('[],'):rep(5e6) .. '1]')",
     ] {
         check_stopped(script).await;
