@@ -182,16 +182,20 @@ fn one_clock_does_not_decide_the_time() {
     assert!(stamp_ms.abs_diff(right_ms) < 100, "{stamp_ms} at {right_ms}");
 }
 
-// Rule T4: the last rows before a long pause are not taken for the readings of late clocks.
-#[test]
-fn quiescence_does_not_change_the_time() {
+fn nodes_that_quiesce() -> Vec<Node> {
     let network = MemoryNetwork::new(1);
     let start = |node| {
         let mut start = Start::of(node);
         start.options.consensus.quiesce_after_heartbeats = 2;
         start.node_in(&network, Stamps::default())
     };
-    let mut nodes: Vec<Node> = members().into_iter().map(start).collect();
+    members().into_iter().map(start).collect()
+}
+
+// Rule T4: the last rows before a long pause are not taken for the readings of late clocks.
+#[test]
+fn quiescence_does_not_change_the_time() {
+    let mut nodes = nodes_that_quiesce();
 
     // Messages take no time, and then the replicas sleep until the first timer.
     let mut now = Nanos(0);
@@ -210,6 +214,25 @@ fn quiescence_does_not_change_the_time() {
         now = next.max(now + Nanos::MILLISECOND);
     }
     assert!(pause_max > Nanos::from_millis(10_000), "never quiescent: {pause_max:?}");
+}
+
+#[test]
+fn the_status_is_current_before_a_quiescent_replica_sleeps() {
+    let mut nodes = nodes_that_quiesce();
+
+    // Turns at irregular times, so that some follow the last publication closely.
+    let mut sleeps = 0;
+    for millisecond in (0..3_000).map(|turn| turn * turn / 100) {
+        let clock =
+            Clock { now: Nanos::from_millis(millisecond), wall_ms: 1_000_000 + millisecond };
+        for node in &mut nodes {
+            if node.step(clock).next > clock.now + Nanos::from_millis(1_000) {
+                sleeps += 1;
+                assert_eq!(node.handle().status().counters, node.status().counters);
+            }
+        }
+    }
+    assert!(sleeps > 0, "never quiescent");
 }
 
 fn wall_ms() -> u64 {

@@ -7,6 +7,7 @@ use std::io::{BufReader, Write};
 use std::net::TcpStream;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 /// Its effect differs between any two runs: a replica that ran it itself would diverge.
 const ENQUEUE: &[u8] = b"local id = redis.call('incr', 'id') \
@@ -25,7 +26,7 @@ fn produce(address: &str, progress: &AtomicUsize, stop: &AtomicBool) -> (Vec<i64
             }
             Outcome::Reply(other) => panic!("a script saw half of another one: {other:?}"),
             Outcome::Unknown(_) => unknown += 1,
-            Outcome::Rejected(_) => std::thread::sleep(std::time::Duration::from_millis(5)),
+            Outcome::Rejected(_) => std::thread::sleep(Duration::from_millis(5)),
         }
     }
     (ids, unknown)
@@ -90,7 +91,7 @@ fn blocking_pops_that_were_given_up_during_an_outage_take_nothing() {
         TcpStream::connect(&address).unwrap().write_all(b"BRPOP jobs 1\r\n").unwrap();
     }
     // This is the length of the outage, and waits for nothing. It must exceed `SLOW_READ`.
-    std::thread::sleep(std::time::Duration::from_millis(300));
+    std::thread::sleep(Duration::from_millis(300));
     cluster.restart(other);
     cluster.restart(leader);
     let mut client = Client::new(&address);
@@ -144,6 +145,31 @@ fn scripts_whose_replies_exceed_a_log_entry_together_run_once_and_in_order() {
         });
         assert_eq!(counts.take(6).collect::<Vec<_>>(), [1, 2, 3, 4, 5, 6].map(Reply::Integer));
     }
+}
+
+#[test]
+fn a_quiescent_sentinel_stops_naming_a_leader_that_hangs() {
+    let mut cluster = Cluster::prepare("hung-leader", "memory", |config| {
+        config.timers.quiesce_after_heartbeats = Some(2);
+    });
+    cluster.start_all();
+    let leader = cluster.leader();
+    let follower = cluster.follower(&[]);
+    cluster.wait("quiescence", || {
+        let status = cluster.report(follower)?;
+        let steps = status.counters.steps;
+        std::thread::sleep(Duration::from_millis(500));
+        (cluster.report(follower)?.counters.steps == steps).then_some(())
+    });
+
+    let mut sentinel = Client::new(&cluster.address(follower));
+    let port = |address: String| Reply::text(address.rsplit(':').next().expect("a port"));
+    let others = [follower, cluster.follower(&[follower])].map(|node| port(cluster.address(node)));
+    cluster.pause(leader);
+    cluster.wait("another primary", || {
+        let named = sentinel.reply("SENTINEL get-master-addr-by-name mymaster");
+        matches!(named, Reply::Array(Some(parts)) if others.contains(&parts[1])).then_some(())
+    });
 }
 
 fn kill_leader(cluster: &mut Cluster) {

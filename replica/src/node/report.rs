@@ -14,8 +14,8 @@ use std::collections::BTreeMap;
 /// Interval at which the status is published.
 const REPORT_INTERVAL: Nanos = Nanos::from_millis(50);
 
-/// How long the status waits for a turn without work.
-const REPORT_DELAY_MAX: Nanos = Nanos::from_millis(2);
+/// The age at which the status no longer waits for a turn without work.
+pub(super) const REPORT_AGE_MAX: Nanos = Nanos::from_millis(52);
 
 /// Counters and distributions since the start.
 pub(super) struct Metrics {
@@ -50,6 +50,18 @@ impl Commits {
 }
 
 impl Metrics {
+    /// Whether a turn at `now` publishes the status.
+    #[inline]
+    fn is_report_due(&self, now: Nanos, busy: bool) -> bool {
+        let age_max = if busy { REPORT_AGE_MAX } else { REPORT_INTERVAL };
+        now.since(self.reported_at) >= age_max || self.counters.steps <= 1
+    }
+
+    /// Whether the published status is that of `now` after this turn, even if the turn has work.
+    pub(super) fn is_current_after(&self, now: Nanos) -> bool {
+        self.reported_at >= now || self.is_report_due(now, true)
+    }
+
     pub(super) fn new() -> Self {
         Self {
             counters: Counters::default(),
@@ -135,9 +147,7 @@ impl Node {
     /// Publishes the status if it is due. A turn with work leaves it to one without, for a while.
     #[inline]
     pub(super) fn report(&mut self, busy: bool) {
-        let age = self.parts.env.now().since(self.parts.metrics.reported_at);
-        let delay = if busy { REPORT_DELAY_MAX } else { Nanos(0) };
-        if age >= REPORT_INTERVAL + delay || self.parts.metrics.counters.steps <= 1 {
+        if self.parts.metrics.is_report_due(self.parts.env.now(), busy) {
             self.publish_status();
         }
     }

@@ -9,6 +9,7 @@
 use super::divergence::Agreement;
 use super::log_reads::Readable;
 use super::parts::{Parts, Running};
+use super::report::REPORT_AGE_MAX;
 use crate::client::lease_reads::Published;
 use crate::client::outcome::Reason;
 use crate::options::nanos;
@@ -294,7 +295,7 @@ impl Running<'_> {
         let is_idle = self.core.is_quiescent()
             && self.parts.is_idle(self.core.applied_slot())
             && !self.is_epoch_due();
-        let next = now + if is_idle { IDLE_INTERVAL } else { CHECK_INTERVAL };
+        let next = now + if is_idle { self.parts.idle_interval() } else { CHECK_INTERVAL };
         let next = next.min(core_timeout);
         let next = log.peer_reads.next_retry().map_or(next, |retry| retry.min(next));
 
@@ -329,6 +330,15 @@ impl Parts {
             self.checked_at = now;
         }
         is_due
+    }
+
+    /// How long a quiescent replica may sleep after this turn. A turn skips the periodic checks and
+    /// the status if they are recent, and its changes must not remain unseen for a minute.
+    #[cold]
+    fn idle_interval(&self) -> Nanos {
+        let now = self.env.now();
+        let is_complete = self.checked_at >= now && self.metrics.is_current_after(now);
+        if is_complete { IDLE_INTERVAL } else { REPORT_AGE_MAX }
     }
 
     /// Probes for lost commands, and fails requests that have waited too long.

@@ -40,6 +40,8 @@ pub struct ReplicaBackend {
     broker: Arc<Broker>,
     /// Whether the state has been up to date since the start.
     is_loaded: Arc<AtomicBool>,
+    /// Whether a client has asked for the leader since the last announcement interval.
+    is_leader_wanted: Arc<AtomicBool>,
 }
 
 impl ReplicaBackend {
@@ -51,9 +53,15 @@ impl ReplicaBackend {
         members: Vec<(NodeId, String)>,
         broker: Arc<Broker>,
     ) -> Self {
-        let is_loaded = Arc::default();
-        let handle = health.replica.clone();
-        Self { handle, on_follower, members: members.into(), health, broker, is_loaded }
+        Self {
+            handle: health.replica.clone(),
+            on_follower,
+            members: members.into(),
+            health,
+            broker,
+            is_loaded: Arc::default(),
+            is_leader_wanted: Arc::default(),
+        }
     }
 
     /// Rejects commands while this replica applies its log after a restart. Their replies would
@@ -106,6 +114,12 @@ impl ReplicaBackend {
         let mut known: Option<String> = None;
         loop {
             tokio::time::sleep(ANNOUNCEMENT_INTERVAL).await;
+            if self.is_leader_wanted.swap(false, Ordering::Relaxed) {
+                // A quiescent replica notices a leader that hangs only with a request, and the
+                // clients of a Sentinel send all their commands to that leader.
+                drop(self.handle.barrier());
+            }
+
             let status = self.handle.status();
             let leader = status.leader.and_then(|leader| self.client_address(&status, leader));
             let Some(new) = leader else { continue };
@@ -243,6 +257,7 @@ impl Backend for ReplicaBackend {
     }
 
     fn topology(&self) -> Topology {
+        self.is_leader_wanted.store(true, Ordering::Relaxed);
         let status = self.handle.status();
         let members: Vec<NodeId> = match &status.configuration {
             Some(known) => known.voters.iter().chain(&known.learners).map(|it| it.node).collect(),

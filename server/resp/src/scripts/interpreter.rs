@@ -63,8 +63,8 @@ fn convert<T>(lua: &Lua, bytes: usize, run: impl FnOnce() -> mlua::Result<T>) ->
 pub(super) enum Request<'a> {
     /// The reply to a command.
     Call(Args<'a>),
-    /// A command whose reply matters only if it is an error. It may be executed with a later request
-    /// or at the end of the script, and has no reply until then.
+    /// A command whose reply matters only if it is an error. It may be executed with a later
+    /// request or at the end of the script, and has no reply until then.
     Defer(Args<'a>),
     /// The execution of the deferred commands. It has no reply of its own.
     Flush,

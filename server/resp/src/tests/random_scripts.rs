@@ -130,7 +130,7 @@ pub(super) async fn start() -> std::net::SocketAddr {
     address
 }
 
-/// The reply to a script, or `None` for an error, since their texts differ. Also what it has written.
+/// The reply to a script, or `None` for an error, since their texts differ. Also its writes.
 async fn run(stream: &mut TcpStream, script: &str) -> (Option<String>, String) {
     let text = |reply: Vec<u8>| {
         let reply = reply.escape_ascii().to_string();
