@@ -5,6 +5,7 @@ use crate::process::{Cluster, PATIENCE};
 use crate::process_checkpoint::frequent_checkpoints;
 use std::io::{self, BufReader, Write};
 use std::net::TcpStream;
+use std::time::{Duration, Instant};
 
 /// Upper limit for what a replica can receive while it is paused.
 const SENT_AHEAD_BYTES_MAX: usize = 48 << 20;
@@ -185,6 +186,27 @@ fn long_subscriber_is_disconnected_when_its_replica_skips_messages() {
         }
     };
     assert_ne!(error.kind(), io::ErrorKind::WouldBlock, "the connection is still open");
+}
+
+#[test]
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_subscriber_stays_while_its_replica_is_updated_through_another_follower() {
+    let Some(mut cluster) = Cluster::prepare_on_network("chained-subscriber", "memory") else {
+        return;
+    };
+    cluster.start_all();
+    let leader = cluster.leader();
+    let follower = cluster.follower(&[]);
+    let mut subscriber = Subscriber::start(&cluster, follower, "SUBSCRIBE news");
+    cluster.network().separate(leader, follower);
+
+    // Longer than a replica without updates keeps its subscribers.
+    let mut client = Client::new(&cluster.address(leader));
+    let started = Instant::now();
+    while started.elapsed() < Duration::from_secs(7) {
+        client.insist("PUBLISH news text");
+        assert_eq!(subscriber.next().expect("the connection is open").1, "text");
+    }
 }
 
 #[test]

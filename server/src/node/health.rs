@@ -149,6 +149,7 @@ impl Health {
     pub async fn watch(self: Arc<Self>, broker: Arc<Broker>) {
         let mut logged = Vec::new();
         let mut intervals_without_updates = 0;
+        let mut applied_slot = Slot::ZERO;
         while !self.replica.is_stopped() {
             sleep(WATCH_INTERVAL).await;
             let status = self.replica.status();
@@ -159,8 +160,12 @@ impl Health {
             }
             logged = problems.iter().map(kind).collect();
 
-            let is_stale =
+            // Without a link to the leader, updates still arrive through other followers.
+            let has_applied = applied_slot < status.applied_slot;
+            applied_slot = status.applied_slot;
+            let is_cut_off =
                 status.leader.is_none() || status.problem.is_some_and(|it| it.stops_updates());
+            let is_stale = is_cut_off && !has_applied;
             intervals_without_updates = if is_stale { intervals_without_updates + 1 } else { 0 };
             if intervals_without_updates >= INTERVALS_WITHOUT_UPDATES_MAX {
                 broker.disconnect_all();

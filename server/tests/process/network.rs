@@ -92,6 +92,14 @@ impl Network {
         self.set_ports(hosts, &format!("master {}", self.name));
     }
 
+    /// Drops the packets between two hosts from now on. Both still reach all others.
+    pub fn separate(&self, one: u16, other: u16) {
+        for (from, to) in [(one, other), (other, one)] {
+            let route = format!("route add blackhole {}", self.address(to));
+            ip(&["-netns", &self.namespace(from)], &route).expect("the route is added");
+        }
+    }
+
     fn set_ports(&self, hosts: &[u16], to: &str) {
         let lines = hosts.iter().map(|host| format!("link set {} {to}\n", self.namespace(*host)));
         ip(&[], &lines.collect::<String>()).expect("the links change");
