@@ -537,6 +537,9 @@ impl Config {
                 self.client.value_bytes_max
             ));
         }
+        if let Err(text) = check_segment(self.replica.segment_bytes, self.client.value_bytes_max) {
+            return contradiction(format!("replica.segment_bytes: {text}"));
+        }
         self.node_options().check().map_err(ConfigError::Contradiction)
     }
 
@@ -595,6 +598,20 @@ pub fn check_transport(transport: TransportKind) -> Result<(), String> {
         }
         TransportKind::Tcp | TransportKind::Rdma | TransportKind::Shm => Ok(()),
     }
+}
+
+/// Checks a size of segments for any medium. The log does so only when it is opened.
+fn check_segment(bytes: u64, value_bytes_max: usize) -> Result<(), String> {
+    const BLOCK_BYTES: u64 = 4096;
+    // The header of a segment takes a block, and those of the record and the batch less than one.
+    let min = (value_bytes_max + COMMAND_OVERHEAD_BYTES) as u64 + 2 * BLOCK_BYTES;
+    if (min..=1 << 30).contains(&bytes) && bytes.is_multiple_of(BLOCK_BYTES) {
+        return Ok(());
+    }
+    Err(format!(
+        "{bytes} is not possible with this client.value_bytes_max: use a multiple of {BLOCK_BYTES} \
+         from {min} to 1 GiB"
+    ))
 }
 
 /// Checks that the mode of the followers matches the transport and the durability.

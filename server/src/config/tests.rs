@@ -58,6 +58,10 @@ fn inconsistent_values_are_rejected() {
     assert!(Config::parse(&text).unwrap_err().contains("redirect"));
     let text = format!("{MINIMAL}\n[rdma]\nstall_ms = 49\n");
     assert!(of(&text).contains("rdma.stall_ms is 49"));
+    for bytes in [(8 << 20) + (260 << 10), (16 << 20) + 64, 2_u64 << 30] {
+        let text = MINIMAL.replace("[replica]", &format!("[replica]\nsegment_bytes = {bytes}"));
+        assert!(of(&text).contains("a multiple of 4096 from 8658944"), "{bytes}");
+    }
     let limits = "[limits]\nring_bytes = 67108864\n[client]\nvalue_bytes_max =";
     assert_eq!(
         Config::parse(&format!("{MINIMAL}\n{limits} 32505856")).unwrap().check().ok(),
