@@ -90,9 +90,19 @@ impl Idleness<'_> {
         self.state.peers.mark_rows_due();
     }
 
-    /// Whether all known slots are chosen and applied, and no request is pending.
+    /// Whether the promised ballot has slots that are not known to be chosen.
+    ///
+    /// The log may also end with slots of an earlier ballot that its leader did not adopt. They
+    /// stay there until proposals replace them, and no timer could change that.
+    fn has_open_slots(&self) -> bool {
+        let acceptor = &self.state.acceptor;
+        acceptor.accepted_ballot() >= acceptor.promised()
+            && acceptor.accepted_slot() > self.state.commit_slot
+    }
+
+    /// Whether all proposals are chosen and applied, and no request is pending.
     fn is_idle(&self) -> bool {
-        self.state.last_slot() <= self.state.commit_slot
+        !self.has_open_slots()
             && self.state.applied_slot == self.state.commit_slot
             && self
                 .state
