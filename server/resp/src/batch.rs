@@ -1,7 +1,6 @@
 //! The requests of one socket read: commands for the backend, and local replies.
 
 use crate::commands::transaction::Queued;
-use crate::pubsub::Kind;
 use crate::wire::owned_args::OwnedArgs;
 use crate::wire::writer::Protocol;
 use bytes::BytesMut;
@@ -33,8 +32,6 @@ pub(crate) enum Slot {
     Watch { protocol: Protocol, muted: bool, keys: OwnedArgs },
     /// The backend's reply to `PUBLISH`. The client gets the number of receivers.
     Publish { protocol: Protocol, muted: bool, channel: Vec<u8> },
-    /// The backend's reply to the read of `SUBSCRIBE`. The client gets the confirmations.
-    Subscribe { protocol: Protocol, kind: Kind, names: OwnedArgs },
     /// The backend's reply to `QUORATE WATCH`: the revision of the store.
     WatchChanges { protocol: Protocol, prefix: Vec<u8>, after: Option<u64> },
 }
@@ -54,8 +51,6 @@ pub(crate) struct Batch {
     pub(crate) scans: bool,
     /// The estimated work of the commands.
     pub(crate) work: u64,
-    /// Whether reads are linearizable, whatever the connection selected.
-    pub(crate) is_linearizable: bool,
     /// Local replies, encoded for the client.
     pub(crate) locals: BytesMut,
     pub(crate) slots: Vec<Slot>,
@@ -149,7 +144,6 @@ impl Batch {
         self.through_writes = 0;
         self.scans = false;
         self.work = 0;
-        self.is_linearizable = false;
     }
 
     /// Releases buffers that are larger than `usual_bytes`.

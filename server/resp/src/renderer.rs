@@ -4,7 +4,6 @@ use crate::backend::Backend;
 use crate::batch::Slot;
 use crate::commands::transaction::Queued;
 use crate::commands::{Local, local};
-use crate::pubsub::Kind;
 use crate::session::{RequestedChanges, Session};
 use crate::wire::owned_args::OwnedArgs;
 use crate::wire::writer::{Protocol, Writer};
@@ -49,7 +48,6 @@ impl<'a, B: Backend> Renderer<'a, B> {
             Slot::Exec { protocol, muted, queue } => self.exec(protocol, muted, &queue),
             Slot::Watch { protocol, muted, keys } => self.watch(protocol, muted, &keys),
             Slot::Publish { protocol, muted, channel } => self.publish(protocol, muted, &channel),
-            Slot::Subscribe { protocol, kind, names } => self.subscribe(protocol, kind, &names),
             Slot::WatchChanges { protocol, prefix, after } => {
                 self.watch_changes(protocol, prefix, after);
             }
@@ -97,18 +95,6 @@ impl<'a, B: Backend> Renderer<'a, B> {
         let mut writer = Writer::new(self.out, protocol);
         match reply {
             Ok(reply) => put_receivers(reply, channel, self.backend, &mut writer),
-            Err(error) => writer.error(error),
-        }
-    }
-
-    fn subscribe(&mut self, protocol: Protocol, kind: Kind, names: &OwnedArgs) {
-        let reply = self.next_reply();
-        let mut writer = Writer::new(self.out, protocol);
-        match reply {
-            Ok(_) => {
-                let broker = self.backend.broker();
-                self.session.subscribe(kind, names.args(), broker, &mut writer);
-            }
             Err(error) => writer.error(error),
         }
     }

@@ -110,7 +110,7 @@ pub struct Session {
     pub(crate) members_change: Option<String>,
     /// Present while there are subscriptions.
     pub(crate) subscriber: Option<Subscriber>,
-    /// Whether the replies wait until the other replicas can count the subscriptions.
+    /// Whether the reply to `RESET` waits until no replica counts the subscriptions any more.
     pub(crate) awaits_report: bool,
     pub(crate) requested_changes: Option<RequestedChanges>,
     transaction: Option<Transaction>,
@@ -190,9 +190,11 @@ impl Session {
         self.transaction.as_ref().map_or(-1, |transaction| transaction.count as i64)
     }
 
-    /// The memory of the queued transaction and of the watched keys.
+    /// The memory of the queued transaction, the watched keys and the unconfirmed subscriptions.
     pub(crate) fn queued_bytes(&self) -> usize {
-        self.transaction.as_ref().map_or(0, Transaction::held_bytes) + self.watches.bytes()
+        self.transaction.as_ref().map_or(0, Transaction::held_bytes)
+            + self.watches.bytes()
+            + self.subscriber.as_ref().map_or(0, Subscriber::unconfirmed_bytes)
     }
 
     /// Whether the current batch must take no further request.
@@ -307,6 +309,9 @@ impl Session {
     ) -> Flow {
         self.command = None;
         let Some(name) = args.get(0) else { return Flow::Continue };
+        if self.is_confirming() && !changes_subscriptions(args) {
+            return Flow::Defer;
+        }
         if is_http(name) {
             if self.statistics.http_warning_is_due() {
                 tracing::warn!(
@@ -335,7 +340,11 @@ impl Session {
 
         // Only store commands have a limit of work, and never wait for the replica's thread.
         // The reply to `PUBLISH` is matched against the patterns of all subscribers.
-        let match_work = if spec.name == "publish" { backend.broker().match_work() } else { 0 };
+        let mut match_work = 0;
+        if spec.name == "publish" {
+            backend.broker().note_publish();
+            match_work = backend.broker().match_work();
+        }
         let is_limited =
             matches!(spec.handler, Handler::Store(parser) if parser.is_short()) && match_work == 0;
         if !is_limited && batch.end_streak() {
@@ -543,17 +552,8 @@ impl Session {
             Control::Watch => self.request_versions(args, batch, backend),
             Control::Exec => self.exec(batch, backend),
             Control::WatchChanges => self.request_changes(args, batch, backend),
-            Control::Subscribe(kind) => self.request_subscriptions(kind, args, batch),
-            // The commands before it may publish.
-            Control::Unsubscribe(_) if batch.has_commands() => Flow::Defer,
-            Control::Unsubscribe(kind) => {
-                self.take_muted();
-                let start = batch.locals.len();
-                let mut writer = Writer::new(&mut batch.locals, self.protocol);
-                self.unsubscribe(kind, args.from(1), &mut writer);
-                batch.push_local(start);
-                Flow::Continue
-            }
+            Control::Subscribe(kind) => self.subscribe(kind, args.from(1), batch, backend),
+            Control::Unsubscribe(kind) => self.unsubscribe(kind, args.from(1), batch, backend),
 
             Control::Quit => {
                 self.closing = true;
@@ -758,6 +758,13 @@ pub(crate) fn check_context(session: &Session, spec: &Spec) -> Result<(), ErrorT
         .into());
     }
     Ok(())
+}
+
+#[cold]
+fn changes_subscriptions(args: Args<'_>) -> bool {
+    use Control::{Subscribe, Unsubscribe};
+    let handler = resolve(args).map(|spec| &spec.handler);
+    matches!(handler, Ok(Handler::Control(Subscribe(_) | Unsubscribe(_))))
 }
 
 /// Whether the client cannot tell replies from messages: a subscriber with RESP2.

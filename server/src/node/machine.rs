@@ -2,7 +2,7 @@
 
 use quorate::{Bytes, BytesMut, CheckpointView, Context, StateMachine, StateReader};
 use quorate_resp::Memory;
-use quorate_resp::pubsub::Publisher;
+use quorate_resp::pubsub::{Broker, Publisher};
 use quorate_resp::scripts::Runner;
 use quorate_store::{DATABASES, FrozenView, Limits, Store};
 use std::io::{self, Read};
@@ -16,6 +16,8 @@ pub struct KvMachine {
     keyspace: Arc<Keyspace>,
     /// Receives the events for subscribers.
     publisher: Option<Publisher>,
+    /// The subscriptions of `publisher`.
+    broker: Option<Arc<Broker>>,
     /// Runs scripts while this replica leads.
     runner: Option<Runner>,
 }
@@ -84,13 +86,13 @@ impl KvMachine {
     }
 
     fn of(store: Ownership) -> Self {
-        Self { store, keyspace: Arc::default(), publisher: None, runner: None }
+        Self { store, keyspace: Arc::default(), publisher: None, broker: None, runner: None }
     }
 
     /// Sends events to the subscribers of this replica.
     #[must_use]
     pub fn with_publisher(self, publisher: Publisher) -> Self {
-        Self { publisher: Some(publisher), ..self }
+        Self { broker: Some(publisher.broker()), publisher: Some(publisher), ..self }
     }
 
     /// Runs the scripts of the cluster while this replica leads. Without a runner they fail.
@@ -142,13 +144,29 @@ impl CheckpointView for KvView {
     }
 }
 
-struct KvReader(Arc<RwLock<Store>>);
+/// Answers a query of the store, or the one with which subscriptions start.
+fn answer(
+    store: &Store,
+    broker: Option<&Broker>,
+    context: &Context,
+    query: &[u8],
+    reply: &mut BytesMut,
+) {
+    if !broker.is_some_and(|broker| broker.query(query, reply)) {
+        store.query_within(context.reply_bytes_max, context.time_ms, query, reply);
+    }
+}
+
+struct KvReader {
+    store: Arc<RwLock<Store>>,
+    broker: Option<Arc<Broker>>,
+}
 
 impl StateReader for KvReader {
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) -> bool {
         // A poisoned lock: the replica's thread panicked in the middle of a command.
-        let Ok(store) = self.0.read() else { return false };
-        store.query_within(context.reply_bytes_max, context.time_ms, query, reply);
+        let Ok(store) = self.store.read() else { return false };
+        answer(&store, self.broker.as_deref(), context, query, reply);
         true
     }
 }
@@ -190,14 +208,15 @@ impl StateMachine for KvMachine {
     }
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
-        let Context { time_ms, reply_bytes_max, .. } = *context;
-        self.read(|store| store.query_within(reply_bytes_max, time_ms, query, reply));
+        self.read(|store| answer(store, self.broker.as_deref(), context, query, reply));
     }
 
     fn reader(&self) -> Option<Arc<dyn StateReader>> {
         match &self.store {
             Ownership::Exclusive(_) => None,
-            Ownership::Shared(store) => Some(Arc::new(KvReader(Arc::clone(store)))),
+            Ownership::Shared(store) => {
+                Some(Arc::new(KvReader { store: Arc::clone(store), broker: self.broker.clone() }))
+            }
         }
     }
 

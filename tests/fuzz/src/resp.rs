@@ -95,7 +95,11 @@ impl Backend for Single {
     }
 
     async fn read(&self, count: usize, queries: Bytes, _: Freshness) -> Result<Bytes, SubmitError> {
-        self.run((count, &queries), |store, query, out| store.query(0, query, out))
+        self.run((count, &queries), |store, query, out| {
+            if !self.broker.query(query, out) {
+                store.query(0, query, out);
+            }
+        })
     }
 
     fn broker(&self) -> &Arc<Broker> {

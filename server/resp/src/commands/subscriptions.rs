@@ -1,9 +1,9 @@
 //! Publish/subscribe: `SUBSCRIBE` and its relatives, and the messages to the client.
 //!
-//! A subscription begins with a linearizable read. The replica has then applied every message that
-//! was published before, so a replica that restarted or lags behind does not deliver old ones.
+//! The confirmations are no part of a batch: they are sent like messages, when they are ready. All
+//! other requests of the connection wait for them, so that replies keep their order.
 
-use crate::backend::Backend;
+use crate::backend::{Backend, Freshness};
 use crate::batch::{Batch, Slot};
 use crate::pubsub::{Broker, Compacted, Delivery, Kind, Subscriber};
 use crate::session::{Flow, RequestedChanges, Session, receives_only_messages};
@@ -16,6 +16,7 @@ use bytes::{Bytes, BytesMut};
 use quorate_store::{Args, Change, Command, glob, parse_integer};
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// Maximum length of a watched prefix.
 const PREFIX_BYTES_MAX: usize = 1024;
@@ -45,25 +46,83 @@ pub(crate) fn ping(session: &Session, args: Args<'_>, writer: &mut Writer<'_>) {
 }
 
 impl Session {
-    /// `SUBSCRIBE` and `PSUBSCRIBE`: requests a read. Its reply adds the subscriptions.
-    pub(crate) fn request_subscriptions(
+    /// `SUBSCRIBE` and `PSUBSCRIBE`.
+    pub(crate) fn subscribe<B: Backend>(
         &mut self,
         kind: Kind,
-        args: Args<'_>,
+        names: Args<'_>,
         batch: &mut Batch,
+        backend: &B,
     ) -> Flow {
-        // The read has a consistency of its own.
-        if batch.has_commands() {
+        self.change_subscriptions(batch, backend, |subscriber, writer| {
+            let reply = format!("{}subscribe", prefix(kind));
+            for name in names.iter() {
+                match subscriber.subscribe(kind, name) {
+                    Ok(()) => confirm(&reply, Some(name), subscriber.count(), writer),
+                    Err(error) => writer.error(&format!("ERR {error}")),
+                }
+            }
+        })
+    }
+
+    /// `UNSUBSCRIBE` and `PUNSUBSCRIBE`. Without names they end all subscriptions of their kind.
+    pub(crate) fn unsubscribe<B: Backend>(
+        &mut self,
+        kind: Kind,
+        names: Args<'_>,
+        batch: &mut Batch,
+        backend: &B,
+    ) -> Flow {
+        self.change_subscriptions(batch, backend, |subscriber, writer| {
+            let names: Vec<Bytes> = match names.is_empty() {
+                true => subscriber.names(kind).iter().cloned().collect(),
+                false => names.iter().map(Bytes::copy_from_slice).collect(),
+            };
+
+            let reply = format!("{}unsubscribe", prefix(kind));
+            for name in &names {
+                subscriber.unsubscribe(kind, name);
+                confirm(&reply, Some(name), subscriber.count(), writer);
+            }
+            if names.is_empty() {
+                confirm(&reply, None, subscriber.count(), writer);
+            }
+        })
+    }
+
+    fn change_subscriptions<B: Backend>(
+        &mut self,
+        batch: &mut Batch,
+        backend: &B,
+        change: impl FnOnce(&mut Subscriber, &mut Writer<'_>),
+    ) -> Flow {
+        // The requests before it may publish, and their replies come first.
+        if !batch.slots.is_empty() || self.subscriber.as_ref().is_some_and(|it| !it.has_room()) {
             return Flow::Defer;
         }
         // As in Redis, `CLIENT REPLY` does not affect the confirmations.
         self.take_muted();
-        batch.is_linearizable = true;
-        Command::DbSize.encode_framed(0, &mut batch.commands);
-        let names = OwnedArgs::new(args.from(1));
-        let slot = Slot::Subscribe { protocol: self.protocol, kind, names };
-        batch.push_command(slot, &Command::DbSize);
-        Flow::Execute
+        batch.requests += 1;
+
+        let new = || Subscriber::new(Arc::clone(backend.broker()));
+        let subscriber = self.subscriber.get_or_insert_with(new);
+        let mut replies = BytesMut::new();
+        change(subscriber, &mut Writer::new(&mut replies, self.protocol));
+
+        let backend = backend.clone();
+        subscriber.end_request(replies, move |query| {
+            let backend = backend.clone();
+            async move {
+                let replies = backend.read(1, query, Freshness::Linearizable).await;
+                replies.map_err(|error| error.to_string())
+            }
+        });
+        Flow::Continue
+    }
+
+    /// Whether a change of the subscriptions waits for its confirmation.
+    pub(crate) fn is_confirming(&self) -> bool {
+        self.subscriber.as_ref().is_some_and(|it| it.unconfirmed_bytes() > 0)
     }
 
     /// `PUBSUB`: requests a read, after which this replica has the reports of the others.
@@ -73,50 +132,6 @@ impl Session {
         let slot = Slot::PubSub { protocol: self.protocol, muted, args: OwnedArgs::new(args) };
         batch.push_command(slot, &Command::DbSize);
         Flow::Execute
-    }
-
-    /// Adds subscriptions and confirms each one.
-    pub(crate) fn subscribe(
-        &mut self,
-        kind: Kind,
-        names: Args<'_>,
-        broker: &Arc<Broker>,
-        writer: &mut Writer<'_>,
-    ) {
-        self.awaits_report = true;
-        let subscriber = self.subscriber.get_or_insert_with(|| Subscriber::new(Arc::clone(broker)));
-        for name in names.iter() {
-            match subscriber.subscribe(kind, name) {
-                Ok(()) => {
-                    let reply = format!("{}subscribe", prefix(kind));
-                    confirm(&reply, Some(name), subscriber.count(), writer);
-                }
-                Err(error) => writer.error(&format!("ERR {error}")),
-            }
-        }
-        self.end_empty_subscriber();
-    }
-
-    /// `UNSUBSCRIBE` and `PUNSUBSCRIBE`. Without names they end all subscriptions of their kind.
-    pub(crate) fn unsubscribe(&mut self, kind: Kind, names: Args<'_>, writer: &mut Writer<'_>) {
-        let subscribed = self.subscriber.iter().flat_map(|it| it.names(kind)).cloned();
-        let names: Vec<Bytes> = match names.is_empty() {
-            true => subscribed.collect(),
-            false => names.iter().map(Bytes::copy_from_slice).collect(),
-        };
-
-        let reply = format!("{}unsubscribe", prefix(kind));
-        for name in &names {
-            if let Some(subscriber) = &mut self.subscriber {
-                subscriber.unsubscribe(kind, name);
-                self.awaits_report = true;
-            }
-            confirm(&reply, Some(name), self.subscription_count(), writer);
-        }
-        if names.is_empty() {
-            confirm(&reply, None, self.subscription_count(), writer);
-        }
-        self.end_empty_subscriber();
     }
 
     /// `QUORATE WATCH prefix [FROM revision]`: every replica begins to record changes.
@@ -180,13 +195,11 @@ impl Session {
         self.end_empty_subscriber();
     }
 
-    fn subscription_count(&self) -> usize {
-        self.subscriber.as_ref().map_or(0, Subscriber::count)
-    }
-
     /// Without subscriptions the connection accepts all commands again.
     fn end_empty_subscriber(&mut self) {
-        if self.subscriber.as_ref().is_some_and(|it| it.count() == 0 && !it.is_watching()) {
+        let is_empty =
+            |subscriber: &Subscriber| subscriber.count() == 0 && !subscriber.is_watching();
+        if self.subscriber.as_ref().is_some_and(is_empty) && !self.is_confirming() {
             self.subscriber = None;
         }
     }
@@ -217,13 +230,13 @@ impl Session {
         io::ErrorKind::TimedOut.into()
     }
 
-    /// Appends the next messages, after those of the last call were sent.
+    /// Appends the next confirmations and messages, after those of the last call were sent.
     ///
     /// A subscriber that would miss some, or may no longer receive them, is closed without an
     /// error, as in Redis. No request would belong to that reply, and ioredis ends its process
     /// then.
     pub(crate) fn put_messages(&mut self, out: &mut BytesMut) {
-        let Some(subscriber) = self.subscriber.take() else { return };
+        let Some(mut subscriber) = self.subscriber.take() else { return };
         let may_receive = self.user().is_some_and(|user| may_receive(user, &subscriber));
         if !may_receive {
             tracing::warn!(
@@ -233,6 +246,21 @@ impl Session {
             self.closing = true;
             return;
         }
+
+        while let Some(confirmation) = subscriber.take_confirmation() {
+            match confirmation {
+                Ok(replies) => out.extend_from_slice(&replies),
+                Err(error) => {
+                    self.statistics.errors.fetch_add(1, Ordering::Relaxed);
+                    Writer::new(out, self.protocol).error(&error);
+                    // Later replies were written as if this request had succeeded.
+                    if subscriber.unconfirmed_bytes() > 0 {
+                        self.closing = true;
+                        return;
+                    }
+                }
+            }
+        }
         let Ok(messages) = subscriber.take_messages() else {
             self.missed_messages();
             self.closing = true;
@@ -241,31 +269,32 @@ impl Session {
 
         let mut writer = Writer::new(out, self.protocol);
         for delivery in messages {
-            let (pattern, channel, message) = match delivery {
-                Delivery::Message { pattern, channel, message } => (pattern, channel, message),
-                Delivery::Change(change) => {
-                    put_change(&change, &mut writer);
-                    continue;
+            match delivery {
+                Delivery::Message { pattern, channel, message, .. } => {
+                    put_message(pattern.as_deref(), &channel, &message, &mut writer);
                 }
-            };
-            // After `UNSUBSCRIBE` the client expects no more messages.
-            match pattern {
-                None if subscriber.names(Kind::Channel).contains(&channel) => {
-                    writer.push(3);
-                    writer.bulk(b"message");
-                }
-                Some(pattern) if subscriber.names(Kind::Pattern).contains(&pattern) => {
-                    writer.push(4);
-                    writer.bulk(b"pmessage");
-                    writer.bulk(&pattern);
-                }
-                _ => continue,
+                Delivery::Change(change) => put_change(&change, &mut writer),
             }
-            writer.bulk(&channel);
-            writer.bulk(&message);
         }
         self.subscriber = Some(subscriber);
+        self.end_empty_subscriber();
     }
+}
+
+fn put_message(pattern: Option<&[u8]>, channel: &[u8], message: &[u8], writer: &mut Writer<'_>) {
+    match pattern {
+        None => {
+            writer.push(3);
+            writer.bulk(b"message");
+        }
+        Some(pattern) => {
+            writer.push(4);
+            writer.bulk(b"pmessage");
+            writer.bulk(pattern);
+        }
+    }
+    writer.bulk(channel);
+    writer.bulk(message);
 }
 
 /// Whether `user` still has the permissions for these subscriptions.

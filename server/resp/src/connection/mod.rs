@@ -11,7 +11,7 @@ pub(crate) mod listener;
 pub(crate) mod local_writes;
 mod tally;
 
-use crate::backend::{Backend, Freshness, SubmitError, skip_frames};
+use crate::backend::{Backend, SubmitError, skip_frames};
 use crate::batch::{Batch, Slot};
 use crate::commands::{local, quorate_command};
 use crate::connection::event_loop::Socket;
@@ -146,6 +146,9 @@ where
             if self.batch.has_commands() && self.session.subscriber.is_none() {
                 self.batch.extend_streak();
             }
+            if self.session.is_confirming() && !(needs_input && self.batch.slots.is_empty()) {
+                Box::pin(self.send_confirmations()).await?;
+            }
             self.execute_batch().await?;
             self.tally.finish(&mut self.session, (!is_blocking).then_some(started));
             if std::mem::take(&mut self.session.awaits_report) {
@@ -175,11 +178,24 @@ where
             if needs_input {
                 self.shrink();
                 if !self.read_input().await? {
+                    Box::pin(self.send_confirmations()).await?;
                     return Ok(false);
                 }
             }
         }
         Ok(true)
+    }
+
+    /// Waits until all changes of the subscriptions are confirmed, and sends messages meanwhile.
+    async fn send_confirmations(&mut self) -> io::Result<()> {
+        while self.session.is_confirming() {
+            self.session.put_messages(&mut self.output);
+            self.write_output().await?;
+            if self.session.is_confirming() {
+                self.session.has_messages().await;
+            }
+        }
+        Ok(())
     }
 
     /// The same connection over another type of stream.
@@ -352,14 +368,20 @@ where
         outcome
     }
 
-    /// Answers reads. If there is no memory for the replies, they are repeated when there is.
+    /// Answers reads. If there is no memory for the replies, they are repeated when there is. They
+    /// are also repeated, once, if they may have overtaken a subscription (`pubsub/start.rs`).
     async fn read(&mut self, count: usize, queries: &Bytes) -> io::Result<Outcome> {
-        let freshness = match self.batch.is_linearizable {
-            true => Freshness::Linearizable,
-            false => self.session.freshness,
-        };
+        let freshness = self.session.freshness;
+        let mut starts = Some(self.backend.broker().starts());
         loop {
             let result = self.backend.read(count, queries.clone(), freshness).await;
+            if let Some(starts) = starts.take()
+                && result.is_ok()
+                && self.backend.broker().has_overtaken(starts).await
+            {
+                continue;
+            }
+
             let bytes = self.held_bytes() + result.as_ref().map_or(0, Bytes::len);
             if self.account.fits(bytes) {
                 return Ok(result.into());

@@ -25,7 +25,7 @@ const CHANGE_OVERHEAD_BYTES: usize = 128;
 /// The history of this replica does not reach back to the requested revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the history of this replica does not reach back to this revision")]
-pub struct Compacted;
+pub(crate) struct Compacted;
 
 #[derive(Debug, Default)]
 struct Prefix {
@@ -125,7 +125,7 @@ mod tests {
 
     fn revisions(mailbox: &Mailbox, bytes: &AtomicUsize) -> Vec<u64> {
         let taken =
-            std::iter::from_fn(|| mailbox.take(bytes).ok().filter(|taken| !taken.is_empty()));
+            std::iter::from_fn(|| mailbox.take(0, bytes).ok().filter(|taken| !taken.is_empty()));
         let revision = |delivery| match delivery {
             Delivery::Change(change) => change.revision,
             Delivery::Message { .. } => panic!("a message"),

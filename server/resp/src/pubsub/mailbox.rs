@@ -1,10 +1,11 @@
 //! The messages that wait for one connection.
 
+use super::start::Start;
 use bytes::Bytes;
 use quorate_store::Change;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
 /// Maximum size of one mailbox, as in Redis.
@@ -17,11 +18,16 @@ const MESSAGE_OVERHEAD_BYTES: usize = 128;
 const TAKEN_BYTES: usize = 64 << 10;
 
 /// What a connection sends to its client. The connections of a replica share the data.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[allow(missing_docs, reason = "named in the description of each variant")]
-pub enum Delivery {
-    /// A message for one subscription, with the pattern of `PSUBSCRIBE`.
-    Message { pattern: Option<Bytes>, channel: Bytes, message: Bytes },
+#[derive(Debug)]
+pub(crate) enum Delivery {
+    /// A message for one subscription, with the pattern of `PSUBSCRIBE` and its group of events.
+    Message {
+        pattern: Option<Bytes>,
+        channel: Bytes,
+        message: Bytes,
+        group: u64,
+        start: Arc<Start>,
+    },
     /// A change below a watched prefix.
     Change(Change),
 }
@@ -30,18 +36,28 @@ impl Delivery {
     fn bytes(&self) -> usize {
         MESSAGE_OVERHEAD_BYTES
             + match self {
-                Self::Message { pattern, channel, message } => {
+                Self::Message { pattern, channel, message, .. } => {
                     pattern.as_ref().map_or(0, Bytes::len) + channel.len() + message.len()
                 }
                 Self::Change(change) => change.bytes(),
             }
+    }
+
+    /// Whether its subscription is among the first `confirmed` requests of the connection.
+    fn is_confirmed(&self, confirmed: u64) -> bool {
+        !matches!(self, Self::Message { start, .. } if start.request >= confirmed)
+    }
+
+    /// Whether it precedes the start of its subscription, or that has ended.
+    fn is_obsolete(&self) -> bool {
+        matches!(self, Self::Message { group, start, .. } if !start.includes(*group))
     }
 }
 
 /// The subscriber missed messages, and its connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the subscriber missed messages")]
-pub struct Disconnected;
+pub(crate) struct Disconnected;
 
 #[derive(Debug, Default)]
 struct Queue {
@@ -108,8 +124,13 @@ impl Mailbox {
         self.is_disconnected.notify_one();
     }
 
-    /// Takes the next messages. The connection has sent those that it took before.
-    pub(super) fn take(&self, all_bytes: &AtomicUsize) -> Result<Vec<Delivery>, Disconnected> {
+    /// Takes the next messages. The connection has sent those that it took before, and confirms its
+    /// first `confirmed` requests before these.
+    pub(super) fn take(
+        &self,
+        confirmed: u64,
+        all_bytes: &AtomicUsize,
+    ) -> Result<Vec<Delivery>, Disconnected> {
         let mut queue = self.queue();
         all_bytes.fetch_sub(std::mem::take(&mut queue.taken_bytes), Ordering::Relaxed);
         if queue.is_disconnected {
@@ -118,7 +139,7 @@ impl Mailbox {
 
         let mut taken = Vec::new();
         while queue.taken_bytes < TAKEN_BYTES
-            && let Some(delivery) = queue.deliveries.pop_front()
+            && let Some(delivery) = queue.deliveries.pop_front_if(|it| it.is_confirmed(confirmed))
         {
             queue.waiting_bytes -= delivery.bytes();
             queue.taken_bytes += delivery.bytes();
@@ -128,6 +149,7 @@ impl Mailbox {
         if !taken.is_empty() {
             self.has_messages.notify_one();
         }
+        taken.retain(|delivery| !delivery.is_obsolete());
         Ok(taken)
     }
 }
@@ -138,7 +160,9 @@ mod tests {
 
     fn delivery(length: usize) -> Delivery {
         let message = vec![0; length].into();
-        Delivery::Message { pattern: None, channel: Bytes::new(), message }
+        let start = Start::new(0);
+        start.begin(0);
+        Delivery::Message { pattern: None, channel: Bytes::new(), message, group: 0, start }
     }
 
     #[test]
@@ -147,14 +171,14 @@ mod tests {
         let all_bytes = AtomicUsize::new(0);
         let mut count = 0;
         mailbox.push(delivery(1 << 20), &all_bytes);
-        assert_eq!(mailbox.take(&all_bytes).map(|taken| taken.len()), Ok(1));
+        assert_eq!(mailbox.take(1, &all_bytes).map(|taken| taken.len()), Ok(1));
         while !mailbox.queue().is_disconnected {
             assert!(all_bytes.load(Ordering::Relaxed) <= MAILBOX_BYTES_MAX);
             mailbox.push(delivery(1 << 20), &all_bytes);
             count += 1;
         }
         assert_eq!(count, 31, "the message that the connection is sending counts as well");
-        assert_eq!(mailbox.take(&all_bytes), Err(Disconnected));
+        assert_eq!(mailbox.take(1, &all_bytes).err(), Some(Disconnected));
         assert_eq!(all_bytes.load(Ordering::Relaxed), 0);
     }
 
@@ -170,6 +194,6 @@ mod tests {
         }
         let quick = Mailbox::default();
         quick.push(delivery(1 << 20), &all_bytes);
-        assert_eq!(quick.take(&all_bytes).map(|taken| taken.len()), Ok(1));
+        assert_eq!(quick.take(1, &all_bytes).map(|taken| taken.len()), Ok(1));
     }
 }

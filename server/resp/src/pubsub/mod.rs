@@ -23,8 +23,8 @@
 //! messages is also the order of writes: if a client writes a key and then publishes, the receivers
 //! can read the key at their replica. The links between replicas need no second protocol.
 //!
-//! `SUBSCRIBE` waits for a linearizable read, which separates old messages from new ones: a replica
-//! applies its log again after a restart, and a lagging replica applies it late.
+//! A linearizable read separates old messages from those of a new subscription (`start.rs`): a
+//! replica applies its log again after a restart, and a lagging replica applies it late.
 //!
 //! The cost is that a message needs a majority and an fsync, as a write does. The front end counts
 //! its receivers (`reports.rs`).
@@ -37,14 +37,15 @@ mod mailbox;
 mod notifications;
 mod registry;
 mod reports;
+mod start;
 mod subscriber;
 mod waiters;
 
-pub use history::Compacted;
-pub use mailbox::{Delivery, Disconnected};
+pub(crate) use history::Compacted;
+pub(crate) use mailbox::Delivery;
 pub(crate) use notifications::Notifications;
 pub use registry::Kind;
-pub use subscriber::{Subscriber, TooManySubscriptions};
+pub(crate) use subscriber::Subscriber;
 pub(crate) use waiters::{Competitors, Waiter};
 
 use bytes::Bytes;
@@ -76,6 +77,7 @@ pub struct Broker {
     match_steps: AtomicU64,
     /// The number of groups of events that were queued so far.
     groups: AtomicU64,
+    races: start::Races,
     queued_bytes: AtomicUsize,
     /// Whether the queue has an [`Item::Gap`].
     has_gap: AtomicBool,
@@ -141,7 +143,7 @@ impl Broker {
     /// The channels or patterns with subscribers at any replica, sorted.
     pub fn names(&self, kind: Kind) -> Vec<Bytes> {
         let mut names = self.reports.names(kind);
-        names.extend(self.registry().names(kind).keys().cloned());
+        names.extend(self.registry().counts(kind).keys().cloned());
         names.into_iter().collect()
     }
 
@@ -153,7 +155,7 @@ impl Broker {
 
     /// The number of channels or patterns with subscribers at this replica.
     pub fn local_count(&self, kind: Kind) -> usize {
-        self.registry().names(kind).len()
+        self.registry().counts(kind).len()
     }
 }
 

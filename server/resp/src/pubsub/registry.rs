@@ -2,6 +2,7 @@
 
 use super::mailbox::{Delivery, Mailbox};
 use super::notifications::Notifications;
+use super::start::{Start, Starting};
 use bytes::Bytes;
 use quorate_store::{PackedItems, Subscriptions as Reported, glob};
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,8 +35,9 @@ pub enum Kind {
 #[derive(Debug)]
 pub(super) struct Subscription {
     pub(super) mailbox: Arc<Mailbox>,
-    /// The first group of events that it receives. Earlier ones can still be in the queue.
+    /// The first group of events after it was added. Earlier ones can still be in the queue.
     pub(super) since: u64,
+    pub(super) start: Arc<Start>,
 }
 
 /// The subscriptions to one name, by the number of the subscriber.
@@ -46,10 +48,15 @@ type Subscriptions = BTreeMap<u64, Subscription>;
 pub(super) struct Registry {
     channels: BTreeMap<Bytes, Subscriptions>,
     patterns: BTreeMap<Bytes, Subscriptions>,
+    /// For each [`Kind`], the numbers of subscriptions that have started. Only those are counted: a
+    /// client that has seen a subscriber expects that its next message is delivered.
+    counts: [BTreeMap<Bytes, usize>; 2],
     name_bytes: usize,
+    /// How often all subscribers were disconnected.
+    pub(super) gaps: u64,
     /// The number of subscribers so far.
     pub(super) subscribers: u64,
-    /// The number of subscriptions that were added or removed so far.
+    /// The number of subscriptions that have started or ended so far.
     pub(super) changes: u64,
     /// The names that have changed since their last report. `None` before the first one.
     unreported: Option<BTreeSet<(Kind, Bytes)>>,
@@ -69,7 +76,7 @@ impl Registry {
     pub(super) fn take_report(&mut self, is_reset: bool) -> Report {
         let mut unreported = self.unreported.take().unwrap_or_default();
         if is_reset {
-            let names = |kind| self.names(kind).keys().map(move |name| (kind, name.clone()));
+            let names = |kind| self.counts(kind).keys().map(move |name| (kind, name.clone()));
             unreported = names(Kind::Channel).chain(names(Kind::Pattern)).collect();
         }
 
@@ -78,27 +85,32 @@ impl Registry {
             && counts.count() < REPORT_NAMES
             && let Some((kind, name)) = unreported.pop_first()
         {
-            let count = self.names(kind).get(&name).map_or(0, BTreeMap::len);
+            let count = self.count(kind, &name);
             Reported::push_count(&mut counts, &name, kind == Kind::Pattern, count);
         }
-        let name_counts = [self.channels.len(), self.patterns.len()];
+        let name_counts = self.counts.each_ref().map(BTreeMap::len);
         let completes = unreported.is_empty().then_some((self.changes, name_counts));
         self.unreported = Some(unreported);
         Report { counts, completes }
     }
 
-    fn note_change(&mut self, kind: Kind, name: &Bytes) {
+    fn set_count(&mut self, kind: Kind, name: &Bytes, count: usize) {
+        match count {
+            0 => self.counts[kind as usize].remove(name),
+            _ => self.counts[kind as usize].insert(name.clone(), count),
+        };
         self.changes += 1;
         if let Some(unreported) = &mut self.unreported {
             unreported.insert((kind, name.clone()));
         }
     }
 
-    pub(super) fn names(&self, kind: Kind) -> &BTreeMap<Bytes, Subscriptions> {
-        match kind {
-            Kind::Channel => &self.channels,
-            Kind::Pattern => &self.patterns,
-        }
+    pub(super) fn counts(&self, kind: Kind) -> &BTreeMap<Bytes, usize> {
+        &self.counts[kind as usize]
+    }
+
+    fn count(&self, kind: Kind, name: &[u8]) -> usize {
+        self.counts(kind).get(name).copied().unwrap_or(0)
     }
 
     fn names_mut(&mut self, kind: Kind) -> &mut BTreeMap<Bytes, Subscriptions> {
@@ -121,21 +133,45 @@ impl Registry {
             return false;
         }
         self.name_bytes += bytes;
-        self.note_change(kind, &name);
         self.names_mut(kind).entry(name).or_default().insert(subscriber, subscription);
         true
     }
 
-    /// Removes an existing subscription.
+    /// Starts those subscriptions that still exist, at `group`. Returns `false`, without effect, if
+    /// the number of gaps is no longer `gaps`.
+    pub(super) fn start(
+        &mut self,
+        subscriber: u64,
+        subscriptions: &[Starting],
+        group: u64,
+        gaps: u64,
+    ) -> bool {
+        if gaps != self.gaps {
+            return false;
+        }
+        for Starting { kind, name, start } in subscriptions {
+            let current = self.names_mut(*kind).get(name).and_then(|all| all.get(&subscriber));
+            if current.is_some_and(|current| Arc::ptr_eq(&current.start, start)) {
+                start.begin(group);
+                self.set_count(*kind, name, self.count(*kind, name) + 1);
+            }
+        }
+        true
+    }
+
+    /// Removes a subscription. Its messages that still wait are not sent.
     pub(super) fn remove(&mut self, kind: Kind, name: &Bytes, subscriber: u64) {
         let names = self.names_mut(kind);
-        if let Some(subscriptions) = names.get_mut(name) {
-            subscriptions.remove(&subscriber);
-            if subscriptions.is_empty() {
-                names.remove(name);
-            }
-            self.name_bytes -= name.len() + SUBSCRIPTION_OVERHEAD_BYTES;
-            self.note_change(kind, name);
+        let Some(subscriptions) = names.get_mut(name) else { return };
+        let Some(Subscription { start, .. }) = subscriptions.remove(&subscriber) else { return };
+        if subscriptions.is_empty() {
+            names.remove(name);
+        }
+
+        self.name_bytes -= name.len() + SUBSCRIPTION_OVERHEAD_BYTES;
+        if start.is_active() {
+            start.end();
+            self.set_count(kind, name, self.count(kind, name) - 1);
         }
     }
 
@@ -154,12 +190,12 @@ impl Registry {
     }
 
     pub(super) fn subscribers(&self, channel: &[u8]) -> usize {
-        self.channels.get(channel).map_or(0, BTreeMap::len)
+        self.count(Kind::Channel, channel)
     }
 
     pub(super) fn receivers(&self, channel: &[u8]) -> usize {
         let mut by_pattern = 0;
-        self.match_patterns(channel, b"", |_, subscriptions| by_pattern += subscriptions.len());
+        self.match_patterns(channel, b"", |name, _| by_pattern += self.count(Kind::Pattern, name));
         self.subscribers(channel) + by_pattern
     }
 
@@ -248,7 +284,9 @@ impl Registry {
             for subscription in subscriptions.values().filter(|it| it.since <= group) {
                 let pattern = pattern.cloned();
                 let channel = channel.clone();
-                let delivery = Delivery::Message { pattern, channel, message: message.clone() };
+                let message = message.clone();
+                let start = Arc::clone(&subscription.start);
+                let delivery = Delivery::Message { pattern, channel, message, group, start };
                 subscription.mailbox.push(delivery, mailbox_bytes);
             }
         };
@@ -263,11 +301,12 @@ impl Registry {
         }
     }
 
-    /// Disconnects all subscribers.
-    pub(super) fn disconnect_all(&self, mailbox_bytes: &AtomicUsize) {
-        let subscriptions = self.channels.values().chain(self.patterns.values());
-        subscriptions
-            .flat_map(BTreeMap::values)
-            .for_each(|it| it.mailbox.disconnect(mailbox_bytes));
+    /// Disconnects all subscribers. A subscription that has not started has missed nothing.
+    pub(super) fn disconnect_all(&mut self, mailbox_bytes: &AtomicUsize) {
+        self.gaps += 1;
+        let names = self.channels.values().chain(self.patterns.values());
+        for subscription in names.flat_map(BTreeMap::values).filter(|it| it.start.is_active()) {
+            subscription.mailbox.disconnect(mailbox_bytes);
+        }
     }
 }

@@ -50,6 +50,9 @@ struct Inner {
     reads: AtomicUsize,
     stale_reads: AtomicUsize,
     freshness: Mutex<Vec<Freshness>>,
+    /// Reads wait for these locks, before and after they are executed.
+    before_reads: tokio::sync::Mutex<()>,
+    after_reads: tokio::sync::Mutex<()>,
     /// Number of commands that one call answers. The replies to others are empty.
     replies_max: AtomicUsize,
     /// The error of the next calls.
@@ -75,6 +78,8 @@ impl Single {
             reads: AtomicUsize::new(0),
             stale_reads: AtomicUsize::new(0),
             freshness: Mutex::default(),
+            before_reads: tokio::sync::Mutex::default(),
+            after_reads: tokio::sync::Mutex::default(),
             replies_max: AtomicUsize::new(usize::MAX),
             failure: Mutex::new(None),
             cluster_protocol: Mutex::new(ClusterProtocol { active: 1, supported: Vec::new() }),
@@ -102,6 +107,17 @@ impl Single {
     fn take_calls(&self) -> (usize, usize) {
         let take = |counter: &AtomicUsize| counter.swap(0, Ordering::SeqCst);
         (take(&self.0.writes), take(&self.0.reads))
+    }
+
+    /// Waits until this number of reads has begun since the last call.
+    async fn expect_reads(&self, count: usize) {
+        let begun = async {
+            while self.0.reads.load(Ordering::SeqCst) < count {
+                tokio::task::yield_now().await;
+            }
+        };
+        timeout(DEADLINE, begun).await.expect("in time");
+        assert_eq!(self.take_calls().1, count);
     }
 
     fn run(
@@ -150,7 +166,14 @@ impl Backend for Single {
         self.0.reads.fetch_add(1, Ordering::SeqCst);
         self.0.freshness.lock().expect("not poisoned").push(freshness);
         self.0.stale_reads.fetch_add(usize::from(freshness == Freshness::Stale), Ordering::SeqCst);
-        self.run(count, &queries, |store, now, query, out| store.query(now, query, out))
+        drop(self.0.before_reads.lock().await);
+        let replies = self.run(count, &queries, |store, now, query, out| {
+            if !self.0.broker.query(query, out) {
+                store.query(now, query, out);
+            }
+        });
+        drop(self.0.after_reads.lock().await);
+        replies
     }
 
     fn transfer(&self, _: Option<u16>) -> Result<(), String> {

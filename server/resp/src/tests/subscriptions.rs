@@ -221,6 +221,115 @@ async fn failed_read_fails_the_subscription() {
     assert_eq!(freshness, Some(Freshness::Linearizable), "the connection permits stale reads");
 }
 
+fn confirmation(verb: &str, channel: &str, count: usize) -> String {
+    format!("*3\r\n${}\r\n{verb}\r\n$1\r\n{channel}\r\n:{count}\r\n", verb.len())
+}
+
+fn message(channel: &str, text: &str) -> String {
+    format!("*3\r\n$7\r\nmessage\r\n$1\r\n{channel}\r\n${}\r\n{text}\r\n", text.len())
+}
+
+#[tokio::test]
+async fn a_subscription_starts_at_its_read_and_not_at_its_confirmation() {
+    let backend = Single::new(1);
+    let mut c = Client::connect(&backend);
+    let mut subscriber = Client::connect(&backend);
+    let before = backend.0.before_reads.lock().await;
+    let after = backend.0.after_reads.lock().await;
+    subscriber.send(b"SUBSCRIBE a\r\n").await;
+    backend.expect_reads(1).await;
+    // A request that is not confirmed does not delay the next ones.
+    subscriber.send(b"SUBSCRIBE b\r\nUNSUBSCRIBE b\r\nSUBSCRIBE b\r\nPING\r\n").await;
+    backend.expect_reads(2).await;
+
+    c.check("PUBLISH a old", ":0\r\n").await;
+    drop(before);
+    drop(backend.0.before_reads.lock().await);
+    c.check("PUBLISH b new", ":0\r\n").await;
+    drop(after);
+
+    let requests = [("subscribe", "a", 1), ("subscribe", "b", 2), ("unsubscribe", "b", 1)];
+    for (verb, channel, count) in requests {
+        subscriber.expect(&confirmation(verb, channel, count)).await;
+    }
+    subscriber.expect(&confirmation("subscribe", "b", 2)).await;
+    subscriber.expect(&message("b", "new")).await;
+    subscriber.expect("*2\r\n$4\r\npong\r\n$0\r\n\r\n").await;
+    c.check("PUBLISH b counted", ":1\r\n").await;
+    subscriber.expect(&message("b", "counted")).await;
+}
+
+#[tokio::test]
+async fn a_read_that_may_have_overtaken_a_subscription_is_repeated() {
+    let backend = Single::new(1);
+    let [mut reader, mut writer, mut subscriber] = [0; 3].map(|_| Client::connect(&backend));
+    let after = backend.0.after_reads.lock().await;
+    reader.send(b"GET a\r\n").await;
+    backend.expect_reads(1).await;
+    writer.check("SET a 1", "+OK\r\n").await;
+    subscriber.send(b"SUBSCRIBE a\r\n").await;
+    backend.expect_reads(1).await;
+
+    drop(after);
+    reader.expect("$1\r\n1\r\n").await;
+}
+
+#[tokio::test]
+async fn a_read_is_repeated_for_a_subscription_that_is_not_parsed_yet() {
+    let backend = Single::new(1);
+    let [mut writer, mut reader, mut subscriber] = [0; 3].map(|_| Client::connect(&backend));
+    // The connections run in this order, and the backend answers at once.
+    writer.send(b"PUBLISH other x\r\n").await;
+    reader.send(b"GET a\r\n").await;
+    subscriber.send(b"SUBSCRIBE a\r\n").await;
+
+    reader.expect("$-1\r\n").await;
+    subscriber.expect(&confirmation("subscribe", "a", 1)).await;
+    assert_eq!(backend.take_calls(), (1, 3), "two reads for GET and one for SUBSCRIBE");
+}
+
+#[tokio::test]
+async fn a_subscription_starts_again_behind_a_gap() {
+    let backend = Single::new(1);
+    let [mut c, mut earlier, mut subscriber] = [0; 3].map(|_| Client::connect(&backend));
+    earlier.send(b"SUBSCRIBE a\r\n").await;
+    earlier.expect(&confirmation("subscribe", "a", 1)).await;
+    let after = backend.0.after_reads.lock().await;
+    subscriber.send(b"SUBSCRIBE a\r\n").await;
+    backend.expect_reads(2).await;
+
+    c.check("PUBLISH a before", ":1\r\n").await;
+    backend.0.publisher.skip();
+    earlier.read_to_end().await;
+    drop(after);
+    subscriber.expect(&confirmation("subscribe", "a", 1)).await;
+    c.check("PUBLISH a behind", ":1\r\n").await;
+    subscriber.expect(&message("a", "behind")).await;
+}
+
+#[tokio::test]
+async fn unconfirmed_requests_are_bounded_and_survive_the_end_of_the_input() {
+    let backend = Single::new(1);
+    let mut c = Client::connect(&backend);
+    let before = backend.0.before_reads.lock().await;
+    c.send(&b"SUBSCRIBE a\r\nUNSUBSCRIBE a\r\n".repeat(1_000)).await;
+    c.stream.shutdown().await.expect("open");
+    backend.expect_reads(125).await;
+
+    drop(before);
+    let pair = confirmation("subscribe", "a", 1) + &confirmation("unsubscribe", "a", 0);
+    assert!(c.read_to_end().await == pair.repeat(1_000).as_bytes());
+}
+
+#[tokio::test]
+async fn failed_read_closes_a_connection_with_later_subscriptions() {
+    let backend = Single::new(1);
+    let mut c = Client::connect(&backend);
+    backend.fail_with(Some(SubmitError::Loading));
+    c.send(b"SUBSCRIBE a\r\nSUBSCRIBE a\r\n").await;
+    assert_eq!(c.read_to_end().await, format!("-{}\r\n", SubmitError::Loading).as_bytes());
+}
+
 /// The end of each [`change`]: a value, or `$-1` for none.
 fn change(revision: u64, key: &str, value: Option<&str>) -> String {
     let value = value.map_or("-1".into(), |value| format!("{}\r\n{value}", value.len()));
