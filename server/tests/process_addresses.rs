@@ -60,6 +60,9 @@ fn ensure_applies_the_file_and_redirects_follow_the_members() {
     // It becomes the leader, and the others redirect clients to it.
     let addresses = cluster.addresses().join(",");
     transfer_until_redirected(&cluster.address(four), &cluster.address(1), &addresses);
+    // A follower keeps its subscribers, since it is also their Sentinel.
+    let subscribed = Client::new(&cluster.address(1)).words("SUBSCRIBE +switch-master");
+    assert!(matches!(subscribed, Outcome::Reply(_)), "{subscribed:?}");
 
     // It moves to other ports for clients and peers.
     let peer = cluster.ports.peer(9);

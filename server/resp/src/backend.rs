@@ -28,8 +28,8 @@ pub enum Freshness {
 /// the encoding of [`Token`](quorate_store::Token)s. After long replies it may end early, with at
 /// least one frame: the other commands were not executed.
 ///
-/// Each connection has at most one call in flight, besides the reads with which its subscriptions
-/// start. [`Broker::query`] answers those.
+/// Each connection has at most one call in flight, besides the reads for changes of its
+/// subscriptions. [`Broker::query`] answers those.
 ///
 /// [frame]: quorate_store::frame
 pub trait Backend: Clone + Send + Sync + 'static {

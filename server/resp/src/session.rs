@@ -165,7 +165,7 @@ impl Session {
 
     /// Shows the present state to `CLIENT LIST`.
     pub(crate) fn update_client(&self, now: Instant) {
-        let count = |kind| self.subscriber.as_ref().map_or(0, |it| it.names(kind).len());
+        let count = |kind| self.subscriber.as_ref().map_or(0, |it| it.count_of(kind));
         let mut state = self.client.state();
         if (&state.name, &state.library, &*state.user)
             != (&self.name, &self.library, self.user_name())
@@ -552,8 +552,14 @@ impl Session {
             Control::Watch => self.request_versions(args, batch, backend),
             Control::Exec => self.exec(batch, backend),
             Control::WatchChanges => self.request_changes(args, batch, backend),
-            Control::Subscribe(kind) => self.subscribe(kind, args.from(1), batch, backend),
-            Control::Unsubscribe(kind) => self.unsubscribe(kind, args.from(1), batch, backend),
+            Control::Subscribe(kind) => self.change_subscriptions(batch, backend.broker(), |it| {
+                it.subscribe(kind, args.from(1))
+            }),
+            Control::Unsubscribe(kind) => {
+                self.change_subscriptions(batch, backend.broker(), |it| {
+                    it.unsubscribe(kind, args.from(1))
+                })
+            }
 
             Control::Quit => {
                 self.closing = true;

@@ -10,7 +10,7 @@ use quorate::{
 };
 use quorate_consensus::LATE_SLOTS;
 use quorate_replica::Commands;
-use quorate_resp::pubsub::Broker;
+use quorate_resp::pubsub::{Broker, POSITION_QUERY};
 use quorate_resp::{Backend, ClusterProtocol, Freshness, Memory, SubmitError, Topology};
 use std::fmt::Write;
 use std::sync::Arc;
@@ -188,7 +188,10 @@ impl Backend for ReplicaBackend {
             Freshness::AtLeast(slot) => Consistency::AtLeast(Slot(slot)),
             Freshness::Linearizable => {
                 self.check_loaded().await?;
-                self.check_leader()?;
+                // Each replica serves its own subscribers: those of a Sentinel are at followers.
+                if queries != POSITION_QUERY {
+                    self.check_leader()?;
+                }
                 Consistency::Linearizable
             }
         };

@@ -144,7 +144,7 @@ impl CheckpointView for KvView {
     }
 }
 
-/// Answers a query of the store, or the one with which subscriptions start.
+/// Answers a query of the store, or the one for a change of subscriptions.
 fn answer(
     store: &Store,
     broker: Option<&Broker>,

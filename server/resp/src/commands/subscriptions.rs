@@ -5,7 +5,7 @@
 
 use crate::backend::{Backend, Freshness};
 use crate::batch::{Batch, Slot};
-use crate::pubsub::{Broker, Compacted, Delivery, Kind, Subscriber};
+use crate::pubsub::{Broker, Compacted, Delivery, Kind, Request, Subscriber};
 use crate::session::{Flow, RequestedChanges, Session, receives_only_messages};
 use crate::users::permissions::Call;
 use crate::users::{Access, User};
@@ -16,7 +16,7 @@ use bytes::{Bytes, BytesMut};
 use quorate_store::{Args, Change, Command, glob, parse_integer};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 /// Maximum length of a watched prefix.
 const PREFIX_BYTES_MAX: usize = 1024;
@@ -46,55 +46,12 @@ pub(crate) fn ping(session: &Session, args: Args<'_>, writer: &mut Writer<'_>) {
 }
 
 impl Session {
-    /// `SUBSCRIBE` and `PSUBSCRIBE`.
-    pub(crate) fn subscribe<B: Backend>(
-        &mut self,
-        kind: Kind,
-        names: Args<'_>,
-        batch: &mut Batch,
-        backend: &B,
-    ) -> Flow {
-        self.change_subscriptions(batch, backend, |subscriber, writer| {
-            let reply = format!("{}subscribe", prefix(kind));
-            for name in names.iter() {
-                match subscriber.subscribe(kind, name) {
-                    Ok(()) => confirm(&reply, Some(name), subscriber.count(), writer),
-                    Err(error) => writer.error(&format!("ERR {error}")),
-                }
-            }
-        })
-    }
-
-    /// `UNSUBSCRIBE` and `PUNSUBSCRIBE`. Without names they end all subscriptions of their kind.
-    pub(crate) fn unsubscribe<B: Backend>(
-        &mut self,
-        kind: Kind,
-        names: Args<'_>,
-        batch: &mut Batch,
-        backend: &B,
-    ) -> Flow {
-        self.change_subscriptions(batch, backend, |subscriber, writer| {
-            let names: Vec<Bytes> = match names.is_empty() {
-                true => subscriber.names(kind).iter().cloned().collect(),
-                false => names.iter().map(Bytes::copy_from_slice).collect(),
-            };
-
-            let reply = format!("{}unsubscribe", prefix(kind));
-            for name in &names {
-                subscriber.unsubscribe(kind, name);
-                confirm(&reply, Some(name), subscriber.count(), writer);
-            }
-            if names.is_empty() {
-                confirm(&reply, None, subscriber.count(), writer);
-            }
-        })
-    }
-
-    fn change_subscriptions<B: Backend>(
+    /// `SUBSCRIBE`, `UNSUBSCRIBE` and their forms for patterns.
+    pub(crate) fn change_subscriptions(
         &mut self,
         batch: &mut Batch,
-        backend: &B,
-        change: impl FnOnce(&mut Subscriber, &mut Writer<'_>),
+        broker: &Arc<Broker>,
+        request: impl FnOnce(&mut Subscriber),
     ) -> Flow {
         // The requests before it may publish, and their replies come first.
         if !batch.slots.is_empty() || self.subscriber.as_ref().is_some_and(|it| !it.has_room()) {
@@ -103,21 +60,23 @@ impl Session {
         // As in Redis, `CLIENT REPLY` does not affect the confirmations.
         self.take_muted();
         batch.requests += 1;
+        request(self.subscriber.get_or_insert_with(|| Subscriber::new(Arc::clone(broker))));
+        Flow::Continue
+    }
 
-        let new = || Subscriber::new(Arc::clone(backend.broker()));
-        let subscriber = self.subscriber.get_or_insert_with(new);
-        let mut replies = BytesMut::new();
-        change(subscriber, &mut Writer::new(&mut replies, self.protocol));
-
+    /// Submits the changes of the subscriptions that were parsed since the last call.
+    pub(crate) fn submit_subscriptions<B: Backend>(&mut self, backend: &B) {
+        let Some(subscriber) = self.subscriber.as_mut().filter(|it| it.has_requests()) else {
+            return;
+        };
         let backend = backend.clone();
-        subscriber.end_request(replies, move |query| {
+        subscriber.begin_round(move |query| {
             let backend = backend.clone();
             async move {
                 let replies = backend.read(1, query, Freshness::Linearizable).await;
                 replies.map_err(|error| error.to_string())
             }
         });
-        Flow::Continue
     }
 
     /// Whether a change of the subscriptions waits for its confirmation.
@@ -247,37 +206,75 @@ impl Session {
             return;
         }
 
-        while let Some(confirmation) = subscriber.take_confirmation() {
-            match confirmation {
-                Ok(replies) => out.extend_from_slice(&replies),
-                Err(error) => {
-                    self.statistics.errors.fetch_add(1, Ordering::Relaxed);
-                    Writer::new(out, self.protocol).error(&error);
-                    // Later replies were written as if this request had succeeded.
-                    if subscriber.unconfirmed_bytes() > 0 {
-                        self.closing = true;
-                        return;
-                    }
-                }
+        let mut writer = Writer::new(out, self.protocol);
+        let was_confirming = subscriber.unconfirmed_bytes() > 0;
+        while let Some(round) = subscriber.take_round() {
+            for request in round.requests.iter() {
+                put_confirmations(request, round.error(), &mut subscriber, &mut writer);
             }
         }
+
         let Ok(messages) = subscriber.take_messages() else {
             self.missed_messages();
             self.closing = true;
             return;
         };
 
-        let mut writer = Writer::new(out, self.protocol);
         for delivery in messages {
             match delivery {
                 Delivery::Message { pattern, channel, message, .. } => {
-                    put_message(pattern.as_deref(), &channel, &message, &mut writer);
+                    let kind = if pattern.is_some() { Kind::Pattern } else { Kind::Channel };
+                    if subscriber.is_confirmed(kind, pattern.as_ref().unwrap_or(&channel)) {
+                        put_message(pattern.as_deref(), &channel, &message, &mut writer);
+                    }
                 }
                 Delivery::Change(change) => put_change(&change, &mut writer),
             }
         }
+
         self.subscriber = Some(subscriber);
-        self.end_empty_subscriber();
+        if was_confirming {
+            self.end_empty_subscriber();
+            self.update_client(Instant::now());
+        }
+    }
+}
+
+/// Replies to a request. `error` is the failure of its read, which `UNSUBSCRIBE` does not need.
+fn put_confirmations(
+    request: &Request,
+    error: Option<&str>,
+    subscriber: &mut Subscriber,
+    writer: &mut Writer<'_>,
+) {
+    match *request {
+        Request::Subscribe { kind, ref names } if let Some(error) = error => {
+            names.iter().flatten().for_each(|name| subscriber.confirm(kind, name, false));
+            writer.error(error);
+        }
+        Request::Subscribe { kind, ref names } => {
+            let reply = format!("{}subscribe", prefix(kind));
+            for name in names {
+                let Some(name) = name else {
+                    writer.error("ERR too many subscriptions, or a name of more than 256 KiB");
+                    continue;
+                };
+                subscriber.confirm(kind, name, true);
+                confirm(&reply, Some(name), subscriber.count(), writer);
+            }
+        }
+        Request::Unsubscribe { kind, ref names, is_all } => {
+            let reply = format!("{}unsubscribe", prefix(kind));
+            if is_all && subscriber.count_of(kind) == 0 {
+                return confirm(&reply, None, subscriber.count(), writer);
+            }
+            for name in names {
+                if !is_all || subscriber.is_confirmed(kind, name) {
+                    subscriber.end(kind, name);
+                    confirm(&reply, Some(name), subscriber.count(), writer);
+                }
+            }
+        }
     }
 }
 
@@ -308,10 +305,10 @@ fn may_receive(user: &User, subscriber: &Subscriber) -> bool {
     };
     [(Kind::Channel, "subscribe"), (Kind::Pattern, "psubscribe")].into_iter().all(
         |(kind, command)| {
-            let names = subscriber.names(kind);
-            (names.is_empty() || may_call(command, b"", Access::PubSub))
+            let mut names = subscriber.names(kind);
+            (names.len() == 0 || may_call(command, b"", Access::PubSub))
                 && (permissions.has_all_keys()
-                    || names.iter().all(|name| permissions.may_be_notified(name)))
+                    || names.all(|name| permissions.may_be_notified(name)))
         },
     ) && subscriber.prefixes().iter().all(may_watch)
 }

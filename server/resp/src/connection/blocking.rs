@@ -173,6 +173,15 @@ where
                     self.account.set(held);
                     return Ok(None);
                 }
+                () = self.session.has_messages() => self.session.put_messages(&mut self.output),
+            }
+
+            // With RESP3 a client that waits can be a subscriber.
+            if !self.output.is_empty() {
+                self.write_output().await?;
+            }
+            if self.session.closing {
+                return Err(io::ErrorKind::ConnectionAborted.into());
             }
         }
         Ok(Some(Outcome::of(Token::NilArray)))

@@ -146,8 +146,11 @@ where
             if self.batch.has_commands() && self.session.subscriber.is_none() {
                 self.batch.extend_streak();
             }
-            if self.session.is_confirming() && !(needs_input && self.batch.slots.is_empty()) {
-                Box::pin(self.send_confirmations()).await?;
+            if self.session.is_confirming() {
+                self.session.submit_subscriptions(&self.backend);
+                if !needs_input || !self.batch.slots.is_empty() {
+                    Box::pin(self.send_confirmations()).await?;
+                }
             }
             self.execute_batch().await?;
             self.tally.finish(&mut self.session, (!is_blocking).then_some(started));
@@ -369,7 +372,7 @@ where
     }
 
     /// Answers reads. If there is no memory for the replies, they are repeated when there is. They
-    /// are also repeated, once, if they may have overtaken a subscription (`pubsub/start.rs`).
+    /// are also repeated, once, if they may have overtaken a subscription (`pubsub/position.rs`).
     async fn read(&mut self, count: usize, queries: &Bytes) -> io::Result<Outcome> {
         let freshness = self.session.freshness;
         let mut starts = Some(self.backend.broker().starts());

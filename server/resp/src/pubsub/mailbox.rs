@@ -1,11 +1,10 @@
 //! The messages that wait for one connection.
 
-use super::start::Start;
 use bytes::Bytes;
 use quorate_store::Change;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
 /// Maximum size of one mailbox, as in Redis.
@@ -20,14 +19,8 @@ const TAKEN_BYTES: usize = 64 << 10;
 /// What a connection sends to its client. The connections of a replica share the data.
 #[derive(Debug)]
 pub(crate) enum Delivery {
-    /// A message for one subscription, with the pattern of `PSUBSCRIBE` and its group of events.
-    Message {
-        pattern: Option<Bytes>,
-        channel: Bytes,
-        message: Bytes,
-        group: u64,
-        start: Arc<Start>,
-    },
+    /// A message for one subscription, with the pattern of `PSUBSCRIBE`.
+    Message { pattern: Option<Bytes>, channel: Bytes, message: Bytes, position: u64 },
     /// A change below a watched prefix.
     Change(Change),
 }
@@ -43,14 +36,12 @@ impl Delivery {
             }
     }
 
-    /// Whether its subscription is among the first `confirmed` requests of the connection.
-    fn is_confirmed(&self, confirmed: u64) -> bool {
-        !matches!(self, Self::Message { start, .. } if start.request >= confirmed)
-    }
-
-    /// Whether it precedes the start of its subscription, or that has ended.
-    fn is_obsolete(&self) -> bool {
-        matches!(self, Self::Message { group, start, .. } if !start.includes(*group))
+    /// The position of a message (`position.rs`).
+    fn position(&self) -> Option<u64> {
+        match self {
+            Self::Message { position, .. } => Some(*position),
+            Self::Change(_) => None,
+        }
     }
 }
 
@@ -124,11 +115,17 @@ impl Mailbox {
         self.is_disconnected.notify_one();
     }
 
-    /// Takes the next messages. The connection has sent those that it took before, and confirms its
-    /// first `confirmed` requests before these.
+    /// Whether a message below `position` waits.
+    pub(super) fn has_message_below(&self, position: u64) -> bool {
+        let first = self.queue().deliveries.iter().find_map(Delivery::position);
+        first.is_some_and(|first| first < position)
+    }
+
+    /// Takes the next messages below the position `end`. The connection has sent those that it took
+    /// before.
     pub(super) fn take(
         &self,
-        confirmed: u64,
+        end: u64,
         all_bytes: &AtomicUsize,
     ) -> Result<Vec<Delivery>, Disconnected> {
         let mut queue = self.queue();
@@ -139,7 +136,7 @@ impl Mailbox {
 
         let mut taken = Vec::new();
         while queue.taken_bytes < TAKEN_BYTES
-            && let Some(delivery) = queue.deliveries.pop_front_if(|it| it.is_confirmed(confirmed))
+            && let Some(delivery) = queue.deliveries.pop_front_if(|it| it.position() < Some(end))
         {
             queue.waiting_bytes -= delivery.bytes();
             queue.taken_bytes += delivery.bytes();
@@ -149,7 +146,6 @@ impl Mailbox {
         if !taken.is_empty() {
             self.has_messages.notify_one();
         }
-        taken.retain(|delivery| !delivery.is_obsolete());
         Ok(taken)
     }
 }
@@ -160,9 +156,7 @@ mod tests {
 
     fn delivery(length: usize) -> Delivery {
         let message = vec![0; length].into();
-        let start = Start::new(0);
-        start.begin(0);
-        Delivery::Message { pattern: None, channel: Bytes::new(), message, group: 0, start }
+        Delivery::Message { pattern: None, channel: Bytes::new(), message, position: 0 }
     }
 
     #[test]

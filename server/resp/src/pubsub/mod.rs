@@ -23,8 +23,8 @@
 //! messages is also the order of writes: if a client writes a key and then publishes, the receivers
 //! can read the key at their replica. The links between replicas need no second protocol.
 //!
-//! A linearizable read separates old messages from those of a new subscription (`start.rs`): a
-//! replica applies its log again after a restart, and a lagging replica applies it late.
+//! A linearizable read separates old messages from those of a new subscription (`position.rs`):
+//! a replica applies its log again after a restart, and a lagging replica applies it late.
 //!
 //! The cost is that a message needs a majority and an fsync, as a write does. The front end counts
 //! its receivers (`reports.rs`).
@@ -35,16 +35,19 @@
 mod history;
 mod mailbox;
 mod notifications;
+mod position;
 mod registry;
 mod reports;
-mod start;
+mod rounds;
 mod subscriber;
 mod waiters;
 
 pub(crate) use history::Compacted;
 pub(crate) use mailbox::Delivery;
 pub(crate) use notifications::Notifications;
+pub use position::POSITION_QUERY;
 pub use registry::Kind;
+pub(crate) use rounds::{Request, Round};
 pub(crate) use subscriber::Subscriber;
 pub(crate) use waiters::{Competitors, Waiter};
 
@@ -75,9 +78,9 @@ pub struct Broker {
     records_keys: AtomicBool,
     /// See [`Registry::match_steps_max`].
     match_steps: AtomicU64,
-    /// The number of groups of events that were queued so far.
-    groups: AtomicU64,
-    races: start::Races,
+    /// See [`Broker::position`].
+    position: AtomicU64,
+    races: position::Races,
     queued_bytes: AtomicUsize,
     /// Whether the queue has an [`Item::Gap`].
     has_gap: AtomicBool,
@@ -129,8 +132,12 @@ impl Broker {
 
     /// Sends a message to the subscribers of this replica only, without the log.
     pub(crate) fn announce(&self, channel: &'static str, message: String) {
-        let group = self.groups.load(Ordering::Acquire);
-        self.registry().deliver(group, &channel.into(), &message.into(), &self.mailbox_bytes);
+        self.registry().deliver(
+            self.position(),
+            &channel.into(),
+            &message.into(),
+            &self.mailbox_bytes,
+        );
     }
 
     /// The number of deliveries of a message to this channel, at all replicas.
@@ -162,9 +169,11 @@ impl Broker {
 #[derive(Debug)]
 enum Item {
     /// The events of one command.
-    Events { group: u64, bytes: usize, events: Vec<Event> },
+    Events { position: u64, bytes: usize, events: Vec<Event> },
     /// Events are missing here.
     Gap,
+    /// Answered when all earlier items are handled.
+    Flush(oneshot::Sender<()>),
     /// A connection watches the changes below a prefix after a revision.
     Watch {
         prefix: Bytes,
@@ -227,9 +236,9 @@ impl Publisher {
             return self.skip();
         }
         queued_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let group = self.broker.groups.fetch_add(1, Ordering::AcqRel);
+        let position = self.broker.position();
         // Without a dispatcher there are no subscribers.
-        let _ = self.queue.send(Item::Events { group, bytes, events });
+        let _ = self.queue.send(Item::Events { position, bytes, events });
     }
 
     /// Disconnects all subscribers, because they miss events.
@@ -251,8 +260,8 @@ impl Dispatcher {
     pub async fn run(mut self) {
         while let Some(item) = self.queue.recv().await {
             match item {
-                Item::Events { group, bytes, events } => {
-                    self.deliver(group, events).await;
+                Item::Events { position, bytes, events } => {
+                    self.deliver(position, events).await;
                     self.broker.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
                 }
                 Item::Gap => {
@@ -261,6 +270,7 @@ impl Dispatcher {
                     self.broker.waiters().wake_all();
                     self.history.clear(&self.broker.mailbox_bytes);
                 }
+                Item::Flush(reached) => drop(reached.send(())),
                 Item::Watch { prefix, after, mailbox, reply } => {
                     let mailbox_bytes = &self.broker.mailbox_bytes;
                     let result = self.history.watch(&prefix, after, mailbox, mailbox_bytes);
@@ -271,8 +281,12 @@ impl Dispatcher {
         }
     }
 
-    async fn deliver(&mut self, group: u64, events: Vec<Event>) {
+    async fn deliver(&mut self, position: u64, events: Vec<Event>) {
         let mailbox_bytes = &self.broker.mailbox_bytes;
+        if events.iter().any(|event| matches!(event, Event::Message { .. } | Event::Key { .. })) {
+            self.broker.note_publish();
+        }
+
         // Connections wait for the registry, so it is locked for one event at a time.
         let registry = || self.broker.registry();
         for event in events {
@@ -280,11 +294,11 @@ impl Dispatcher {
             tokio::task::coop::consume_budget().await;
             match event {
                 Event::Message { channel, message } => {
-                    registry().deliver(group, &channel, &message, mailbox_bytes);
+                    registry().deliver(position, &channel, &message, mailbox_bytes);
                 }
                 Event::Key { name, database, key } => {
                     let selected = self.broker.notifications();
-                    registry().notify(group, (name, database, key), selected, mailbox_bytes);
+                    registry().notify(position, (name, database, key), selected, mailbox_bytes);
                 }
                 Event::Ready { database, key } => self.broker.waiters().wake(&(database, key)),
                 Event::Watch { prefix, revision } => self.history.begin(prefix, revision),

@@ -2,7 +2,6 @@
 
 use super::mailbox::{Delivery, Mailbox};
 use super::notifications::Notifications;
-use super::start::{Start, Starting};
 use bytes::Bytes;
 use quorate_store::{PackedItems, Subscriptions as Reported, glob};
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,11 +32,13 @@ pub enum Kind {
 }
 
 #[derive(Debug)]
-pub(super) struct Subscription {
-    pub(super) mailbox: Arc<Mailbox>,
-    /// The first group of events after it was added. Earlier ones can still be in the queue.
-    pub(super) since: u64,
-    pub(super) start: Arc<Start>,
+struct Subscription {
+    mailbox: Arc<Mailbox>,
+    /// The position of the first message that it collects. The connection drops those that precede
+    /// its confirmation.
+    since: u64,
+    /// Whether it is in effect: behind the position of `SUBSCRIBE`, and not of `UNSUBSCRIBE`.
+    is_counted: bool,
 }
 
 /// The subscriptions to one name, by the number of the subscriber.
@@ -48,8 +49,8 @@ type Subscriptions = BTreeMap<u64, Subscription>;
 pub(super) struct Registry {
     channels: BTreeMap<Bytes, Subscriptions>,
     patterns: BTreeMap<Bytes, Subscriptions>,
-    /// For each [`Kind`], the numbers of subscriptions that have started. Only those are counted: a
-    /// client that has seen a subscriber expects that its next message is delivered.
+    /// For each [`Kind`], the numbers of subscriptions that are in effect. The others are left out:
+    /// a client that has seen a subscriber expects that its next message is delivered.
     counts: [BTreeMap<Bytes, usize>; 2],
     name_bytes: usize,
     /// How often all subscribers were disconnected.
@@ -120,58 +121,44 @@ impl Registry {
         }
     }
 
-    /// Adds a subscription that does not exist. Returns `false` if there are too many.
+    /// Adds a subscription that does not exist. It collects messages from the position `since` on,
+    /// and is not counted yet. Returns `false` if there are too many.
     pub(super) fn add(
         &mut self,
         kind: Kind,
         name: Bytes,
-        subscriber: u64,
-        subscription: Subscription,
+        (subscriber, mailbox): (u64, Arc<Mailbox>),
+        since: u64,
     ) -> bool {
         let bytes = name.len() + SUBSCRIPTION_OVERHEAD_BYTES;
         if self.name_bytes + bytes > NAME_BYTES_MAX || name.len() > REPORT_BYTES {
             return false;
         }
         self.name_bytes += bytes;
+        let subscription = Subscription { mailbox, since, is_counted: false };
         self.names_mut(kind).entry(name).or_default().insert(subscriber, subscription);
         true
     }
 
-    /// Starts those subscriptions that still exist, at `group`. Returns `false`, without effect, if
-    /// the number of gaps is no longer `gaps`.
-    pub(super) fn start(
-        &mut self,
-        subscriber: u64,
-        subscriptions: &[Starting],
-        group: u64,
-        gaps: u64,
-    ) -> bool {
-        if gaps != self.gaps {
-            return false;
+    /// Counts a subscription or leaves it out, if it exists.
+    pub(super) fn set_counted(&mut self, kind: Kind, name: &Bytes, subscriber: u64, to: bool) {
+        let found = self.names_mut(kind).get_mut(name).and_then(|all| all.get_mut(&subscriber));
+        if found.is_some_and(|found| std::mem::replace(&mut found.is_counted, to) != to) {
+            let count = self.count(kind, name);
+            self.set_count(kind, name, if to { count + 1 } else { count - 1 });
         }
-        for Starting { kind, name, start } in subscriptions {
-            let current = self.names_mut(*kind).get(name).and_then(|all| all.get(&subscriber));
-            if current.is_some_and(|current| Arc::ptr_eq(&current.start, start)) {
-                start.begin(group);
-                self.set_count(*kind, name, self.count(*kind, name) + 1);
-            }
-        }
-        true
     }
 
-    /// Removes a subscription. Its messages that still wait are not sent.
+    /// Removes an existing subscription.
     pub(super) fn remove(&mut self, kind: Kind, name: &Bytes, subscriber: u64) {
+        self.set_counted(kind, name, subscriber, false);
         let names = self.names_mut(kind);
-        let Some(subscriptions) = names.get_mut(name) else { return };
-        let Some(Subscription { start, .. }) = subscriptions.remove(&subscriber) else { return };
-        if subscriptions.is_empty() {
-            names.remove(name);
-        }
-
-        self.name_bytes -= name.len() + SUBSCRIPTION_OVERHEAD_BYTES;
-        if start.is_active() {
-            start.end();
-            self.set_count(kind, name, self.count(kind, name) - 1);
+        if let Some(subscriptions) = names.get_mut(name) {
+            subscriptions.remove(&subscriber);
+            if subscriptions.is_empty() {
+                names.remove(name);
+            }
+            self.name_bytes -= name.len() + SUBSCRIPTION_OVERHEAD_BYTES;
         }
     }
 
@@ -240,21 +227,21 @@ impl Registry {
         undecided
     }
 
-    /// Copies a message of this group into the mailboxes of its subscribers.
+    /// Copies a message at this position into the mailboxes of its subscribers.
     pub(super) fn deliver(
         &self,
-        group: u64,
+        position: u64,
         channel: &Bytes,
         message: &Bytes,
         mailbox_bytes: &AtomicUsize,
     ) {
-        self.deliver_to(group, channel, message, b"", mailbox_bytes);
+        self.deliver_to(position, channel, message, b"", mailbox_bytes);
     }
 
     /// Delivers the notifications about an event of a key.
     pub(super) fn notify(
         &self,
-        group: u64,
+        position: u64,
         (name, database, key): (&'static str, u8, Bytes),
         selected: Notifications,
         mailbox_bytes: &AtomicUsize,
@@ -262,11 +249,11 @@ impl Registry {
         let [by_key, by_name] = selected.channels(name);
         if by_key {
             let channel = [format!("__keyspace@{database}__:").as_bytes(), &key].concat().into();
-            self.deliver_to(group, &channel, &name.into(), KEY_EVENTS, mailbox_bytes);
+            self.deliver_to(position, &channel, &name.into(), KEY_EVENTS, mailbox_bytes);
         }
         if by_name {
             let channel = format!("__keyevent@{database}__:{name}").into();
-            self.deliver_to(group, &channel, &key, KEY_EVENTS, mailbox_bytes);
+            self.deliver_to(position, &channel, &key, KEY_EVENTS, mailbox_bytes);
         }
     }
 
@@ -274,19 +261,18 @@ impl Registry {
     /// with `prefix`.
     fn deliver_to(
         &self,
-        group: u64,
+        position: u64,
         channel: &Bytes,
         message: &Bytes,
         prefix: &[u8],
         mailbox_bytes: &AtomicUsize,
     ) {
         let push = |subscriptions: &Subscriptions, pattern: Option<&Bytes>| {
-            for subscription in subscriptions.values().filter(|it| it.since <= group) {
+            for subscription in subscriptions.values().filter(|it| it.since <= position) {
                 let pattern = pattern.cloned();
                 let channel = channel.clone();
                 let message = message.clone();
-                let start = Arc::clone(&subscription.start);
-                let delivery = Delivery::Message { pattern, channel, message, group, start };
+                let delivery = Delivery::Message { pattern, channel, message, position };
                 subscription.mailbox.push(delivery, mailbox_bytes);
             }
         };
@@ -301,11 +287,11 @@ impl Registry {
         }
     }
 
-    /// Disconnects all subscribers. A subscription that has not started has missed nothing.
+    /// Disconnects all subscribers. A subscription that is not in effect has missed nothing.
     pub(super) fn disconnect_all(&mut self, mailbox_bytes: &AtomicUsize) {
         self.gaps += 1;
         let names = self.channels.values().chain(self.patterns.values());
-        for subscription in names.flat_map(BTreeMap::values).filter(|it| it.start.is_active()) {
+        for subscription in names.flat_map(BTreeMap::values).filter(|it| it.is_counted) {
             subscription.mailbox.disconnect(mailbox_bytes);
         }
     }

@@ -1,41 +1,30 @@
 //! The subscriptions of one connection.
 //!
-//! A request changes the subscriptions at once. Its confirmation waits for a read (`start.rs`) and
-//! for a commit (`reports.rs`), while the connection accepts further such requests. Celery sends
-//! one for each task without waiting, and they would otherwise take effect later and later.
+//! The client sees one sequence: messages in the order of their positions, and between them the
+//! confirmations of each round (`rounds.rs`) at its position. A subscription collects messages from
+//! its request until the confirmation of its end. Those are sent for which it is confirmed.
 
 use super::history::Compacted;
 use super::mailbox::{Delivery, Disconnected, Mailbox};
-use super::registry::{Kind, Subscription};
-use super::start::{Start, Starting};
-use super::{Broker, Item};
-use bytes::{Bytes, BytesMut};
-use std::collections::{BTreeSet, VecDeque};
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock};
+use super::registry::Kind;
+use super::{Broker, Item, Request, Round};
+use bytes::Bytes;
+use quorate_store::Args;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::AbortHandle;
 
 /// Maximum number of subscriptions of one connection.
 const SUBSCRIPTIONS_MAX: usize = 65_536;
 /// Size of the unconfirmed requests at which a connection accepts no further one.
 const UNCONFIRMED_BYTES_MAX: usize = 256 << 10;
-/// What an unconfirmed request counts for besides its replies.
-const REQUEST_OVERHEAD_BYTES: usize = 1024;
 
-/// The subscription exceeds a limit of this connection or of the replica.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("too many subscriptions, or a name of more than 256 KiB")]
-pub(crate) struct TooManySubscriptions;
-
-/// A request that has changed the subscriptions, and is not confirmed.
-#[derive(Debug)]
-struct Request {
-    replies: BytesMut,
-    added: Arc<[Starting]>,
-    /// Set by `task`. An error is sent in place of the replies.
-    outcome: Arc<OnceLock<Result<(), String>>>,
-    task: AbortHandle,
+/// A subscription that collects messages.
+#[derive(Debug, Default)]
+struct Subscription {
+    is_confirmed: bool,
+    /// The number of unconfirmed requests for it.
+    requests: usize,
 }
 
 /// A connection with subscriptions. They end when this is dropped.
@@ -44,15 +33,14 @@ pub(crate) struct Subscriber {
     broker: Arc<Broker>,
     number: u64,
     mailbox: Arc<Mailbox>,
-    channels: BTreeSet<Bytes>,
-    patterns: BTreeSet<Bytes>,
+    /// For each [`Kind`], the subscriptions, and the number of those that are confirmed.
+    subscriptions: [BTreeMap<Bytes, Subscription>; 2],
+    confirmed: [usize; 2],
     /// The prefixes below which the connection watches changes.
     prefixes: BTreeSet<Bytes>,
-    /// The subscriptions of the current request.
-    added: Vec<Starting>,
-    /// The number of confirmed requests, and the requests that follow them.
-    confirmed: u64,
-    unconfirmed: VecDeque<Request>,
+    /// The unconfirmed rounds, the requests of the next one, and the size of both.
+    rounds: VecDeque<Round>,
+    requests: Vec<Request>,
     unconfirmed_bytes: usize,
 }
 
@@ -68,100 +56,107 @@ impl Subscriber {
             broker,
             number,
             mailbox: Arc::default(),
-            channels: BTreeSet::new(),
-            patterns: BTreeSet::new(),
+            subscriptions: Default::default(),
+            confirmed: [0; 2],
             prefixes: BTreeSet::new(),
-            added: Vec::new(),
-            confirmed: 0,
-            unconfirmed: VecDeque::new(),
+            rounds: VecDeque::new(),
+            requests: Vec::new(),
             unconfirmed_bytes: 0,
         }
     }
 
-    /// Adds a subscription to the current request. It starts with [`Subscriber::end_request`].
-    ///
-    /// # Errors
-    /// If there are too many subscriptions.
-    pub(crate) fn subscribe(
-        &mut self,
-        kind: Kind,
-        name: &[u8],
-    ) -> Result<(), TooManySubscriptions> {
-        if self.names(kind).contains(name) {
-            return Ok(());
-        }
-        if self.count() >= SUBSCRIPTIONS_MAX {
-            return Err(TooManySubscriptions);
-        }
-
-        let name = Bytes::copy_from_slice(name);
-        let start = Start::new(self.confirmed + self.unconfirmed.len() as u64);
-        let is_added = self.broker.change(|registry| {
-            let subscription = Subscription {
-                mailbox: Arc::clone(&self.mailbox),
-                since: self.broker.groups.load(Ordering::Acquire),
-                start: Arc::clone(&start),
-            };
-            registry.add(kind, name.clone(), self.number, subscription)
-        });
-        if !is_added {
-            return Err(TooManySubscriptions);
-        }
-        self.names_mut(kind).insert(name.clone());
-        self.added.push(Starting { kind, name, start });
-        Ok(())
+    /// Adds a request for subscriptions to the next round.
+    pub(crate) fn subscribe(&mut self, kind: Kind, names: Args<'_>) {
+        let names = names.iter().map(|name| self.register(kind, name)).collect();
+        self.push(Request::Subscribe { kind, names });
     }
 
-    /// Ends a subscription, if there is one.
-    pub(crate) fn unsubscribe(&mut self, kind: Kind, name: &[u8]) {
-        if let Some(name) = self.names_mut(kind).take(name) {
-            self.broker.change(|registry| registry.remove(kind, &name, self.number));
-        }
-    }
-
-    /// Completes the current request in the background, and keeps its replies until then. `read`
-    /// answers one framed query linearizably.
-    pub(crate) fn end_request<F: Future<Output = Result<Bytes, String>> + Send>(
-        &mut self,
-        replies: BytesMut,
-        read: impl Fn(Bytes) -> F + Send + 'static,
-    ) {
-        let added: Arc<[Starting]> = std::mem::take(&mut self.added).into();
-        let outcome = Arc::<OnceLock<_>>::default();
-
-        let broker = Arc::clone(&self.broker);
-        let number = self.number;
-        let starting = Arc::clone(&added);
-        let complete = async move {
-            if !starting.is_empty() {
-                broker.start(number, &starting, read).await?;
-            }
-            broker.reported().await;
-            Ok(())
+    /// Adds a request for the end of subscriptions to the next round. No name stands for all.
+    pub(crate) fn unsubscribe(&mut self, kind: Kind, names: Args<'_>) {
+        let is_all = names.is_empty();
+        let names = match is_all {
+            true => self.names(kind).cloned().collect(),
+            false => names.iter().map(Bytes::copy_from_slice).collect(),
         };
-        let mailbox = Arc::clone(&self.mailbox);
-        let result = Arc::clone(&outcome);
-        let task = tokio::spawn(async move {
-            let completed = complete.await;
-            result.get_or_init(|| completed);
-            mailbox.has_messages.notify_one();
-        });
-
-        self.unconfirmed_bytes += replies.len() + REQUEST_OVERHEAD_BYTES;
-        self.unconfirmed.push_back(Request { replies, added, outcome, task: task.abort_handle() });
+        self.push(Request::Unsubscribe { kind, names, is_all });
     }
 
-    /// The replies to the oldest unconfirmed request if it is complete. After an error its
-    /// subscriptions are removed; the replies to later requests still count them.
-    pub(crate) fn take_confirmation(&mut self) -> Option<Result<BytesMut, String>> {
-        let outcome = self.unconfirmed.front()?.outcome.get()?.clone();
-        let Request { replies, added, .. } = self.unconfirmed.pop_front()?;
-        self.confirmed += 1;
-        self.unconfirmed_bytes -= replies.len() + REQUEST_OVERHEAD_BYTES;
-        if outcome.is_err() {
-            added.iter().for_each(|it| self.unsubscribe(it.kind, &it.name));
+    fn push(&mut self, request: Request) {
+        self.unconfirmed_bytes += request.bytes();
+        self.requests.push(request);
+    }
+
+    /// Collects the messages for `name`, unless that exceeds a limit.
+    fn register(&mut self, kind: Kind, name: &[u8]) -> Option<Bytes> {
+        let name = Bytes::copy_from_slice(name);
+        if !self.subscriptions[kind as usize].contains_key(&name) {
+            if self.subscriptions.iter().map(BTreeMap::len).sum::<usize>() >= SUBSCRIPTIONS_MAX {
+                return None;
+            }
+            // What a lagging replica applies before the read must not fill the mailbox.
+            let since = self.broker.position() + 1;
+            let subscriber = (self.number, Arc::clone(&self.mailbox));
+            if !self.broker.change(|registry| registry.add(kind, name.clone(), subscriber, since)) {
+                return None;
+            }
         }
-        Some(outcome.map(|()| replies))
+        self.subscriptions[kind as usize].entry(name.clone()).or_default().requests += 1;
+        Some(name)
+    }
+
+    /// Whether requests wait for [`Subscriber::begin_round`].
+    pub(crate) fn has_requests(&self) -> bool {
+        !self.requests.is_empty()
+    }
+
+    /// Begins a round with the requests so far. `read` answers one query linearizably.
+    pub(crate) fn begin_round<F: Future<Output = Result<Bytes, String>> + Send>(
+        &mut self,
+        read: impl Fn(Bytes) -> F + Send + Sync + 'static,
+    ) {
+        let broker = Arc::clone(&self.broker);
+        let subscriber = (self.number, Arc::clone(&self.mailbox));
+        let requests = std::mem::take(&mut self.requests).into();
+        let round = Round::spawn(broker, subscriber, requests, self.rounds.back_mut(), read);
+        self.rounds.push_back(round);
+        self.unconfirmed_bytes += Round::BYTES;
+    }
+
+    /// The oldest round, if it is complete and the messages before it are taken. Each of its names
+    /// must be passed to [`Subscriber::confirm`] or [`Subscriber::end`].
+    pub(crate) fn take_round(&mut self) -> Option<Round> {
+        let round = self.rounds.pop_front_if(|round| {
+            round.is_complete() && !self.mailbox.has_message_below(round.position())
+        })?;
+        let bytes: usize = round.requests.iter().map(Request::bytes).sum();
+        self.unconfirmed_bytes -= Round::BYTES + bytes;
+        Some(round)
+    }
+
+    /// The client learns whether a request for this subscription has succeeded.
+    pub(crate) fn confirm(&mut self, kind: Kind, name: &Bytes, has_succeeded: bool) {
+        self.update(kind, name, |subscription| {
+            subscription.requests -= 1;
+            subscription.is_confirmed |= has_succeeded;
+        });
+    }
+
+    /// The client learns that a subscription has ended, if there was one.
+    pub(crate) fn end(&mut self, kind: Kind, name: &Bytes) {
+        self.update(kind, name, |subscription| subscription.is_confirmed = false);
+    }
+
+    fn update(&mut self, kind: Kind, name: &Bytes, change: impl FnOnce(&mut Subscription)) {
+        let subscriptions = &mut self.subscriptions[kind as usize];
+        let Some(subscription) = subscriptions.get_mut(name) else { return };
+        self.confirmed[kind as usize] -= usize::from(subscription.is_confirmed);
+        change(subscription);
+        self.confirmed[kind as usize] += usize::from(subscription.is_confirmed);
+
+        if !subscription.is_confirmed && subscription.requests == 0 {
+            subscriptions.remove(name);
+            self.broker.change(|registry| registry.remove(kind, name, self.number));
+        }
     }
 
     /// The size of the unconfirmed requests; 0 without any.
@@ -204,32 +199,33 @@ impl Subscriber {
         &self.prefixes
     }
 
-    /// The subscribed channels or patterns.
-    pub(crate) fn names(&self, kind: Kind) -> &BTreeSet<Bytes> {
-        match kind {
-            Kind::Channel => &self.channels,
-            Kind::Pattern => &self.patterns,
-        }
+    /// The channels or patterns that are subscribed or requested.
+    pub(crate) fn names(&self, kind: Kind) -> impl ExactSizeIterator<Item = &Bytes> {
+        self.subscriptions[kind as usize].keys()
     }
 
-    fn names_mut(&mut self, kind: Kind) -> &mut BTreeSet<Bytes> {
-        match kind {
-            Kind::Channel => &mut self.channels,
-            Kind::Pattern => &mut self.patterns,
-        }
+    pub(crate) fn is_confirmed(&self, kind: Kind, name: &[u8]) -> bool {
+        self.subscriptions[kind as usize].get(name).is_some_and(|it| it.is_confirmed)
     }
 
-    /// The number of subscriptions.
+    /// The number of confirmed subscriptions of one kind.
+    pub(crate) fn count_of(&self, kind: Kind) -> usize {
+        self.confirmed[kind as usize]
+    }
+
+    /// The number of confirmed subscriptions.
     pub(crate) fn count(&self) -> usize {
-        self.channels.len() + self.patterns.len()
+        self.confirmed.iter().sum()
     }
 
-    /// Takes the next messages, after those of the last call were sent.
+    /// Takes the next messages that precede all unconfirmed rounds, after those of the last call
+    /// were sent. Only those of confirmed subscriptions are for the client.
     ///
     /// # Errors
     /// If the subscriber missed messages.
     pub(crate) fn take_messages(&self) -> Result<Vec<Delivery>, Disconnected> {
-        self.mailbox.take(self.confirmed, &self.broker.mailbox_bytes)
+        let end = self.rounds.front().map_or(u64::MAX, Round::position);
+        self.mailbox.take(end, &self.broker.mailbox_bytes)
     }
 
     /// Resolves when there may be a confirmation or messages to take.
@@ -245,10 +241,10 @@ impl Subscriber {
 
 impl Drop for Subscriber {
     fn drop(&mut self) {
-        self.unconfirmed.iter().for_each(|request| request.task.abort());
         self.broker.change(|registry| {
-            self.channels.iter().for_each(|it| registry.remove(Kind::Channel, it, self.number));
-            self.patterns.iter().for_each(|it| registry.remove(Kind::Pattern, it, self.number));
+            for kind in [Kind::Channel, Kind::Pattern] {
+                self.names(kind).for_each(|name| registry.remove(kind, name, self.number));
+            }
         });
         // Releases the memory.
         self.mailbox.disconnect(&self.broker.mailbox_bytes);

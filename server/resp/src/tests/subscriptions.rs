@@ -162,6 +162,12 @@ async fn resp3_client_receives_messages_between_replies() {
         c.send(b"PUBLISH a hi\r\n").await;
         c.expect(":1\r\n>3\r\n$7\r\nmessage\r\n$1\r\na\r\n$2\r\nhi\r\n").await;
     }
+
+    backend.take_calls();
+    c.send(b"BLPOP jobs 0\r\n").await;
+    backend.expect_reads(1).await;
+    Client::connect(&backend).check("PUBLISH a up", ":1\r\n").await;
+    c.expect(">3\r\n$7\r\nmessage\r\n$1\r\na\r\n$2\r\nup\r\n").await;
 }
 
 #[tokio::test]
@@ -240,7 +246,7 @@ async fn a_subscription_starts_at_its_read_and_not_at_its_confirmation() {
     backend.expect_reads(1).await;
     // A request that is not confirmed does not delay the next ones.
     subscriber.send(b"SUBSCRIBE b\r\nUNSUBSCRIBE b\r\nSUBSCRIBE b\r\nPING\r\n").await;
-    backend.expect_reads(2).await;
+    backend.expect_reads(1).await;
 
     c.check("PUBLISH a old", ":0\r\n").await;
     drop(before);
@@ -312,9 +318,13 @@ async fn unconfirmed_requests_are_bounded_and_survive_the_end_of_the_input() {
     let backend = Single::new(1);
     let mut c = Client::connect(&backend);
     let before = backend.0.before_reads.lock().await;
-    c.send(&b"SUBSCRIBE a\r\nUNSUBSCRIBE a\r\n".repeat(1_000)).await;
+    for _ in 0..1_000 {
+        c.send(b"SUBSCRIBE a\r\nUNSUBSCRIBE a\r\n").await;
+        tokio::task::yield_now().await;
+    }
     c.stream.shutdown().await.expect("open");
-    backend.expect_reads(125).await;
+    let reads = backend.take_calls().1;
+    assert!((2..50).contains(&reads), "{reads} reads in progress");
 
     drop(before);
     let pair = confirmation("subscribe", "a", 1) + &confirmation("unsubscribe", "a", 0);
@@ -322,12 +332,52 @@ async fn unconfirmed_requests_are_bounded_and_survive_the_end_of_the_input() {
 }
 
 #[tokio::test]
-async fn failed_read_closes_a_connection_with_later_subscriptions() {
+async fn only_subscribe_fails_with_its_read() {
     let backend = Single::new(1);
     let mut c = Client::connect(&backend);
+    c.send(b"SUBSCRIBE a\r\n").await;
+    c.expect(&confirmation("subscribe", "a", 1)).await;
+
     backend.fail_with(Some(SubmitError::Loading));
-    c.send(b"SUBSCRIBE a\r\nSUBSCRIBE a\r\n").await;
-    assert_eq!(c.read_to_end().await, format!("-{}\r\n", SubmitError::Loading).as_bytes());
+    let error = format!("-{}\r\n", SubmitError::Loading);
+    let replies = error.repeat(2) + &confirmation("unsubscribe", "a", 0);
+    c.check("SUBSCRIBE a b\r\nSUBSCRIBE b\r\nUNSUBSCRIBE", &replies).await;
+    backend.fail_with(None);
+    c.check("PUBSUB CHANNELS", "*0\r\n").await;
+}
+
+#[tokio::test]
+async fn messages_before_the_read_belong_to_the_old_subscriptions() {
+    let backend = Single::new(1);
+    let [mut c, mut subscriber] = [0; 2].map(|_| Client::connect(&backend));
+    subscriber.send(b"SUBSCRIBE a\r\n").await;
+    subscriber.expect(&confirmation("subscribe", "a", 1)).await;
+    let before = backend.0.before_reads.lock().await;
+    let after = backend.0.after_reads.lock().await;
+    subscriber.send(b"PSUBSCRIBE ?\r\nUNSUBSCRIBE a\r\n").await;
+    backend.expect_reads(2).await;
+
+    // As at a lagging replica. The messages that it will not receive exceed a mailbox.
+    let old = encode(&["PUBLISH", "b", &"x".repeat(1 << 20)]);
+    for _ in 0..40 {
+        c.send(&old).await;
+        c.expect(":0\r\n").await;
+    }
+    c.check("PUBLISH a 1", ":1\r\n").await;
+    // The read of another subscriber, after which the position of a message is in doubt.
+    backend.broker().query(b"", &mut BytesMut::new());
+    c.check("PUBLISH a 2", ":1\r\n").await;
+    drop(before);
+    drop(backend.0.before_reads.lock().await);
+    c.check("PUBLISH a 3", ":1\r\n").await;
+    drop(after);
+
+    subscriber.expect(&(message("a", "1") + &message("a", "2"))).await;
+    subscriber.expect(&confirmation("psubscribe", "?", 2)).await;
+    subscriber.expect(&confirmation("unsubscribe", "a", 1)).await;
+    subscriber.expect("*4\r\n$8\r\npmessage\r\n$1\r\n?\r\n$1\r\na\r\n$1\r\n3\r\n").await;
+    c.check("PUBLISH a 4", ":1\r\n").await;
+    subscriber.expect("*4\r\n$8\r\npmessage\r\n$1\r\n?\r\n$1\r\na\r\n$1\r\n4\r\n").await;
 }
 
 /// The end of each [`change`]: a value, or `$-1` for none.
