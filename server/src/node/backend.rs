@@ -72,7 +72,7 @@ impl ReplicaBackend {
                 break;
             }
             let status = self.handle.status();
-            if status.applied_slot.0 + LATE_SLOTS < status.commit_slot.0 {
+            if self.is_loading(&status) {
                 return Err(SubmitError::Loading);
             }
             // Without a cluster, the replica has not read its log yet, or it is a new one.
@@ -82,6 +82,12 @@ impl ReplicaBackend {
             }
         }
         Ok(())
+    }
+
+    /// Whether commands get `-LOADING`. `INFO` must agree: ioredis waits for that.
+    fn is_loading(&self, status: &Status) -> bool {
+        !self.is_loaded.load(Ordering::Relaxed)
+            && status.applied_slot.0 + LATE_SLOTS < status.commit_slot.0
     }
 
     /// Rejects a command at a follower in `Redirect` mode.
@@ -324,7 +330,7 @@ impl Backend for ReplicaBackend {
             status.ballot,
             status.commit_slot,
             status.applied_slot,
-            u8::from(status.checkpoints.restoring),
+            u8::from(status.checkpoints.restoring || self.is_loading(&status)),
             u8::from(status.checkpoints.taking_bytes.is_some()),
             status.medium,
             status.durability,

@@ -3,7 +3,7 @@
 //! The confirmations are no part of a batch: they are sent like messages, when they are ready. All
 //! other requests of the connection wait for them, so that replies keep their order.
 
-use crate::backend::{Backend, Freshness};
+use crate::backend::{Backend, Freshness, SubmitError};
 use crate::batch::{Batch, Slot};
 use crate::pubsub::{Broker, Compacted, Delivery, Kind, Request, Subscriber};
 use crate::session::{Flow, RequestedChanges, Session, receives_only_messages};
@@ -16,12 +16,15 @@ use bytes::{Bytes, BytesMut};
 use quorate_store::{Args, Change, Command, glob, parse_integer};
 use std::io;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Maximum length of a watched prefix.
 const PREFIX_BYTES_MAX: usize = 1024;
 /// Maximum number of steps to match all channels against a pattern, about 50 ms.
 const MATCH_STEPS_MAX: u64 = 10_000_000;
+/// For how long the read for a change of subscriptions is repeated, and the pause in between.
+const RETRY_TIME: Duration = Duration::from_secs(4);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// What precedes the name of a command about patterns, and of their messages.
 fn prefix(kind: Kind) -> &'static str {
@@ -70,13 +73,7 @@ impl Session {
             return;
         };
         let backend = backend.clone();
-        subscriber.begin_round(move |query| {
-            let backend = backend.clone();
-            async move {
-                let replies = backend.read(1, query, Freshness::Linearizable).await;
-                replies.map_err(|error| error.to_string())
-            }
-        });
+        subscriber.begin_round(move |query| read_patiently(backend.clone(), query));
     }
 
     /// Whether a change of the subscriptions waits for its confirmation.
@@ -210,7 +207,7 @@ impl Session {
         let was_confirming = subscriber.unconfirmed_bytes() > 0;
         while let Some(round) = subscriber.take_round() {
             for request in round.requests.iter() {
-                put_confirmations(request, round.error(), &mut subscriber, &mut writer);
+                put_confirmations(request, &mut subscriber, &mut writer);
             }
         }
 
@@ -240,18 +237,21 @@ impl Session {
     }
 }
 
-/// Replies to a request. `error` is the failure of its read, which `UNSUBSCRIBE` does not need.
-fn put_confirmations(
-    request: &Request,
-    error: Option<&str>,
-    subscriber: &mut Subscriber,
-    writer: &mut Writer<'_>,
-) {
-    match *request {
-        Request::Subscribe { kind, ref names } if let Some(error) = error => {
-            names.iter().flatten().for_each(|name| subscriber.confirm(kind, name, false));
-            writer.error(error);
+/// A linearizable read that outlasts the restart of this replica, or a full queue.
+async fn read_patiently<B: Backend>(backend: B, query: Bytes) -> Option<Bytes> {
+    let started = Instant::now();
+    loop {
+        match backend.read(1, query.clone(), Freshness::Linearizable).await {
+            Ok(replies) => return Some(replies),
+            Err(SubmitError::ShuttingDown) => return None,
+            Err(_) if started.elapsed() >= RETRY_TIME => return None,
+            Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
+    }
+}
+
+fn put_confirmations(request: &Request, subscriber: &mut Subscriber, writer: &mut Writer<'_>) {
+    match *request {
         Request::Subscribe { kind, ref names } => {
             let reply = format!("{}subscribe", prefix(kind));
             for name in names {
@@ -259,7 +259,7 @@ fn put_confirmations(
                     writer.error("ERR too many subscriptions, or a name of more than 256 KiB");
                     continue;
                 };
-                subscriber.confirm(kind, name, true);
+                subscriber.confirm(kind, name);
                 confirm(&reply, Some(name), subscriber.count(), writer);
             }
         }

@@ -108,8 +108,8 @@ impl History {
         for change in self.changes.range(start..).filter(|change| is_below(change, name)) {
             mailbox.push(Delivery::Change(change.clone()), mailbox_bytes);
         }
-        // Connections that were closed in the meantime.
-        prefix.watchers.retain(|mailbox| !mailbox.is_closed());
+        // Connections that were closed in the meantime, and an earlier watch of this one.
+        prefix.watchers.retain(|other| !other.is_closed() && !Arc::ptr_eq(other, &mailbox));
         prefix.watchers.push(mailbox);
         Ok(())
     }

@@ -91,15 +91,13 @@ impl Broker {
     }
 
     /// The position of the first message after a read. `read` answers one query linearizably.
-    pub(super) async fn read_position<F: Future<Output = Result<Bytes, String>>>(
+    pub(super) async fn read_position<F: Future<Output = Option<Bytes>>>(
         &self,
         read: impl Fn(Bytes) -> F,
-    ) -> Result<u64, String> {
+    ) -> Option<u64> {
         // The first poll submits the read. A read that observes the new count follows it.
         let count = async { self.races.starts.fetch_add(1, Ordering::AcqRel) };
         let (replies, _) = tokio::join!(biased; read(POSITION_QUERY.into()), count);
-        take_bytes(&mut &replies?[..])
-            .and_then(|mut reply| take_varint(&mut reply))
-            .ok_or_else(|| "ERR the state machine did not answer the read of a position".into())
+        take_varint(&mut take_bytes(&mut &replies?[..])?)
     }
 }

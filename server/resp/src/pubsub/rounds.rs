@@ -4,6 +4,9 @@
 //! (`position.rs`) and for a commit (`reports.rs`), while the connection accepts further ones.
 //! Celery sends a request for each task without waiting, and they would otherwise take effect later
 //! and later.
+//!
+//! If the read fails, the connection is closed without a reply. `SUBSCRIBE` never fails in Redis:
+//! after an error, ioredis and redis-py stay connected and never subscribe again.
 
 use super::mailbox::Mailbox;
 use super::registry::{Kind, Registry};
@@ -35,10 +38,9 @@ impl Request {
         OVERHEAD_BYTES + names
     }
 
-    /// Changes the numbers of subscribers. Only `SUBSCRIBE` fails without a position.
-    fn count(&self, registry: &mut Registry, subscriber: u64, has_position: bool) {
+    /// Changes the numbers of subscribers.
+    fn count(&self, registry: &mut Registry, subscriber: u64) {
         match self {
-            Self::Subscribe { .. } if !has_position => {}
             Self::Subscribe { kind, names } => {
                 for name in names.iter().flatten() {
                     registry.set_counted(*kind, name, subscriber, true);
@@ -57,8 +59,8 @@ pub(crate) struct Round {
     pub(crate) requests: Arc<[Request]>,
     /// The lowest position that its read can return.
     position_min: u64,
-    /// The position, or the error of the read. All earlier messages are in the mailbox by then.
-    outcome: Arc<OnceLock<Result<u64, String>>>,
+    /// The position, set when the round is complete. All earlier messages are in the mailbox then.
+    outcome: Arc<OnceLock<u64>>,
     /// Closed when the requests are counted. The next round waits for that, to keep their order.
     counted: Option<oneshot::Receiver<()>>,
     task: AbortHandle,
@@ -70,7 +72,7 @@ impl Round {
 
     /// Begins a round of `subscriber`, and notifies `mailbox` when it is complete. `read` answers
     /// one query linearizably.
-    pub(super) fn spawn<F: Future<Output = Result<Bytes, String>> + Send>(
+    pub(super) fn spawn<F: Future<Output = Option<Bytes>> + Send>(
         broker: Arc<Broker>,
         (subscriber, mailbox): (u64, Arc<Mailbox>),
         requests: Arc<[Request]>,
@@ -86,6 +88,7 @@ impl Round {
         let changes = Arc::clone(&requests);
         let task = tokio::spawn(async move {
             let position = broker.take_effect(subscriber, &changes, previous, read).await;
+            let Some(position) = position else { return mailbox.disconnect(&broker.mailbox_bytes) };
             drop(is_counted);
             broker.reported().await;
             result.get_or_init(|| position);
@@ -98,14 +101,9 @@ impl Round {
         self.outcome.get().is_some()
     }
 
-    /// The error reply to `SUBSCRIBE`.
-    pub(crate) fn error(&self) -> Option<&str> {
-        self.outcome.get()?.as_ref().err().map(String::as_str)
-    }
-
     /// The messages below this position precede the round, as far as is known yet.
     pub(super) fn position(&self) -> u64 {
-        self.outcome.get().and_then(|it| it.as_ref().ok().copied()).unwrap_or(self.position_min)
+        self.outcome.get().copied().unwrap_or(self.position_min)
     }
 }
 
@@ -117,16 +115,16 @@ impl Drop for Round {
 
 impl Broker {
     /// Finds the position of `requests`, and counts them after those of the `previous` round.
-    async fn take_effect<F: Future<Output = Result<Bytes, String>>>(
+    async fn take_effect<F: Future<Output = Option<Bytes>>>(
         &self,
         subscriber: u64,
         requests: &[Request],
         mut previous: Option<oneshot::Receiver<()>>,
         read: impl Fn(Bytes) -> F,
-    ) -> Result<u64, String> {
+    ) -> Option<u64> {
         loop {
             let gaps = self.registry().gaps;
-            let position = self.read_position(&read).await;
+            let position = self.read_position(&read).await?;
             if let Some(previous) = previous.take() {
                 let _ = previous.await;
             }
@@ -135,14 +133,14 @@ impl Broker {
             // A gap disconnects only subscriptions that are counted. The others need a position
             // behind it.
             let is_done = self.change(|registry| {
-                let is_done = position.is_err() || registry.gaps == gaps;
+                let is_done = registry.gaps == gaps;
                 if is_done {
-                    requests.iter().for_each(|it| it.count(registry, subscriber, position.is_ok()));
+                    requests.iter().for_each(|it| it.count(registry, subscriber));
                 }
                 is_done
             });
             if is_done {
-                return position;
+                return Some(position);
             }
         }
     }

@@ -110,7 +110,7 @@ impl Subscriber {
     }
 
     /// Begins a round with the requests so far. `read` answers one query linearizably.
-    pub(crate) fn begin_round<F: Future<Output = Result<Bytes, String>> + Send>(
+    pub(crate) fn begin_round<F: Future<Output = Option<Bytes>> + Send>(
         &mut self,
         read: impl Fn(Bytes) -> F + Send + Sync + 'static,
     ) {
@@ -133,15 +133,15 @@ impl Subscriber {
         Some(round)
     }
 
-    /// The client learns whether a request for this subscription has succeeded.
-    pub(crate) fn confirm(&mut self, kind: Kind, name: &Bytes, has_succeeded: bool) {
+    /// A request for this subscription is confirmed to the client.
+    pub(crate) fn confirm(&mut self, kind: Kind, name: &Bytes) {
         self.update(kind, name, |subscription| {
             subscription.requests -= 1;
-            subscription.is_confirmed |= has_succeeded;
+            subscription.is_confirmed = true;
         });
     }
 
-    /// The client learns that a subscription has ended, if there was one.
+    /// The end of a subscription is confirmed to the client, if there was one.
     pub(crate) fn end(&mut self, kind: Kind, name: &Bytes) {
         self.update(kind, name, |subscription| subscription.is_confirmed = false);
     }

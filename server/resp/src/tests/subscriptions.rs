@@ -212,17 +212,16 @@ async fn subscriber_is_disconnected_when_messages_are_skipped() {
 }
 
 #[tokio::test]
-async fn failed_read_fails_the_subscription() {
+async fn a_subscription_waits_while_the_replica_is_loading() {
     let backend = Single::new(1);
     let mut c = Client::connect(&backend);
     c.check("READONLY", "+OK\r\n").await;
     backend.fail_with(Some(SubmitError::Loading));
-    let error = format!("-{}\r\n", SubmitError::Loading);
-    c.check("SUBSCRIBE a", &error).await;
+    c.send(b"SUBSCRIBE a\r\n").await;
+    backend.expect_reads(1).await;
     backend.fail_with(None);
 
-    c.send(b"SUBSCRIBE a\r\n").await;
-    c.expect("*3\r\n$9\r\nsubscribe\r\n$1\r\na\r\n:1\r\n").await;
+    c.expect(&confirmation("subscribe", "a", 1)).await;
     let freshness = backend.0.freshness.lock().expect("not poisoned").last().copied();
     assert_eq!(freshness, Some(Freshness::Linearizable), "the connection permits stale reads");
 }
@@ -332,18 +331,12 @@ async fn unconfirmed_requests_are_bounded_and_survive_the_end_of_the_input() {
 }
 
 #[tokio::test]
-async fn only_subscribe_fails_with_its_read() {
+async fn a_subscription_without_a_majority_ends_the_connection_without_an_error() {
     let backend = Single::new(1);
     let mut c = Client::connect(&backend);
-    c.send(b"SUBSCRIBE a\r\n").await;
-    c.expect(&confirmation("subscribe", "a", 1)).await;
-
-    backend.fail_with(Some(SubmitError::Loading));
-    let error = format!("-{}\r\n", SubmitError::Loading);
-    let replies = error.repeat(2) + &confirmation("unsubscribe", "a", 0);
-    c.check("SUBSCRIBE a b\r\nSUBSCRIBE b\r\nUNSUBSCRIBE", &replies).await;
-    backend.fail_with(None);
-    c.check("PUBSUB CHANNELS", "*0\r\n").await;
+    backend.fail_with(Some(SubmitError::NoLeader));
+    c.send(b"SUBSCRIBE a\r\nPING\r\n").await;
+    assert_eq!(c.read_to_end().await, b"", "clients subscribe again only after a reconnect");
 }
 
 #[tokio::test]
@@ -392,8 +385,9 @@ async fn changes_below_a_prefix_are_complete_after_a_reconnect() {
     let mut c = Client::connect(&backend);
     let mut watcher = Client::connect(&backend);
     c.check("MSET cfg/a 1 other 1", "+OK\r\n").await;
-    watcher.send(b"QUORATE WATCH cfg/\r\n").await;
-    watcher.expect(":2\r\n").await;
+    // The second watch replaces the first one.
+    watcher.send(b"QUORATE WATCH cfg/\r\nQUORATE WATCH cfg/\r\n").await;
+    watcher.expect(":2\r\n:2\r\n").await;
 
     c.send(b"SET other 2\r\nSET cfg/a 2 PX 50\r\nMULTI\r\nAPPEND cfg/a 3\r\nINCR cfg/n\r\n").await;
     c.send(b"EXEC\r\nPERSIST cfg/n\r\nSET cfg/n x NX\r\n").await;
