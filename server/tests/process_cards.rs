@@ -170,11 +170,13 @@ struct Fault {
     name: String,
     begin: Box<dyn Fn(&Card)>,
     end: fn(&Card),
+    /// Whether the card had an occasion to show the fault.
+    has_occurred: fn(&Card) -> bool,
 }
 
 impl Fault {
     fn new(name: &str, begin: impl Fn(&Card) + 'static, end: fn(&Card)) -> Self {
-        Self { name: name.to_owned(), begin: Box::new(begin), end }
+        Self { name: name.to_owned(), begin: Box::new(begin), end, has_occurred: |_| true }
     }
 }
 
@@ -212,15 +214,15 @@ fn faults() -> Vec<Fault> {
             |card| card.reorder_packets(Duration::from_micros(300)),
             |card| card.reorder_packets(Duration::ZERO),
         ),
-        Fault::new(
-            "writes visible late",
-            |card| card.delay_writes(Duration::from_millis(2)),
-            |card| {
-                // Only writes without a wake-up are delayed, and those are rare at times.
-                wait("a late write", PATIENCE, || (card.late_writes() > 0).then_some(()));
-                card.delay_writes(Duration::ZERO);
-            },
-        ),
+        Fault {
+            // Only long writes without a wake-up are delayed. A follower may never post one.
+            has_occurred: |card| card.late_writes() > 0,
+            ..Fault::new(
+                "writes visible late",
+                |card| card.delay_writes(Duration::from_millis(2)),
+                |card| card.delay_writes(Duration::ZERO),
+            )
+        },
     ];
     all.extend(STATUSES.map(once));
     // One for each side: the own device, the peer's device, the network.
@@ -261,12 +263,16 @@ fn survives_all_faults(name: &str) {
         Clients::start(&[cluster.addresses(), over_rdma.clone()].concat(), CLIENTS, PACE, 7);
     let mut longest = Duration::ZERO;
     for (index, fault) in faults().iter().enumerate() {
-        let card = cards.card(usize::from(cluster.leader()));
-        let mut gap = longest_gap(&clients, card, fault);
-        if gap > GAP_MAX {
-            // On a busy machine every process can stop for some time.
-            gap = longest_gap(&clients, card, fault);
-        }
+        let gap = wait(&fault.name, PATIENCE, || {
+            // The leader may change at any time, after an earlier fault.
+            let card = cards.card(usize::from(cluster.leader()));
+            let mut gap = longest_gap(&clients, card, fault);
+            if gap > GAP_MAX {
+                // On a busy machine every process can stop for some time.
+                gap = longest_gap(&clients, card, fault);
+            }
+            (gap > GAP_MAX || (fault.has_occurred)(card)).then_some(gap)
+        });
         println!("{}: {gap:?}", fault.name);
         assert!(gap <= GAP_MAX, "{}: no answer for {gap:?}", fault.name);
         assert!((1..=3).all(|node| cluster.ended(node).is_none()), "{}: it ended", fault.name);
