@@ -340,6 +340,21 @@ async fn a_subscription_without_a_majority_ends_the_connection_without_an_error(
 }
 
 #[tokio::test]
+async fn the_backlog_of_a_replica_does_not_fill_the_mailbox_of_a_new_subscriber() {
+    let backend = Single::new(1);
+    let [mut c, mut subscriber] = [0; 2].map(|_| Client::connect(&backend));
+    let before = backend.0.before_reads.lock().await;
+    let patterns: Vec<String> = (1..=40).map(|length| "*".repeat(length)).collect();
+    subscriber.send(format!("PSUBSCRIBE {}\r\n", patterns.join(" ")).as_bytes()).await;
+    backend.expect_reads(1).await;
+
+    c.send(&encode(&["PUBLISH", "a", &"x".repeat(1 << 20)])).await;
+    c.expect(":0\r\n").await;
+    drop(before);
+    subscriber.expect(&confirmation("psubscribe", "*", 1)).await;
+}
+
+#[tokio::test]
 async fn messages_before_the_read_belong_to_the_old_subscriptions() {
     let backend = Single::new(1);
     let [mut c, mut subscriber] = [0; 2].map(|_| Client::connect(&backend));
@@ -350,12 +365,6 @@ async fn messages_before_the_read_belong_to_the_old_subscriptions() {
     subscriber.send(b"PSUBSCRIBE ?\r\nUNSUBSCRIBE a\r\n").await;
     backend.expect_reads(2).await;
 
-    // As at a lagging replica. The messages that it will not receive exceed a mailbox.
-    let old = encode(&["PUBLISH", "b", &"x".repeat(1 << 20)]);
-    for _ in 0..40 {
-        c.send(&old).await;
-        c.expect(":0\r\n").await;
-    }
     c.check("PUBLISH a 1", ":1\r\n").await;
     // The read of another subscriber, after which the position of a message is in doubt.
     backend.broker().query(b"", &mut BytesMut::new());
