@@ -110,7 +110,7 @@ pub struct Session {
     pub(crate) members_change: Option<String>,
     /// Present while there are subscriptions.
     pub(crate) subscriber: Option<Subscriber>,
-    /// Whether the reply to `RESET` waits until no replica counts the subscriptions any more.
+    /// Whether the reply to `RESET` is delayed until the end of its subscriptions is in the log.
     pub(crate) awaits_report: bool,
     pub(crate) requested_changes: Option<RequestedChanges>,
     transaction: Option<Transaction>,
