@@ -12,7 +12,6 @@ const expected = {
     'upgrade': 'upgrade.html',
     'disaster recovery': 'recovery.html',
     'quorum loss': 'recovery.html',
-    'witness': 'membership.html',
     'password': 'security.html',
     'lock': 'locks.html',
     'TLS': 'tls.html',

@@ -12,7 +12,7 @@ use crate::{Ballot, Entry, Slot, Value, ensures, old, requires};
 use alloc::collections::VecDeque;
 
 /// A record for the log. Records become durable in the order in which they are polled.
-#[derive(Clone, PartialEq, Eq, Debug, Hash)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Persist {
     /// A promise of this ballot.
     Promise(Ballot),
@@ -227,18 +227,6 @@ impl Acceptor {
     /// The highest commit slot that polled persists cover.
     pub(crate) fn log_commit_slot(&self) -> Slot {
         self.log_commit_slot
-    }
-
-    /// Feeds everything that determines later effects to `hasher`. Persists are counted from the
-    /// last durable one.
-    pub(crate) fn hash_canonical<H: core::hash::Hasher>(&self, hasher: &mut H) {
-        use core::hash::Hash;
-        (self.promised, self.accepted_ballot, self.accepted_slot, self.durable).hash(hasher);
-        (self.emitted.0 - self.persisted.0, &self.queue, self.log_commit_slot).hash(hasher);
-        for Mark { number, ballot, slot } in &self.marks {
-            (number.0 - self.persisted.0, ballot, slot).hash(hasher);
-        }
-        self.window.hash(hasher);
     }
 
     #[inline(always)]

@@ -47,7 +47,7 @@ impl LostCluster {
 }
 
 /// The state in a backup. A cluster that starts from it continues after its slot.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Origin {
     /// The last slot in the backup; not 0.
     pub slot: Slot,

@@ -5,14 +5,14 @@
 
 mod codec;
 
-use crate::protocol_version::{PROTOCOL_FIRST, PROTOCOL_WITNESSES};
+use crate::protocol_version::PROTOCOL_FIRST;
 use crate::{Incarnation, NodeId, Slot, ensures, invariant};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::cmp::Ordering;
 
 /// A member of a configuration.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, PartialOrd, Ord, Default, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, PartialOrd, Ord, Default)]
 pub struct Member {
     /// The ID of the replica.
     pub node: NodeId,
@@ -22,7 +22,7 @@ pub struct Member {
 }
 
 /// The addresses of a member. The core only stores them.
-#[derive(Clone, PartialEq, Eq, Debug, PartialOrd, Ord, Hash)]
+#[derive(Clone, PartialEq, Eq, Debug, PartialOrd, Ord)]
 pub struct Address {
     /// The member.
     pub node: NodeId,
@@ -32,18 +32,8 @@ pub struct Address {
     pub client: String,
 }
 
-/// Quorum sizes other than majorities. Each quorum of phase 1 must intersect each quorum of phase 2
-/// (Howard, Malkhi, Spiegelman, "Flexible Paxos", 2016).
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
-pub struct QuorumSizes {
-    /// Promises that elect a leader.
-    pub phase_one: u16,
-    /// Votes that commit a slot.
-    pub phase_two: u16,
-}
-
 /// The members of the cluster, in force from the slot after its own.
-#[derive(Clone, PartialEq, Eq, Debug, Hash)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Configuration {
     /// 1 for the first configuration. Each change increments it.
     pub id: u64,
@@ -52,16 +42,10 @@ pub struct Configuration {
     pub finalized: bool,
     /// The slot of the change that this entry proves to be chosen (rule C7); 0 for none.
     pub change_slot: Slot,
-    /// Members that vote and store payloads, sorted by node.
+    /// Members that vote, sorted by node.
     pub voters: Vec<Member>,
     /// Members that receive the log without voting, sorted by node.
     pub learners: Vec<Member>,
-    /// Members that vote without payloads, sorted by node.
-    pub witnesses: Vec<Member>,
-    /// Quorum sizes; majorities if none.
-    pub quorums: Option<QuorumSizes>,
-    /// Minimum number of voters that hold a committed value (rule W1); 0 without witnesses.
-    pub min_data_copies: u16,
     /// The active protocol version (rule V2). All members supported it when it was proposed.
     pub protocol: u16,
     /// Addresses, sorted by node. Missing ones are in the settings of each replica.
@@ -75,10 +59,6 @@ pub enum ConfigurationError {
     NoVoters,
     /// A node is listed twice or is 0, or a list is not sorted.
     Members,
-    /// Quorums of phase 1 and phase 2 need not intersect, or are larger than the set of voters.
-    Quorums(QuorumSizes),
-    /// The number of witnesses or data copies is invalid, or the protocol version has no witnesses.
-    Witnesses,
     /// There are more than [`Configuration::MEMBERS_MAX`] members, or an address is too long.
     TooLarge,
 }
@@ -100,45 +80,27 @@ impl Configuration {
             change_slot: Slot::ZERO,
             voters,
             learners: Vec::new(),
-            witnesses: Vec::new(),
-            quorums: None,
-            min_data_copies: 0,
             protocol: PROTOCOL_FIRST,
             addresses: Vec::new(),
         }
     }
 
-    /// Number of votes that commit a slot.
+    /// Number of voters that form a quorum: a majority, so that any two quorums intersect (rule
+    /// C9). Elections, commits, reads, leases and recovery all use this one size.
     #[must_use]
     pub fn quorum(&self) -> usize {
-        self.quorums.map_or(self.majority(), |sizes| usize::from(sizes.phase_two))
-    }
-
-    /// Number of promises that elect a leader.
-    #[must_use]
-    pub fn election_quorum(&self) -> usize {
-        self.quorums.map_or(self.majority(), |sizes| usize::from(sizes.phase_one))
-    }
-
-    fn majority(&self) -> usize {
-        (self.voters.len() + self.witnesses.len()) / 2 + 1
-    }
-
-    /// Members that vote: voters and witnesses.
-    pub fn electors(&self) -> impl Iterator<Item = Member> + '_ {
-        self.voters.iter().chain(&self.witnesses).copied()
+        self.voters.len() / 2 + 1
     }
 
     /// Whether `node` votes with this storage incarnation.
     #[must_use]
     pub fn votes(&self, node: NodeId, incarnation: Incarnation) -> bool {
-        let member = Member { node, incarnation };
-        self.voters.contains(&member) || self.witnesses.contains(&member)
+        self.voters.contains(&Member { node, incarnation })
     }
 
-    /// Members in all roles.
+    /// Voters and learners.
     pub fn members(&self) -> impl Iterator<Item = Member> + '_ {
-        self.voters.iter().chain(&self.witnesses).chain(&self.learners).copied()
+        self.voters.iter().chain(&self.learners).copied()
     }
 
     /// Whether `node` is a member in any role, with any disk.
@@ -153,34 +115,9 @@ impl Configuration {
         self.addresses.iter().find(|address| address.node == node)
     }
 
-    /// Whether the members selected by `has` commit a slot (rule W1).
+    /// Whether the members selected by `has` are a quorum.
     pub fn is_quorum(&self, mut has: impl FnMut(Member) -> bool) -> bool {
-        self.has_enough_votes(&mut has) && self.has_enough_copies(has)
-    }
-
-    /// Whether the members selected by `has` intersect every set that elects a leader.
-    pub fn has_enough_votes(&self, mut has: impl FnMut(Member) -> bool) -> bool {
-        self.electors().filter(|&member| has(member)).count() >= self.quorum()
-    }
-
-    /// Whether the members selected by `has` hold enough data copies (rule W1).
-    fn has_enough_copies(&self, mut has: impl FnMut(Member) -> bool) -> bool {
-        self.witnesses.is_empty()
-            || self.voters.iter().filter(|member| has(**member)).count()
-                >= self.min_data_copies.into()
-    }
-
-    /// Whether the members selected by `has` intersect every set of voters that holds enough data
-    /// copies (rule W4).
-    pub fn intersects_data_copies(&self, mut has: impl FnMut(Member) -> bool) -> bool {
-        self.witnesses.is_empty()
-            || self.voters.iter().filter(|member| !has(**member)).count()
-                < self.min_data_copies.into()
-    }
-
-    /// Whether the members selected by `has` elect a leader.
-    pub fn is_election_quorum(&self, mut has: impl FnMut(Member) -> bool) -> bool {
-        self.electors().filter(|&member| has(member)).count() >= self.election_quorum()
+        self.voters.iter().filter(|voter| has(**voter)).count() >= self.quorum()
     }
 
     /// The highest slot that a quorum has reached, or `at_least` if that is higher. `reached`
@@ -189,23 +126,23 @@ impl Configuration {
         // Usually the vote that has just arrived completes a quorum, or one is still missing.
         let mut ahead = 0;
         let mut lowest = Slot(u64::MAX);
-        for slot in self.electors().map(&mut reached).filter(|slot| *slot > at_least) {
+        for slot in self.voters.iter().copied().map(&mut reached).filter(|slot| *slot > at_least) {
             ahead += 1;
             lowest = lowest.min(slot);
         }
         match ahead.cmp(&self.quorum()) {
             Ordering::Less => at_least,
-            Ordering::Equal if self.witnesses.is_empty() => lowest,
-            Ordering::Equal | Ordering::Greater => self.search_quorum_slot(at_least, reached),
+            Ordering::Equal => lowest,
+            Ordering::Greater => self.search_quorum_slot(at_least, reached),
         }
     }
 
     #[inline(never)]
     fn search_quorum_slot(&self, at_least: Slot, mut reached: impl FnMut(Member) -> Slot) -> Slot {
-        // With at most a dozen electors, counting for each candidate is faster than sorting, and
+        // With at most a dozen voters, counting for each candidate is faster than sorting, and
         // does not allocate.
         let mut best = at_least;
-        for candidate in self.electors() {
+        for &candidate in &self.voters {
             let slot = reached(candidate);
             if slot > best && self.is_quorum(|member| reached(member) >= slot) {
                 best = slot;
@@ -214,14 +151,7 @@ impl Configuration {
         best
     }
 
-    /// Whether both configurations have the same quorums.
-    #[must_use]
-    pub fn has_same_quorums(&self, other: &Self) -> bool {
-        (&self.voters, &self.witnesses, self.quorums, self.min_data_copies)
-            == (&other.voters, &other.witnesses, other.quorums, other.min_data_copies)
-    }
-
-    /// Checks that all quorums intersect (rule C9), that every node has one role, and the limits.
+    /// Checks that there is a voter, that every node has one role, and the limits.
     ///
     /// # Errors
     /// [`ConfigurationError`].
@@ -234,17 +164,6 @@ impl Configuration {
         }
         if !self.has_valid_members() {
             return Err(ConfigurationError::Members);
-        }
-        if !self.has_valid_witnesses() {
-            return Err(ConfigurationError::Witnesses);
-        }
-        if let Some(sizes) = self.quorums {
-            let electors = self.voters.len() + self.witnesses.len();
-            let one = usize::from(sizes.phase_one);
-            let two = usize::from(sizes.phase_two);
-            if one == 0 || two == 0 || one > electors || two > electors || one + two <= electors {
-                return Err(ConfigurationError::Quorums(sizes));
-            }
         }
         Ok(())
     }
@@ -265,18 +184,8 @@ impl Configuration {
         nodes.dedup();
         nodes.len() == self.members().count()
             && nodes.first() != Some(&NodeId(0))
-            && [&self.voters, &self.learners, &self.witnesses].into_iter().all(is_sorted)
+            && [&self.voters, &self.learners].into_iter().all(is_sorted)
             && self.addresses.windows(2).all(|pair| pair[0].node < pair[1].node)
-    }
-
-    fn has_valid_witnesses(&self) -> bool {
-        let copies = usize::from(self.min_data_copies);
-        if self.witnesses.is_empty() {
-            return copies == 0;
-        }
-        (1..=self.voters.len()).contains(&copies)
-            && self.protocol >= PROTOCOL_WITNESSES
-            && self.witnesses.len() < self.voters.len()
     }
 }
 
@@ -285,15 +194,6 @@ impl core::fmt::Display for ConfigurationError {
         match self {
             Self::NoVoters => f.write_str("a configuration needs at least one voter"),
             Self::Members => f.write_str("a member is listed twice, or has ID 0"),
-            Self::Quorums(QuorumSizes { phase_one, phase_two }) => write!(
-                f,
-                "quorums of {phase_one} (elections) and {phase_two} (commits) need not intersect: \
-                 neither may exceed the number of voters, and their sum must"
-            ),
-            Self::Witnesses => f.write_str(
-                "a cluster needs fewer witnesses than voters. With witnesses it needs 1 or more \
-                 data copies, at most one per voter; without them there are none to set",
-            ),
             Self::TooLarge => f.write_str("too many members, or an address is too long"),
         }
     }
@@ -303,7 +203,7 @@ impl core::fmt::Display for ConfigurationError {
 ///
 /// The first one is in force at the commit slot, and certain. Later ones are as certain as the log
 /// entries that contain them (rule C1).
-#[derive(Clone, PartialEq, Eq, Debug, Hash)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Configurations {
     /// Sorted by slot; never empty.
     in_force_from: Vec<(Slot, Configuration)>,
@@ -360,9 +260,9 @@ impl Configurations {
 
     /// The nodes that vote on slots at or above `from`, sorted.
     #[must_use]
-    pub fn electors_from(&self, from: Slot) -> Vec<NodeId> {
-        let electors = self.deciding(from).flat_map(Configuration::electors);
-        let mut nodes: Vec<NodeId> = electors.map(|member| member.node).collect();
+    pub fn voters_from(&self, from: Slot) -> Vec<NodeId> {
+        let voters = self.deciding(from).flat_map(|configuration| &configuration.voters);
+        let mut nodes: Vec<NodeId> = voters.map(|member| member.node).collect();
         nodes.sort_unstable();
         nodes.dedup();
         nodes
@@ -426,16 +326,10 @@ impl Configurations {
         known
     }
 
-    /// Whether the members selected by `has` elect a leader in every configuration that decides
+    /// Whether the members selected by `has` are a quorum in every configuration that decides
     /// slots at or above `from`.
     pub fn is_quorum_from(&self, from: Slot, mut has: impl FnMut(Member) -> bool) -> bool {
-        self.deciding(from).all(|configuration| configuration.is_election_quorum(&mut has))
-    }
-
-    /// Whether the members selected by `has` intersect every set that elects a leader, in every
-    /// configuration that decides slots at or above `from`.
-    pub fn is_commit_quorum_from(&self, from: Slot, mut has: impl FnMut(Member) -> bool) -> bool {
-        self.deciding(from).all(|configuration| configuration.has_enough_votes(&mut has))
+        self.deciding(from).all(|configuration| configuration.is_quorum(&mut has))
     }
 
     /// The highest slot above `commit` up to which every slot is accepted by a quorum of the
@@ -477,45 +371,7 @@ pub(crate) mod tests {
         |member| Slot(reached[usize::from(member.node.0) - 1])
     }
 
-    // Rule W1.
-    #[test]
-    fn witness_votes_without_a_data_copy() {
-        let mut known = of(3);
-        known.witnesses = known.voters.split_off(2);
-        assert_eq!(
-            known.check(),
-            Err(ConfigurationError::Witnesses),
-            "no data copies, old version"
-        );
-        known.protocol = PROTOCOL_WITNESSES;
-        known.min_data_copies = 2;
-        assert_eq!(known.check(), Ok(()));
-        for wrong in [0, 3] {
-            let wrong = Configuration { min_data_copies: wrong, ..known.clone() };
-            assert_eq!(wrong.check(), Err(ConfigurationError::Witnesses));
-        }
-        let one = |node: u16| move |member: Member| member.node == NodeId(node);
-        let without = |node: u16| move |member: Member| member.node != NodeId(node);
-        assert!(known.is_election_quorum(without(1)) && known.has_enough_votes(without(2)));
-        assert!(!known.is_quorum(without(1)) && known.is_quorum(without(3)));
-        assert!(known.intersects_data_copies(one(1)) && !known.intersects_data_copies(one(3)));
-        known.min_data_copies = 1;
-        assert!(known.is_quorum(without(1)) && known.is_quorum(without(3)));
-        assert!(!known.intersects_data_copies(one(1)) && known.intersects_data_copies(without(3)));
-        // The slot that enough electors have reached, among them enough voters.
-        let reached = [7, 4, 9, 0, 0];
-        assert_eq!(known.quorum_slot(Slot::ZERO, slot_of(&reached)), Slot(7));
-        known.min_data_copies = 2;
-        assert_eq!(known.quorum_slot(Slot::ZERO, slot_of(&reached)), Slot(4));
-        let alone =
-            Configuration { voters: known.voters[..1].to_vec(), min_data_copies: 1, ..known };
-        assert_eq!(
-            alone.check(),
-            Err(ConfigurationError::Witnesses),
-            "as many witnesses as voters"
-        );
-    }
-
+    // Rule C9.
     #[test]
     fn majorities_intersect() {
         for count in 1..=9u16 {
@@ -536,10 +392,8 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn counting_electors_ahead_agrees_with_the_search() {
-        let mut with_witnesses = Configuration { min_data_copies: 2, ..of(5) };
-        with_witnesses.witnesses = with_witnesses.voters.split_off(3);
-        for known in (1..=5).map(of).chain([with_witnesses]) {
+    fn counting_voters_ahead_agrees_with_the_search() {
+        for known in (1..=5).map(of) {
             // Each number holds five slots and the lower bound, as digits in base 4.
             for number in 0..4u64.pow(6) {
                 let reached = core::array::from_fn(|digit| number >> (2 * digit) & 3);
@@ -595,20 +449,8 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn quorums_that_need_not_intersect_are_invalid() {
+    fn a_configuration_needs_a_voter_and_one_role_per_node() {
         let mut configuration = of(5);
-        let sizes = |phase_one, phase_two| Some(QuorumSizes { phase_one, phase_two });
-        for one in 0..=6 {
-            for two in 0..=6 {
-                configuration.quorums = sizes(one, two);
-                let intersect = (1..=5).contains(&one) && (1..=5).contains(&two) && one + two > 5;
-                assert_eq!(configuration.check().is_ok(), intersect, "{one} and {two}");
-            }
-        }
-        configuration.quorums = sizes(4, 2);
-        assert!(configuration.is_quorum(|member| member.node.0 <= 2));
-        assert!(!configuration.is_election_quorum(|member| member.node.0 <= 3));
-        configuration.quorums = None;
         configuration.learners = vec![configuration.voters[2]];
         assert_eq!(configuration.check(), Err(ConfigurationError::Members));
         configuration.learners.clear();

@@ -11,9 +11,8 @@
 //! ```
 //!
 //! * `always`: cheap conditions, also checked in production. A violation stops the replica.
-//! * `checked`: active with debug assertions, that is in the profile `dev`, which the tests, the
-//!   simulator and the model checker use. Otherwise neither the condition nor [`old!`](crate::old)
-//!   is evaluated.
+//! * `checked`: active with debug assertions, that is in the profile `dev`, which the tests and the
+//!   simulator use. Otherwise neither the condition nor [`old!`](crate::old) is evaluated.
 //!
 //! `cargo xtask rules` verifies that each rule exists, and that tests reach each contract.
 

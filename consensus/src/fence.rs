@@ -19,7 +19,7 @@ impl Cleared {
 }
 
 /// An event that raises the promise, held until the ring is fenced.
-#[derive(Clone, Debug, Hash)]
+#[derive(Clone, Debug)]
 pub(crate) enum HeldEvent {
     /// A record of a new leader.
     Accept { from: NodeId, accept: Accept },
@@ -34,7 +34,7 @@ pub(crate) enum HeldEvent {
 }
 
 /// The peers that can write into rings of this replica.
-#[derive(Clone, Debug, Default, Hash)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Fence {
     /// Peers whose write access ends with the current epoch of their channel.
     granted: Vec<NodeId>,

@@ -85,18 +85,14 @@ mod window;
 pub use acceptor::{Persist, PersistNumber};
 pub use bootstrap_record::{BootstrapRecord, LostCluster, Origin};
 pub use buggify::Buggify;
-pub use configuration::{
-    Address, Configuration, ConfigurationError, Configurations, Member, QuorumSizes,
-};
+pub use configuration::{Address, Configuration, ConfigurationError, Configurations, Member};
 pub use message::{Accept, Message, Row, RowFlags, Run};
 pub use paxos::{
     Change, Gap, LATE_SLOTS, Lag, LogRead, Notice, Paxos, ReadReady, ReconfigurationError, Repair,
     Restored, Shipment, State, TransferError,
 };
 pub use payload::{Payload, ReplyPayload};
-pub use protocol_version::{
-    PROTOCOL_FIRST, PROTOCOL_NEWEST, PROTOCOL_RISES_TO, PROTOCOL_WITNESSES,
-};
+pub use protocol_version::{PROTOCOL_FIRST, PROTOCOL_NEWEST};
 pub use role::RoleName;
 pub use settings::Settings;
 pub use types::{Ballot, Entry, Incarnation, Nanos, NodeId, Slot, Value, ValueKind};

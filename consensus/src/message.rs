@@ -13,7 +13,7 @@ use bytes::Bytes;
 ///
 /// Durability: none is needed before sending. The leader sends records while it persists its own
 /// copy.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Hash)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Accept {
     /// The leader's ballot.
     pub ballot: Ballot,
@@ -39,7 +39,7 @@ impl Accept {
 /// Durability: `accepted_slot` counts only durable entries. Within one channel epoch all fields
 /// grow monotonically, except `flags`, `incarnation`, the clock and the lease fields. A late row
 /// therefore shows less than the truth, and never more.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Row {
     /// The highest promised ballot. It need not be durable: it can only make peers more careful.
     pub promised: Ballot,
@@ -78,7 +78,7 @@ pub struct Row {
 /// Bits 0 to 7 and 24 to 31 are the constants below. Bits 8 to 15 contain the priority, bits 16 to
 /// 23 the newest supported protocol version (0 means 1), and bits 32 to 63 the tag of the
 /// application.
-#[derive(Clone, Copy, PartialEq, Eq, Default, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct RowFlags(pub u64);
 
 impl RowFlags {
@@ -98,8 +98,6 @@ impl RowFlags {
     pub const PROBE_REQUESTED: u64 = 64;
     /// The log of the sender is full. It reads no records for now.
     pub const FULL: u64 = 128;
-    /// The sender stores no payloads (rule W2).
-    pub const WITNESS: u64 = 1 << 24;
     /// A completed write into the ring of the sender counts as its vote under the ballot in
     /// `promised` (rule B1).
     pub const PASSIVE: u64 = 1 << 25;
@@ -164,15 +162,12 @@ impl core::fmt::Debug for RowFlags {
         if self.has(Self::FULL) {
             f.write_str("f")?;
         }
-        if self.has(Self::WITNESS) {
-            f.write_str("W")?;
-        }
         Ok(())
     }
 }
 
 /// Consecutive slots that were accepted under one ballot, in a [`Message::Promise`].
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Run {
     /// The first slot.
     pub first: Slot,
@@ -183,7 +178,7 @@ pub struct Run {
 }
 
 /// A message on the control channel.
-#[derive(Clone, PartialEq, Eq, Debug, Hash)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Message {
     /// Asks whether the receiver would promise a ballot. Changes nothing at the receiver.
     PreVote {

@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use core::cmp::Ordering;
 use core::fmt;
-use core::hash::{Hash, Hasher};
 use core::ops::Deref;
 
 /// Immutable bytes. Up to `INLINE` of them can be a part of the value itself.
@@ -147,12 +146,6 @@ impl<const INLINE: usize> PartialOrd for Payload<INLINE> {
 impl<const INLINE: usize> Ord for Payload<INLINE> {
     fn cmp(&self, other: &Self) -> Ordering {
         (**self).cmp(other)
-    }
-}
-
-impl<const INLINE: usize> Hash for Payload<INLINE> {
-    fn hash<H: Hasher>(&self, hasher: &mut H) {
-        (**self).hash(hasher);
     }
 }
 

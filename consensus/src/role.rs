@@ -24,7 +24,7 @@ pub(crate) enum Role {
 }
 
 /// Asks whether an election could succeed. Promises nothing.
-#[derive(Clone, Debug, Hash)]
+#[derive(Clone, Debug)]
 pub(crate) struct PreCandidate {
     /// The ballot of the planned election.
     pub(crate) ballot: Ballot,
@@ -33,7 +33,7 @@ pub(crate) struct PreCandidate {
 }
 
 /// A promise received in phase 1.
-#[derive(Clone, Debug, Hash)]
+#[derive(Clone, Debug)]
 pub(crate) struct ReceivedPromise {
     pub(crate) member: Member,
     pub(crate) commit_slot: Slot,
@@ -41,7 +41,7 @@ pub(crate) struct ReceivedPromise {
 }
 
 /// Collects promises.
-#[derive(Clone, Debug, Hash)]
+#[derive(Clone, Debug)]
 pub(crate) struct Candidate {
     pub(crate) ballot: Ballot,
     /// The first slot of phase 1.
@@ -51,7 +51,7 @@ pub(crate) struct Candidate {
 }
 
 /// Has a quorum of promises and fetches the values that it must propose again.
-#[derive(Clone, Debug, Hash)]
+#[derive(Clone, Debug)]
 pub(crate) struct Adopting {
     pub(crate) ballot: Ballot,
     /// The first slot of phase 1.
@@ -66,14 +66,10 @@ pub(crate) struct Adopting {
     pub(crate) chosen_source: NodeId,
     /// The value to propose for each slot above `chosen_through`.
     pub(crate) plan: Vec<Adoption>,
-    /// Whether the reports of witnesses were compared with those of voters (rule W4).
-    pub(crate) heeds_witnesses: bool,
-    /// Whether a witness reported the newest value of a slot, and no voter that promised has it.
-    pub(crate) awaits_data_copy: bool,
 }
 
 /// What a new leader proposes for a slot above the commit slot.
-#[derive(Clone, Debug, Hash)]
+#[derive(Clone, Debug)]
 pub(crate) enum Adoption {
     /// No promise reports a value. The leader proposes a no-op.
     Hole,
@@ -104,9 +100,6 @@ pub(crate) struct Progress {
     pub(crate) leased_at: Option<Nanos>,
     /// Whether the follower was notified that it needs slots that have left the leader's memory.
     pub(crate) behind_reported: bool,
-    /// The value of `matched` at the last heartbeat that found the follower complete or moving, and
-    /// the time of that heartbeat. See `witness.rs`.
-    pub(crate) last_advance: (Slot, Nanos),
 }
 
 impl Progress {
@@ -122,7 +115,6 @@ impl Progress {
             pong: 0,
             leased_at: None,
             behind_reported: false,
-            last_advance: (Slot::ZERO, Nanos(0)),
         }
     }
 
@@ -220,8 +212,6 @@ pub enum RoleName {
     Leader,
     /// Receives the log without voting.
     Learner,
-    /// Votes without payloads and never leads.
-    Witness,
 }
 
 impl core::fmt::Display for RoleName {
@@ -231,7 +221,6 @@ impl core::fmt::Display for RoleName {
             Self::Candidate => "candidate",
             Self::Leader => "leader",
             Self::Learner => "learner",
-            Self::Witness => "witness",
         })
     }
 }

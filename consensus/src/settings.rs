@@ -34,9 +34,6 @@ pub struct Settings {
     pub campaign_delay_max: Nanos,
     /// Leader priority. A leader transfers leadership to a caught-up replica with a higher one.
     pub priority: u8,
-    /// Whether this replica is a witness: it votes, stores no payloads and never leads. Set at the
-    /// first start and never changed; a configuration must list the replica as a witness.
-    pub witness: bool,
     /// Newest protocol version that this replica supports. A lower value keeps the cluster
     /// compatible with older programs.
     pub protocol: u16,
@@ -84,7 +81,6 @@ impl Settings {
             election_timeout_max: Nanos::from_millis(400),
             campaign_delay_max: Nanos(0),
             priority: 100,
-            witness: false,
             protocol: crate::PROTOCOL_FIRST,
             lease: Nanos(0),
             clock_drift_ppm: 1_000,

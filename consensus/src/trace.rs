@@ -98,10 +98,7 @@ impl Display for Word<'_, Configuration> {
         let known = self.0;
         write!(f, "members/{:x}/", known.to_value().checksum)?;
         Word::<[Member]>(&known.voters).fmt(f)?;
-        f.write_str("/")?;
-        Word::<[Member]>(&known.witnesses).fmt(f)?;
-        write!(f, "/{}/{}", known.election_quorum(), known.quorum())?;
-        write!(f, "/{}/{}", known.min_data_copies, known.change_slot)
+        write!(f, "/{}", known.change_slot)
     }
 }
 
@@ -113,10 +110,8 @@ impl Display for Word<'_, Value> {
                 Some(known) => Word(&known).fmt(f),
                 None => f.write_str("unsupported"),
             },
-            // The same word for commands and for the digest that a witness stores.
-            ValueKind::Commands | ValueKind::DigestOnly => {
-                f.write_str("commands/")?;
-                self.0.digest_only().bytes.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+            ValueKind::Commands => {
+                write!(f, "commands/{:x}-{:08x}", self.0.bytes.len(), self.0.checksum)
             }
         }
     }

@@ -1,7 +1,6 @@
 //! Basic types of the protocol: [`NodeId`], [`Ballot`], [`Slot`], [`Value`], [`Entry`].
 
 use crate::Payload;
-use crate::checksum::crc32c;
 use core::fmt;
 
 /// The ID of a cluster member, 1..=65535. 0 is no replica.
@@ -63,7 +62,7 @@ impl Slot {
 pub struct Incarnation(pub u64);
 
 /// The kind of a value.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(u8)]
 pub enum ValueKind {
     /// No content: fills gaps, and is the first entry of a new leader.
@@ -72,9 +71,6 @@ pub enum ValueKind {
     Commands = 1,
     /// A [`crate::Configuration`].
     Configuration = 2,
-    /// The digest of a batch of commands, as witnesses store it (rule W2): length u32 and CRC-32C
-    /// u32, little endian.
-    DigestOnly = 3,
 }
 
 impl ValueKind {
@@ -85,7 +81,6 @@ impl ValueKind {
             0 => Some(Self::Noop),
             1 => Some(Self::Commands),
             2 => Some(Self::Configuration),
-            3 => Some(Self::DigestOnly),
             _ => None,
         }
     }
@@ -95,7 +90,7 @@ impl ValueKind {
 ///
 /// The proposer computes the checksum once. Links, logs and replicas verify it, and never compute
 /// another one.
-#[derive(Clone, PartialEq, Eq, Hash)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct Value {
     /// The format of `bytes`.
     pub kind: ValueKind,
@@ -115,53 +110,10 @@ impl Value {
     pub const fn noop() -> Self {
         Self { kind: ValueKind::Noop, checksum: 0, bytes: Payload::new() }
     }
-
-    /// The value as a witness stores it: length and checksum of commands, and everything else in
-    /// full.
-    #[must_use]
-    pub fn digest_only(&self) -> Self {
-        if self.kind != ValueKind::Commands {
-            return self.clone();
-        }
-        let mut digest = [0; DIGEST_BYTES];
-        digest[..4].copy_from_slice(&(self.bytes.len() as u32).to_le_bytes());
-        digest[4..].copy_from_slice(&self.checksum.to_le_bytes());
-        let checksum = crc32c(&digest);
-        let bytes = Payload::copy_from_slice(&digest);
-        Self { kind: ValueKind::DigestOnly, checksum, bytes }
-    }
-
-    /// Whether the payload is missing.
-    #[must_use]
-    pub const fn is_digest_only(&self) -> bool {
-        matches!(self.kind, ValueKind::DigestOnly)
-    }
-}
-
-/// Payload bytes of a digest-only value.
-const DIGEST_BYTES: usize = 8;
-
-/// The form in which a replica receives and stores values (rule W2).
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum PayloadForm {
-    /// With payloads.
-    Full,
-    /// Commands as their length and checksum, for witnesses.
-    DigestOnly,
-}
-
-impl PayloadForm {
-    /// Payload bytes of `value` in this form.
-    pub(crate) fn bytes_of(self, value: &Value) -> usize {
-        match (self, value.kind) {
-            (Self::DigestOnly, ValueKind::Commands) => DIGEST_BYTES,
-            _ => value.bytes.len(),
-        }
-    }
 }
 
 /// A value that was accepted for a slot under a ballot.
-#[derive(Clone, PartialEq, Eq, Debug, Hash)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
     /// The slot.
     pub slot: Slot,
@@ -260,7 +212,6 @@ impl fmt::Debug for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.kind {
             ValueKind::Noop => write!(f, "noop"),
-            ValueKind::DigestOnly => write!(f, "DigestOnly[{:02x?}]", &self.bytes[..]),
             kind => write!(f, "{kind:?}[{} B, {:08x}]", self.bytes.len(), self.checksum),
         }
     }
@@ -269,19 +220,6 @@ impl fmt::Debug for Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn digest_replaces_the_payload_of_commands_only() {
-        let bytes = bytes::Bytes::from_static(b"123456789");
-        let value = Value { kind: ValueKind::Commands, checksum: 0xe306_9283, bytes: bytes.into() };
-        let digest_only = value.digest_only();
-        assert_eq!(digest_only.bytes[..], [9, 0, 0, 0, 0x83, 0x92, 0x06, 0xe3]);
-        assert!(digest_only.is_digest_only() && !value.is_digest_only());
-        assert_eq!(digest_only.digest_only(), digest_only, "a digest is its own digest");
-        assert_eq!(Value::noop().digest_only(), Value::noop());
-        let other = Value { checksum: 1, ..value };
-        assert_ne!(other.digest_only(), digest_only);
-    }
 
     #[test]
     fn packed_ballots_keep_their_order() {

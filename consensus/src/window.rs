@@ -6,7 +6,7 @@ use alloc::vec::Vec;
 
 /// Consecutive entries. Contains everything above the commit slot, and below it as much as the
 /// cache limit allows, for followers that lag a little.
-#[derive(Clone, Debug, Hash)]
+#[derive(Clone, Debug)]
 pub(crate) struct Window {
     first: Slot,
     entries: VecDeque<(Ballot, Value)>,

@@ -276,15 +276,6 @@ mod tests {
         }
     }
 
-    // Rule W2.
-    #[test]
-    fn a_header_stores_that_only_the_digest_of_a_value_is_kept() {
-        let digest_only = Header { kind: Kind::Entry(ValueKind::DigestOnly), ..header() };
-        let bytes = digest_only.encode(&GEOMETRY, 65_600);
-        assert_eq!((bytes[8], bytes[9]), (2, 3));
-        assert_eq!(Header::decode(&bytes, &GEOMETRY, 65_600), Some(digest_only));
-    }
-
     #[test]
     fn a_header_is_valid_only_at_its_position_and_in_its_log() {
         let bytes = header().encode(&GEOMETRY, 65_600);

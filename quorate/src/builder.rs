@@ -57,7 +57,6 @@ pub struct Builder {
     pub(crate) node: NodeId,
     pub(crate) members: Vec<(NodeId, String)>,
     pub(crate) join: bool,
-    witness: bool,
     directory: Option<PathBuf>,
     medium: MediumKind,
     min_durability: Option<Durability>,
@@ -146,7 +145,6 @@ impl Replica {
             node: NodeId(node),
             members: Vec::new(),
             join: false,
-            witness: false,
             directory: None,
             medium: MediumKind::File,
             min_durability: None,
@@ -203,7 +201,7 @@ impl Replica {
     ///
     /// # Errors
     /// [`Failure`] if waiting does not help, for example because its log or its state machine
-    /// failed, or because it is a witness.
+    /// failed.
     pub async fn ready(&self) -> Result<(), Failure> {
         let handle = self.handle();
         loop {
@@ -257,16 +255,6 @@ impl Builder {
     #[must_use]
     pub fn join(mut self) -> Self {
         self.join = true;
-        self
-    }
-
-    /// Runs a witness: it votes, and stores no payloads and no state. It never leads, serves no
-    /// clients and does not use its state machine. Implies [`Builder::join`]; add it with
-    /// [`Change::witnesses`](crate::Change::witnesses). The directory of a witness remains one.
-    #[must_use]
-    pub fn witness(mut self) -> Self {
-        self.join = true;
-        self.witness = true;
         self
     }
 
@@ -596,7 +584,6 @@ impl Builder {
         options.consensus.node = self.node;
         options.consensus.contacts = members;
         options.consensus.seed = crate::random();
-        options.consensus.witness |= self.witness;
         options.join |= join;
 
         if options.addresses.is_empty() {

@@ -112,7 +112,7 @@ pub use builder::{Builder, Replica, SEGMENT_BYTES, StartError};
 pub use bytes::{Bytes, BytesMut};
 pub use quorate_consensus::{
     Address, Ballot, Change, Configuration, ConfigurationError, Incarnation, Member, Nanos, NodeId,
-    PROTOCOL_NEWEST, QuorumSizes, ReconfigurationError, RoleName, Settings, Slot,
+    PROTOCOL_NEWEST, ReconfigurationError, RoleName, Settings, Slot,
 };
 pub use quorate_pmem_log::{
     CheckpointError, Durability, Fault, LogError, LogStatistics, MediumKind, OpenError,

@@ -427,9 +427,7 @@ impl<M: TypedStateMachine> TypedClient<M> {
             return TypedPending::rejected(Reason::NotUpgraded(status.node));
         };
         let is_old = |peer: &&PeerStatus| {
-            members.names(peer.node)
-                && !peer.witness
-                && (peer.outdated || peer.app_tag < M::VERSION)
+            members.names(peer.node) && (peer.outdated || peer.app_tag < M::VERSION)
         };
         if let Some(old) = status.peers.iter().find(is_old) {
             return TypedPending::rejected(Reason::NotUpgraded(old.node));

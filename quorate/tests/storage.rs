@@ -519,7 +519,7 @@ fn until_settled(handle: &Handle) {
     until("the last configuration", || {
         let status = handle.status();
         let is_last =
-            |it: Configuration| it.finalized && it.protocol == quorate_consensus::PROTOCOL_RISES_TO;
+            |it: Configuration| it.finalized && it.protocol == quorate_consensus::PROTOCOL_NEWEST;
         status.applied_slot == status.last_slot && status.configuration.is_some_and(is_last)
     });
 }

@@ -31,7 +31,6 @@ mod node;
 mod offline;
 mod options;
 mod random;
-mod role;
 mod state;
 mod status;
 pub mod threads;

@@ -1,6 +1,5 @@
 //! Options of a replica, with the default of each value.
 
-use crate::role::ReplicaRole;
 use quorate_consensus::{Address, Incarnation, Nanos, NodeId, Settings, Slot};
 use quorate_pmem_log::Durability;
 use quorate_transport::codec::MESSAGE_BYTES_MAX;
@@ -22,9 +21,6 @@ const RING_OVERHEAD_BYTES: usize = 4096;
 const BATCH_OVERHEAD_BYTES: usize = 1024;
 /// Largest command that fits a message between replicas.
 const FORWARDED_COMMAND_BYTES_MAX: usize = MESSAGE_BYTES_MAX - BATCH_OVERHEAD_BYTES;
-/// Slots between two checkpoints of a witness. After a restart a witness can answer candidates only
-/// about slots above its newest checkpoint (rule W3).
-const WITNESS_CHECKPOINT_SLOTS: u64 = 16_384;
 
 /// Options of one replica. [`NodeOptions::new`] and [`Settings::new`] state the defaults.
 #[derive(Clone, Debug)]
@@ -224,15 +220,6 @@ impl NodeOptions {
         }
     }
 
-    /// The role of this replica. Nothing else looks at `witness` and `passive`.
-    pub(crate) fn role(&self) -> ReplicaRole {
-        match (self.consensus.witness, self.passive) {
-            (true, _) => ReplicaRole::Witness,
-            (false, true) => ReplicaRole::Passive,
-            (false, false) => ReplicaRole::Full,
-        }
-    }
-
     /// Checks that the values are valid and consistent.
     ///
     /// # Errors
@@ -271,28 +258,9 @@ impl NodeOptions {
     }
 
     fn check_identity(&self) -> Result<(), String> {
-        let Settings { node, contacts, witness, protocol, .. } = &self.consensus;
+        let Settings { node, contacts, .. } = &self.consensus;
         if *node == NodeId(0) || !contacts.contains(node) {
             return Err(format!("replica {node} is not among the members"));
-        }
-        if !witness {
-            return Ok(());
-        }
-
-        if !self.join {
-            return Err("a witness joins an existing cluster: set `join` too, and add it as a \
-                        witness"
-                .into());
-        }
-        if self.passive {
-            return Err("a witness cannot be a passive follower: it stores no payloads".into());
-        }
-        if *protocol < quorate_consensus::PROTOCOL_WITNESSES {
-            return Err(format!(
-                "witnesses need protocol version {}, and this replica is limited to {protocol}: \
-                 remove the limit on its protocol version",
-                quorate_consensus::PROTOCOL_WITNESSES
-            ));
         }
         Ok(())
     }
@@ -352,14 +320,8 @@ impl NodeOptions {
             log_tail_bytes: self.log_tail_bytes,
             on_demand: false,
         };
-        if !self.role().is_witness() {
-            let on_demand = durability == Durability::Volatile && policy.log_bytes > 0;
-            return CheckpointPolicy { on_demand, ..policy };
-        }
-
-        // No replica catches up from the log of a witness.
-        let slots = if policy.slots == 0 { WITNESS_CHECKPOINT_SLOTS } else { policy.slots };
-        CheckpointPolicy { slots, log_tail_bytes: 0, ..policy }
+        let on_demand = durability == Durability::Volatile && policy.log_bytes > 0;
+        CheckpointPolicy { on_demand, ..policy }
     }
 }
 

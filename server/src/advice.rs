@@ -8,9 +8,8 @@
 use quorate::{Problem, Status};
 
 /// Phrases of the library, each with its command or setting.
-const REMEDIES: [(&str, &str); 11] = [
+const REMEDIES: [(&str, &str); 10] = [
     ("then add it as a member", "`quorate member add`"),
-    ("add it as a witness", "`quorate member add --witness`"),
     ("skip the slot on all replicas", "`quorate log skip`"),
     ("export its data by a replay", "`quorate replay --export`"),
     ("name the other one as a further survivor", "`--merge`"),
@@ -30,12 +29,10 @@ pub fn for_problem(problem: &Problem) -> String {
         Problem::LogDamaged { .. } => "`quorate log verify` shows the damage",
         Problem::LogLostByReboot => "See `quorate recover --help`",
         Problem::Diverged { can_rebuild: true, .. } => "Run `quorate rebuild` with its address",
-        Problem::NotAdded { witness: true } => "Run `quorate member add --witness`",
-        Problem::NotAdded { witness: false } | Problem::NotMember => "Run `quorate member add`",
+        Problem::NotAdded | Problem::NotMember => "Run `quorate member add`",
         Problem::VoteLost { node } | Problem::RolledBack { node, .. } => {
             &format!("Run `quorate member replace {node} {node}`")
         }
-        Problem::NoCommit { .. } => "`quorate member min-data-copies` sets that number",
         Problem::MemoryFull { .. } => "`CONFIG SET maxmemory` sets it",
         Problem::UsersDiffer { .. } => {
             "Repeat the `ACL` command at each. Or send `ACL SAVE` where they are right, copy that \
@@ -98,10 +95,9 @@ mod tests {
             (Problem::LogLostByReboot, "`quorate recover --help`"),
             (Problem::Diverged { slot: Slot(1), can_rebuild: true }, "`quorate rebuild`"),
             (Problem::StateMachineFailed { cause: "a panic".into() }, "`quorate log skip`"),
-            (Problem::NotAdded { witness: true }, "`quorate member add --witness`"),
+            (Problem::NotAdded, "`quorate member add`"),
             (Problem::NotMember, "`quorate member add`"),
             (Problem::VoteLost { node }, "`quorate member replace 2 2`"),
-            (Problem::NoCommit { seconds: 5 }, "`quorate member min-data-copies`"),
             (Problem::MemoryFull { bytes: 1 }, "`CONFIG SET maxmemory`"),
             (Problem::UsersDiffer { peer: node }, "`ACL LOAD`"),
         ];
@@ -133,9 +129,7 @@ mod tests {
             ("replica/src/node/startup.rs", "then add it as a member"),
             ("replica/src/offline/recovery.rs", "export its data by a replay"),
             ("replica/src/offline/recovery.rs", "name the other one as a further survivor"),
-            ("replica/src/options.rs", "add it as a witness"),
             ("replica/src/options.rs", "keep the log in memory"),
-            ("replica/src/options.rs", "remove the limit on its protocol version"),
             ("replica/src/status/problem.rs", "skip the slot on all replicas"),
             ("transport-rdma/src/diagnosis.rs", "use the TCP transport"),
             ("transport-rdma/src/proof.rs", "use active followers"),

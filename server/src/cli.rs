@@ -335,7 +335,7 @@ pub struct RestoreArgs {
 pub enum MemberCommand {
     /// List the members.
     List(MemberArgs),
-    /// Add a replica as a learner (non-voting), or as a witness, and wait until it has caught up.
+    /// Add a replica as a learner (non-voting) and wait until it has caught up.
     Add {
         /// Replica ID.
         node: u16,
@@ -343,23 +343,6 @@ pub enum MemberCommand {
         peer: String,
         /// Client address, HOST:PORT.
         client: Option<String>,
-        /// Add a witness, which votes and stores no data. The replica runs with `witness = true`.
-        #[arg(long)]
-        witness: bool,
-        /// Minimum data copies per commit [default: unchanged, or 2 with the first witness].
-        #[arg(long, requires = "witness", value_name = "N")]
-        min_data_copies: Option<u16>,
-        /// The cluster.
-        #[command(flatten)]
-        args: MemberArgs,
-    },
-    /// Set how many voters must persist an entry before it commits (clusters with witnesses).
-    ///
-    /// With 1, writes continue while only one voter is up, with a single copy of the data.
-    MinDataCopies {
-        /// Number of voters, from 1 to all.
-        #[arg(value_name = "N")]
-        copies: u16,
         /// The cluster.
         #[command(flatten)]
         args: MemberArgs,
@@ -416,18 +399,6 @@ pub enum MemberCommand {
         peer: String,
         /// New client address, HOST:PORT.
         client: Option<String>,
-        /// The cluster.
-        #[command(flatten)]
-        args: MemberArgs,
-    },
-    /// Set the quorum sizes of elections and commits (Flexible Paxos); 0 0 restores majorities.
-    Quorums {
-        /// Votes that elect a leader.
-        #[arg(value_name = "ELECT")]
-        phase_one: u16,
-        /// Votes that commit an entry.
-        #[arg(value_name = "COMMIT")]
-        phase_two: u16,
         /// The cluster.
         #[command(flatten)]
         args: MemberArgs,

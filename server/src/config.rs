@@ -82,10 +82,6 @@ pub struct ReplicaConfig {
     /// with `quorate member add`. `members` lists it and some members of that cluster.
     #[serde(default)]
     pub join: bool,
-    /// Run a witness: it votes and stores no data. Requires `join`; add it with
-    /// `quorate member add --witness`.
-    #[serde(default, skip_serializing_if = "is_false")]
-    pub witness: bool,
     /// Size of a log segment.
     #[serde(default = "default_segment_bytes")]
     pub segment_bytes: u64,
@@ -565,7 +561,6 @@ impl Config {
         options.command_bytes_max = self.client.value_bytes_max + COMMAND_OVERHEAD_BYTES;
         let protocol_max = self.replica.protocol_max.unwrap_or(PROTOCOL_NEWEST);
         options.consensus.protocol = protocol_max.clamp(PROTOCOL_FIRST, PROTOCOL_NEWEST);
-        options.consensus.witness = self.replica.witness;
         options.spin = Duration::from_micros(self.replica.spin_us);
         options.dedicated_core = self.replica.dedicated_core;
         options.join = self.replica.join;
@@ -640,6 +635,13 @@ pub fn check_followers(replica: &ReplicaConfig) -> Result<(), String> {
     ))
 }
 
+/// Keys of earlier builds, each with what to do instead.
+const REMOVED_KEYS: &[(&str, &str)] = &[(
+    "witness",
+    "every voter stores the data. Delete the line, and run this replica as a voter or a learner, \
+     with an empty directory if it was a witness",
+)];
+
 /// Adds the nearest known key to an error about an unknown one.
 fn with_suggestion(message: &str) -> String {
     let quoted: Vec<&str> = message
@@ -647,6 +649,10 @@ fn with_suggestion(message: &str) -> String {
         .map(|at| message[at..].split('`').skip(1).step_by(2).collect())
         .unwrap_or_default();
     let Some((unknown, known)) = quoted.split_first() else { return message.to_string() };
+    if let Some((_, advice)) = REMOVED_KEYS.iter().find(|(key, _)| key == unknown) {
+        return format!("{}\nthe key `{unknown}` was removed: {advice}", message.trim_end());
+    }
+
     let distance = |key: &&&str| strsim::damerau_levenshtein(unknown, key);
     match known.iter().min_by_key(distance) {
         Some(nearest) => format!("{}\ndid you mean `{nearest}`?", message.trim_end()),

@@ -31,5 +31,4 @@ mod process_tls;
 mod process_upgrade;
 mod process_users;
 mod process_values;
-mod process_witness;
 mod upgrade_gate;

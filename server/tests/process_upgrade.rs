@@ -7,7 +7,6 @@ use crate::process::client::{Client, Outcome, Reply};
 use crate::process::load::Load;
 use crate::process::{Cluster, PATIENCE, quorate, wait};
 use quorate::PROTOCOL_NEWEST;
-use quorate_consensus::PROTOCOL_RISES_TO;
 
 /// Restarts `node` with `protocol_max = version`.
 fn restart(cluster: &mut Cluster, node: u16, version: Option<u16>) {
@@ -22,7 +21,7 @@ fn active(cluster: &Cluster, node: u16) -> Option<u16> {
 
 #[test]
 fn protocol_version_rises_with_the_last_upgrade_and_never_falls() {
-    const NEW: u16 = PROTOCOL_RISES_TO;
+    const NEW: u16 = PROTOCOL_NEWEST;
     let mut cluster = Cluster::prepare("upgrade", "file", |config| {
         config.replica.protocol_max = Some(1);
     });

@@ -1,6 +1,6 @@
 //! The encoding of configurations in the log and in checkpoints.
 
-use super::{Address, Configuration, Configurations, Member, QuorumSizes};
+use super::{Address, Configuration, Configurations, Member};
 use crate::checksum::crc32c;
 use crate::protocol_version::{PROTOCOL_FIRST, PROTOCOL_NEWEST};
 use crate::{Incarnation, NodeId, Slot, Value, ValueKind};
@@ -9,24 +9,18 @@ use alloc::vec::Vec;
 use bytes::{Buf, BufMut, Bytes};
 
 /// The format version. Other versions are rejected.
-const VERSION: u8 = 1;
-/// The flag of a finalized configuration.
-const FINALIZED: u8 = 1;
-/// The flag of a configuration that names the slot of its change.
-const NAMES_CHANGE: u8 = 2;
-const FIXED_BYTES: usize = 24;
+const VERSION: u8 = 2;
+const FIXED_BYTES: usize = 26;
 const MEMBER_BYTES: usize = 10;
 
 impl Configuration {
     /// Little endian:
     ///
     /// ```text
-    /// version u8 = 1, flags u8 (1: finalized, 2: names the slot of its change)
-    /// quorum sizes of phase 1 and phase 2 u16 (0: majorities), id u64
-    /// counts of voters, learners, witnesses and addresses u16
-    /// active protocol version - 1 u16       (releases that support only version 1 reject others)
-    /// data copies u16                       (only with witnesses)
-    /// slot of the change u64                (only with flag 2)
+    /// version u8 = 2, finalized u8 (0 or 1)
+    /// active protocol version u16           (a release rejects versions that it does not support)
+    /// id u64, slot of the change u64
+    /// counts of voters, learners and addresses u16
     /// node u16, incarnation u64             for each member
     /// node u16, lengths u16, both texts     for each address
     /// ```
@@ -34,31 +28,17 @@ impl Configuration {
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::with_capacity(FIXED_BYTES + MEMBER_BYTES * self.members().count());
         out.put_u8(VERSION);
-        let names_change = self.change_slot > Slot::ZERO;
-        out.put_u8(
-            (u8::from(self.finalized) * FINALIZED) | (u8::from(names_change) * NAMES_CHANGE),
-        );
-        let sizes = self.quorums.unwrap_or(QuorumSizes { phase_one: 0, phase_two: 0 });
-        out.put_u16_le(sizes.phase_one);
-        out.put_u16_le(sizes.phase_two);
+        out.put_u8(self.finalized.into());
+        out.put_u16_le(self.protocol);
         out.put_u64_le(self.id);
-        for list in [&self.voters, &self.learners, &self.witnesses] {
-            out.put_u16_le(list.len() as u16);
-        }
-        out.put_u16_le(self.addresses.len() as u16);
-        out.put_u16_le(self.protocol.saturating_sub(PROTOCOL_FIRST));
-        if !self.witnesses.is_empty() {
-            out.put_u16_le(self.min_data_copies);
-        }
-        if names_change {
-            out.put_u64_le(self.change_slot.0);
+        out.put_u64_le(self.change_slot.0);
+        for count in [self.voters.len(), self.learners.len(), self.addresses.len()] {
+            out.put_u16_le(count as u16);
         }
 
-        for list in [&self.voters, &self.learners, &self.witnesses] {
-            for member in list {
-                out.put_u16_le(member.node.0);
-                out.put_u64_le(member.incarnation.0);
-            }
+        for member in self.members() {
+            out.put_u16_le(member.node.0);
+            out.put_u64_le(member.incarnation.0);
         }
         for Address { node, peer, client } in &self.addresses {
             out.put_u16_le(node.0);
@@ -125,45 +105,25 @@ fn take(bytes: &mut &[u8]) -> Option<Configuration> {
     if bytes.try_get_u8().ok()? != VERSION {
         return None;
     }
-    let flags = bytes.try_get_u8().ok().filter(|flags| flags & !(FINALIZED | NAMES_CHANGE) == 0)?;
-    let phase_one = bytes.try_get_u16_le().ok()?;
-    let phase_two = bytes.try_get_u16_le().ok()?;
-    let quorums = (phase_one, phase_two) != (0, 0);
-    let id = bytes.try_get_u64_le().ok()?;
-    let counts = [take_u16(bytes)?, take_u16(bytes)?, take_u16(bytes)?];
-    let addresses = take_u16(bytes)?;
-    let protocol = bytes.try_get_u16_le().ok()?.checked_add(PROTOCOL_FIRST)?;
+    let finalized = bytes.try_get_u8().ok().filter(|flag| *flag <= 1)? == 1;
+    let protocol = bytes.try_get_u16_le().ok()?;
     // A later protocol version may have changed the rest of the format.
-    if protocol > PROTOCOL_NEWEST
-        || counts.iter().sum::<usize>() > Configuration::MEMBERS_MAX
-        || addresses > Configuration::MEMBERS_MAX
-    {
+    if !(PROTOCOL_FIRST..=PROTOCOL_NEWEST).contains(&protocol) {
         return None;
     }
 
-    let min_data_copies = if counts[2] > 0 { bytes.try_get_u16_le().ok()? } else { 0 };
-    let change_slot = match flags & NAMES_CHANGE {
-        0 => 0,
-        _ => bytes.try_get_u64_le().ok().filter(|slot| *slot > 0)?,
-    };
-    let mut lists = [Vec::new(), Vec::new(), Vec::new()];
-    for (list, count) in lists.iter_mut().zip(counts) {
-        for _ in 0..count {
-            let node = NodeId(bytes.try_get_u16_le().ok()?);
-            let incarnation = Incarnation(bytes.try_get_u64_le().ok()?);
-            list.push(Member { node, incarnation });
-        }
+    let id = bytes.try_get_u64_le().ok()?;
+    let change_slot = Slot(bytes.try_get_u64_le().ok()?);
+    let [voters, learners, addresses] = [take_u16(bytes)?, take_u16(bytes)?, take_u16(bytes)?];
+    if voters + learners > Configuration::MEMBERS_MAX || addresses > Configuration::MEMBERS_MAX {
+        return None;
     }
-    let [voters, learners, witnesses] = lists;
     let mut configuration = Configuration {
         id,
-        finalized: flags & FINALIZED != 0,
-        change_slot: Slot(change_slot),
-        voters,
-        learners,
-        witnesses,
-        quorums: quorums.then_some(QuorumSizes { phase_one, phase_two }),
-        min_data_copies,
+        finalized,
+        change_slot,
+        voters: take_members(bytes, voters)?,
+        learners: take_members(bytes, learners)?,
         protocol,
         addresses: Vec::new(),
     };
@@ -175,6 +135,16 @@ fn take(bytes: &mut &[u8]) -> Option<Configuration> {
         configuration.addresses.push(Address { node, peer: peer?, client: client? });
     }
     configuration.check().is_ok().then_some(configuration)
+}
+
+fn take_members(bytes: &mut &[u8], count: usize) -> Option<Vec<Member>> {
+    let mut members = Vec::with_capacity(count);
+    for _ in 0..count {
+        let node = NodeId(bytes.try_get_u16_le().ok()?);
+        let incarnation = Incarnation(bytes.try_get_u64_le().ok()?);
+        members.push(Member { node, incarnation });
+    }
+    Some(members)
 }
 
 fn take_text(bytes: &mut &[u8], length: usize) -> Option<String> {
@@ -191,13 +161,10 @@ mod tests {
     fn rich() -> Configuration {
         let mut configuration = of(5);
         configuration.learners = configuration.voters.split_off(4);
-        configuration.witnesses = configuration.voters.split_off(3);
         configuration.id = 7;
         configuration.finalized = false;
         configuration.change_slot = Slot(3);
-        configuration.protocol = 3;
-        configuration.min_data_copies = 2;
-        configuration.quorums = Some(QuorumSizes { phase_one: 3, phase_two: 2 });
+        configuration.protocol = PROTOCOL_NEWEST;
         let address = |node, peer: &str, client: &str| Address {
             node: NodeId(node),
             peer: peer.into(),
@@ -217,12 +184,10 @@ mod tests {
         let mut longer = bytes.to_vec();
         longer.push(0);
         assert_eq!(Configuration::decode(&longer), None);
-        // Version 1 has the same bytes as before version 2 existed.
-        assert_eq!(of(3).encode()[22..24], [0, 0]);
         let later = Configuration { protocol: PROTOCOL_NEWEST + 1, ..rich() };
         assert_eq!(Configuration::decode(&later.encode()), None);
         let mut invalid = rich();
-        invalid.quorums = Some(QuorumSizes { phase_one: 2, phase_two: 2 });
+        invalid.learners = invalid.voters.clone();
         assert_eq!(Configuration::decode(&invalid.encode()), None);
     }
 

@@ -1,13 +1,11 @@
 //! Adoption: a candidate with a quorum of promises fetches every value that may have been chosen.
 
 use super::catch_up::CatchUp;
-use super::outbox::Notice;
 use super::read_index::Reads;
 use super::replication::Replication;
 use super::state::State;
 use super::timers::Timers;
 use super::transitions::Transitions;
-use super::witness::Reports;
 use crate::buggify::Point;
 use crate::role::{Adopting, Adoption, Candidate, ReceivedPromise, Role};
 use crate::trace::{Word, trace};
@@ -65,8 +63,8 @@ impl Adopting {
 
 /// For each slot above `chosen_through`: the highest reported ballot and a replica that reports it.
 /// Slots without a report have ballot zero.
-fn newest_reports<'a>(
-    promises: impl Iterator<Item = &'a ReceivedPromise>,
+fn newest_reports(
+    promises: &[ReceivedPromise],
     chosen_through: Slot,
     own: NodeId,
 ) -> Vec<(Ballot, NodeId)> {
@@ -132,18 +130,14 @@ impl Adopter<'_> {
             "a candidate adopts after its own promise"
         );
 
-        let reports = self.state.reports(&promises, &found);
-        let (chosen_through, chosen_source) = reports
-            .of_voters()
+        let (chosen_through, chosen_source) = promises
+            .iter()
             .map(|promise| (promise.commit_slot, promise.member.node))
             // The commit slot may have moved since the own promise.
             .chain([(self.state.commit_slot, own)])
             .max_by_key(|&(slot, node)| (slot, node == own))
             .unwrap_or((self.state.commit_slot, own));
-        let best = newest_reports(reports.of_voters(), chosen_through, own);
-        let heeds_witnesses = reports.must_heed_witnesses();
-        let awaits_data_copy =
-            heeds_witnesses && reports.is_data_copy_missing(chosen_through, &best);
+        let best = newest_reports(&promises, chosen_through, own);
 
         let plan = best.into_iter().enumerate().map(|(index, (accepted, holder))| {
             let slot = Slot(chosen_through.0 + 1 + index as u64);
@@ -159,9 +153,6 @@ impl Adopter<'_> {
             }
         });
         let plan = plan.collect();
-        if awaits_data_copy {
-            self.state.outbox.notify(Notice::AwaitsDataCopy(ballot));
-        }
         self.state.role = Role::Adopting(Adopting {
             ballot,
             from,
@@ -170,8 +161,6 @@ impl Adopter<'_> {
             chosen_through,
             chosen_source,
             plan,
-            heeds_witnesses,
-            awaits_data_copy,
         });
         self.continue_adoption();
     }
@@ -201,15 +190,6 @@ impl Adopter<'_> {
     /// replica does not vote. After these checks the plan is final, and the contracts compare it
     /// with the promises once more.
     fn finish_adoption(&mut self) {
-        let Role::Adopting(adopting) = &self.state.role else { return };
-        if adopting.awaits_data_copy {
-            // Rule W4 (b): either another voter promises, or newly chosen slots settle the
-            // question.
-            if self.state.commit_slot > adopting.chosen_through {
-                self.begin_adoption();
-            }
-            return;
-        }
         if self.ask_found_members() {
             return;
         }
@@ -222,17 +202,6 @@ impl Adopter<'_> {
         else {
             return;
         };
-        requires!(
-            checked,
-            W4,
-            !adopting.awaits_data_copy
-                && (adopting.heeds_witnesses
-                    || !self
-                        .state
-                        .reports(&adopting.promises, &adopting.found)
-                        .must_heed_witnesses()),
-            "a value that only a witness reports is overruled only if it cannot be chosen"
-        );
         requires!(
             checked,
             P5,
@@ -257,13 +226,10 @@ impl Adopter<'_> {
 
     fn trace_adoption(&self, adopting: &Adopting) {
         let trace = &self.state.settings.trace;
-        let reports = self.state.reports(&adopting.promises, &adopting.found);
         for ReceivedPromise { member, commit_slot, runs } in &adopting.promises {
-            let counts =
-                adopting.heeds_witnesses || reports.of_voters().any(|of| of.member == *member);
             let member = Word(member);
             let runs = Word(&runs[..]);
-            trace!(trace, "received {} {member} {commit_slot} {runs} {counts}", adopting.ballot);
+            trace!(trace, "received {} {member} {commit_slot} {runs}", adopting.ballot);
         }
         let slots = (adopting.chosen_through.next().0..).map(Slot);
         for (slot, adoption) in slots.zip(&adopting.plan) {
@@ -273,17 +239,12 @@ impl Adopter<'_> {
         }
     }
 
-    /// Whether no promise that counts reports a higher ballot than that of the adopted value.
+    /// Whether no promise reports a higher ballot than that of the adopted value.
     fn has_newest_values(&self, adopting: &Adopting) -> bool {
-        let reports = self.state.reports(&adopting.promises, &adopting.found);
-        let counts = |promise: &&ReceivedPromise| {
-            adopting.heeds_witnesses
-                || reports.of_voters().any(|voter| voter.member == promise.member)
-        };
         let known = adopting.known_slots(self.state.commit_slot);
         adopting.plan.iter().enumerate().skip(known).all(|(index, adoption)| {
             let slot = Slot(adopting.chosen_through.0 + 1 + index as u64);
-            let runs = adopting.promises.iter().filter(counts).flat_map(|promise| &promise.runs);
+            let runs = adopting.promises.iter().flat_map(|promise| &promise.runs);
             let reported = runs.filter(|run| run.first <= slot && slot <= run.last);
             let newest = reported.map(|run| run.ballot).max().unwrap_or(Ballot::ZERO);
             match adoption {
@@ -321,30 +282,25 @@ impl Adopter<'_> {
         };
 
         let open = self.state.commit_slot.next();
-        let found: Vec<Configuration> = known.deciding(open).cloned().collect();
         let promised = |member| self.state.has_promised(member);
         if known.is_quorum_from(open, promised) {
-            // The found configurations may require more data copies than the known ones.
-            let must_compare = !adopting.heeds_witnesses
-                && Reports::new(&adopting.promises, found.iter()).must_heed_witnesses();
-            if must_compare {
-                self.set_found(found);
-                self.begin_adoption();
-            }
-            return must_compare;
+            return false;
         }
 
+        let found: Vec<Configuration> = known.deciding(open).cloned().collect();
         if found != adopting.found {
             let ballot = adopting.ballot;
             let from = adopting.from;
             let is_absent =
-                |member: &Member| member.node != self.state.settings.node && !promised(*member);
-            let absent = found.iter().flat_map(Configuration::electors).filter(is_absent);
+                |member: &&Member| member.node != self.state.settings.node && !promised(**member);
+            let absent = found.iter().flat_map(|known| &known.voters).filter(is_absent);
             let mut nodes: Vec<NodeId> = absent.map(|member| member.node).collect();
             nodes.sort_unstable();
             nodes.dedup();
 
-            self.set_found(found);
+            if let Role::Adopting(adopting) = &mut self.state.role {
+                adopting.found = found;
+            }
             self.state.refresh_peers();
             let released = self.reads.lease.released_for(ballot);
             for node in nodes {
@@ -354,19 +310,12 @@ impl Adopter<'_> {
         true
     }
 
-    fn set_found(&mut self, found: Vec<Configuration>) {
-        if let Role::Adopting(adopting) = &mut self.state.role {
-            adopting.found = found;
-        }
-    }
-
     /// The link to `peer` came up. Requests its promise if a found configuration lists it.
     pub(super) fn ask_found_member(&mut self, peer: NodeId) {
         let Role::Adopting(adopting) = &self.state.role else { return };
         let has_promised = adopting.promises.iter().any(|promise| promise.member.node == peer);
-        let is_peer = |member: Member| member.node == peer;
-        let is_elector = |configuration: &Configuration| configuration.electors().any(is_peer);
-        if !has_promised && adopting.found.iter().any(is_elector) {
+        let mut voters = adopting.found.iter().flat_map(|known| &known.voters);
+        if !has_promised && voters.any(|voter| voter.node == peer) {
             let ballot = adopting.ballot;
             let from = adopting.from;
             let released = self.reads.lease.released_for(ballot);
@@ -391,10 +340,6 @@ impl Adopter<'_> {
         if ballot != self.state.acceptor.promised() || first < self.state.acceptor.window.first() {
             return;
         }
-        // Rule W2: a witness has no payloads.
-        if self.state.settings.witness {
-            return;
-        }
         let is_short = self.state.settings.buggify.has(Point::ShortValues);
         let bytes_max = (self.state.settings.catch_up_bytes as usize).min(VALUES_BYTES_MAX);
         let bytes_max = if is_short { 1 } else { bytes_max };
@@ -404,9 +349,6 @@ impl Adopter<'_> {
     }
 
     pub(super) fn on_values(&mut self, ballot: Ballot, entries: Vec<Entry>) {
-        if self.state.lacks_payloads(entries.iter().map(|entry| &entry.value)) {
-            return;
-        }
         let Role::Adopting(adopting) = &mut self.state.role else { return };
         if adopting.ballot != ballot {
             return;

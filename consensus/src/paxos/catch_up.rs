@@ -125,14 +125,6 @@ impl CatchUp {
     pub(super) fn trim_log(&mut self, first: Slot) {
         self.log_first = self.log_first.max(first);
     }
-
-    /// Feeds everything that affects later effects to `hasher`, if the clock stops or jumps
-    /// beyond every timeout.
-    pub(super) fn hash_canonical<H: core::hash::Hasher>(&self, now: Nanos, hasher: &mut H) {
-        use core::hash::Hash;
-        let requested = self.requested.map(|(source, deadline)| (source, now >= deadline));
-        (self.log_first, self.target, requested, self.paused).hash(hasher);
-    }
 }
 
 impl CatchUp {
@@ -149,9 +141,6 @@ impl CatchUp {
             return;
         }
         self.raise_target(state.now, state.commit_slot, commit_slot);
-        if state.settings.witness {
-            self.progressed_at = Nanos(0);
-        }
         if self.requested.is_none()
             && let Some(source) =
                 self.catch_up_source(state, None).or_else(|| self.source_if_able(state, from))
@@ -172,7 +161,7 @@ impl CatchUp {
 
     /// Whether the commit slot is behind and did not advance for half an election timeout. Until
     /// then the leader's records are expected to help.
-    pub(super) fn is_catch_up_stalled(&self, state: &State) -> bool {
+    fn is_catch_up_stalled(&self, state: &State) -> bool {
         let patience = Nanos(state.settings.election_timeout_min.0 / 2);
         self.is_behind(state.commit_slot) && state.now.since(self.progressed_at) >= patience
     }
@@ -231,11 +220,6 @@ impl CatchUp {
     }
 
     fn request_values(&mut self, state: &mut State, source: NodeId) {
-        // A witness stores no payloads. It follows a snapshot instead, see
-        // `Paxos::snapshot_needed`.
-        if state.settings.witness {
-            return;
-        }
         // Memory is limited, and the state machine or the log lags: `resume_catch_up` continues.
         // One reply may be on its way to the disk while the next one arrives.
         if is_memory_full(state) || state.acceptor.durable_through() < self.persists_before {
@@ -267,9 +251,6 @@ impl CatchUp {
         first: Slot,
         bytes_max: u32,
     ) {
-        if state.settings.witness {
-            return;
-        }
         let last = state.commit_slot;
         let bytes_max = if state.settings.buggify.has(Point::ShortCatchUp) { 1 } else { bytes_max };
         if first > last || first >= state.acceptor.window.first() {
@@ -367,13 +348,11 @@ impl State {
         candidates.map(|peer| peer.node).min_by_key(|node| rank(*node))
     }
 
-    /// Reachable peers with a higher commit slot that can deliver values.
+    /// Reachable peers with a higher commit slot.
     pub(super) fn peers_ahead(&self) -> impl Iterator<Item = &Peer> + '_ {
         let within = self.settings.election_timeout_min;
         self.peers.iter().filter(move |peer| {
-            peer.row.commit_slot > self.commit_slot
-                && !peer.is_witness()
-                && peer.is_reachable(self.now, within)
+            peer.row.commit_slot > self.commit_slot && peer.is_reachable(self.now, within)
         })
     }
 

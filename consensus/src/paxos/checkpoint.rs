@@ -68,17 +68,9 @@ impl CatchUp {
         if state.eligibility.log_failed || matches!(state.role, Role::Leader(_)) {
             return None;
         }
-        // A witness uses only the configurations of a snapshot (rule W2).
-        let is_witness = state.settings.witness;
-        if is_witness && self.is_catch_up_stalled(state) {
-            return Some(state.commit_slot.next());
-        }
         let next = state.applied_slot.next();
         if next < self.log_first && next < state.acceptor.window.first() {
             return Some(self.log_first.previous());
-        }
-        if is_witness {
-            return None;
         }
 
         // A peer may have the slot and fail to deliver it, for example because its disk hangs. It
@@ -119,9 +111,7 @@ impl State {
     pub fn snapshot_source(&self, at_least: Slot, failed: Option<NodeId>) -> Option<NodeId> {
         let within = self.settings.election_timeout_min;
         let able = self.peers.iter().filter(|peer| {
-            peer.row.applied_slot >= at_least
-                && peer.is_reachable(self.now, within)
-                && !peer.is_witness()
+            peer.row.applied_slot >= at_least && peer.is_reachable(self.now, within)
         });
         self.preferred_source(able, failed)
     }

@@ -106,7 +106,7 @@ impl Election<'_> {
         self.state.role = Role::PreCandidate(PreCandidate { ballot, granted });
 
         let commit_slot = self.state.commit_slot;
-        for node in self.other_electors() {
+        for node in self.other_voters() {
             self.state.outbox.send(node, Message::PreVote { ballot, commit_slot });
         }
         self.count_pre_votes();
@@ -116,7 +116,7 @@ impl Election<'_> {
         let promised = self.state.acceptor.promised();
         // If this replica could lead itself, its own election follows soon.
         let is_late = self.state.is_late(from, commit_slot)
-            && self.state.is_leader_eligible()
+            && self.state.eligibility.may_lead
             && self.state.is_quorum_connected()
             && !matches!(self.state.role, Role::Leader(_));
         let counts = self.state.has_valid_votes() && !self.state.is_obsolete_for(commit_slot);
@@ -210,7 +210,7 @@ impl Election<'_> {
         self.state.role = Role::Candidate(Candidate { ballot, from, promises: Vec::new() });
         self.state.outbox.notify(Notice::Campaigning(ballot));
         self.state.peers.mark_rows_due();
-        for node in self.other_electors() {
+        for node in self.other_voters() {
             self.state.outbox.send_after(
                 durable,
                 node,
@@ -287,13 +287,7 @@ impl Election<'_> {
             "a Prepare is answered with a promise of its ballot"
         );
 
-        // A witness also reports the ballots of chosen slots, since the candidate may hold their
-        // values without knowing that they are chosen (rule W3).
-        let open = if self.state.settings.witness {
-            first
-        } else {
-            first.max(self.state.commit_slot.next())
-        };
+        let open = first.max(self.state.commit_slot.next());
         let runs = self.state.acceptor.window.runs(open);
         self.trace_promise(ballot, first, released, &runs);
         let commit_slot = self.state.commit_slot;
@@ -336,14 +330,14 @@ impl Election<'_> {
         let own = self.state.settings.node;
         let has_own = promises.iter().any(|promise| promise.member.node == own);
         let has_promised = |member| self.state.has_promised(member);
-        if has_own && self.state.configurations.at(from).is_election_quorum(has_promised) {
+        if has_own && self.state.configurations.at(from).is_quorum(has_promised) {
             self.adopter().begin_adoption();
         }
     }
 
     /// The other members that vote on open slots, in order of their IDs.
-    fn other_electors(&self) -> Vec<NodeId> {
-        let mut nodes = self.state.configurations.electors_from(self.state.commit_slot.next());
+    fn other_voters(&self) -> Vec<NodeId> {
+        let mut nodes = self.state.configurations.voters_from(self.state.commit_slot.next());
         nodes.retain(|node| *node != self.state.settings.node);
         nodes
     }
@@ -399,8 +393,7 @@ impl State {
         promises.iter().any(|promise| promise.member == member)
     }
 
-    /// Whether this replica is in contact with a quorum, itself included: for a leader one that
-    /// every later leader's quorum intersects, for others one that elects a leader.
+    /// Whether this replica is in contact with a quorum, itself included.
     pub(super) fn is_quorum_connected(&self) -> bool {
         self.is_quorum_alive(self.settings.election_timeout_min)
     }
@@ -409,10 +402,7 @@ impl State {
     pub(super) fn is_quorum_alive(&self, within: Nanos) -> bool {
         let open = self.commit_slot.next();
         let is_alive = |member| self.is_voter_alive(member, within);
-        match &self.role {
-            Role::Leader(_) => self.configurations.is_commit_quorum_from(open, is_alive),
-            _ => self.configurations.is_quorum_from(open, is_alive),
-        }
+        self.configurations.is_quorum_from(open, is_alive)
     }
 
     /// Whether `member` is this replica or a peer in contact, and its votes count.

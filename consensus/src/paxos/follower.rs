@@ -63,13 +63,6 @@ impl Follower<'_> {
             let Some(cleared) = self.fence.clear_for_record(from, held) else { return Ok(()) };
             self.state.acceptor.promise(ballot, cleared);
         }
-        if self.state.lacks_payloads(&accept.values) {
-            accept.values.clear();
-            return Err(Gap {
-                expected: self.state.acceptor.accepted_slot().next(),
-                found: accept.first,
-            });
-        }
 
         // A record that is read behind a fence may be old: it is no sign of a working leader.
         if !self.fence.is_waiting() {
@@ -90,8 +83,7 @@ impl Follower<'_> {
         for value in accept.values.drain(..) {
             if slot > self.state.acceptor.accepted_slot() {
                 self.state.note_value(slot, &value);
-                let stored = self.state.stored_form(value);
-                self.state.acceptor.accept(slot, stored);
+                self.state.acceptor.accept(slot, value);
             }
             slot = slot.next();
         }

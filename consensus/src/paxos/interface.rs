@@ -101,8 +101,7 @@ impl Paxos {
     }
 
     /// A record of this leader was written into the ring of `peer` in the current epoch of the
-    /// channel. It was sent under `ballot` and ends at `slot` (rule B1). Not reported for
-    /// witnesses.
+    /// channel. It was sent under `ballot` and ends at `slot` (rule B1).
     pub fn on_write_completed(&mut self, peer: NodeId, ballot: Ballot, slot: Slot) {
         self.replication().on_write_completed(peer, ballot, slot);
     }

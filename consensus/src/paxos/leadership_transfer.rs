@@ -233,8 +233,8 @@ impl LeadershipTransfer<'_> {
 impl State {
     /// Whether `node` votes, is in contact, may lead, and could serve soon.
     fn could_lead(&self, node: NodeId) -> bool {
-        let elector = self.configurations.latest().electors().find(|member| member.node == node);
-        elector.and_then(|member| self.peers.voter(member)).is_some_and(|peer| {
+        let voter = self.configurations.latest().voters.iter().find(|member| member.node == node);
+        voter.and_then(|member| self.peers.voter(*member)).is_some_and(|peer| {
             !peer.row.flags.has(RowFlags::NOT_ELIGIBLE)
                 && peer.is_alive(self.now, self.settings.election_timeout_min)
                 && !self.is_late(node, peer.row.commit_slot)

@@ -105,7 +105,7 @@ impl Learner<'_> {
     fn learn_entries(&mut self, entries: Vec<Entry>) {
         let before = self.state.commit_slot;
         for mut entry in entries {
-            if entry.slot != self.state.commit_slot.next() || entry.value.is_digest_only() {
+            if entry.slot != self.state.commit_slot.next() {
                 continue;
             }
             let told = entry.ballot;

@@ -193,7 +193,7 @@ impl Lease {
         let Role::Leader(leader) = &state.role else { return };
         let open = state.commit_slot.next();
         let is_granted_since = |since: Nanos| {
-            state.configurations.is_commit_quorum_from(open, |member| {
+            state.configurations.is_quorum_from(open, |member| {
                 let granted = leader.progress_of(member).and_then(|progress| progress.leased_at);
                 state.is_me(member) || granted >= Some(since)
             })

@@ -39,11 +39,9 @@ mod repair;
 mod replication;
 mod row;
 mod state;
-mod state_digest;
 mod status;
 mod timers;
 mod transitions;
-mod witness;
 
 use crate::acceptor::{Persist, PersistNumber};
 use crate::buggify::Point;
@@ -290,7 +288,6 @@ impl Paxos {
         self.state.peers.mark_heartbeats_due();
         self.reads.lease.request_lease(&mut self.state);
         self.leadership_transfer().check_progress();
-        self.replication().watch_voters();
         self.replication().raise_protocol();
         self.idleness().count_idle_heartbeat();
     }

@@ -32,9 +32,6 @@ pub enum Notice {
         /// Whether the change is complete, so that removed members can be shut down.
         finalized: bool,
     },
-    /// This candidate waits for another voter: only a witness reports a value that may have been
-    /// chosen, and too few voters promised this ballot to rule that out (rule W4).
-    AwaitsDataCopy(Ballot),
     /// The log of this replica is repaired, and it votes again.
     LogRepaired,
     /// The configuration in this slot needs a newer release. This replica no longer votes.
@@ -159,15 +156,6 @@ impl Outbox {
     /// Whether no message and no log read waits.
     pub(super) fn is_idle(&self) -> bool {
         self.messages.is_empty() && self.held.is_empty() && self.log_reads.is_empty()
-    }
-
-    /// Feeds everything that affects later effects to `hasher`.
-    pub(super) fn hash_canonical<H: core::hash::Hasher>(&self, hasher: &mut H) {
-        use core::hash::Hash;
-        for (after, to, message) in &self.held {
-            (after.0.saturating_sub(self.durable.0), to, message).hash(hasher);
-        }
-        (&self.messages, self.log_reads.len()).hash(hasher);
     }
 }
 

@@ -112,10 +112,6 @@ impl Peer {
         let is_quiescent = self.row_is_current && self.row.flags.has(RowFlags::QUIESCENT);
         self.is_alive(now, within) || self.linked && is_quiescent
     }
-
-    pub(super) fn is_witness(&self) -> bool {
-        self.row.flags.has(RowFlags::WITNESS)
-    }
 }
 
 /// All peers, sorted by node ID.

@@ -173,24 +173,13 @@ impl Reads {
     /// Sends a ping for all waiting reads, unless one is in progress.
     fn start_ping(&mut self, state: &mut State, barrier: Slot) {
         // A new leader's commit slot may be behind what an earlier leader acknowledged.
-        let readable = state.commit_slot >= state.readable_from(barrier);
-        if self.confirming.is_some() || !readable {
-            return;
-        }
-        // Below the barrier only local reads are answered (rule W7). A peer may need the barrier
-        // itself to repair its log (rule A8).
-        let all = state.commit_slot >= barrier;
-        let local = self.aged.local.max(self.waiting.local);
-        if !all && local.is_none() {
+        if self.confirming.is_some() || state.commit_slot < barrier {
             return;
         }
 
         let ping = self.lease.next_ping(state);
         self.age();
-        let mut batch = core::mem::take(&mut self.aged);
-        if !all {
-            self.waiting.peers = core::mem::take(&mut batch.peers);
-        }
+        let batch = core::mem::take(&mut self.aged);
         self.confirming = Some(Confirming { ping, slot: state.commit_slot, batch });
         state.peers.mark_rows_due();
         self.confirm_reads(state);
@@ -254,14 +243,14 @@ impl Reads {
     fn confirm_waiting_reads(&mut self, state: &mut State) {
         let Role::Leader(leader) = &state.role else { return };
         let Some(Confirming { ping, slot, .. }) = self.confirming else {
-            if state.commit_slot >= state.readable_from(leader.barrier) {
+            if state.commit_slot >= leader.barrier {
                 self.start_reads(state);
             }
             return;
         };
 
-        // Every quorum that elects a later leader intersects one that commits.
-        let confirmed = state.configurations.is_commit_quorum_from(slot.next(), |member| {
+        // Every quorum that elects a later leader intersects this one.
+        let confirmed = state.configurations.is_quorum_from(slot.next(), |member| {
             let has_answered =
                 |member| leader.progress_of(member).is_some_and(|progress| progress.pong >= ping);
             state.is_me(member) || has_answered(member)

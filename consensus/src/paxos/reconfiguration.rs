@@ -5,30 +5,20 @@
 use super::state::State;
 use crate::configuration::ConfigurationError;
 use crate::role::Leader;
-use crate::{Address, Configuration, Incarnation, Member, NodeId, QuorumSizes, RowFlags, Slot};
+use crate::{Address, Configuration, Incarnation, Member, NodeId, RowFlags, Slot};
 use alloc::vec::Vec;
 use core::fmt;
 
 /// Maximum lag of a new voter behind the commit slot.
 const CAUGHT_UP_SLOTS: u64 = 1024;
 
-/// Data copies per commit when the first witness is added.
-const DEFAULT_DATA_COPIES: u16 = 2;
-
 /// A requested membership, by node IDs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Change {
-    /// Members that vote and store payloads.
+    /// Members that vote.
     pub voters: Vec<NodeId>,
     /// Members that receive the log without voting.
     pub learners: Vec<NodeId>,
-    /// Members that vote without payloads (rule W2).
-    pub witnesses: Vec<NodeId>,
-    /// Minimum data copies per commit in a cluster with witnesses. Default: unchanged, or 2 with
-    /// the first witness.
-    pub min_data_copies: Option<u16>,
-    /// Quorum sizes. Default: majorities.
-    pub quorums: Option<QuorumSizes>,
     /// New or changed addresses.
     pub addresses: Vec<Address>,
     /// Voters that lost their disks, and are to vote with their current disks.
@@ -72,13 +62,6 @@ pub enum ReconfigurationError {
         supported: u16,
         /// The active version.
         active: u16,
-    },
-    /// A replica that was started as a witness would become a voter or learner, or the reverse.
-    RoleMismatch {
-        /// The replica.
-        node: NodeId,
-        /// Whether it was started as a witness.
-        witness: bool,
     },
     /// Too few new voters are available. The cluster would lose its quorum.
     QuorumUnavailable {
@@ -126,16 +109,6 @@ impl fmt::Display for ReconfigurationError {
                 "replica {node} supports the protocol up to version {supported}, and version \
                  {active} is active: start it with a newer release"
             ),
-            Self::RoleMismatch { node, witness: true } => write!(
-                f,
-                "replica {node} is a witness and stores no payloads. To make it a voter, remove it \
-                 and start it without `witness` in an empty directory"
-            ),
-            Self::RoleMismatch { node, witness: false } => write!(
-                f,
-                "replica {node} was not started as a witness. To make it one, remove it and start \
-                 it with `witness` in an empty directory"
-            ),
             Self::QuorumUnavailable { ready, needed } => write!(
                 f,
                 "only {ready} of the new voters are available and caught up, {needed} are needed"
@@ -167,22 +140,13 @@ impl Readiness<'_> {
         };
         let mut next = Configuration {
             id: latest.id + 1,
-            quorums: change.quorums,
             protocol: latest.protocol,
             addresses: change.addresses.clone(),
             learners: members(&change.learners),
-            witnesses: members(&change.witnesses),
             ..Configuration::of_voters(0, Vec::new())
         };
         next.voters = members(&change.voters);
 
-        if !next.witnesses.is_empty() {
-            let voters = u16::try_from(next.voters.len()).unwrap_or(u16::MAX);
-            let before = Some(latest.min_data_copies).filter(|copies| *copies > 0);
-            let default = before.unwrap_or(DEFAULT_DATA_COPIES).min(voters);
-            next.min_data_copies = change.min_data_copies.unwrap_or(default);
-            next.protocol = next.protocol.max(crate::PROTOCOL_WITNESSES);
-        }
         // Learners do not count in quorums, so a new disk of a learner is no change.
         for learner in &mut next.learners {
             learner.incarnation = Incarnation(0);
@@ -196,7 +160,7 @@ impl Readiness<'_> {
         let nodes: Vec<NodeId> = next.members().map(|member| member.node).collect();
         next.addresses.retain(|address| nodes.contains(&address.node));
         next.addresses.sort_unstable();
-        next.finalized = next.has_same_quorums(latest);
+        next.finalized = next.voters == latest.voters;
         next
     }
 
@@ -209,7 +173,7 @@ impl Readiness<'_> {
         node: NodeId,
     ) -> Incarnation {
         if !change.readmit.contains(&node)
-            && let Some(member) = latest.electors().find(|member| member.node == node)
+            && let Some(member) = latest.voters.iter().find(|member| member.node == node)
         {
             return member.incarnation;
         }
@@ -226,23 +190,14 @@ impl Readiness<'_> {
         latest: &Configuration,
         next: &Configuration,
     ) -> Result<(), ReconfigurationError> {
-        self.check_roles(latest, next)?;
-        self.check_protocol(latest, next)?;
-        for member in next.electors() {
-            if !latest.electors().any(|before| before == member) {
+        for &member in &next.voters {
+            if !latest.voters.contains(&member) {
                 self.check_new_voter(leader, next, member)?;
             }
         }
 
-        let is_ready = |member: &Member| self.is_ready(leader, *member);
-        let ready = next.electors().filter(is_ready).count();
-        let needed = next.quorum().max(next.election_quorum());
-        if ready < needed {
-            return Err(ReconfigurationError::QuorumUnavailable { ready, needed });
-        }
-        // Rule W1: commits also need their data copies.
-        let ready = next.voters.iter().copied().filter(is_ready).count();
-        let needed = usize::from(next.min_data_copies);
+        let ready = next.voters.iter().filter(|voter| self.is_ready(leader, **voter)).count();
+        let needed = next.quorum();
         if ready < needed {
             return Err(ReconfigurationError::QuorumUnavailable { ready, needed });
         }
@@ -293,54 +248,6 @@ impl Readiness<'_> {
 
     fn slots_behind(&self, leader: &Leader, node: NodeId) -> u64 {
         self.state.commit_slot.0.saturating_sub(leader.matched(node).0)
-    }
-
-    /// Checks that exactly the new witnesses were started as witnesses (rules W2 and W5).
-    fn check_roles(
-        &self,
-        latest: &Configuration,
-        next: &Configuration,
-    ) -> Result<(), ReconfigurationError> {
-        for member in next.voters.iter().filter(|member| !latest.voters.contains(member)) {
-            if self.state.is_witness_peer(member.node) {
-                let node = member.node;
-                return Err(ReconfigurationError::RoleMismatch { node, witness: true });
-            }
-        }
-        for member in next.witnesses.iter().filter(|member| !latest.witnesses.contains(member)) {
-            let node = member.node;
-            let had_contact = self.state.peer_row(node).is_some();
-            if node == self.state.settings.node || had_contact && !self.state.is_witness_peer(node)
-            {
-                return Err(ReconfigurationError::RoleMismatch { node, witness: false });
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks that every member supports a protocol version that `next` activates (rule V3).
-    fn check_protocol(
-        &self,
-        latest: &Configuration,
-        next: &Configuration,
-    ) -> Result<(), ReconfigurationError> {
-        let active = next.protocol;
-        if active <= latest.protocol {
-            return Ok(());
-        }
-        for Member { node, .. } in next.members() {
-            let supported = self.protocol_supported_by(node);
-            if supported < active {
-                let had_contact =
-                    node == self.state.settings.node || self.state.peer_row(node).is_some();
-                return Err(if had_contact {
-                    ReconfigurationError::ProtocolTooOld { node, supported, active }
-                } else {
-                    ReconfigurationError::NotReady { node }
-                });
-            }
-        }
-        Ok(())
     }
 
     /// The newest protocol version that `node` supports, as of its last row (rule V1).

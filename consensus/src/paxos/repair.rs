@@ -88,7 +88,7 @@ impl Repairer<'_> {
         }
 
         if repair.hole == last.next() && repair.log.last.is_some() {
-            for peer in self.state.peers.iter().filter(|peer| peer.linked && !peer.is_witness()) {
+            for peer in self.state.peers.iter().filter(|peer| peer.linked) {
                 self.state.outbox.send(peer.node, Message::CopyRequest { slot: repair.hole });
             }
         }
@@ -135,7 +135,7 @@ impl Repairer<'_> {
 
     /// A peer has lost the entry of `slot`. If that is known chosen here, the peer catches up.
     pub(super) fn on_copy_request(&mut self, from: NodeId, slot: Slot) {
-        if self.state.settings.witness || slot <= self.state.commit_slot {
+        if slot <= self.state.commit_slot {
             return;
         }
         let entries = self.state.acceptor.window.entries(slot, slot, 0);
@@ -146,10 +146,9 @@ impl Repairer<'_> {
     }
 
     pub(super) fn on_copies(&mut self, entries: Vec<Entry>) {
-        for mut entry in entries {
+        for entry in entries {
             if self.replaces_lost_entry(&entry) {
                 self.state.note_value(entry.slot, &entry.value);
-                entry.value = self.state.stored_form(entry.value);
                 trace!(self.state.settings.trace, "copy {}", Word(&entry));
                 self.state.acceptor.learn(entry);
             }

@@ -11,10 +11,9 @@ use super::transitions::Transitions;
 use crate::buggify::Point;
 use crate::role::{Adopting, Adoption, Leader, Progress, Role};
 use crate::trace::{Word, trace};
-use crate::types::PayloadForm;
 use crate::{
-    Ballot, Configuration, Member, Message, Nanos, NodeId, Row, RowFlags, Slot, Value, ValueKind,
-    ensures, requires,
+    Ballot, Configuration, Member, Message, Nanos, NodeId, Row, RowFlags, Slot, Value, ensures,
+    requires,
 };
 use alloc::collections::vec_deque;
 use alloc::vec::Vec;
@@ -35,16 +34,13 @@ pub struct Shipment<'a> {
     pub last: Slot,
     /// The leader's commit slot.
     pub commit_slot: Slot,
-    /// The values as the leader stores them; empty in a digest-only record.
-    full: vec_deque::Iter<'a, (Ballot, Value)>,
-    /// The values without payloads; empty in a full record.
-    digests: Vec<Value>,
+    entries: vec_deque::Iter<'a, (Ballot, Value)>,
 }
 
 impl Shipment<'_> {
     /// The values, in slot order.
     pub fn values(&self) -> impl Iterator<Item = &Value> + Clone {
-        self.full.clone().map(|(_, value)| value).chain(&self.digests)
+        self.entries.clone().map(|(_, value)| value)
     }
 }
 
@@ -132,7 +128,6 @@ impl Replication<'_> {
             // Values that the follower accepted above its commit slot are sent again under our
             // ballot.
             next: peer.row_is_current.then(|| peer.row.commit_slot.next()),
-            last_advance: (Slot::ZERO, self.state.now),
             ..Progress::unknown(peer.node)
         });
         self.state.role = Role::Leader(Leader {
@@ -369,20 +364,12 @@ impl State {
         if first < window.first() || first > window.last() {
             return None;
         }
-        let form = self.payload_form(peer);
-        let end = match form {
-            PayloadForm::Full => window.last(),
-            PayloadForm::DigestOnly => window.last().min(self.last_slot_for_witnesses()),
-        };
-        if first > end {
-            return None;
-        }
 
-        let end = end.min(Slot(first.0 + SHIPMENT_SLOTS_MAX - 1));
+        let end = window.last().min(Slot(first.0 + SHIPMENT_SLOTS_MAX - 1));
         let mut last = first;
         let mut bytes = 0;
         for value in window.values(first, end) {
-            bytes += form.bytes_of(value) + VALUE_OVERHEAD_BYTES;
+            bytes += value.bytes.len() + VALUE_OVERHEAD_BYTES;
             if last > first && bytes > bytes_max {
                 break;
             }
@@ -392,21 +379,10 @@ impl State {
 
         let ballot = leader.ballot;
         let commit_slot = self.commit_slot;
-        if form == PayloadForm::DigestOnly {
-            let digests: Vec<Value> = window.values(first, last).map(Value::digest_only).collect();
-            requires!(
-                checked,
-                W2,
-                digests.iter().all(|value| value.kind != ValueKind::Commands),
-                "a witness receives no payload"
-            );
-            let full = vec_deque::Iter::default();
-            return Some(Shipment { ballot, first, last, commit_slot, full, digests });
-        }
 
         let last = if self.settings.buggify.has(Point::ShortShipment) { first } else { last };
-        let full = window.range(first, last);
-        Some(Shipment { ballot, first, last, commit_slot, full, digests: Vec::new() })
+        let entries = window.range(first, last);
+        Some(Shipment { ballot, first, last, commit_slot, entries })
     }
 
     /// Whether records for `peer` may wait for its next commit notice (rule L2), and travel
@@ -498,14 +474,13 @@ impl Replication<'_> {
     fn count_written(&mut self, peer: NodeId) -> bool {
         let Some(receiver) = self.state.peers.get(peer) else { return false };
         let (ballot, slot) = receiver.written;
-        let is_witness = receiver.is_witness();
         let Role::Leader(leader) = &mut self.state.role else { return false };
         if ballot != leader.ballot {
             return false;
         }
         let last = leader.newest_slot();
         let Some(progress) = leader.progress_mut(peer) else { return false };
-        if !progress.passive || is_witness || slot <= progress.matched {
+        if !progress.passive || slot <= progress.matched {
             return false;
         }
         requires!(always, B1, slot <= last, "only proposed slots are written");
@@ -535,11 +510,11 @@ impl Replication<'_> {
 
         let next = self.readiness().configuration_after(latest, change);
         next.check().map_err(ReconfigurationError::Invalid)?;
-        let keeps_quorums = next.has_same_quorums(latest);
-        if keeps_quorums && next.learners == latest.learners && next.addresses == latest.addresses {
+        let keeps_voters = next.voters == latest.voters;
+        if keeps_voters && next.learners == latest.learners && next.addresses == latest.addresses {
             return Err(ReconfigurationError::Unchanged);
         }
-        if !keeps_quorums {
+        if !keeps_voters {
             self.readiness().check_ready(leader, latest, &next)?;
         }
 
@@ -549,7 +524,6 @@ impl Replication<'_> {
             latest.finalized && self.state.configurations.latest_slot() <= self.state.commit_slot,
             "a change begins after the previous one is finalized and chosen"
         );
-        requires!(checked, C9, next.check().is_ok(), "the quorums of a configuration intersect");
         let slot = self.append(next.to_value());
         self.state.acceptor.mark();
         self.advance_commit();
@@ -599,7 +573,7 @@ impl Replication<'_> {
         // None is the minimum: one member without contact prevents the upgrade.
         let all = latest.members().map(|member| supported(member.node));
         let Some(Some(newest)) = all.min() else { return };
-        let newest = newest.min(crate::PROTOCOL_RISES_TO);
+        let newest = newest.min(crate::PROTOCOL_NEWEST);
         if newest <= latest.protocol {
             return;
         }

@@ -13,7 +13,6 @@ impl Paxos {
     pub(super) fn is_passive_for(&self, peer: NodeId) -> bool {
         self.state.acceptor.promised().node == peer
             && self.fence.allows_counting(peer)
-            && !self.state.settings.witness
             && self.state.has_valid_votes()
     }
 
@@ -75,8 +74,7 @@ impl Paxos {
             | flag(RowFlags::QUORUM_CONNECTED, self.state.is_quorum_connected())
             | flag(RowFlags::STATE_LOST, !log_failed && !self.state.has_valid_votes())
             | flag(RowFlags::LOG_FAILED, log_failed)
-            | flag(RowFlags::NOT_ELIGIBLE, !self.state.is_leader_eligible())
-            | flag(RowFlags::WITNESS, self.state.settings.witness)
+            | flag(RowFlags::NOT_ELIGIBLE, !self.state.eligibility.may_lead)
             | flag(RowFlags::PASSIVE, self.is_passive_for(peer))
             | flag(RowFlags::COUNTING_WRITES, self.state.counts_writes_to(peer))
             | flag(RowFlags::FOLLOWING, self.state.other_leader().is_some())

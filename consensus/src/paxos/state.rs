@@ -61,12 +61,11 @@ impl State {
         settings.trace = settings.trace.of(member);
         trace!(
             settings.trace,
-            "start {} {} {} {} {} {} {} {}",
+            "start {} {} {} {} {} {} {}",
             restored.promised,
             restored.commit_slot,
             restored.log_first,
             restored.state_intact,
-            settings.witness,
             now.0,
             settings.lease.0,
             Word(restored.configurations.at(restored.commit_slot.next()))
@@ -227,12 +226,6 @@ impl Membership {
     pub(super) fn new(current: &Configuration) -> Self {
         let announced = (current.id, current.finalized);
         Self { announced, met_leader: false, history_lost_below: None }
-    }
-
-    /// Feeds everything that affects later effects to `hasher`.
-    pub(super) fn hash_canonical<H: core::hash::Hasher>(&self, hasher: &mut H) {
-        use core::hash::Hash;
-        (self.announced, self.met_leader, self.history_lost_below).hash(hasher);
     }
 }
 

@@ -2,10 +2,9 @@
 
 use super::state::State;
 use crate::role::{Role, RoleName};
-use crate::types::PayloadForm;
 use crate::{
-    Ballot, Configuration, Configurations, Member, Message, Nanos, NodeId, PersistNumber, Row,
-    RowFlags, Slot, Value, ValueKind, ensures,
+    Ballot, Configurations, Member, Message, Nanos, NodeId, PersistNumber, Row, RowFlags, Slot,
+    Value,
 };
 
 impl State {
@@ -180,7 +179,6 @@ impl State {
         match &self.role {
             Role::Leader(_) => RoleName::Leader,
             Role::Candidate(_) | Role::Adopting(_) | Role::PreCandidate(_) => RoleName::Candidate,
-            Role::Follower if self.votes() && self.settings.witness => RoleName::Witness,
             Role::Follower if self.votes() => RoleName::Follower,
             Role::Follower => RoleName::Learner,
         }
@@ -196,25 +194,9 @@ impl State {
             && deciding.any(|configuration| configuration.votes(node, incarnation))
     }
 
-    /// Whether the votes of this replica count if a configuration lists it: its state is intact,
-    /// and no configuration that decides open slots lists it in the other role. A replica without
-    /// payloads is no voter among those that store them, whatever its settings are.
+    /// Whether the votes of this replica count if a configuration lists it: it has lost no state.
     pub(super) fn has_valid_votes(&self) -> bool {
-        let me = self.me();
-        let has_other_role = |configuration: &Configuration| {
-            let others = match self.settings.witness {
-                true => &configuration.voters,
-                false => &configuration.witnesses,
-            };
-            others.contains(&me)
-        };
         self.eligibility.state_intact
-            && !self.configurations.deciding(self.commit_slot.next()).any(has_other_role)
-    }
-
-    /// Whether this replica may lead if it is elected. A witness never leads (rule W2).
-    pub(super) fn is_leader_eligible(&self) -> bool {
-        self.eligibility.may_lead && !self.settings.witness
     }
 
     /// Whether this replica may start an election.
@@ -227,41 +209,7 @@ impl State {
         let Member { node, incarnation } = self.me();
         self.configurations.at(self.commit_slot.next()).votes(node, incarnation)
             && self.has_valid_votes()
-            && self.is_leader_eligible()
+            && self.eligibility.may_lead
             && self.is_membership_history_complete()
-    }
-
-    /// Whether this replica stores no payloads.
-    #[must_use]
-    pub fn is_witness(&self) -> bool {
-        self.settings.witness
-    }
-
-    /// Whether `peer` stores no payloads.
-    #[must_use]
-    pub fn is_witness_peer(&self, peer: NodeId) -> bool {
-        self.peers.get(peer).is_some_and(super::peers::Peer::is_witness)
-    }
-
-    /// The form in which `peer` receives values.
-    pub(super) fn payload_form(&self, peer: NodeId) -> PayloadForm {
-        if self.is_witness_peer(peer) { PayloadForm::DigestOnly } else { PayloadForm::Full }
-    }
-
-    /// `value` in the form in which this replica stores it (rule W2).
-    pub(super) fn stored_form(&self, value: Value) -> Value {
-        let stored = if self.settings.witness { value.digest_only() } else { value };
-        ensures!(
-            checked,
-            W2,
-            !self.settings.witness || stored.kind != ValueKind::Commands,
-            "a witness stores no payload"
-        );
-        stored
-    }
-
-    /// Whether a payload is missing that this replica would have to store.
-    pub(super) fn lacks_payloads<'a>(&self, values: impl IntoIterator<Item = &'a Value>) -> bool {
-        !self.settings.witness && values.into_iter().any(Value::is_digest_only)
     }
 }

@@ -116,12 +116,6 @@ pub enum Reason {
     /// The state machine is being restored.
     #[error("the state is being restored from a checkpoint: try again soon, or at another replica")]
     Restoring,
-    /// This replica is a witness.
-    #[error("this replica is a witness and stores no data: ask {ask}")]
-    Witness {
-        /// A replica that serves clients.
-        ask: String,
-    },
     /// The request does not consist of whole items, or of one whole group.
     #[error("a request needs whole, length-prefixed items")]
     Malformed,

@@ -53,7 +53,7 @@ pub(crate) struct LinkOptions {
 impl LinkOptions {
     pub(crate) fn of(options: &NodeOptions) -> Self {
         Self {
-            passive: options.role().is_passive(),
+            passive: options.passive,
             ring_bytes: options.ring_bytes,
             record_bytes_max: options.batch_bytes_max,
             buggify: options.consensus.buggify.clone(),

@@ -151,8 +151,7 @@ impl Links {
         let shipped = writer.ship(transport, peer, ballot, first, commit_slot, values);
         Some(shipped.map(|shipped| {
             let last = Slot(first.0 + shipped.count as u64 - 1);
-            // A witness is never a passive follower.
-            if self.options.passive && !core.is_witness_peer(peer) {
+            if self.options.passive {
                 channels.note_shipped(shipped.op, ballot, last);
             }
             last

@@ -2,9 +2,8 @@
 
 use super::application::Application;
 use super::replay_time::ReplayTime;
-use super::storage::Storage;
+use super::storage::{MembershipSnapshot, Storage};
 use super::transfer::Transfer;
-use super::witness::MembershipSnapshot;
 use crate::checkpoint::{CheckpointSteps, Head, Job, READER_TIMEOUT, Source};
 use crate::client::outcome::Failure;
 use crate::client::pending::ReplySender;
@@ -63,7 +62,7 @@ pub(crate) struct Checkpoints {
 #[derive(Default)]
 pub(super) struct Taking {
     pub(super) requests: Vec<ReplySender<CheckpointTaken>>,
-    /// Its membership, if a voter sent it to this witness.
+    /// Its membership, if it marks the position of a durable state that is ahead of the log.
     pub(super) membership: Option<MembershipSnapshot>,
     /// The job, until the log is durable up to the slot of the checkpoint.
     pub(super) waiting: Option<Waiting>,
@@ -215,7 +214,7 @@ impl Checkpoints {
         self.newest.map_or(0, |newest| newest.bytes)
     }
 
-    /// Persists a membership that a voter sent to this witness.
+    /// Persists the membership at the position of a durable state that is ahead of the log.
     pub(super) fn take_membership(
         &mut self,
         membership: MembershipSnapshot,
@@ -323,7 +322,7 @@ impl Checkpoints {
         peers: impl Iterator<Item = NodeId>,
     ) -> Option<Slot> {
         // The source of a peer may change, and the leader measures its progress in its own log.
-        for peer in peers.filter(|peer| !core.is_witness_peer(*peer)) {
+        for peer in peers {
             let row = core.peer_row(peer).filter(|(row, _)| row.flags.has(RowFlags::CATCHING_UP));
             if row.is_some() && self.readers.iter().all(|(reader, _)| *reader != peer) {
                 self.readers.push((peer, Slot::ZERO));

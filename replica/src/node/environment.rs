@@ -1,9 +1,8 @@
-//! The context that every step of a turn may read: the options, the role and the clock.
+//! The context that every step of a turn may read: the options and the clock.
 
 use crate::client::request::Shared;
 use crate::clock::{CLOCK_JUMP_NANOS, Clock};
 use crate::options::NodeOptions;
-use crate::role::ReplicaRole;
 use quorate_consensus::Nanos;
 use quorate_consensus::buggify::Point;
 use std::sync::Arc;
@@ -11,7 +10,6 @@ use std::sync::Arc;
 /// The options, the clock of this turn, and what the replica shares with its clients.
 pub(super) struct Environment {
     pub(super) options: NodeOptions,
-    pub(super) role: ReplicaRole,
     pub(super) shared: Arc<Shared>,
     pub(super) clock: Clock,
     /// [`Clock::offset`] of `clock`; `None` before the first turn.

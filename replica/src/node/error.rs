@@ -32,13 +32,6 @@ pub enum NodeError {
         /// Newest protocol version that this replica supports.
         supported: u16,
     },
-    /// The log or the cluster lists this replica as a witness and it was started as a voter, or
-    /// vice versa.
-    #[error("{}", role_mismatch(*witness))]
-    Role {
-        /// Whether it was started as a witness.
-        witness: bool,
-    },
     /// The directory was restored from a backup, and its checkpoint is damaged or missing.
     #[error(
         "the backup that was restored into the data directory cannot be read: empty the directory, \
@@ -80,14 +73,4 @@ pub enum NodeError {
          version wrote it. Start that version, or restore the directory"
     )]
     BootstrapRecord,
-}
-
-fn role_mismatch(started_as_witness: bool) -> &'static str {
-    if started_as_witness {
-        "this replica was started as a witness, but its log or its cluster has it as a voter: \
-         start it without `witness`, or remove it from the cluster and empty its directory"
-    } else {
-        "this replica is a witness, by its log or its cluster, and was started as a voter: start \
-         it with `witness`, or remove it from the cluster and empty its directory"
-    }
 }

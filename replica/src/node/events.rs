@@ -121,14 +121,6 @@ impl Running<'_> {
                 tracing::info!(configuration = id, finalized, "configuration changed");
                 Some(Notification::Configured { id, finalized })
             }
-            Notice::AwaitsDataCopy(ballot) => {
-                tracing::warn!(
-                    %ballot,
-                    "the election waits for another voter: a witness reports an entry that may be \
-                     chosen, and no reachable voter has its data; start the voters that are down"
-                );
-                None
-            }
             Notice::LogRepaired => {
                 tracing::info!("the log is repaired: this replica votes again");
                 if let Err(error) = self.parts.log.log.mark_repaired() {

@@ -100,7 +100,7 @@ impl Parts {
             return Problem::BackupsDiffer { one, other, own };
         }
         if bootstrap.is_joining() {
-            return Problem::NotAdded { witness: self.env.role.is_witness() };
+            return Problem::NotAdded;
         }
         Problem::Bootstrapping { missing: bootstrap.missing() }
     }

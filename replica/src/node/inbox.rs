@@ -5,9 +5,8 @@ use crate::client::local_client::{LocalOutcome, Proposal};
 use crate::client::outcome::{Failure, Reason};
 use crate::client::request::{REQUEST_BYTES_MAX, Request, Shared};
 use crate::options::NodeOptions;
-use crate::status::Counters;
 use bytes::Bytes;
-use quorate_consensus::{Nanos, Paxos};
+use quorate_consensus::Nanos;
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
@@ -43,7 +42,6 @@ impl Proposals {
         &mut self,
         new: &mut VecDeque<Proposal>,
         env: &Environment,
-        core: Option<&Paxos>,
         mut reject: impl FnMut(u64, Reason),
     ) {
         let NodeOptions { command_bytes_max: limit, requests_max, .. } = env.options;
@@ -51,8 +49,6 @@ impl Proposals {
             let length = proposal.commands.len();
             if length > limit {
                 reject(proposal.id, Reason::TooLarge { length, limit });
-            } else if env.role.is_witness() {
-                reject(proposal.id, witness_reason(core, &env.options));
             } else if self.waiting.len() >= requests_max || self.bytes + length > REQUEST_BYTES_MAX
             {
                 reject(proposal.id, Reason::Busy);
@@ -146,37 +142,25 @@ impl Inbox {
         Some(next)
     }
 
-    /// Takes requests from the clients' queue, as many as there is room for. A witness rejects them
-    /// and names a replica that serves clients, if `core` has a configuration.
+    /// Takes requests from the clients' queue, as many as there is room for.
     #[inline]
-    pub(super) fn fill(
-        &mut self,
-        env: &Environment,
-        core: Option<&Paxos>,
-        counters: &mut Counters,
-    ) {
+    pub(super) fn fill(&mut self, env: &Environment) {
         if !self.proposals.waiting.is_empty() {
             self.proposals.set_arrival(env.now());
         }
         if !env.shared.requests.is_empty() {
-            self.take_requests(env, core, counters);
+            self.take_requests(env);
         }
     }
 
     #[inline(never)]
-    fn take_requests(&mut self, env: &Environment, core: Option<&Paxos>, counters: &mut Counters) {
+    fn take_requests(&mut self, env: &Environment) {
         let shared = &env.shared;
         self.has_late_arrivals = true;
         // To pop from an empty queue costs a memory fence.
         while self.waiting.len() < WAITING_MAX && !shared.requests.is_empty() {
             let Some(request) = shared.requests.pop() else { break };
-            if env.role.is_witness() && !matches!(request, Request::Checkpoint { .. }) {
-                shared.request_bytes.fetch_sub(request.length(), Ordering::Relaxed);
-                counters.requests_failed += 1;
-                request.fail(Failure::Rejected(witness_reason(core, &env.options)));
-            } else {
-                self.waiting.push_back((request, env.now()));
-            }
+            self.waiting.push_back((request, env.now()));
         }
     }
 
@@ -210,23 +194,4 @@ impl Inbox {
         }
         shared.reject_queued();
     }
-}
-
-#[cold]
-fn witness_reason(core: Option<&Paxos>, options: &NodeOptions) -> Reason {
-    let ask = core.and_then(|core| serving_replica(core, options));
-    Reason::Witness { ask: ask.unwrap_or_else(|| "a voter of its cluster".into()) }
-}
-
-/// The leader, else a voter, with its address if that is known.
-fn serving_replica(core: &Paxos, options: &NodeOptions) -> Option<String> {
-    let voter = core.configurations().latest().voters.first().map(|voter| voter.node);
-    let node = core.leader().or(voter)?;
-
-    let configured = options.addresses.iter().find(|at| at.node == node);
-    let address = core.address(node).or(configured).map(|at| at.client.as_str());
-    Some(match address.filter(|address| !address.is_empty()) {
-        Some(address) => format!("replica {node} at {address}"),
-        None => format!("replica {node}"),
-    })
 }

@@ -63,10 +63,6 @@ impl Goal {
         if address.len() > Configuration::ADDRESS_BYTES_MAX {
             return invalid(ConfigurationError::TooLarge);
         }
-        if nodes(&latest.witnesses).contains(node) {
-            let error = ReconfigurationError::RoleMismatch { node: *node, witness: true };
-            return Err(Reason::Members(error));
-        }
 
         // The repetition of a call that has succeeded finds the new voter, and not the old one.
         let is_elsewhere = latest.address(*node).is_some_and(|known| known.peer != *address);
@@ -88,8 +84,6 @@ impl Goal {
         let mut change = Change {
             voters: nodes(&latest.voters),
             learners: nodes(&latest.learners),
-            witnesses: nodes(&latest.witnesses),
-            quorums: latest.quorums,
             ..Change::default()
         };
         if let Some((node, peer)) = &self.add {
@@ -106,7 +100,7 @@ impl Goal {
         }
 
         let added = self.add.as_ref().map(|(node, _)| *node);
-        for list in [&mut change.voters, &mut change.learners, &mut change.witnesses] {
+        for list in [&mut change.voters, &mut change.learners] {
             list.retain(|node| Some(*node) != self.remove && Some(*node) != added);
         }
         change.voters.extend(added);
@@ -163,14 +157,15 @@ impl MembersRequest {
             Err(TryRecvError::Empty) => return Ok(false),
             Err(TryRecvError::Closed) => return Err(Reason::Stopped),
         }
-        self.leaving = latest.electors().find(|member| Some(member.node) == self.goal.remove);
+        self.leaving =
+            latest.voters.iter().copied().find(|member| Some(member.node) == self.goal.remove);
         self.goal.check(latest, is_connected).map(|()| true)
     }
 
     fn is_reached(&self, latest: &Configuration) -> bool {
         let is_added = |(node, _): &(NodeId, String)| nodes(&latest.voters).contains(node);
         let has_left = match self.goal.is_readmission() {
-            true => latest.electors().all(|member| Some(member) != self.leaving),
+            true => latest.voters.iter().all(|member| Some(*member) != self.leaving),
             false => latest.members().all(|member| Some(member.node) != self.goal.remove),
         };
         self.goal.add.as_ref().is_none_or(is_added) && has_left

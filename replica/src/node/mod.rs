@@ -35,7 +35,6 @@ mod storage;
 mod throttle;
 mod transfer;
 mod turn;
-mod witness;
 
 pub use application::Task;
 pub use error::NodeError;
@@ -189,7 +188,7 @@ impl Node {
         let outcomes = &mut clients.local.callers.outcomes;
         if !client.proposals.is_empty() {
             self.is_settled = false;
-            inbox.proposals.take(&mut client.proposals, env, self.phase.core(), |id, reason| {
+            inbox.proposals.take(&mut client.proposals, env, |id, reason| {
                 metrics.counters.requests_failed += 1;
                 outcomes.push_back((id, Err(Failure::Rejected(reason))));
             });
@@ -249,8 +248,7 @@ impl Node {
             None => self.continue_bootstrap(),
         }
 
-        let Parts { inbox, env, metrics, .. } = &mut self.parts;
-        inbox.fill(env, self.phase.core(), &mut metrics.counters);
+        self.parts.inbox.fill(&self.parts.env);
         if let Some(mut running) = self.running() {
             busy |= running.send();
         }

@@ -120,7 +120,6 @@ pub(super) fn initial_status(options: &NodeOptions, log: &Log, metrics: &Metrics
         digest: 0,
         diverged: false,
         votes: false,
-        witness: options.consensus.witness,
         configuration: None,
         clients: BTreeMap::new(),
         holds_lease: false,
@@ -257,7 +256,6 @@ impl Node {
             app_tag: row.flags.app_tag(),
             votes,
             log_failed: row.flags.has(RowFlags::LOG_FAILED),
-            witness: row.flags.has(RowFlags::WITNESS),
         }
     }
 }

@@ -14,9 +14,8 @@ use super::outbox::Outbox;
 use super::parts::{Parts, Running};
 use super::report::{self, Metrics};
 use super::scrub::Scrub;
-use super::storage::{Ahead, Storage};
+use super::storage::{Ahead, MembershipSnapshot, Storage};
 use super::throttle::Throttle;
-use super::witness::MembershipSnapshot;
 use super::{Node, Phase};
 use crate::checkpoint::{CheckpointSteps, Contents, Preamble, Purpose, StoredPosition};
 use crate::client::lease_reads::LeaseReads;
@@ -30,11 +29,10 @@ use crate::state::digests::Sample;
 use crate::state::replicated_time::ReplicatedTime;
 use crate::state::state_machine::StateMachine;
 use crate::state::state_machine::catch;
-use crate::state::witness_machine::WitnessMachine;
 use crate::status::Problem;
 use bytes::Bytes;
 use quorate_consensus::{
-    BootstrapRecord, Configuration, Configurations, Member, Message, Nanos, NodeId, Origin, Paxos,
+    BootstrapRecord, Configuration, Configurations, Message, Nanos, NodeId, Origin, Paxos,
     Restored, Settings, Slot, ValueKind,
 };
 use quorate_pmem_log::{CheckpointId, CheckpointStore, Damage, Log, LogError, Recovered};
@@ -56,15 +54,13 @@ impl Parts {
         transport: Box<dyn Transport>,
         log: Log,
         recovered: Recovered,
-        machine: Box<dyn StateMachine>,
+        mut machine: Box<dyn StateMachine>,
     ) -> Result<Self, NodeError> {
         options.check().map_err(NodeError::Options)?;
         options.check_log(log.durability(), log.value_bytes_max()).map_err(NodeError::Options)?;
         if options.dedicated_core.is_some() {
             log.prefault();
         }
-        let role = options.role();
-        let mut machine = if role.is_witness() { Box::new(WitnessMachine) } else { machine };
         let is_durable = machine.as_durable().is_some();
 
         let links = Links::open(transport, LinkOptions::of(&options))?;
@@ -91,7 +87,7 @@ impl Parts {
         let epochs = Epochs::new(session, request_timeout, shared.epoch.clone());
         Ok(Self {
             log: ReplicaLog::new(log, recovered, &options),
-            env: Environment { options, role, shared, clock: Clock::default(), clock_offset: None },
+            env: Environment { options, shared, clock: Clock::default(), clock_offset: None },
             links,
             application: Application::new(machine),
             time: ReplicatedTime::default(),
@@ -145,7 +141,6 @@ impl Parts {
         if active > supported {
             return Err(NodeError::Protocol { active, supported });
         }
-        self.check_role(&restored)?;
         let stored = self.stored_position(&record)?;
 
         tracing::info!(
@@ -230,21 +225,10 @@ impl Parts {
         let mut state_intact =
             damaged.is_none() && !recovered.end_lost && !recovered.lost_by_reboot;
         let intact_through = damaged.map_or(recovered.last_slot, Slot::previous);
-        let mut commit_slot = recovered.commit_slot.min(intact_through).max(covered);
+        let commit_slot = recovered.commit_slot.min(intact_through).max(covered);
 
-        let accepted = if !state_intact {
-            Vec::new()
-        } else if self.env.role.is_witness() {
-            // A witness reports the ballots of chosen slots, too (rule W3), if its log has them
-            // all.
-            let accepted = self.log.accepted_above(covered)?;
-            if accepted.last().map_or(covered, |entry| entry.slot) >= commit_slot {
-                commit_slot = covered;
-            }
-            if commit_slot > covered { self.log.accepted_above(commit_slot)? } else { accepted }
-        } else {
-            self.log.accepted_above(commit_slot)?
-        };
+        let accepted =
+            if state_intact { self.log.accepted_above(commit_slot)? } else { Vec::new() };
 
         // Entries behind a gap were trimmed below a checkpoint that is lost now.
         let end = accepted.last().map_or(commit_slot, |entry| entry.slot);
@@ -319,23 +303,6 @@ impl Parts {
             incomplete_below = Some(commit.next());
         }
         Ok(MembershipHistory { configurations: configurations.as_of(commit), incomplete_below })
-    }
-
-    /// Checks that a witness is started as a witness, and a voter as a voter: a voter without its
-    /// payloads would count as a data copy, and a witness cannot supply any.
-    fn check_role(&self, restored: &Restored) -> Result<(), NodeError> {
-        let witness = self.env.role.is_witness();
-        let node = self.env.options.consensus.node;
-        let this = Member { node, incarnation: self.log.recovered.identity.incarnation };
-        let latest = restored.configurations.latest();
-        let other_role = if witness { &latest.voters } else { &latest.witnesses };
-
-        let kind = if witness { ValueKind::Commands } else { ValueKind::DigestOnly };
-        let log_of_other_role = restored.accepted.iter().any(|entry| entry.value.kind == kind);
-        if other_role.contains(&this) || log_of_other_role {
-            return Err(NodeError::Role { witness });
-        }
-        Ok(())
     }
 
     fn post_to_all(&mut self, message: &Message) {

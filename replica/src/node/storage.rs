@@ -2,12 +2,11 @@
 //! to K14).
 
 use super::transfer::RETRY_DELAY;
-use super::witness::MembershipSnapshot;
 use crate::checkpoint::{READER_TIMEOUT, StoredPosition};
 use crate::client::outcome::Failure;
 use crate::client::pending::ReplySender;
 use crate::status::CheckpointTaken;
-use quorate_consensus::{Ballot, Nanos, NodeId, Slot};
+use quorate_consensus::{Ballot, Configurations, Nanos, NodeId, Slot};
 
 /// How long changes remain in the open transaction. A restart applies them again.
 const COMMIT_INTERVAL: Nanos = Nanos::from_millis(200);
@@ -43,6 +42,13 @@ pub(crate) struct Storage {
     /// Requests for the next snapshot.
     pub(super) requests: Vec<ReplySender<CheckpointTaken>>,
     retry_at: Nanos,
+}
+
+/// The membership as of a committed slot.
+#[derive(Clone, Debug)]
+pub(crate) struct MembershipSnapshot {
+    pub(super) slot: Slot,
+    pub(super) configurations: Configurations,
 }
 
 /// A position above the commit slot, which can replace the log up to its slot (rule K14).

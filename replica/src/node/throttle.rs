@@ -99,7 +99,7 @@ impl Throttle {
         }
 
         let row_of = |peer| core.peer_row(peer).filter(|(_, age)| *age < RECENT).map(|it| it.0);
-        for peer in peers.filter(|peer| !core.is_witness_peer(*peer)) {
+        for peer in peers {
             if let Some(row) = row_of(peer).filter(|row| row.flags.has(RowFlags::CATCHING_UP))
                 && self.accounts.iter().all(|account| account.peer != peer)
             {

@@ -151,9 +151,6 @@ impl Running<'_> {
         }
 
         let mut busy = self.process_effects();
-        if self.parts.env.role.is_witness() {
-            busy |= self.executor().skip_committed();
-        }
         if !self.parts.clients.log_reads.is_empty() {
             busy |= self.serve_log_reads();
         }

@@ -114,32 +114,21 @@ impl Survivor {
             complete: false,
             log,
         };
-        let has_digests = survivor.read_membership(covered)?;
-
-        let Identity { node, incarnation, .. } = *survivor.identity();
-        let witnesses = &survivor.configurations.latest().witnesses;
-        if has_digests || witnesses.contains(&Member { node, incarnation }) {
-            return Err(unfit(
-                "it belongs to a witness, which stores no values: use the directory of a voter",
-            ));
-        }
+        survivor.read_membership(covered)?;
         Ok(survivor)
     }
 
-    /// Adds the configurations between the slots `covered` and `certain`. Returns whether values in
-    /// between lack their payload.
-    fn read_membership(&mut self, covered: Slot) -> Result<bool, RecoverError> {
+    /// Adds the configurations between the slots `covered` and `certain`.
+    fn read_membership(&mut self, covered: Slot) -> Result<(), RecoverError> {
         let mut configurations = self.configurations.clone();
         let mut count = 0;
-        let mut has_digests = false;
         self.each(covered.next(), self.certain, &mut |entry| {
             count += 1;
-            has_digests |= entry.value.is_digest_only();
             note(&mut configurations, &entry);
         })?;
         self.complete = count == self.certain.0 - covered.0;
         self.configurations = configurations.as_of(self.certain);
-        Ok(has_digests)
+        Ok(())
     }
 
     fn identity(&self) -> &Identity {
@@ -259,13 +248,13 @@ impl Recovery {
         let configuration = known.latest().clone();
         let voting = all().filter(|survivor| survivor.votes_in(&configuration));
         let voting: Vec<NodeId> = voting.map(|survivor| survivor.identity().node).collect();
-        if configuration.is_election_quorum(|member| voting.contains(&member.node)) {
+        if configuration.is_quorum(|member| voting.contains(&member.node)) {
             return Err(first.unfit(
                 "the replicas named are enough for a majority: start them, nothing is lost",
             ));
         }
-        let electors = configuration.electors().map(|member| member.node);
-        let missing = electors.filter(|node| !voting.contains(node)).collect();
+        let voters = configuration.voters.iter().map(|member| member.node);
+        let missing = voters.filter(|node| !voting.contains(node)).collect();
 
         let entries = surviving_entries(&first, &others, newest)?;
         let holes = entries.iter().filter(|entry| entry.is_none()).count() as u64;

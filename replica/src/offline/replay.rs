@@ -40,9 +40,6 @@ pub enum ReplayError {
     /// The state machine is a [`crate::Durable`].
     #[error("a durable state machine cannot be replayed: open its storage instead")]
     Durable,
-    /// The directory belongs to a witness.
-    #[error("this directory is a witness's, which stores no values: replay that of a voter")]
-    Witness,
     /// The bootstrap record is unreadable.
     #[error("the bootstrap record cannot be read: replay with the version that wrote it")]
     BootstrapRecord,
@@ -249,9 +246,6 @@ impl<M: StateMachine> Replay<M> {
 
             let to = self.to;
             for entry in entries.drain(..).take_while(|entry| entry.slot <= to) {
-                if entry.value.is_digest_only() {
-                    return Err(ReplayError::Witness);
-                }
                 if !is_supported(&entry.value, PROTOCOL_NEWEST) {
                     return Err(ReplayError::Protocol(entry.slot));
                 }

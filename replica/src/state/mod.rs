@@ -8,4 +8,3 @@ pub(crate) mod replicated_time;
 pub(crate) mod replies;
 pub(crate) mod resolution;
 pub(crate) mod state_machine;
-pub(crate) mod witness_machine;

@@ -185,7 +185,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
     }
 
     /// Keeps the committed value of `slot` if it is a configuration.
-    pub(crate) fn apply_configuration(&mut self, slot: Slot, value: &Value) {
+    fn apply_configuration(&mut self, slot: Slot, value: &Value) {
         if value.kind == ValueKind::Configuration
             && let Some(configuration) = Configuration::decode(&value.bytes)
         {

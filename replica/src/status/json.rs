@@ -1,7 +1,7 @@
 //! JSON forms of types from crates that do not link serde. For `#[serde(with = "json")]`.
 
 use quorate_consensus::{
-    Address, Ballot, Configuration, Incarnation, Member, NodeId, QuorumSizes, RoleName, Slot,
+    Address, Ballot, Configuration, Incarnation, Member, NodeId, RoleName, Slot,
 };
 use quorate_pmem_log::{Durability, LogStatistics, MediumKind};
 use quorate_transport::LinkStatus;
@@ -141,7 +141,7 @@ macro_rules! name {
     };
 }
 
-name!(RoleName: Follower, Candidate, Leader, Learner, Witness);
+name!(RoleName: Follower, Candidate, Leader, Learner);
 name!(MediumKind: File, Dax, Emulated, Memory);
 name!(Durability: Volatile, ProcessCrash, PowerFailure);
 
@@ -168,7 +168,6 @@ macro_rules! structure {
 
 structure!(Configuration, ConfigurationJson, "ConfigurationForm");
 structure!(Member, MemberJson, "MemberForm");
-structure!(QuorumSizes, QuorumSizesJson, "QuorumSizesForm");
 structure!(Address, AddressJson, "AddressForm");
 
 #[derive(Serialize, Deserialize)]
@@ -182,11 +181,6 @@ struct ConfigurationForm {
     voters: Vec<Member>,
     #[serde(with = "self")]
     learners: Vec<Member>,
-    #[serde(with = "self")]
-    witnesses: Vec<Member>,
-    #[serde(with = "self")]
-    quorums: Option<QuorumSizes>,
-    min_data_copies: u16,
     protocol: u16,
     #[serde(with = "self")]
     addresses: Vec<Address>,
@@ -199,13 +193,6 @@ struct MemberForm {
     node: NodeId,
     #[serde(with = "self")]
     incarnation: Incarnation,
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "QuorumSizes")]
-struct QuorumSizesForm {
-    phase_one: u16,
-    phase_two: u16,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -268,7 +255,7 @@ mod tests {
         check(&Some(0xFF_u64), r#""00000000000000ff""#);
         check(&None::<NodeId>, "null");
         check(&(Ballot { round: 7, node: NodeId(2) }, Slot(9)), r#"["7.2",9]"#);
-        check(&RoleName::Witness, r#""witness""#);
+        check(&RoleName::Learner, r#""learner""#);
         check(&Durability::PowerFailure, r#""power failure""#);
 
         let member = Member { node: NodeId(1), incarnation: Incarnation(16) };
@@ -279,9 +266,6 @@ mod tests {
             change_slot: Slot::ZERO,
             voters: vec![member],
             learners: Vec::new(),
-            witnesses: Vec::new(),
-            quorums: Some(QuorumSizes { phase_one: 1, phase_two: 1 }),
-            min_data_copies: 0,
             protocol: 2,
             addresses: vec![address],
         };
@@ -290,8 +274,7 @@ mod tests {
             concat!(
                 r#"{"id":3,"finalized":true,"#,
                 r#""voters":[{"node":1,"incarnation":"0000000000000010"}],"#,
-                r#""learners":[],"witnesses":[],"quorums":{"phase_one":1,"phase_two":1},"#,
-                r#""min_data_copies":0,"protocol":2,"#,
+                r#""learners":[],"protocol":2,"#,
                 r#""addresses":[{"node":1,"peer":"a:1","client":"a:2"}]}"#
             ),
         );

@@ -34,13 +34,7 @@ impl Page {
             [(build, 1.0)],
         );
 
-        let roles = [
-            RoleName::Leader,
-            RoleName::Follower,
-            RoleName::Candidate,
-            RoleName::Learner,
-            RoleName::Witness,
-        ];
+        let roles = [RoleName::Leader, RoleName::Follower, RoleName::Candidate, RoleName::Learner];
         let role = |role: RoleName| (format!("role=\"{role}\""), flag(status.role == role));
         self.family(
             Kind::Gauge,

@@ -77,9 +77,6 @@ pub struct Status {
     pub diverged: bool,
     /// Whether this replica's votes count.
     pub votes: bool,
-    /// Whether this replica was started as a witness: it votes without payloads and serves no
-    /// clients.
-    pub witness: bool,
     /// Whether this replica leads and serves linearizable reads under a lease.
     pub holds_lease: bool,
     /// Newest known configuration; none before the bootstrap.
@@ -245,8 +242,6 @@ pub struct PeerStatus {
     pub votes: bool,
     /// Whether the peer's log failed.
     pub log_failed: bool,
-    /// Whether the peer was started as a witness.
-    pub witness: bool,
 }
 
 /// Counters since the start of the replica's thread.

@@ -154,11 +154,8 @@ pub enum Problem {
         #[serde(with = "json")]
         own: Option<Slot>,
     },
-    #[error(
-        "this replica is not a member yet: add it to the cluster{}",
-        if *.witness { " as a witness" } else { "" }
-    )]
-    NotAdded { witness: bool },
+    #[error("this replica is not a member yet: add it to the cluster")]
+    NotAdded,
     #[error("this replica is not a member: add it to the cluster")]
     NotMember,
     #[error("this replica was removed from the cluster; it can be shut down")]
@@ -190,7 +187,7 @@ pub enum Problem {
     NoLeader,
     #[error(
         "no write has committed for {seconds} s: too few voters are up, or their disks hang. Start \
-         those that are down; with a witness, every write needs the minimum number of data copies"
+         those that are down"
     )]
     NoCommit { seconds: u64 },
     #[error(

@@ -10,7 +10,7 @@ use crate::advice;
 use crate::cli::{MemberArgs, MemberCommand};
 use crate::config::{Config, MemberConfig};
 use anyhow::{Context, Result, bail};
-use quorate::{Address, Change, Configuration, Member, NodeId, PeerStatus, QuorumSizes, Status};
+use quorate::{Address, Change, Configuration, Member, NodeId, PeerStatus, Status};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -33,24 +33,11 @@ pub fn run(command: &MemberCommand) -> Result<ExitCode> {
             let (address, status, members) = Client::new(args)?.leader()?;
             print!("{}", table(&address, &status, &members));
         }
-        MemberCommand::Add { node, peer, client, witness, min_data_copies, args } => {
+        MemberCommand::Add { node, peer, client, args } => {
             let mut cluster = Client::new(args)?;
             let node = NodeId(*node);
             cluster.add_learner(node, Some(peer), client.as_deref())?;
-
-            if *witness {
-                let copies = *min_data_copies;
-                let members = cluster.change(|members| add_witness(members, node, copies))?;
-                println!("replica {node} is a witness (configuration {})", members.id);
-                println!("{}", commit_condition(&members));
-            } else {
-                println!("it does not vote yet: run `quorate member promote {node}`");
-            }
-        }
-        MemberCommand::MinDataCopies { copies, args } => {
-            let members =
-                Client::new(args)?.change(|members| set_min_data_copies(members, *copies))?;
-            println!("{} (configuration {})", commit_condition(&members), members.id);
+            println!("it does not vote yet: run `quorate member promote {node}`");
         }
         MemberCommand::Promote { node, args } => {
             let mut cluster = Client::new(args)?;
@@ -82,13 +69,6 @@ pub fn run(command: &MemberCommand) -> Result<ExitCode> {
             let members = Client::new(args)?.change(|members| set_address(members, &address))?;
             println!("replica {node} is reached at {peer} (configuration {})", members.id);
         }
-        MemberCommand::Quorums { phase_one, phase_two, args } => {
-            let sizes = QuorumSizes { phase_one: *phase_one, phase_two: *phase_two };
-            let quorums = ((*phase_one, *phase_two) != (0, 0)).then_some(sizes);
-            let members = Client::new(args)?
-                .change(|members| differing(members, Change { quorums, ..keep(members) }))?;
-            println!("quorums changed (configuration {})", members.id);
-        }
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -99,8 +79,6 @@ fn keep(members: &Configuration) -> Change {
     Change {
         voters: nodes(&members.voters),
         learners: nodes(&members.learners),
-        witnesses: nodes(&members.witnesses),
-        quorums: members.quorums,
         ..Change::default()
     }
 }
@@ -124,32 +102,14 @@ fn add_learner(members: &Configuration, address: &Address) -> Option<Change> {
     Some(next)
 }
 
-fn add_witness(members: &Configuration, node: NodeId, copies: Option<u16>) -> Option<Change> {
-    let mut next = keep(members);
-    next.learners.retain(|learner| *learner != node);
-    if !next.witnesses.contains(&node) {
-        next.witnesses.push(node);
-        next.witnesses.sort_unstable();
-    }
-    next.min_data_copies = copies.filter(|copies| *copies != members.min_data_copies);
-    differing(members, next)
-}
-
-fn set_min_data_copies(members: &Configuration, copies: u16) -> Option<Change> {
-    let next = Change { min_data_copies: Some(copies), ..keep(members) };
-    (copies != members.min_data_copies).then_some(next)
-}
-
-/// Makes `new` a voter, in the place of `old` if there is one. A witness is replaced by a witness.
+/// Makes `new` a voter, in the place of `old` if there is one.
 fn promote(members: &Configuration, old: Option<NodeId>, new: NodeId) -> Option<Change> {
     let mut next = keep(members);
     let is_leaving = |node: &NodeId| *node == new || Some(*node) == old;
-    let replaces_witness = old.is_some_and(|old| next.witnesses.contains(&old));
 
-    let electors = if replaces_witness { &mut next.witnesses } else { &mut next.voters };
-    electors.retain(|node| !is_leaving(node));
-    electors.push(new);
-    electors.sort_unstable();
+    next.voters.retain(|node| !is_leaving(node));
+    next.voters.push(new);
+    next.voters.sort_unstable();
     next.learners.retain(|node| !is_leaving(node));
 
     differing(members, next)
@@ -157,7 +117,7 @@ fn promote(members: &Configuration, old: Option<NodeId>, new: NodeId) -> Option<
 
 fn remove(members: &Configuration, node: NodeId) -> Option<Change> {
     let mut next = keep(members);
-    for nodes in [&mut next.voters, &mut next.learners, &mut next.witnesses] {
+    for nodes in [&mut next.voters, &mut next.learners] {
         nodes.retain(|member| *member != node);
     }
     differing(members, next)
@@ -384,9 +344,6 @@ fn ensure_member(cluster: &mut Client, wanted: &MemberConfig) -> Result<bool> {
     let wanted = address(*node, peer, client);
     let (_, _, members) = cluster.finalized()?;
     let is_in = |members: &[Member]| members.iter().any(|member| member.node.0 == *node);
-    if is_in(&members.witnesses) {
-        return Ok(false);
-    }
 
     if !is_in(&members.voters) {
         cluster.add_learner(wanted.node, Some(peer), Some(client))?;
@@ -424,7 +381,7 @@ fn readmit(cluster: &mut Client, node: NodeId) -> Result<()> {
         println!("nothing to do: replica {node} votes");
         return Ok(());
     }
-    if !members.electors().any(|member| member.node == node) {
+    if !members.voters.iter().any(|member| member.node == node) {
         bail!("replica {node} is not a voter: run `quorate member promote {node}`");
     }
 
@@ -445,33 +402,13 @@ fn removal_notice(members: &Configuration, node: NodeId) -> String {
     )
 }
 
-/// When a write commits, in clusters with witnesses.
-fn commit_condition(members: &Configuration) -> String {
-    match members.min_data_copies {
-        1 => "a write commits once one voter has persisted it and enough others have voted: while \
-              only one voter is up, its disk may have the only copy"
-            .to_owned(),
-        copies => format!("a write commits once {copies} voters have persisted it"),
-    }
-}
-
 fn table(address: &str, leader: &Status, members: &Configuration) -> String {
     let state = if members.finalized { "final" } else { "change in progress" };
     let mut text =
         format!("configuration {} ({state}), from the leader at {address}\n", members.id);
-    if let Some(QuorumSizes { phase_one, phase_two }) = members.quorums {
-        text.push_str(&format!("quorums: {phase_one} to elect, {phase_two} to commit\n"));
-    }
-    if !members.witnesses.is_empty() {
-        text.push_str(&format!("{}\n", commit_condition(members)));
-    }
 
     text.push_str("node  kind     peer address           client address         slots behind\n");
-    let kinds = [
-        (&members.voters, "voter"),
-        (&members.witnesses, "witness"),
-        (&members.learners, "learner"),
-    ];
+    let kinds = [(&members.voters, "voter"), (&members.learners, "learner")];
     for (nodes, kind) in kinds {
         for Member { node, .. } in nodes {
             let known = members.address(*node);

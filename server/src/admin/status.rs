@@ -6,7 +6,6 @@ use crate::cli::StatusArgs;
 use crate::node::health;
 use anyhow::Result;
 use quorate::{Durability, NodeId, PeerStatus, Problem, Status};
-use quorate_consensus::PROTOCOL_RISES_TO;
 use std::fmt::Write as _;
 use std::process::ExitCode;
 use std::time::Instant;
@@ -172,9 +171,7 @@ fn row(status: &Status, leader: Option<&Status>) -> String {
 fn protocol(polls: &[Poll]) -> String {
     let replicas = || polls.iter().filter_map(Poll::reachable);
     let active = replicas().map(|status| status.protocol).max().unwrap_or(0);
-    // Versions above this one become active with the first feature that needs them.
     let newest = replicas().map(|status| status.supported_protocol).max().unwrap_or(0);
-    let newest = newest.min(PROTOCOL_RISES_TO);
     if newest <= active {
         return format!("Protocol version {active}, the newest that all replicas support.\n");
     }
@@ -267,11 +264,8 @@ fn unconnected_followers(polls: &[Poll], leader: &Status) -> Vec<String> {
 /// A line about the voters that a healthy cluster cannot do without, by its configuration.
 fn indispensable_voters(polls: &[Poll]) -> Option<String> {
     let configuration = admin::leader(polls)?.1.configuration.as_ref()?;
-    let is_needed = |node: &NodeId| {
-        !configuration.is_quorum(|member| member.node != *node)
-            || !configuration.is_election_quorum(|member| member.node != *node)
-    };
-    let needed = configuration.electors().map(|member| member.node).filter(is_needed);
+    let is_needed = |node: &NodeId| !configuration.is_quorum(|member| member.node != *node);
+    let needed = configuration.voters.iter().map(|member| member.node).filter(is_needed);
     let needed: Vec<String> = needed.map(|node| node.to_string()).collect();
     (!needed.is_empty()).then(|| {
         let needed = needed.join(" or ");
@@ -301,10 +295,7 @@ fn not_joined(poll: &Poll, newest: &Status) -> Option<String> {
 fn other_users(polls: &[Poll], leader: &Status) -> Vec<String> {
     let differs = |status: &&Status| {
         let is_known = status.app_tag != 0 && leader.app_tag != 0;
-        is_known
-            && status.app_tag != leader.app_tag
-            && !status.witness
-            && is_named(leader, status.node)
+        is_known && status.app_tag != leader.app_tag && is_named(leader, status.node)
     };
     let problem = advice::for_problem(&Problem::UsersDiffer { peer: leader.node });
     let replicas = polls.iter().filter_map(Poll::reachable).filter(differs);
@@ -390,12 +381,12 @@ fn replicas_of_a_lost_cluster(polls: &[Poll]) -> Vec<String> {
 
 fn no_leader(polls: &[Poll], newest: Option<&Status>) -> String {
     let members = newest.and_then(|status| status.configuration.as_ref());
-    let total = members.map_or(polls.len(), |members| members.electors().count());
-    let majority = members.map_or(total / 2 + 1, |members| members.election_quorum());
-    let is_elector = |status: &&Status| {
-        members.is_none_or(|members| members.electors().any(|member| member.node == status.node))
+    let total = members.map_or(polls.len(), |members| members.voters.len());
+    let majority = members.map_or(total / 2 + 1, |members| members.quorum());
+    let is_voter = |status: &&Status| {
+        members.is_none_or(|members| members.voters.iter().any(|member| member.node == status.node))
     };
-    let replicas = || polls.iter().filter_map(Poll::reachable).filter(is_elector);
+    let replicas = || polls.iter().filter_map(Poll::reachable).filter(is_voter);
     let up = replicas().count();
     let voting = replicas().filter(|status| status.votes).count();
     // Replicas without another problem report that there is no leader.

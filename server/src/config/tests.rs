@@ -33,6 +33,13 @@ fn misspelt_key_is_rejected_with_the_nearest_one() {
 }
 
 #[test]
+fn removed_key_is_rejected_with_what_to_do() {
+    let text = MINIMAL.replace("directory", "witness = true\ndirectory");
+    let message = Config::parse(&text).unwrap_err();
+    assert!(message.contains("the key `witness` was removed: every voter"), "{message}");
+}
+
+#[test]
 fn timers_take_fractions_of_a_millisecond() {
     let parse = |keys: &str| Config::parse(&format!("{MINIMAL}\n[timers]\n{keys}"));
     let config = parse("heartbeat_ms = 0.25\nelection_timeout_min_ms = 1").unwrap();

@@ -153,7 +153,6 @@ impl Manifest {
                 spin_us: crate::config::default_spin_us(),
                 dedicated_core: None,
                 join: false,
-                witness: false,
                 segment_bytes: quorate::SEGMENT_BYTES,
                 priority: None,
                 protocol_max: None,

@@ -355,12 +355,7 @@ impl Backend for ReplicaBackend {
 
     fn acknowledged_replicas(&self) -> u32 {
         let known = self.handle.status().configuration;
-        // With witnesses, this many voters have persisted a write (rule W1), the leader included.
-        let copies = known.as_ref().map_or(0, |known| known.min_data_copies);
-        if copies > 0 {
-            return u32::from(copies) - 1;
-        }
-        let voters = known.map_or(self.members.len(), |known| known.electors().count());
+        let voters = known.map_or(self.members.len(), |known| known.voters.len());
         (voters / 2) as u32
     }
 }

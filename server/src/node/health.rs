@@ -124,8 +124,8 @@ impl Health {
             if let Some(problem) = status.problem.as_ref().filter(|problem| !problem.is_warning()) {
                 return Err(advice::for_problem(problem));
             }
-            if !status.votes || status.witness {
-                return Err("this replica is a learner or a witness".into());
+            if !status.votes {
+                return Err("this replica is a learner".into());
             }
 
             let own = Problem::VoterBehind { node: status.node, slot };
@@ -196,7 +196,7 @@ pub(crate) fn missing_evidence(status: &Status, slot: Slot) -> Vec<Problem> {
         }
         None => node == status.node && status.durable_slot >= slot,
     };
-    let voters = status.configuration.iter().flat_map(|members| members.electors());
+    let voters = status.configuration.iter().flat_map(|members| &members.voters);
     let behind = voters.filter(|voter| !has_slot(voter.node));
     behind.map(|voter| Problem::VoterBehind { node: voter.node, slot }).collect()
 }

@@ -100,13 +100,9 @@ async fn run(config: &Config, stop_with_stdin: bool) -> Result<()> {
     is_starting.store(false, Ordering::Release);
 
     let handle = replica.handle();
-    if !config.replica.witness {
-        let memory_max = config
-            .limits
-            .memory_max
-            .unwrap_or_else(|| default_limit(1, config.client.connections_max));
-        tokio::spawn(initialize_store(handle.clone(), Arc::clone(&health.keyspace), memory_max));
-    }
+    let memory_max =
+        config.limits.memory_max.unwrap_or_else(|| default_limit(1, config.client.connections_max));
+    tokio::spawn(initialize_store(handle.clone(), Arc::clone(&health.keyspace), memory_max));
     tokio::spawn(Arc::clone(&health).watch(Arc::clone(&broker)));
     let backend = backend(config, health, broker);
     tokio::spawn(backend.clone().report_subscriptions());

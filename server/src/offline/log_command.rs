@@ -198,7 +198,6 @@ pub(crate) fn value_kind_name(kind: ValueKind) -> &'static str {
         ValueKind::Noop => "noop",
         ValueKind::Commands => "commands",
         ValueKind::Configuration => "configuration",
-        ValueKind::DigestOnly => "digest_only",
     }
 }
 

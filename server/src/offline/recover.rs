@@ -95,7 +95,7 @@ fn text(plan: &Recovery, directory: &str, cluster: &str) -> String {
     let list =
         |nodes: &[NodeId]| nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
     let configuration = plan.configuration();
-    let electors: Vec<NodeId> = configuration.electors().map(|member| member.node).collect();
+    let voters: Vec<NodeId> = configuration.voters.iter().map(|member| member.node).collect();
     let certain = plan.certain();
     let last = plan.last();
     let mut text = String::new();
@@ -103,12 +103,10 @@ fn text(plan: &Recovery, directory: &str, cluster: &str) -> String {
     // Writing to a string cannot fail.
     let _ = writeln!(
         text,
-        "cluster {cluster}, configuration {}: replicas {}; {} votes commit an entry, {} elect a \
-         leader",
+        "cluster {cluster}, configuration {}: replicas {}; a quorum is {}",
         configuration.id,
-        list(&electors),
+        list(&voters),
         configuration.quorum(),
-        configuration.election_quorum()
     );
     let _ = writeln!(
         text,

@@ -10,10 +10,10 @@
 //! 3. A replica applies nothing behind a configuration whose version it does not support (rule V3).
 //!
 //! To add a command, add a row to the table below under a protocol version that no release has, and
-//! raise `PROTOCOL_RISES_TO` of `quorate-consensus` to it. The same holds for a command that
+//! raise `PROTOCOL_NEWEST` of `quorate-consensus` to it. The same holds for a command that
 //! encodes more than before: it needs a code of its own.
 
-use quorate_consensus::{PROTOCOL_FIRST, PROTOCOL_RISES_TO};
+use quorate_consensus::{PROTOCOL_FIRST, PROTOCOL_NEWEST};
 
 /// Defines [`Code`]: a row has the name, the byte and the protocol version that introduced it.
 macro_rules! codes {
@@ -43,8 +43,8 @@ macro_rules! codes {
         }
 
         $(const _: () = assert!(
-            $version <= PROTOCOL_RISES_TO,
-            "no cluster activates the version of this command: raise PROTOCOL_RISES_TO"
+            $version <= PROTOCOL_NEWEST,
+            "no cluster activates the version of this command: raise PROTOCOL_NEWEST"
         );)*
     };
 }

@@ -519,7 +519,6 @@ pub fn config(ports: &Ports, home: &Path, node: u16, durability: &str) -> Config
             spin_us: quorate_server::config::default_spin_us(),
             dedicated_core: None,
             join: false,
-            witness: false,
             segment_bytes: 16 << 20,
             priority: None,
             protocol_max: None,

@@ -521,8 +521,8 @@ proptest! {
         loop {
             let slot = Slot(chosen + 1);
             let deciding = if slot.0 <= at { &first } else { &second };
-            let votes = deciding.electors().filter(|member| slot_of(*member) >= slot).count();
-            if votes * 2 <= deciding.electors().count() || chosen > 20 {
+            let votes = deciding.voters.iter().copied().filter(|member| slot_of(*member) >= slot).count();
+            if votes * 2 <= deciding.voters.len() || chosen > 20 {
                 break;
             }
             chosen += 1;

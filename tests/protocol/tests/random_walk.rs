@@ -5,7 +5,7 @@
 
 use quorate_consensus::trace::Trace;
 use quorate_tests::script::storm::storm;
-use quorate_tests::script::walk::{Walked, walk, walk_with_witnesses};
+use quorate_tests::script::walk::{Walked, walk};
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -27,12 +27,6 @@ fn walk_or_panic(walk: impl Fn(u64, bool, Trace) -> Walked, seed: u64, aloud: bo
 #[test]
 fn random_walks_stay_safe_and_recover() {
     walk_many(walk);
-}
-
-#[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
-fn long_random_walks_with_witnesses_stay_safe_and_recover() {
-    walk_many(walk_with_witnesses);
 }
 
 #[test]

@@ -41,19 +41,16 @@ struct Arguments {
     /// Destroy a quorum of disks in each run; the remaining cluster must stall and report it
     #[arg(long)]
     disasters: bool,
-    /// Add witnesses to the cluster in each run
-    #[arg(long, conflicts_with = "disasters")]
-    witnesses: bool,
     /// Use passive followers in each run: a completed write is a vote
-    #[arg(long, conflicts_with_all = ["disasters", "witnesses"])]
+    #[arg(long, conflicts_with = "disasters")]
     passive: bool,
     /// Limit the rates of disks, links and state machines in each run, and exceed them in a burst
-    #[arg(long, conflicts_with_all = ["disasters", "witnesses", "passive"])]
+    #[arg(long, conflicts_with_all = ["disasters", "passive"])]
     overload: bool,
     /// Run three hosts with many shards each
     #[arg(
         long,
-        conflicts_with_all = ["disasters", "witnesses", "passive", "overload", "focus", "steps"]
+        conflicts_with_all = ["disasters", "passive", "overload", "focus", "steps"]
     )]
     shards: bool,
     /// Fail if a simulated fault was not injected or not observed, or if a fault injection point of
@@ -67,7 +64,7 @@ struct Arguments {
     #[arg(
         long,
         value_name = "SUBJECTS",
-        conflicts_with_all = ["disasters", "witnesses", "passive", "overload"]
+        conflicts_with_all = ["disasters", "passive", "overload"]
     )]
     focus: Option<Focus>,
     /// Stop at the first seed that fails, and print only the seed and the violation
@@ -102,7 +99,6 @@ fn try_main(arguments: &Arguments) -> Result<bool, String> {
     let run_kind = match arguments.focus {
         Some(focus) => RunKind::Focused(focus),
         None if arguments.disasters => RunKind::Disaster,
-        None if arguments.witnesses => RunKind::Witnesses,
         None if arguments.passive => RunKind::Passive,
         None if arguments.overload => RunKind::Overload,
         None if arguments.shards => RunKind::Shards,
@@ -251,7 +247,6 @@ fn explain(seed: u64, run_kind: RunKind, what: &str, trace: &[String]) {
     let run_kind = match run_kind {
         RunKind::Plain => String::new(),
         RunKind::Disaster => " --disasters".to_owned(),
-        RunKind::Witnesses => " --witnesses".to_owned(),
         RunKind::Passive => " --passive".to_owned(),
         RunKind::Overload => " --overload".to_owned(),
         RunKind::Shards => " --shards".to_owned(),

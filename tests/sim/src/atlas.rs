@@ -20,14 +20,6 @@ pub(crate) fn node_id(replica: usize) -> NodeId {
     NodeId(replica as u16 + 1)
 }
 
-/// Whether the members accepted by `has` can elect a leader and choose its proposals. With
-/// witnesses, one of them must also hold each chosen value (rule W4).
-fn is_enough(configuration: &Configuration, mut has: impl FnMut(Member) -> bool) -> bool {
-    configuration.is_quorum(&mut has)
-        && configuration.is_election_quorum(&mut has)
-        && configuration.intersects_data_copies(has)
-}
-
 impl World {
     /// Configurations that may still decide a slot: the newest finalized one, every later one in
     /// the log of a replica or on a disk, and the one that the operator has requested.
@@ -61,9 +53,8 @@ impl World {
     /// Whether the intact disks, without that of replica `lost`, form a quorum of `configuration`.
     #[must_use]
     pub(crate) fn could_decide(&self, configuration: &Configuration, lost: Option<usize>) -> bool {
-        is_enough(configuration, |member| {
-            Some(index_of(member.node)) != lost && self.is_whole(member)
-        })
+        configuration
+            .is_quorum(|member| Some(index_of(member.node)) != lost && self.is_whole(member))
     }
 
     /// Whether the disk of `node` may be lost without losing committed data. Always false before
@@ -120,13 +111,14 @@ impl World {
     #[must_use]
     pub(crate) fn members_core(&self, random: &mut Random) -> Option<Vec<usize>> {
         let deciders = self.deciders();
-        let mut members: Vec<Member> = deciders.iter().flat_map(Configuration::electors).collect();
+        let mut members: Vec<Member> =
+            deciders.iter().flat_map(|known| known.voters.clone()).collect();
         members.sort_unstable();
         members.dedup();
         members.retain(|member| self.is_whole(*member));
         random.shuffle(&mut members);
         let enough = |members: &[Member]| {
-            deciders.iter().all(|known| is_enough(known, |member| members.contains(&member)))
+            deciders.iter().all(|known| known.is_quorum(|member| members.contains(&member)))
         };
         let needed = (0..=members.len()).find(|count| enough(&members[..*count]))?;
         let size = random.between(needed as u64, members.len() as u64) as usize;

@@ -126,8 +126,7 @@ impl Checks {
             self.members.learned(core)?;
         }
 
-        // A witness applies no commands.
-        if applied != seen.applied && !core.is_witness() {
+        if applied != seen.applied {
             let applied = applied.max(subject.stored_slot);
             let digest = *self.digests.entry(applied.0).or_insert(subject.digest);
             if digest != subject.digest {
@@ -207,7 +206,7 @@ impl Checks {
             store.verify(checkpoint).map_err(|error| format!("I9: {error}"))?;
             covered = checkpoint.id.slot;
             if checkpoint.id.digest == 0 {
-                // A witness checkpoint has no state.
+                // The marker of a position that was ahead of the log has no digest.
                 continue;
             }
             let digest = *self.digests.entry(covered.0).or_insert(checkpoint.id.digest);
@@ -242,7 +241,7 @@ impl Checks {
         }
 
         let certain = entries.iter().take_while(|entry| entry.slot <= recovered.commit_slot);
-        for entry in certain.filter(|entry| !entry.value.is_digest_only()) {
+        for entry in certain {
             let sum = *self.chosen.entry(entry.slot.0).or_insert(entry.value.checksum);
             if sum != entry.value.checksum {
                 return Err(format!("I2: this disk has another value in slot {}", entry.slot));

@@ -48,9 +48,7 @@ impl World {
 /// Takes a lock at a healed replica, and checks that it expires. In a third of the runs time is far
 /// ahead of all clocks, in another third the clock of the leader is wrong.
 pub(crate) fn check_lock(world: &mut World) {
-    let node = served(world)
-        .into_iter()
-        .find(|node| is_member(world, *node) && !world.shape.is_witness(*node));
+    let node = served(world).into_iter().find(|node| is_member(world, *node));
     let Some(node) = node else { return };
     match Random::split(world.hash, 17).below(3) {
         0 => (0..world.shape.nodes).for_each(|node| world.set_clock(node, -JUMP_MS)),

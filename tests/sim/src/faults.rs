@@ -344,10 +344,10 @@ impl World {
     fn bridge(&mut self, node: usize, change: &Configuration) {
         let voted = |at: NodeId| {
             let current = self.checks.members.newest().map(|(_, current)| current);
-            current.is_some_and(|current| current.electors().any(|member| member.node == at))
+            current.is_some_and(|current| current.voters.iter().any(|member| member.node == at))
         };
         let new: Vec<NodeId> =
-            change.electors().map(|member| member.node).filter(|at| !voted(*at)).collect();
+            change.voters.iter().map(|member| member.node).filter(|at| !voted(*at)).collect();
         for other in 0..self.shape.nodes {
             if new.contains(&node_id(other)) {
                 self.with_net(|net| {

@@ -68,8 +68,11 @@ impl Members {
     fn insert(&mut self, slot: u64, configuration: &Configuration) -> Result<(), String> {
         match self.chosen.get(&slot) {
             None => {
-                let diskless =
-                    configuration.electors().find(|member| member.incarnation == Incarnation(0));
+                let diskless = configuration
+                    .voters
+                    .iter()
+                    .copied()
+                    .find(|member| member.incarnation == Incarnation(0));
                 if let Some(member) = diskless {
                     return Err(format!(
                         "members: {} is a voter without a storage incarnation",
@@ -117,10 +120,9 @@ impl Members {
     fn have_chosen(&self, configuration: &Configuration, slot: Slot) -> bool {
         self.voted.values().rev().any(|reached| {
             let has = |member| reached.iter().any(|vote| vote.0 == member && vote.1 >= slot.0);
-            let copies = configuration.voters.iter().filter(|member| has(**member)).count();
             // Counted here, independently of the product.
-            configuration.electors().filter(|member| has(*member)).count() >= configuration.quorum()
-                && copies >= configuration.min_data_copies.into()
+            2 * configuration.voters.iter().filter(|member| has(**member)).count()
+                > configuration.voters.len()
         })
     }
 
@@ -148,7 +150,7 @@ impl Members {
             // The configuration between these two was committed by a replica that crashed in the
             // same turn.
             let unseen = next.id > current.id + 1
-                || next.id > current.id && next.finalized && !next.has_same_quorums(&current);
+                || next.id > current.id && next.finalized && next.voters != current.voters;
             let chosen = self.have_chosen(&current, slot);
             if !(chosen || unseen && self.have_chosen(next, slot)) {
                 return fails(slot, &current);
@@ -187,8 +189,8 @@ impl Members {
             self.promised.iter().any(|(voter, promised)| voter == member && *promised >= ballot)
         };
         for configuration in &deciding {
-            let promises = configuration.electors().filter(has_promised).count();
-            if promises < configuration.election_quorum() {
+            let promises = configuration.voters.iter().copied().filter(has_promised).count();
+            if 2 * promises <= configuration.voters.len() {
                 return Err(format!(
                     "elected: {ballot} leads with {promises} promises of {}",
                     brief(configuration)
@@ -213,15 +215,7 @@ fn brief(configuration: &Configuration) -> String {
         let numbers: Vec<String> = members.iter().map(|member| member.node.0.to_string()).collect();
         numbers.join(" ")
     };
-    let Configuration {
-        id, finalized, voters, learners, witnesses, min_data_copies, quorums, ..
-    } = configuration;
+    let Configuration { id, finalized, voters, learners, .. } = configuration;
     let settled = if *finalized { "!" } else { "" };
-    let sizes = quorums.map(|sizes| format!(", {}/{}", sizes.phase_one, sizes.phase_two));
-    let sizes = sizes.unwrap_or_default();
-    let witnesses = match witnesses.is_empty() {
-        true => String::new(),
-        false => format!(" *{} copies {min_data_copies}", list(witnesses)),
-    };
-    format!("#{id}{settled} {{{}+{}{witnesses}{sizes}}}", list(voters), list(learners))
+    format!("#{id}{settled} {{{}+{}}}", list(voters), list(learners))
 }

@@ -12,8 +12,7 @@ use crate::random::Random;
 use crate::shape::{MS, MembersShape};
 use crate::world::{World, WorldEvent};
 use quorate_consensus::{
-    Ballot, Change, Configuration, Member, NodeId, PROTOCOL_WITNESSES, QuorumSizes,
-    ReconfigurationError, RoleName, Slot,
+    Ballot, Change, Configuration, Member, NodeId, ReconfigurationError, RoleName, Slot,
 };
 use quorate_pmem_log::MediumKind;
 use quorate_replica::{Failure, Pending, Reason};
@@ -55,8 +54,6 @@ struct Open {
 #[derive(Debug)]
 pub(crate) struct Operator {
     random: Random,
-    /// Selects requests that must be rejected.
-    invalid_random: Random,
     in_flight: Option<InFlight>,
     open: Vec<Open>,
     /// Replicas with an empty disk and the node ID of a voter.
@@ -71,10 +68,9 @@ pub(crate) struct Operator {
 
 impl Operator {
     #[must_use]
-    pub(crate) fn new(random: Random, invalid_random: Random) -> Self {
+    pub(crate) fn new(random: Random) -> Self {
         Self {
             random,
-            invalid_random,
             in_flight: None,
             open: Vec::new(),
             replaced_voters: Vec::new(),
@@ -107,9 +103,6 @@ impl Operator {
 /// A replica that lacks more slots counts as slow.
 const BEHIND_SLOTS: u64 = 8;
 
-/// Changes of quorum sizes that request quorums without intersection, per million.
-const DISJOINT_PPM: u64 = 200_000;
-
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Step {
     Add,
@@ -122,11 +115,9 @@ enum Step {
     Drop,
     Readmit,
     AnySet,
-    Sizes,
-    Witness,
 }
 
-const STEPS: [(Step, u64); 11] = [
+const STEPS: [(Step, u64); 10] = [
     (Step::Add, 5),
     (Step::Hasty, 1),
     (Step::Promote, 6),
@@ -137,7 +128,6 @@ const STEPS: [(Step, u64); 11] = [
     (Step::Drop, 1),
     (Step::Readmit, 6),
     (Step::AnySet, 1),
-    (Step::Sizes, 1),
 ];
 
 impl World {
@@ -207,12 +197,12 @@ impl World {
             return;
         }
 
-        let votes = |node: NodeId| configuration.electors().any(|member| member.node == node);
-        let left = current.electors().filter(|member| !votes(member.node));
+        let votes = |node: NodeId| configuration.voters.iter().any(|member| member.node == node);
+        let left = current.voters.iter().copied().filter(|member| !votes(member.node));
         let dead = left.filter(|member| self.replicas[index_of(member.node)].process.is_none());
 
         let committed = self.checks.committed;
-        let slow = current.electors().any(|member| {
+        let slow = current.voters.iter().any(|member| {
             let replica = &self.replicas[index_of(member.node)];
             let commit = replica.subject().map(|subject| subject.core.commit_slot());
             let behind = commit.is_some_and(|commit| commit.0 + BEHIND_SLOTS < committed);
@@ -237,7 +227,8 @@ impl World {
     /// The configuration that `change` makes of `current`, as far as the operator can predict it.
     fn target_of(&self, current: &Configuration, change: &Change) -> Configuration {
         let member = |node: &NodeId| {
-            let mut named = current.electors().filter(|_| !change.readmit.contains(node));
+            let mut named =
+                current.voters.iter().copied().filter(|_| !change.readmit.contains(node));
             let here = self.replicas[index_of(*node)].member();
             named.find(|member| member.node == *node).unwrap_or(here)
         };
@@ -246,18 +237,10 @@ impl World {
         let mut learners: Vec<Member> = change.learners.iter().map(learner).collect();
         learners.sort_unstable();
         let finalized = false;
-        let mut witnesses: Vec<Member> = change.witnesses.iter().map(member).collect();
-        witnesses.sort_unstable();
-        let some = !witnesses.is_empty();
-        let before = if current.min_data_copies > 0 { current.min_data_copies } else { 2 };
-        let copies = change.min_data_copies.unwrap_or(before.min(voters.len() as u16));
         Configuration {
             learners,
-            witnesses,
-            min_data_copies: if some { copies } else { 0 },
-            protocol: if some { PROTOCOL_WITNESSES } else { current.protocol },
+            protocol: current.protocol,
             finalized,
-            quorums: change.quorums,
             ..Configuration::of_voters(current.id + 1, voters)
         }
     }
@@ -284,20 +267,14 @@ impl World {
         let voters = nodes(&current.voters);
         let learners = nodes(&current.learners);
 
-        let full = self.shape.nodes - self.shape.witnesses;
-        if full < self.shape.nodes && self.operator.random.chance(350_000) {
-            return self.draw_witness_change(current).map(|change| (Step::Witness, change));
-        }
-
-        let is_full = |node: &NodeId| index_of(*node) < full;
-        let (learners, witnessing): (Vec<NodeId>, Vec<NodeId>) =
-            learners.into_iter().partition(is_full);
-        let replicas = 0..full;
+        let replicas = 0..self.shape.nodes;
         let spares: Vec<NodeId> =
             replicas.map(node_id).filter(|node| !current.names(*node)).collect();
 
         let lost: Vec<NodeId> = current
-            .electors()
+            .voters
+            .iter()
+            .copied()
             .filter(|member| !self.is_whole(*member))
             .map(|member| member.node)
             .collect();
@@ -318,13 +295,8 @@ impl World {
 
         let random = &mut self.operator.random;
         let mut one_of = |list: &[NodeId]| (!list.is_empty()).then(|| random.pick(list));
-        let mut change = Change {
-            voters: voters.clone(),
-            learners: learners.clone(),
-            witnesses: nodes(&current.witnesses),
-            quorums: current.quorums,
-            ..Change::default()
-        };
+        let mut change =
+            Change { voters: voters.clone(), learners: learners.clone(), ..Change::default() };
         let room = voters.len() < shape.voters_max;
 
         match step {
@@ -374,67 +346,10 @@ impl World {
                 change.learners = all.split_off(size);
                 change.voters = all;
             }
-            Step::Sizes => {
-                let electors = (voters.len() + change.witnesses.len()) as u64;
-                let two = random.between(1, electors);
-                let mut one = electors + 1 - two + random.below(two);
-                let apart = electors - two;
-                if apart > 0 && self.operator.invalid_random.chance(DISJOINT_PPM) {
-                    // These quorums need not intersect: the request must be rejected.
-                    one = self.operator.invalid_random.between(1, apart);
-                }
-                change.quorums = Some(QuorumSizes { phase_one: one as u16, phase_two: two as u16 });
-            }
             _ => return None,
         }
 
-        change.learners.extend(witnessing);
-        if change.voters.len() != voters.len() && change.quorums == current.quorums {
-            change.quorums = None;
-        }
         Some((step, change))
-    }
-
-    /// Draws a change that adds or removes a witness, or changes the number of data copies.
-    fn draw_witness_change(&mut self, current: &Configuration) -> Option<Change> {
-        let nodes = |members: &[Member]| -> Vec<NodeId> {
-            members.iter().map(|member| member.node).collect()
-        };
-        let voters = nodes(&current.voters);
-        let mut change = Change {
-            voters: voters.clone(),
-            learners: nodes(&current.learners),
-            witnesses: nodes(&current.witnesses),
-            quorums: current.quorums,
-            ..Change::default()
-        };
-
-        let first = self.shape.nodes - self.shape.witnesses;
-        let index = first + self.operator.random.below(self.shape.witnesses as u64) as usize;
-        let node = node_id(index);
-        let whole = current.electors().find(|member| member.node == node);
-        let whole = whole.is_none_or(|member| self.is_whole(member));
-        let luck = self.operator.random.below(10);
-
-        if !current.names(node) {
-            self.prepare(index, &voters);
-            change.learners.push(node);
-        } else if change.learners.contains(&node) {
-            change.learners.retain(|other| *other != node);
-            change.witnesses.push(node);
-            change.quorums = None;
-        } else if !whole {
-            change.readmit.push(node);
-        } else if luck < 3 {
-            change.witnesses.retain(|other| *other != node);
-            change.quorums = None;
-        } else if luck < 7 {
-            let copies = 1 + self.operator.random.below(voters.len() as u64) as u16;
-            change.min_data_copies = Some(copies);
-        } else {
-            return None;
-        }
-        Some(change)
     }
 
     /// Starts a future member with the addresses of some current members.
@@ -562,13 +477,6 @@ impl World {
         match (outcome, request) {
             (Ok(_), Request::Transfer(_)) => self.operator.transfers += 1,
             (Ok(Some(slot)), Request::Change(_, target)) => {
-                let electors = target.configuration.electors().count();
-                let meet = target.configuration.quorums.is_none_or(|sizes| {
-                    usize::from(sizes.phase_one) + usize::from(sizes.phase_two) > electors
-                });
-                if !meet {
-                    self.fail("C4: quorums without intersection were accepted".into());
-                }
                 self.on_proposed(node, slot, &target);
             }
             (Err(Failure::Rejected(Reason::Members(rejection))), Request::Change(_, target)) => {
@@ -596,7 +504,7 @@ impl World {
         if self.has_rival(leader) {
             rows.push((Row::F75, None));
         }
-        if !target.configuration.electors().any(|member| index_of(member.node) == leader) {
+        if !target.configuration.voters.iter().any(|member| index_of(member.node) == leader) {
             rows.push((Row::F76, Some(leader)));
         }
         if target.with_slow_member {

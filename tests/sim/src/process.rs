@@ -228,12 +228,8 @@ pub(crate) fn options(
     let members = members.into_iter().map(|node| NodeId(node as u16 + 1)).collect();
 
     let mut options = NodeOptions::new(NodeId(index as u16 + 1), members, seed);
-    options.consensus.witness = shape.is_witness(index);
     options.passive = shape.passive >> index & 1 == 1;
-    options.join = replica.contacts.is_some() || options.consensus.witness;
-    if shape.witnesses > 0 {
-        options.consensus.protocol = quorate_consensus::PROTOCOL_WITNESSES;
-    }
+    options.join = replica.contacts.is_some();
 
     options.consensus.heartbeat_interval = Nanos(shape.heartbeat);
     options.consensus.campaign_delay_max = Nanos(shape.campaign_delay);

@@ -96,8 +96,6 @@ pub enum RunKind {
     Plain,
     /// See [`run_disaster`].
     Disaster,
-    /// An operator adds witnesses to the cluster.
-    Witnesses,
     /// Passive followers: a completed write into their memory is their vote.
     Passive,
     /// Disks, links and state machines have limited rates, and a burst of commands exceeds them.
@@ -125,11 +123,6 @@ impl RunKind {
             }
             Self::Focused(focus) => {
                 let shape = Shape::draw_focused(seed, focus);
-                let plan = plan::draw(seed, &shape);
-                (shape, plan)
-            }
-            Self::Witnesses => {
-                let shape = Shape::draw_witnesses(seed);
                 let plan = plan::draw(seed, &shape);
                 (shape, plan)
             }
@@ -530,10 +523,7 @@ fn read_before_any_write(world: &mut World, deadline: u64) {
         let clients = &world.clients.all;
         let waits = |client: &&usize| {
             let reader = &clients[**client];
-            served.contains(&reader.node)
-                && is_member(world, reader.node)
-                && !world.shape.is_witness(reader.node)
-                && !reader.has_read
+            served.contains(&reader.node) && is_member(world, reader.node) && !reader.has_read
         };
         let Some(&client) = readers.iter().find(waits) else { return };
         if world.now >= deadline {
@@ -576,7 +566,7 @@ fn write_fresh(world: &mut World, fresh: &[usize], written: &mut [Option<u32>]) 
         let node = world.clients.all[client].node;
         let done =
             written[index].is_some_and(|number| world.clients.acknowledged.contains(&number));
-        if done || world.clients.is_busy(client) || world.shape.is_witness(node) {
+        if done || world.clients.is_busy(client) {
             continue;
         }
         let Some(process) = &world.replicas[node].process else { continue };
@@ -596,7 +586,7 @@ fn unconverged(world: &World, written: &[Option<u32>]) -> Option<String> {
         if !current.finalized {
             return Some("the last membership change is not finalized".into());
         }
-        if !current.electors().any(|member| index_of(member.node) == leader) {
+        if !current.voters.iter().any(|member| index_of(member.node) == leader) {
             return Some(format!("replica {} leads and is no voter", leader + 1));
         }
     }
@@ -611,14 +601,12 @@ fn unconverged(world: &World, written: &[Option<u32>]) -> Option<String> {
         let Some(subject) = world.replicas[*node].subject() else {
             return Some(format!("replica {name} has not joined the cluster"));
         };
-        // A witness serves no clients.
-        let is_witness = world.shape.is_witness(*node);
         let is_served = served.contains(node);
         if is_served && subject.core.leader_ballot() != Some(ballot) {
             return Some(format!("replica {name} does not follow {ballot}"));
         }
         let number = written[index].unwrap_or(0);
-        if is_served && !is_witness && !world.clients.acknowledged.contains(&number) {
+        if is_served && !world.clients.acknowledged.contains(&number) {
             return Some(format!("a fresh write at replica {name} is not acknowledged"));
         }
         if subject.core.applied_slot().0 != world.checks.committed {
@@ -631,7 +619,6 @@ fn unconverged(world: &World, written: &[Option<u32>]) -> Option<String> {
     }
 
     let members = world.core.iter().filter(|node| is_member(**node));
-    let members = members.filter(|node| !world.shape.is_witness(**node));
     let mut digests = members.filter_map(|node| Some(world.replicas[*node].subject()?.digest));
     let first = digests.next();
     digests.any(|digest| Some(digest) != first).then(|| "I7: the core has different digests".into())

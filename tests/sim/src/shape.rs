@@ -19,8 +19,6 @@ pub(crate) struct Shape {
     pub(crate) nodes: usize,
     /// Number of initial members.
     pub(crate) initial_members: usize,
-    /// Number of witnesses, the last of the spare replicas.
-    pub(crate) witnesses: usize,
     /// Tasks of the state machine that last across turns, per million.
     pub(crate) slow_tasks_ppm: u64,
     /// Selects these tasks.
@@ -144,9 +142,6 @@ pub(crate) struct SessionsShape {
 /// Random stream for passive followers.
 const PASSIVE_STREAM: u64 = 23;
 
-/// Random stream for witnesses.
-const WITNESSES_STREAM: u64 = 22;
-
 /// Random stream for sessions: see [`MEMBERS_STREAM`].
 const SESSIONS_STREAM: u64 = 1254;
 
@@ -192,27 +187,6 @@ impl Shape {
         shape
     }
 
-    /// Draws the shape of `seed` with witnesses, and with an operator that adds them to the
-    /// cluster.
-    #[must_use]
-    pub(crate) fn draw_witnesses(seed: u64) -> Self {
-        let mut shape = Self::draw_initial_members(seed);
-        let random = &mut Random::split(seed, WITNESSES_STREAM);
-        shape.draw_spares(random);
-        shape.witnesses = random.pick(&[1, 1, 2]);
-        for _ in 0..shape.witnesses {
-            let rate = random.pick(&shape.rates);
-            shape.rates.push(rate);
-            shape.skews_ms.push(random.exponential(500));
-        }
-        shape.nodes += shape.witnesses;
-        if !shape.victims.is_empty() {
-            shape.victims = (0..shape.nodes).collect();
-        }
-        shape.draw_sessions(&mut Random::split(seed, SESSIONS_STREAM), false);
-        shape
-    }
-
     /// Draws the shape of `seed` with passive followers: logs in memory, grants for one channel
     /// epoch, and completions.
     #[must_use]
@@ -245,12 +219,6 @@ impl Shape {
         let mut shape = Self::draw_initial_members(seed);
         overload::draw(seed, &mut shape);
         shape
-    }
-
-    /// Whether the replica at `node` is a witness.
-    #[must_use]
-    pub(crate) fn is_witness(&self, node: usize) -> bool {
-        node + self.witnesses >= self.nodes
     }
 
     fn draw_sessions(&mut self, random: &mut Random, always: bool) {
@@ -374,7 +342,6 @@ impl Shape {
         Self {
             nodes,
             initial_members: nodes,
-            witnesses: 0,
             slow_tasks_ppm: if has_slow_tasks { tasks.pick(&[2_000, 10_000, 50_000]) } else { 0 },
             slow_tasks_seed: tasks.word(),
             with_store: Random::split(seed, STORE_STREAM).chance(100_000),

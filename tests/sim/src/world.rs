@@ -144,7 +144,7 @@ impl World {
             client_random: Random::split(seed, 5),
             session_random: Random::split(seed, 14),
             buggify: Buggify::new(Random::split(seed, 7).word(), shape.buggify),
-            operator: Operator::new(Random::split(seed, 11), Random::split(seed, 15)),
+            operator: Operator::new(Random::split(seed, 11)),
             queue: BinaryHeap::new(),
             order: 0,
             epochs: 0,

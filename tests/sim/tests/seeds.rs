@@ -129,19 +129,6 @@ fn long_loss_of_a_quorum_of_disks_stalls_the_cluster() {
     assert!(stalled > 10, "{stalled} of 40 disasters left too few voters");
 }
 
-// Rules W1 to W7, together with all faults.
-#[test]
-#[ignore = "a search, or slow: `.ci/run long`"]
-fn long_clusters_with_witnesses_are_safe_and_live() {
-    let mut changes = 0;
-    for seed in 1..=60 {
-        let outcome = run_as(RunKind::Witnesses, seed, false);
-        assert_eq!(outcome.violation, None, "seed {seed}");
-        changes += outcome.changes;
-    }
-    assert!(changes > 60, "{changes} membership changes in 60 runs");
-}
-
 #[test]
 fn shrink_keeps_all_faults_of_a_passing_run() {
     // No run violates this invariant, so every part of the plan seems necessary.

@@ -21,13 +21,12 @@ const COPY: &str = "target/mutations";
 const VARIABLE: &str = "QUORATE_MUTATION";
 
 /// Suites, with the package and the program of each.
-const SUITES: [(&str, &str, &str); 6] = [
+const SUITES: [(&str, &str, &str); 5] = [
     ("contracts", "quorate-tests", "contracts"),
     ("scripts", "quorate-tests", "scripts"),
     ("walks", "quorate-tests", "random_walk"),
     ("sim", "quorate-sim", "quorate-sim"),
     ("conform", "quorate-tests", "steps"),
-    ("model", "quorate-model", "quorate-model"),
 ];
 
 /// Last seed to search for a failure.
@@ -190,7 +189,7 @@ fn build() -> Result<BTreeMap<&'static str, PathBuf>, String> {
     build.env("RUSTFLAGS", "--cap-lints=allow");
     let format = "--message-format=json-render-diagnostics";
     build.args(["build", "-q", "--locked", format, "--bins"]);
-    for package in ["quorate-tests", "quorate-sim", "quorate-model"] {
+    for package in ["quorate-tests", "quorate-sim"] {
         build.args(["-p", package]);
     }
     for test in ["contracts", "scripts", "random_walk"] {

@@ -18,15 +18,13 @@ use crate::node::environment::Environment;
 use crate::node::log::ReplicaLog;
 use crate::node::report::Metrics;
 use crate::node::scrub::Scrub;
-use crate::node::storage::SnapshotState;
+use crate::node::storage::{MembershipSnapshot, SnapshotState};
 use crate::node::transfer::RETRY_DELAY;
-use crate::node::witness::MembershipSnapshot;
 use crate::state::digests::Sample;
 use crate::state::durable::{Snapshot, empty_view};
 use crate::state::replicated_state::ReplicatedState;
 use crate::state::state_machine::CheckpointView;
 use crate::state::state_machine::{StateMachine, catch};
-use crate::state::witness_machine::WitnessMachine;
 use crate::status::{CheckpointTaken, Problem};
 use quorate_consensus::{BootstrapRecord, Message, Nanos, NodeId, Paxos};
 use quorate_pmem_log::{BLOCK_BYTES, Checkpoint, CheckpointError};
@@ -148,12 +146,7 @@ impl Checkpointer<'_> {
         if !self.checkpoints.is_due(self.env.now(), slot, cluster, bytes) {
             return;
         }
-        if self.env.role.is_witness() {
-            // It runs no tasks, and its state is empty.
-            self.on_view(Ok(WitnessMachine.checkpoint()));
-        } else {
-            self.checkpoints.needs_view = true;
-        }
+        self.checkpoints.needs_view = true;
     }
 
     /// A durable state machine may be beyond a gap in the log, and then needs no snapshot of a
@@ -469,13 +462,9 @@ impl Checkpointer<'_> {
             configurations.unwrap_or(head.configurations),
         );
         self.comparer().on_state_replaced(Sample { slot, digest: head.id.digest });
-        if !self.env.role.is_witness() {
-            self.complete_restored_commands();
-        }
+        self.complete_restored_commands();
         self.trimmer().trim_log();
-        if !self.env.role.is_witness() {
-            self.env.shared.notify(Notification::Restored(slot));
-        }
+        self.env.shared.notify(Notification::Restored(slot));
     }
 
     /// Replies to commands in flight that the restored checkpoint covers: their outcomes are in its
@@ -492,7 +481,7 @@ impl Checkpointer<'_> {
 }
 
 impl Checkpointer<'_> {
-    /// The membership that a voter sent, or that of a position, is durable.
+    /// The membership at the position of a durable state machine is durable.
     pub(crate) fn adopt_membership(&mut self, membership: MembershipSnapshot) {
         let MembershipSnapshot { slot, configurations } = membership;
         if slot > self.core.applied_slot() {

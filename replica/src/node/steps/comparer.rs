@@ -31,7 +31,7 @@ impl Comparer<'_> {
         if let Some(message) =
             self.divergence.digests.poll_message(self.core.node(), members, self.env.now())
         {
-            for peer in self.core.peer_nodes().filter(|peer| !self.core.is_witness_peer(*peer)) {
+            for peer in self.core.peer_nodes() {
                 self.links.post(peer, &message);
             }
         }
@@ -39,10 +39,8 @@ impl Comparer<'_> {
     }
 
     pub(crate) fn on_digests(&mut self, from: NodeId, newest: Sample, confirmed: Sample) {
-        if !self.env.role.is_witness() {
-            self.divergence.digests.on_samples(from, newest, confirmed, self.env.now());
-            self.stop_if_diverged();
-        }
+        self.divergence.digests.on_samples(from, newest, confirmed, self.env.now());
+        self.stop_if_diverged();
     }
 
     /// A replica that had diverged before its start serves again when a majority has confirmed
@@ -97,9 +95,6 @@ impl Comparer<'_> {
 
     /// The state was restored from a checkpoint with this digest.
     pub(crate) fn on_state_replaced(&mut self, sample: Sample) {
-        if self.env.role.is_witness() {
-            return;
-        }
         let diverged_at =
             std::mem::replace(&mut self.divergence.digests, Digests::starting_at(sample))
                 .diverged_at();

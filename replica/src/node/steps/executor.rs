@@ -10,7 +10,6 @@ use crate::node::checkpoints::Checkpoints;
 use crate::node::clients::Clients;
 use crate::node::divergence::{Agreement, Divergence};
 use crate::node::environment::Environment;
-use crate::node::error::NodeError;
 use crate::node::log::ReplicaLog;
 use crate::node::outbox::{Held, Outbox};
 use crate::node::reads::Read;
@@ -24,7 +23,7 @@ use crate::status::stages::Stage;
 use quorate_consensus::batch::SessionCommand;
 use quorate_consensus::buggify::Point;
 use quorate_consensus::session::SessionTable;
-use quorate_consensus::{BootstrapRecord, Entry, Paxos, Slot, Value};
+use quorate_consensus::{BootstrapRecord, Paxos, Slot, Value};
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
@@ -46,7 +45,7 @@ pub(crate) struct Executor<'a> {
 impl Executor<'_> {
     /// The next work for the state machine. `None` while another task runs, or if there is none.
     pub(crate) fn next_task(&mut self) -> Option<Task> {
-        if self.checkpoints.is_restoring() || self.env.role.is_witness() {
+        if self.checkpoints.is_restoring() {
             return None;
         }
         if self.checkpoints.storage.is_some() {
@@ -340,17 +339,7 @@ impl Executor<'_> {
         if self.application.replay.front().is_none_or(|entry| entry.slot != next) {
             self.read_committed(next, commit);
         }
-
-        let Entry { value, .. } = self.application.replay.front()?;
-        if value.is_digest_only() && !self.env.role.is_witness() {
-            self.log.leave_quorum(
-                &NodeError::Role { witness: false }.to_string(),
-                self.clients,
-                self.core,
-            );
-            return None;
-        }
-        Some(())
+        self.application.replay.front().map(|_| ())
     }
 
     /// Reads committed entries from slot `first` of the log, if it has them.
@@ -391,19 +380,6 @@ impl Executor<'_> {
         self.env.shared.lease_reads.on_applied(slot, summary.time_ms, summary.outdated_at_ms());
         self.core.on_applied(slot);
         self.application.replay.pop_front_if(|entry| entry.slot <= slot);
-    }
-
-    /// A witness has no state machine: skips committed values. Returns whether there were any.
-    pub(crate) fn skip_committed(&mut self) -> bool {
-        let mut busy = false;
-        let is_due = !self.checkpoints.is_restoring();
-        let mut value = Value::noop();
-        while is_due && let Some(slot) = self.next_committed(&mut value) {
-            self.application.change(|state| state.apply_configuration(slot, &value));
-            self.note_applied(slot);
-            busy = true;
-        }
-        busy
     }
 
     fn has_reads(&self) -> bool {

@@ -1,7 +1,7 @@
 //! [`Fetcher`] fetches the checkpoint of a peer, and serves those of this replica.
 
 use super::trimmer::Trimmer;
-use crate::checkpoint::{Job, Preamble, Source};
+use crate::checkpoint::Job;
 use crate::client::request::Notification;
 use crate::links::Links;
 use crate::node::application::Application;
@@ -11,13 +11,8 @@ use crate::node::divergence::{Agreement, Divergence};
 use crate::node::environment::Environment;
 use crate::node::log::ReplicaLog;
 use crate::node::transfer::{Progress, RETRY_DELAY, Transfer};
-use crate::node::witness::MembershipSnapshot;
-use crate::state::state_machine::StateMachine;
-use crate::state::witness_machine::WitnessMachine;
 use bytes::Bytes;
-use quorate_consensus::{
-    Ballot, BootstrapRecord, Configurations, Message, Nanos, NodeId, Paxos, Slot,
-};
+use quorate_consensus::{Ballot, BootstrapRecord, Message, Nanos, NodeId, Paxos, Slot};
 use quorate_pmem_log::{BLOCK_BYTES, Checkpoint, CheckpointError, CheckpointId};
 use std::ops::Range;
 
@@ -97,11 +92,8 @@ impl Fetcher<'_> {
     pub(crate) fn fetch_snapshot(&mut self) {
         let writing =
             self.checkpoints.transfer.as_ref().is_some_and(|transfer| transfer.writes > 0);
-        let cannot_take =
-            self.checkpoints.is_taking() || self.env.now() < self.checkpoints.retry_at;
-        let witness_is_busy = self.env.role.is_witness() && cannot_take;
         let cannot_restore = self.checkpoints.will_restore() || self.application.has_failed();
-        if writing || witness_is_busy || cannot_restore || self.log.has_failed() {
+        if writing || cannot_restore || self.log.has_failed() {
             return;
         }
         let Some(at_least) = self.snapshot_needed() else {
@@ -171,9 +163,6 @@ impl Fetcher<'_> {
         first: u64,
         bytes_max: u32,
     ) {
-        if self.env.role.is_witness() || self.send_membership(from, at_least) {
-            return;
-        }
         let cluster = self.record.cluster;
         let id = CheckpointId { slot, digest, cluster };
         let log_first = self.core.log_first();
@@ -206,13 +195,6 @@ impl Fetcher<'_> {
         }
         if slot < at_least || bytes.is_empty() {
             transfer.timeout_at = transfer.timeout_at.min(now + NEXT_SOURCE_DELAY);
-            return;
-        }
-        if self.env.role.is_witness() {
-            self.checkpoints.transfer = None;
-            if blocks == 0 {
-                self.on_membership(slot, &bytes);
-            }
             return;
         }
 
@@ -317,38 +299,4 @@ fn snapshot_request(at_least: Slot, begun: Option<(CheckpointId, u64)>, count: u
         begun.map_or((Slot::ZERO, 0, 0), |(id, first)| (id.slot, id.digest, first));
     let bytes_max = count as u32 * BLOCK_BYTES as u32;
     Message::SnapshotRequest { at_least, slot, digest, first, bytes_max }
-}
-
-impl Fetcher<'_> {
-    /// Sends the current membership to `peer`, if it is a witness. Returns whether it is one.
-    pub(crate) fn send_membership(&mut self, peer: NodeId, at_least: Slot) -> bool {
-        if !self.core.is_witness_peer(peer) {
-            return false;
-        }
-        let slot = self.core.commit_slot();
-        if slot >= at_least && self.core.is_membership_history_complete() {
-            let bytes = self.core.configurations().as_of(slot).encode();
-            let ballot = self.core.snapshot_ballot();
-            let reply =
-                Message::SnapshotReply { slot, digest: 0, blocks: 0, first: 0, ballot, bytes };
-            self.links.post(peer, &reply);
-        }
-        true
-    }
-
-    /// A voter sent this witness the membership as of `slot`. It takes effect once it is durable
-    /// (rule K3).
-    fn on_membership(&mut self, slot: Slot, bytes: &Bytes) {
-        let Some(configurations) = Configurations::decode(bytes) else { return };
-        if self.checkpoints.is_taking() {
-            return;
-        }
-
-        let id = CheckpointId { slot, digest: 0, cluster: self.record.cluster };
-        let Some(view) = WitnessMachine.checkpoint() else { return };
-        let source = Source::new(Preamble::empty(id, configurations.clone()), view);
-        tracing::info!(%slot, "received the membership from a voter");
-        let membership = MembershipSnapshot { slot, configurations };
-        self.checkpoints.take_membership(membership, id, source, self.env.now());
-    }
 }

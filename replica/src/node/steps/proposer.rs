@@ -44,16 +44,13 @@ impl Proposer<'_> {
             let is_own = node == self.env.options.consensus.node;
             if is_own { Some(self.env.clock.offset()) } else { self.links.clock_offset(node) }
         };
-        let voters = self.core.configurations().latest().electors();
+        let voters = self.core.configurations().latest().voters.iter();
         let clocks = voters.map(|member| offset(member.node));
         self.time.adjust(self.env.now(), self.application.summary.time_ms, clocks);
     }
 
     /// Proposes waiting commands, or forwards them to the leader.
     pub(crate) fn send_commands(&mut self) {
-        if self.env.role.is_witness() {
-            return;
-        }
         let leader = self.core.leader_ballot();
         let target = self.core.request_target();
         if leader != self.outbox.leader {

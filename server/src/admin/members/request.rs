@@ -1,10 +1,9 @@
 //! The text form of a membership change: the argument of `QUORATE MEMBERS`.
 //!
-//! Words of `NAME=VALUE`: `voters=1,2,3`, `learners=4`, `witnesses=5`, `min_data_copies=2`,
-//! `quorums=3/2` (phase 1 / phase 2), `readmit=3`, and `address=4@PEER@CLIENT`, once per member.
-//! `voters` is required.
+//! Words of `NAME=VALUE`: `voters=1,2,3`, `learners=4`, `readmit=3`, and `address=4@PEER@CLIENT`,
+//! once per member. `voters` is required.
 
-use quorate::{Address, Change, NodeId, QuorumSizes};
+use quorate::{Address, Change, NodeId};
 
 /// Reads a change.
 ///
@@ -19,9 +18,6 @@ pub fn parse(text: &str) -> Result<Change, String> {
             "voters" => change.voters = nodes(value)?,
             "learners" => change.learners = nodes(value)?,
             "readmit" => change.readmit = nodes(value)?,
-            "witnesses" => change.witnesses = nodes(value)?,
-            "min_data_copies" => change.min_data_copies = Some(number(value)?),
-            "quorums" => change.quorums = Some(quorums(value)?),
             "address" => change.addresses.push(address(value)?),
             _ => return Err(format!("unknown name `{name}`")),
         }
@@ -42,12 +38,6 @@ fn nodes(text: &str) -> Result<Vec<NodeId>, String> {
     words.map(|word| number(word).map(NodeId)).collect()
 }
 
-fn quorums(text: &str) -> Result<QuorumSizes, String> {
-    let (one, two) =
-        text.split_once('/').ok_or_else(|| format!("expected PHASE1/PHASE2, got `{text}`"))?;
-    Ok(QuorumSizes { phase_one: number(one)?, phase_two: number(two)? })
-}
-
 fn address(text: &str) -> Result<Address, String> {
     let parts: Vec<&str> = text.split('@').collect();
     let [node, peer, client] = parts[..] else {
@@ -60,20 +50,10 @@ fn address(text: &str) -> Result<Address, String> {
 #[must_use]
 pub fn format(change: &Change) -> String {
     let mut text = format!("voters={}", list(&change.voters));
-    for (name, nodes) in [
-        ("learners", &change.learners),
-        ("witnesses", &change.witnesses),
-        ("readmit", &change.readmit),
-    ] {
+    for (name, nodes) in [("learners", &change.learners), ("readmit", &change.readmit)] {
         if !nodes.is_empty() {
             text.push_str(&format!(" {name}={}", list(nodes)));
         }
-    }
-    if let Some(copies) = change.min_data_copies {
-        text.push_str(&format!(" min_data_copies={copies}"));
-    }
-    if let Some(QuorumSizes { phase_one, phase_two }) = change.quorums {
-        text.push_str(&format!(" quorums={phase_one}/{phase_two}"));
     }
     for Address { node, peer, client } in &change.addresses {
         text.push_str(&format!(" address={node}@{peer}@{client}"));
@@ -95,9 +75,6 @@ mod tests {
         let change = Change {
             voters: vec![NodeId(1), NodeId(2), NodeId(4)],
             learners: vec![NodeId(5)],
-            witnesses: vec![NodeId(6)],
-            min_data_copies: Some(1),
-            quorums: Some(QuorumSizes { phase_one: 3, phase_two: 1 }),
             addresses: vec![Address { node: NodeId(4), peer: "a:1".into(), client: "a:2".into() }],
             readmit: vec![NodeId(2)],
         };
@@ -106,7 +83,7 @@ mod tests {
 
     #[test]
     fn malformed_changes_are_rejected() {
-        for text in ["", "voters=", "voters=x", "voters=1 quorums=2", "voters=1 size=3", "voters"] {
+        for text in ["", "voters=", "voters=x", "voters=1 size=3", "voters"] {
             assert!(parse(text).is_err(), "{text}");
         }
     }

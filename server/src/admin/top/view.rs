@@ -155,7 +155,7 @@ pub(super) mod tests {
                 "node": node, "last_contact_ms": 1, "outdated": false, "commit_slot": slot - 1,
                 "applied_slot": slot - 1, "lag": 1, "in_flight": 0, "passive": false,
                 "vote": ["1.1", 0], "priority": 0, "supported_protocol": 1, "app_tag": 0,
-                "votes": true, "log_failed": false, "witness": false,
+                "votes": true, "log_failed": false,
                 "link": {
                     "control_up": is_up, "data_up": is_up, "carrier": "rdma", "queued_bytes": 0,
                     "reconnects": 0, "last_error": "",
@@ -166,7 +166,7 @@ pub(super) mod tests {
             "node": node, "process": node, "cluster": null, "recovered_from": null, "protocol": 1,
             "supported_protocol": 1, "role": if node == 1 { "leader" } else { "follower" },
             "leader": 1, "ballot": "1.1", "commit_slot": slot, "applied_slot": slot,
-            "last_slot": slot + 1, "digest": "0", "votes": true, "witness": false,
+            "last_slot": slot + 1, "digest": "0", "votes": true,
             "diverged": false,
             "holds_lease": true, "configuration": null, "medium": "file",
             "durability": "power failure", "unhealthy_reason": "", "waiting_requests": 0,

@@ -4,11 +4,11 @@ use quorate_consensus::trace::Trace;
 use quorate_tests::script::commands::Interpreter;
 use quorate_tests::script::datadriven::parse;
 use quorate_tests::script::storm::storm;
-use quorate_tests::script::walk::{walk, walk_with_witnesses};
+use quorate_tests::script::walk::walk;
 use std::error::Error;
 use std::sync::Arc;
 
-const USAGE: &str = "usage: steps script FILE | steps walk|witness-walk|storm SEED";
+const USAGE: &str = "usage: steps script FILE | steps walk|storm SEED";
 
 fn main() -> Result<(), Box<dyn Error>> {
     let steps = Trace::new(Arc::new(|line| println!("{line}")));
@@ -20,7 +20,6 @@ fn main() -> Result<(), Box<dyn Error>> {
     let wrong = match kind.as_str() {
         "script" => play(&std::fs::read_to_string(subject)?, steps),
         "walk" => walk(subject.parse()?, false, steps).wrong,
-        "witness-walk" => walk_with_witnesses(subject.parse()?, false, steps).wrong,
         "storm" => storm(subject.parse()?, false, steps).wrong,
         _ => return Err(USAGE.into()),
     };

@@ -8,8 +8,8 @@ use super::show;
 use bytes::Bytes;
 use quorate_consensus::trace::Trace;
 use quorate_consensus::{
-    Accept, Change, Configurations, Incarnation, Message, Nanos, NodeId, PROTOCOL_WITNESSES, Paxos,
-    RoleName, Settings, Slot, Value, ValueKind,
+    Accept, Change, Configurations, Incarnation, Message, Nanos, NodeId, Paxos, RoleName, Settings,
+    Slot, Value, ValueKind,
 };
 use std::collections::BTreeMap;
 
@@ -24,14 +24,8 @@ const TRACE_MAX: usize = 1_000;
 pub struct Options {
     /// Number of voters, with IDs from 1 on.
     pub nodes: u16,
-    /// Number of witnesses, with the next IDs.
-    pub witnesses: u16,
-    /// Minimum data copies with witnesses.
-    pub copies: u16,
     /// Number of other replicas that can become members.
     pub spares: u16,
-    /// Number of other replicas that were started as witnesses.
-    pub spare_witnesses: u16,
     /// Seed of the election timeouts of 200 to 400 ms. Without a seed they are fixed: 200 ms for
     /// the first of `order`, and 20 ms more for each further one.
     pub seed: Option<u64>,
@@ -70,10 +64,7 @@ impl Options {
     pub fn new(nodes: u16) -> Self {
         Self {
             nodes,
-            witnesses: 0,
-            copies: 0,
             spares: 0,
-            spare_witnesses: 0,
             seed: None,
             order: Vec::new(),
             cache_bytes_max: 1 << 20,
@@ -104,14 +95,7 @@ impl Options {
         settings.catch_up_bytes = self.catch_up_bytes;
         settings.window_slots_max = self.window_slots_max;
         // Initial members are configured with each other, and spares with all replicas.
-        let initial_members = self.nodes + self.witnesses;
-        let full = initial_members + self.spares;
-        settings.witness = (self.nodes < node.0 && node.0 <= initial_members) || node.0 > full;
-        if self.witnesses + self.spare_witnesses > 0 {
-            settings.protocol = PROTOCOL_WITNESSES;
-        }
-        let told_of =
-            if node.0 <= initial_members { initial_members } else { full + self.spare_witnesses };
+        let told_of = if node.0 <= self.nodes { self.nodes } else { self.nodes + self.spares };
         settings.contacts = (1..=told_of).map(NodeId).collect();
         match self.seed {
             Some(seed) => settings.seed = seed.wrapping_mul(31).wrapping_add(u64::from(node.0)),
@@ -126,8 +110,8 @@ impl Options {
     }
 }
 
-/// Commands with this text. Their checksum (FNV-1a) distinguishes their digests; it is not verified
-/// here.
+/// Commands with this text. Their checksum (FNV-1a) distinguishes them in the recorded steps; it
+/// is not verified here.
 #[must_use]
 pub fn value_of(text: &str) -> Value {
     let mix = |sum: u32, byte: &u8| (sum ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
@@ -157,10 +141,10 @@ impl Cluster {
     /// All replicas run and all links are up. Nothing has been delivered.
     #[must_use]
     pub fn new(options: &Options) -> Self {
-        let all = options.nodes + options.witnesses + options.spares + options.spare_witnesses;
+        let all = options.nodes + options.spares;
         let nodes: Vec<NodeId> = (1..=all).map(NodeId).collect();
         let replica = |node: &NodeId| (*node, Replica::new(options.settings(*node)));
-        let configurations = bootstrap(options.nodes, options.witnesses, options.copies);
+        let configurations = bootstrap(options.nodes);
         let mut cluster = Self {
             now: Nanos(0),
             replicas: nodes.iter().map(replica).collect(),

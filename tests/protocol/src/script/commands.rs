@@ -3,7 +3,7 @@
 //! ```text
 //! cluster N [SETTING=VALUE]...     a new cluster of N voters; settings (see `Options`):
 //!     order=3,1,2 seed=S cache=B catch-up=B window=S record=B rows=R lease=T drift=PPM notice=T
-//!     quiesce=HEARTBEATS prefers=N witnesses=K copies=C spares=K spare-witnesses=K campaign=T
+//!     quiesce=HEARTBEATS prefers=N spares=K campaign=T
 //!
 //! run 500ms                        advances the time and delivers everything at once
 //! tick 50ms [1 2]                  advances the time, and runs the timers of these replicas
@@ -15,7 +15,7 @@
 //! propose 1 a b                    proposes two values
 //! fill 1 500                       proposes 500 values
 //! read 2                           starts a linearizable read
-//! members 1 1,2,4 [learners=5] [witnesses=6 copies=2] [quorums=3/2] [readmit=4]
+//! members 1 1,2,4 [learners=5] [readmit=4]
 //!                                  changes the membership; spare replicas have the next IDs
 //! transfer 1 [2]                   transfers leadership to 2, or to the best successor
 //! ineligible 1, eligible 1         sets whether a replica may lead
@@ -55,8 +55,8 @@ use super::network::{Channel, InFlight};
 use super::show;
 use quorate_consensus::trace::Trace;
 use quorate_consensus::{
-    Accept, Ballot, Change, Entry, Incarnation, Message, Nanos, NodeId, QuorumSizes, Row, RowFlags,
-    Run, Slot, Value,
+    Accept, Ballot, Change, Entry, Incarnation, Message, Nanos, NodeId, Row, RowFlags, Run, Slot,
+    Value,
 };
 
 /// Runs the commands of one script file on one cluster.
@@ -160,9 +160,6 @@ impl Interpreter {
                 "drift" => options.clock_drift_ppm = number(value)?,
                 "rows" => options.rows_max = number(value)?,
                 "spares" => options.spares = number(value)?,
-                "witnesses" => options.witnesses = number(value)?,
-                "spare-witnesses" => options.spare_witnesses = number(value)?,
-                "copies" => options.copies = number(value)?,
                 "record" => options.record_bytes = number(value)?,
                 _ => return Err(format!("no setting is named {name}")),
             }
@@ -264,15 +261,7 @@ impl Interpreter {
         for setting in rest {
             match setting.split_once('=').ok_or("a setting is name=value")? {
                 ("learners", value) => change.learners = list(value)?,
-                ("witnesses", value) => change.witnesses = list(value)?,
-                ("copies", value) => change.min_data_copies = Some(number(value)?),
                 ("readmit", value) => change.readmit = list(value)?,
-                ("quorums", value) => {
-                    let (one, two) = value.split_once('/').ok_or("quorums are 3/2")?;
-                    let phase_one = number(one)?;
-                    let phase_two = number(two)?;
-                    change.quorums = Some(QuorumSizes { phase_one, phase_two });
-                }
                 (name, _) => return Err(format!("no setting is named {name}")),
             }
         }

@@ -2,7 +2,7 @@
 //! require.
 
 use super::cluster::Cluster;
-use super::replica::{Pending, Replica};
+use super::replica::Pending;
 use super::show;
 use quorate_consensus::{Accept, NodeId, Notice, Paxos, Persist, PersistNumber, RowFlags, Slot};
 
@@ -48,7 +48,6 @@ impl Cluster {
             busy |= self.apply(node);
             busy |= self.release_reads(node);
             busy |= self.ship(node);
-            busy |= self.show_members(node);
             if !busy {
                 break;
             }
@@ -157,10 +156,8 @@ impl Cluster {
             let Some(epoch) = replica.epoch.as_mut() else { return busy };
             let Some((slot, value)) = epoch.next_to_apply(&replica.disk) else { return busy };
             busy = true;
-            if !epoch.core.is_witness() {
-                epoch.absorb(slot, &value);
-                self.ledger.i7_equal_slot_equal_digest(node, slot, &value, epoch.digest);
-            }
+            epoch.absorb(slot, &value);
+            self.ledger.i7_equal_slot_equal_digest(node, slot, &value, epoch.digest);
             epoch.core.on_applied(slot);
         }
     }
@@ -220,36 +217,6 @@ impl Cluster {
             }
         }
         busy
-    }
-
-    /// A witness that lags receives the configurations of a voter, as in a real replica.
-    fn show_members(&mut self, node: NodeId) -> bool {
-        let now = self.now;
-        let Some(core) = self.replicas.get(&node).and_then(Replica::core) else { return false };
-        let wanted = core.snapshot_needed().filter(|_| core.is_witness());
-        let Some(source) = wanted.and_then(|slot| core.snapshot_source(slot, None)) else {
-            return false;
-        };
-        let giver = self.replicas.get(&source).filter(|replica| replica.runs());
-        let reached = self.network.is_up(source, node) && self.network.is_up(node, source);
-        let Some(giver) = giver.and_then(Replica::core).filter(|_| reached) else { return false };
-        let slot = giver.commit_slot();
-        let known = giver.configurations().as_of(slot);
-        let ballot = giver.snapshot_ballot();
-        let Some(replica) = self.replicas.get_mut(&node) else { return false };
-        let Some(epoch) = replica.epoch.as_mut() else { return false };
-        if slot <= epoch.core.commit_slot() || replica.log_failed {
-            return false;
-        }
-        if !epoch.core.on_snapshot_ballot(now, ballot) {
-            return false;
-        }
-        replica.disk.checkpoint = Some((slot, known.clone()));
-        epoch.core.on_checkpoint(now, slot, known);
-        self.chat(|| {
-            format!("{node:?} learns from {source:?} that every slot up to {slot:?} is chosen")
-        });
-        true
     }
 
     fn publish_rows(&mut self, node: NodeId) {

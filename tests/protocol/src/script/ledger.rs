@@ -6,8 +6,7 @@
 //! ballot (I11). The numbers in names are those of the invariants I1 to I13.
 
 use quorate_consensus::{
-    Ballot, Configuration, Configurations, Entry, Member, Message, NodeId, Repair, Row, Slot,
-    Value, ValueKind,
+    Ballot, Configuration, Entry, Member, Message, NodeId, Repair, Row, Slot, Value, ValueKind,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,8 +23,6 @@ pub struct Disk {
     pub state_intact: bool,
     /// The repair that restores the vote after damage of the log.
     pub repair: Option<Repair>,
-    /// The checkpoint of a witness: its slot, and the configurations in force there.
-    pub checkpoint: Option<(Slot, Configurations)>,
 }
 
 impl Disk {
@@ -38,19 +35,12 @@ impl Disk {
             commit_slot: Slot::ZERO,
             state_intact: true,
             repair: None,
-            checkpoint: None,
         }
     }
 
     /// The consecutive entries from `first` on.
     pub fn entries_from(&self, first: Slot) -> impl Iterator<Item = &Entry> {
         (first.0..).map_while(|slot| self.log.get(&Slot(slot)))
-    }
-
-    /// The slot of the checkpoint.
-    #[must_use]
-    pub fn passed_over(&self) -> Slot {
-        self.checkpoint.as_ref().map_or(Slot::ZERO, |(slot, _)| *slot)
     }
 }
 
@@ -121,14 +111,8 @@ impl Ledger {
         if value.kind == ValueKind::Configuration {
             self.configured.insert(slot);
         }
-        // A new leader may send an earlier value to a witness first.
-        let known = self.proposed.range((slot, Ballot::ZERO)..(slot.next(), Ballot::ZERO));
-        let known = known.rev().map(|(_, known)| known).find(|known| known.digest_only() == *value);
-        let whole = known.filter(|_| value.is_digest_only()).unwrap_or(value).clone();
-        let before = self.proposed.entry((slot, ballot)).or_insert(whole).clone();
-        // The digest that a witness received (rule W2).
-        let same = before == *value || value.is_digest_only() && before.digest_only() == *value;
-        self.require(same && !before.is_digest_only(), || {
+        let before = self.proposed.entry((slot, ballot)).or_insert_with(|| value.clone()).clone();
+        self.require(before == *value, || {
             format!("two values for {slot:?} under {ballot:?}: {before:?} and {value:?}")
         });
     }
@@ -136,11 +120,7 @@ impl Ledger {
     /// I1 and I2: at most one value is chosen for a slot. Called for each durable entry.
     pub fn i1_i2_one_chosen_value(&mut self, member: Member, entry: &Entry) {
         self.votes.entry((entry.slot, entry.ballot)).or_default().insert(member);
-        let proposed = self.proposed.get(&(entry.slot, entry.ballot)).cloned();
-        let value = if entry.value.is_digest_only() { proposed } else { Some(entry.value.clone()) };
-        if let Some(value) = value {
-            self.count(entry.slot, entry.ballot, &value);
-        }
+        self.count(entry.slot, entry.ballot, &entry.value);
     }
 
     fn count(&mut self, slot: Slot, ballot: Ballot, value: &Value) {
@@ -238,10 +218,7 @@ impl Ledger {
         if entry.ballot >= promised {
             return;
         }
-        let chosen = self
-            .chosen
-            .get(&entry.slot)
-            .is_some_and(|(_, value)| *value == entry.value || value.digest_only() == entry.value);
+        let chosen = self.chosen.get(&entry.slot).is_some_and(|(_, value)| *value == entry.value);
         self.require(chosen && entry.slot <= commit_slot, || {
             format!("I4: {node:?} promised {promised:?} and accepted {entry:?}")
         });
@@ -321,7 +298,7 @@ impl Ledger {
 
     /// I9, data channel: a row contains durable votes only.
     pub fn i9_row_is_durable(&mut self, node: NodeId, disk: &Disk, commit: Slot, row: &Row) {
-        for slot in disk.passed_over().0 + 1..=row.accepted_slot.0 {
+        for slot in 1..=row.accepted_slot.0 {
             let slot = Slot(slot);
             let entry = disk.log.get(&slot);
             let vote =
@@ -347,11 +324,7 @@ impl Ledger {
 
     /// A linearizable read includes every write that was acknowledged before it began.
     pub fn read_is_fresh(&mut self, node: NodeId, floor: Slot, slot: Slot) {
-        // With witnesses a new leader may lack slots that change no state (rule W7).
-        let witnesses = !self.configuration_at(slot.next()).witnesses.is_empty();
-        let mut missed = self.chosen.range(slot.next()..=floor.max(slot.next()));
-        let same = witnesses && missed.all(|(_, (_, value))| value.kind != ValueKind::Commands);
-        self.require(slot >= floor || same, || {
+        self.require(slot >= floor, || {
             format!("a read at {node:?} saw {slot:?}; {floor:?} was acknowledged before it began")
         });
     }

@@ -2,9 +2,8 @@
 
 use super::ledger::Disk;
 use quorate_consensus::{
-    Configuration, Configurations, Entry, Incarnation, LogRead, Member, Nanos, NodeId,
-    PROTOCOL_WITNESSES, Paxos, Persist, PersistNumber, ReadReady, Repair, Restored, Run, Settings,
-    Slot, Value, ValueKind,
+    Configuration, Configurations, Entry, Incarnation, LogRead, Member, Nanos, NodeId, Paxos,
+    Persist, PersistNumber, ReadReady, Repair, Restored, Run, Settings, Slot, Value, ValueKind,
 };
 use std::collections::VecDeque;
 
@@ -78,16 +77,11 @@ impl Replica {
     }
 }
 
-/// The first configuration: `count` voters, followed by `witnesses` witnesses.
+/// The first configuration: `count` voters.
 #[must_use]
-pub fn bootstrap(count: u16, witnesses: u16, copies: u16) -> Configurations {
+pub fn bootstrap(count: u16) -> Configurations {
     let member = |node| Member { node: NodeId(node), incarnation: Incarnation(u64::from(node)) };
-    let mut bootstrap = Configuration::of_voters(1, (1..=count).map(member).collect());
-    if witnesses > 0 {
-        bootstrap.witnesses = (count + 1..=count + witnesses).map(member).collect();
-        bootstrap.min_data_copies = copies;
-        bootstrap.protocol = PROTOCOL_WITNESSES;
-    }
+    let bootstrap = Configuration::of_voters(1, (1..=count).map(member).collect());
     Configurations::new(bootstrap)
 }
 
@@ -153,14 +147,10 @@ impl Replica {
     /// `commit_max`, as if the newest log records carried an older one.
     pub fn start(&mut self, bootstrap: &Configurations, commit_max: Slot, now: Nanos) {
         let recorded = self.disk.commit_slot.min(commit_max);
-        let (passed_over, mut configurations) =
-            self.disk.checkpoint.clone().unwrap_or_else(|| (Slot::ZERO, bootstrap.clone()));
-        // A witness starts at its checkpoint, and reports the ballots of later slots.
-        let recorded = if self.settings.witness { passed_over } else { recorded };
-        let intact =
-            self.disk.entries_from(passed_over.next()).take_while(|entry| entry.slot <= recorded);
-        let commit_slot = intact.last().map_or(passed_over, |entry| entry.slot);
-        let known = self.disk.log.range(passed_over.next()..);
+        let mut configurations = bootstrap.clone();
+        let intact = self.disk.entries_from(Slot(1)).take_while(|entry| entry.slot <= recorded);
+        let commit_slot = intact.last().map_or(Slot::ZERO, |entry| entry.slot);
+        let known = self.disk.log.iter();
         for (slot, entry) in known.take_while(|(slot, _)| **slot <= commit_slot) {
             let known = Configuration::decode(&entry.value.bytes);
             let known = known.filter(|_| entry.value.kind == ValueKind::Configuration);
@@ -188,15 +178,12 @@ impl Replica {
             repair.last = repair.last.map(|highest| highest.max(last));
             core.repair(Repair { commit_slot: recorded, ..repair.clone() });
         }
-        if passed_over > Slot::ZERO {
-            core.on_applied(passed_over);
-        }
         self.epoch = Some(Epoch {
             members_seen: Some(core.members_version()),
             core,
             pending: VecDeque::new(),
             emitted: 0,
-            checked_commit: passed_over,
+            checked_commit: Slot::ZERO,
             digest: 0,
             reads: VecDeque::new(),
             released: VecDeque::new(),

@@ -3,12 +3,12 @@
 use super::cluster::Cluster;
 use super::replica::Replica;
 use quorate_consensus::{
-    Accept, Ballot, Configuration, Entry, Member, Message, NodeId, Notice, QuorumSizes, Row,
-    RowFlags, Run, Slot, Value, ValueKind,
+    Accept, Ballot, Configuration, Entry, Member, Message, NodeId, Notice, Row, RowFlags, Run,
+    Slot, Value, ValueKind,
 };
 use std::fmt::Write as _;
 
-/// A value: `-` for a no-op, `*` for one without its payload.
+/// A value: `-` for a no-op.
 #[must_use]
 pub fn value(value: &Value) -> String {
     match value.kind {
@@ -18,13 +18,11 @@ pub fn value(value: &Value) -> String {
             Some(known) => configuration(&known),
             None => "#?".to_owned(),
         },
-        ValueKind::DigestOnly => "*".to_owned(),
     }
 }
 
 /// `#2{1 2 4}`: the ID of a configuration and its voters. A prime marks a replaced disk. Learners
-/// follow a plus sign and witnesses a star. Quorum sizes are appended unless they are majorities,
-/// and `!` if the configuration is finalized.
+/// follow a plus sign. `!` is appended if the configuration is finalized.
 #[must_use]
 pub fn configuration(known: &Configuration) -> String {
     let member = |member: &Member| {
@@ -37,14 +35,7 @@ pub fn configuration(known: &Configuration) -> String {
     if !learners.is_empty() {
         let _ = write!(text, "+{}", learners.join(" "));
     }
-    if !known.witnesses.is_empty() {
-        let witnesses: Vec<_> = known.witnesses.iter().map(member).collect();
-        let _ = write!(text, " *{}, copies {}", witnesses.join(" "), known.min_data_copies);
-    }
     text.push('}');
-    if let Some(QuorumSizes { phase_one, phase_two }) = known.quorums {
-        let _ = write!(text, "{phase_one}/{phase_two}");
-    }
     if known.finalized {
         text.push('!');
     }
@@ -233,9 +224,6 @@ pub fn notice(node: NodeId, notice: &Notice) -> String {
             format!("{node:?} is in configuration #{id}")
         }
         Notice::Configured { id, .. } => format!("{node:?} is in configuration #{id}, finalized"),
-        Notice::AwaitsDataCopy(ballot) => {
-            format!("{node:?} waits under {ballot:?} for a value that only a witness reports")
-        }
         Notice::LogRepaired => format!("{node:?} votes again"),
         Notice::UnsupportedConfiguration(slot) => {
             format!("{node:?} cannot decode the configuration in {slot:?}")

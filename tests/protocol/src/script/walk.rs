@@ -9,9 +9,7 @@ use super::replica::Replica;
 use super::show;
 use quorate_consensus::prng::Prng;
 use quorate_consensus::trace::Trace;
-use quorate_consensus::{
-    Change, Configuration, Member, Nanos, NodeId, QuorumSizes, Slot, ValueKind,
-};
+use quorate_consensus::{Change, Configuration, Member, Nanos, NodeId, Slot, ValueKind};
 use std::collections::BTreeMap;
 
 /// Events of one walk.
@@ -116,16 +114,7 @@ struct Walk {
 /// their steps in `steps`.
 #[must_use]
 pub fn walk(seed: u64, aloud: bool, steps: Trace) -> Walked {
-    go(Walk::new(seed, steps), aloud)
-}
-
-/// A walk with witnesses.
-#[must_use]
-pub fn walk_with_witnesses(seed: u64, aloud: bool, steps: Trace) -> Walked {
-    go(Walk::with_witnesses(seed, steps), aloud)
-}
-
-fn go(mut walk: Walk, aloud: bool) -> Walked {
+    let mut walk = Walk::new(seed, steps);
     walk.cluster.set_chatty(aloud);
     walk.cluster.set_aloud(aloud);
     let mut walked = Walked::default();
@@ -154,20 +143,8 @@ fn go(mut walk: Walk, aloud: bool) -> Walked {
 impl Walk {
     fn new(seed: u64, steps: Trace) -> Self {
         let mut chance = Chance(Prng::new(seed));
-        let options = Options::new([3, 3, 5, 5, 2, 4][chance.below(6) as usize]);
-        Self::of(seed, chance, Options { steps, ..options })
-    }
-
-    fn with_witnesses(seed: u64, steps: Trace) -> Self {
-        let mut chance = Chance(Prng::new(seed));
-        let mut options = Options::new([2, 2, 3, 3, 4][chance.below(5) as usize]);
-        options.witnesses = 1 + chance.below(u64::from(options.nodes) - 1) as u16;
-        options.copies = 1 + chance.below(u64::from(options.nodes)) as u16;
-        options.spare_witnesses = chance.below(2) as u16;
-        Self::of(seed, chance, Options { steps, ..options })
-    }
-
-    fn of(seed: u64, mut chance: Chance, mut options: Options) -> Self {
+        let mut options = Options::new([3, 3, 5, 5, 2, 4][chance.below(6) as usize]);
+        options.steps = steps;
         options.seed = Some(seed);
         options.spares = [0, 1, 2, 3][chance.below(4) as usize];
         // With little memory and small messages, catch-up takes several steps.
@@ -280,33 +257,11 @@ impl Walk {
         let mut change = Change::default();
         let voters = self.chance.below(5) + 1;
         for node in self.cluster.nodes() {
-            let is_witness =
-                self.cluster.replica(node).is_some_and(|replica| replica.settings.witness);
-            if is_witness {
-                match self.chance.below(8) {
-                    0..=4 => change.witnesses.push(node),
-                    5 => change.learners.push(node),
-                    _ => {}
-                }
-                continue;
-            }
             match self.chance.below(8) {
                 0..=4 if (change.voters.len() as u64) < voters => change.voters.push(node),
                 5 => change.learners.push(node),
                 _ => {}
             }
-        }
-        change.witnesses.truncate(change.voters.len().saturating_sub(1));
-        if !change.witnesses.is_empty() {
-            let copies = self.chance.below(change.voters.len() as u64 + 1) as u16;
-            change.min_data_copies = Some(copies).filter(|copies| *copies > 0);
-        }
-        let electors = (change.voters.len() + change.witnesses.len()) as u64;
-        if electors > 0 && self.chance.below(4) == 0 {
-            let phase_two = self.chance.below(electors) + 1;
-            let phase_one = electors + 1 - phase_two + self.chance.below(phase_two);
-            change.quorums =
-                Some(QuorumSizes { phase_one: phase_one as u16, phase_two: phase_two as u16 });
         }
         change.readmit = self.lost.iter().map(|member| member.node).collect();
         self.changes += u64::from(self.cluster.change(leader, &change));
@@ -338,13 +293,7 @@ impl Walk {
         }
         let gone = |other| self.lost.contains(&other) || self.damaged.contains(&other);
         let stays = |other: Member| Some(other) != member && !gone(other);
-        // The last data copy must remain, too.
-        let goes_on = |known: &Configuration| {
-            known.is_quorum(stays)
-                && known.is_election_quorum(stays)
-                && known.intersects_data_copies(stays)
-        };
-        known.iter().all(goes_on)
+        known.iter().all(|known| known.is_quorum(stays))
     }
 
     fn hold_persists(&mut self, node: NodeId, holds: bool) {
@@ -521,8 +470,8 @@ impl Walk {
     /// Whether the leader votes. A leader that removed itself will step down.
     fn leader_stays(&self) -> bool {
         let known = self.cluster.ledger().configuration();
-        let electors: Vec<NodeId> = known.electors().map(|member| member.node).collect();
-        matches!(&self.cluster.leaders()[..], [leader] if electors.contains(leader))
+        let voters: Vec<NodeId> = known.voters.iter().map(|member| member.node).collect();
+        matches!(&self.cluster.leaders()[..], [leader] if voters.contains(leader))
     }
 
     /// Whether all members have applied `slot`, except those with a failed disk.
