@@ -5,8 +5,8 @@ The solver proves each lemma from what it names, and finds the proofs for all ot
 """
 
 from invariants import are_leaders, is_blocked, is_proposed, matters
-from logic import every, follows, larger, some, when
-from model import NONE, ZERO, change_slot, commits, is_settled, member, names
+from logic import every, follows, some, when
+from model import NONE, ZERO, change_slot, is_quorum, is_settled, member, names
 from z3 import And, Not, Or
 
 
@@ -37,7 +37,7 @@ def count_votes(we, y, z, n, b, s, q):
              "position adopted adopted_prefix leaders_agree_on_decisions equal_logs_agree")
 
 
-def lead(we, y, z, n, b, q, g, k_last, ballot, in_force):
+def lead(we, y, z, n, b, q, k_last, ballot, in_force):
     """The new log has every decided slot, and each other slot of an older leader is either adopted
     or can never be committed."""
     k = y.commit_slot(n)
@@ -55,7 +55,7 @@ def lead(we, y, z, n, b, q, g, k_last, ballot, in_force):
              every(lambda s: when(s <= k, has_decision(s))))
     we.lemma("adopts_votes",
              "vote_is_reported bound_is_promised offer_was_proposed none_is_not_led",
-             every(lambda m, a, s: when(member(m, g), matters(y, m, a, s), a < b, k < s, And(
+             every(lambda m, a, s: when(member(m, q), matters(y, m, a, s), a < b, k < s, And(
                  s <= k_last, a <= ballot(s), is_proposed(y, ballot(s), s),
                  z.proposal(b, s) == y.proposal(ballot(s), s)))))
     we.lemma("decisions_matter", "leaders_agree_on_decisions agree_on_values bound_is_promised",
@@ -88,11 +88,11 @@ def lead(we, y, z, n, b, q, g, k_last, ballot, in_force):
              every(lambda c, p, s: when(
                  y.led(c), b < c, is_first_dissent(b, p, s), Not(z.agree(b, c, s)),
                  some(lambda h: And(y.led(h), b < h, y.inherited(h) <= p)))))
-    we.lemma("rival_blocks", "position agree_on_values' election_stops_commits reply_is_durable "
+    we.lemma("rival_blocks", "position agree_on_values' election_meets_quorums reply_is_durable "
              "only_leaders_have_votes",
-             every(lambda h, p, s, q: when(
+             every(lambda h, p, s, g: when(
                  y.led(h), b < h, y.inherited(h) <= p, z.agree(b, h, p), follows(p, s),
-                 commits(q, in_force(p)), is_blocked(y, b, s, q))))
+                 is_quorum(g, in_force(p)), is_blocked(y, b, s, g))))
 
     # An old leader below the new one, whose slot all other leaders have adopted.
     def is_unopposed(a, p, s):
@@ -114,10 +114,10 @@ def lead(we, y, z, n, b, q, g, k_last, ballot, in_force):
              every(lambda a, p, s: when(
                  is_unopposed(a, p, s), And(Not(is_settled(y, a, s)), k < s))))
     we.lemma("has_no_vote", "same_value_agrees is_open adopts_votes vote_binds agree_on_values",
-             every(lambda a, p, s, m: when(is_unopposed(a, p, s), member(m, g), y.vote(m, a) < s)))
+             every(lambda a, p, s, m: when(is_unopposed(a, p, s), member(m, q), y.vote(m, a) < s)))
     we.lemma("electors_block", "position is_open has_no_vote agree_on_values' reply_is_durable",
-             every(lambda a, p, s, q: when(
-                 is_unopposed(a, p, s), commits(q, y.in_force(a, p)), is_blocked(y, a, s, q))))
+             every(lambda a, p, s, g: when(
+                 is_unopposed(a, p, s), is_quorum(g, y.in_force(a, p)), is_blocked(y, a, s, g))))
     we.keeps("dissent_blocks", "position has_a_rival rival_blocks electors_block dissent_blocks")
 
     def names_no_disk(s):
@@ -135,24 +135,22 @@ def knows_its_past(we, y, n, b):
              And(y.led(b), is_settled(y, b, y.commit_slot(n))))
     we.lemma("knows_its_past", "position leader_announces decider_announces decider_has_led "
              "leaders_agree_on_decisions agree_on_values",
-             every(lambda s: when(
-                 is_settled(y, b, s), Or(s <= y.commit_slot(n), s <= y.adopted(b)))))
+             every(lambda s: when(is_settled(y, b, s), s <= y.commit_slot(n))))
 
 
 def note_index(we, y, z, n, b, r):
-    """The leader has committed or adopted whatever its own ballot or a lower one has decided."""
+    """After its barrier the leader has committed whatever its ballot or a lower one decided."""
     knows_its_past(we, y, n, b)
     we.keeps("index_is_fresh", "position knows_its_past index_is_fresh floor_is_chosen "
-             "floor_has_a_decider deciders_grow leaders_keep_decisions")
+             "floor_has_a_decider")
 
 
 def confirm_read(we, y, z, n, b, r, q):
     """The lowest higher ballot has heard a configuration that has also confirmed the read."""
+    k = y.commit_slot(n)
+
     def is_rival(c):
         return And(y.led_before(r, c), b < c)
-
-    def start(c):
-        return larger(y.commit_slot(n), y.inherited(c))
 
     def is_successor(c):
         return And(y.led(c), b < c, y.decider(y.inherited(c)) <= b)
@@ -160,8 +158,8 @@ def confirm_read(we, y, z, n, b, r, q):
     knows_its_past(we, y, n, b)
     we.lemma("shares_members", "position parts_of_a_log leaders_agree_on_decisions agree_on_values",
              every(lambda c: when(is_successor(c), And(
-                 start(c) <= y.adopted(c), y.in_force(b, start(c)) == y.in_force(c, start(c))))))
-    we.lemma("shares_a_node", "shares_members knows_its_past parts_of_a_log election_stops_reads",
+                 k <= y.adopted(c), y.in_force(b, k) == y.in_force(c, k)))))
+    we.lemma("shares_a_node", "shares_members knows_its_past parts_of_a_log election_meets_quorums",
              every(lambda c: when(
                  is_successor(c), some(lambda m: And(member(m, q), y.replied(m, c))))))
     we.lowest_ballot("induction", is_rival)

@@ -22,8 +22,8 @@ from replay import Replay
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 FORGED = "forged scripts refused"
-WALKS = ["walk", "walk", "witness-walk", "storm"]
-CLUSTERS = [[], [], [], ["--witnesses"], ["--passive"], ["--disasters"], [], ["--passive"]]
+WALKS = ["walk", "walk", "walk", "storm"]
+CLUSTERS = [[], [], [], [], ["--passive"], ["--disasters"], [], ["--passive"]]
 
 
 @functools.cache

@@ -2,8 +2,8 @@
 
 from logic import every, follows, some, when
 from model import (
-    FIRST_CONFIGURATION, NONE, ZERO, change_slot, commits, confirms, covers, is_commands,
-    is_configuration, is_settled, member, names, owns, value_at, volatile,
+    FIRST_CONFIGURATION, NONE, ZERO, change_slot, is_configuration, is_quorum, is_settled, member,
+    names, owns, value_at, volatile,
 )
 from z3 import And, If, Not, Or
 
@@ -25,9 +25,8 @@ def theorems(theorem):
 
     @theorem("result_is_fresh")
     def reads_are_fresh(y):
-        """A read returns a state with all commands that were committed before it began."""
-        return every(lambda r, s: when(
-            y.finished(r), s <= y.floor(r), is_commands(y.decision(s)), s <= y.result(r)))
+        """A read returns a state with all slots that were committed before it began."""
+        return every(lambda r: when(y.finished(r), y.floor(r) <= y.result(r)))
 
 
 def is_proposed(y, b, s):
@@ -191,11 +190,6 @@ def leaders(invariants):
                 "accepted_prefix", "positions")
     def configurations(y):
         """A leader has heard each configuration that decides one of its adopted slots."""
-        def has_heard(can):
-            return every(lambda c, s, q: when(
-                y.led(c), y.inherited(c) <= s, s <= y.adopted(c), can(q, y.in_force(c, s)),
-                some(lambda n: And(member(n, q), y.replied(n, c)))))
-
         def next_in_force(value, before):
             return If(is_configuration(value), value, before)
 
@@ -209,8 +203,9 @@ def leaders(invariants):
             proposals_set_members=every(lambda b, p, s: when(
                 follows(p, s), is_proposed(y, b, s),
                 y.in_force(b, s) == next_in_force(y.proposal(b, s), y.in_force(b, p)))),
-            election_stops_commits=has_heard(commits),
-            election_stops_reads=has_heard(confirms))
+            election_meets_quorums=every(lambda c, s, q: when(
+                y.led(c), y.inherited(c) <= s, s <= y.adopted(c), is_quorum(q, y.in_force(c, s)),
+                some(lambda n: And(member(n, q), y.replied(n, c))))))
 
 
 def votes(invariants):
@@ -278,7 +273,7 @@ def agreement(invariants):
         """Each leader from the deciding one on has the decided value."""
         return dict(
             decision_has_votes=every(lambda p, s, q: when(
-                follows(p, s), s <= y.chosen(), covers(q, y.decided_in_force(p)),
+                follows(p, s), s <= y.chosen(), is_quorum(q, y.decided_in_force(p)),
                 some(lambda n: And(member(n, q), y.bound(n, y.decider(s), s))))),
             leaders_keep_decisions=every(lambda b, s: when(y.led(b), is_settled(y, b, s), And(
                 s <= y.last(b), y.in_force(b, s) == y.decided_in_force(s),
@@ -292,7 +287,7 @@ def agreement(invariants):
         return dict(dissent_blocks=every(lambda b, c, p, s, q: when(
             are_leaders(y, b, c), follows(p, s), Not(y.agree(b, c, s)),
             every(lambda h: when(are_leaders(y, b, h), y.agree(b, h, p))),
-            commits(q, y.in_force(b, p)), is_blocked(y, b, s, q))))
+            is_quorum(q, y.in_force(b, p)), is_blocked(y, b, s, q))))
 
 
 def reads(invariants):
@@ -341,11 +336,8 @@ def reads(invariants):
 
     @invariants("confirmations", "floor_is_chosen")
     def read_results(y):
-        def misses_nothing(r, k):
-            return every(lambda s: when(s <= y.floor(r), is_commands(y.decision(s)), s <= k))
-
         return dict(
             index_is_fresh=every(lambda r, b: when(
                 y.noted(r, b), every(lambda c: when(y.led_before(r, c), c <= b)),
-                misses_nothing(r, y.index(r, b)))),
-            result_is_fresh=every(lambda r: when(y.finished(r), misses_nothing(r, y.result(r)))))
+                y.floor(r) <= y.index(r, b))),
+            result_is_fresh=every(lambda r: when(y.finished(r), y.floor(r) <= y.result(r))))

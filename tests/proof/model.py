@@ -24,25 +24,17 @@ member = relation("member", "nq")
 
 NOOP = z3.Const("noop", Value)
 FIRST_CONFIGURATION = z3.Const("first_configuration", Value)
-is_commands = relation("is_commands", "v")
 is_configuration = relation("is_configuration", "v")
 names = relation("names", "vn")  # as a voter
 change_slot = relation("change_slot", "v", Slot)  # of a finalizing entry (C7), otherwise zero
 
-# What a group can do in a configuration. `arithmetic.py` counts members, and proves the axioms.
-elects = relation("elects", "qv")  # a phase 1 quorum
-commits = relation("commits", "qv")  # a phase 2 quorum with enough data copies (W1)
-confirms = relation("confirms", "qv")  # a phase 2 quorum
-covers = relation("covers", "qv")  # its reports suffice for an adoption (W4)
-
-
-def intersect(one, other):
-    return every(lambda q, g, v: when(
-        one(q, v), other(g, v), some(lambda n: And(member(n, q), member(n, g)))))
-
+# The group contains a majority of the voters (C9). `arithmetic.py` proves that two intersect.
+is_quorum = relation("is_quorum", "qv")
+QUORUMS_INTERSECT = every(lambda q, g, v: when(
+    is_quorum(q, v), is_quorum(g, v), some(lambda n: And(member(n, q), member(n, g)))))
 
 AXIOMS = [
-    And(Not(is_commands(NOOP)), Not(is_configuration(NOOP))),
+    Not(is_configuration(NOOP)),
     every(lambda v: Or(is_configuration(v), change_slot(v) == ZERO)),
     # Rule N2: the bootstrap record names one disk of each replica.
     every(lambda n, m, b: when(
@@ -167,13 +159,12 @@ def acceptor(system, y):
         do.put("campaigns", (n,), False)
 
     @system.action
-    def send_promise(do, n, b, k, k_last, h):
-        """Reports the entries after k up to k_last. The Prepare says that h gave up its lease."""
+    def send_promise(do, n, b, k_last, h):
+        """Reports the open entries up to k_last. The Prepare says that h gave up its lease."""
+        k = y.commit_slot(n)
         do.need("message", Not(y.led(b)))  # a later reply is ignored
         do.need("A7", every(lambda s: when(
             k_last < s, y.entry(n, s) != NONE, y.entry(n, s) < y.obsolete(n, s))))
-        # A voter reports its commit slot, and a witness any lower one.
-        do.need("W3", y.checkpoint(n) <= k)
         do.need("A5 promise", y.disk_promised(n) == b)
         do.need("A8", Not(y.damaged(n)))
         do.need("R7", Or(y.granted(n) == NONE, y.granted(n) <= h))
@@ -228,8 +219,8 @@ def proposer(system, y):
         do.put("offered", (s, y.entry(n, s)), True)
 
     @system.action
-    def lead(do, n, b, q, g, k_last):
-        """q has promised, and the reports of g are used. k_last is the last adopted slot."""
+    def lead(do, n, b, q, k_last):
+        """q has promised. k_last is the last adopted slot."""
         ballot = do.table("ballot", "s", Ballot)  # of the adopted entry
         in_force = do.table("in_force", "s", Value)
         k = y.commit_slot(n)
@@ -239,22 +230,16 @@ def proposer(system, y):
             own = If(y.entry(n, s) == NONE, y.decision(s), value_at(y, n, s))
             return If(s <= k, own, If(ballot(s) == NONE, NOOP, y.proposal(ballot(s), s)))
 
-        def in_adopted_configurations(can, group):
-            return every(lambda s: when(k < s, s <= k_last, can(group, in_force(s))))
-
         do.need("role", y.campaigns(n), y.promised(n) == b, k <= k_last)
         do.need("P1 durable", y.disk_promised(n) == b)
-        do.need("P2 promises", every(lambda m: when(
-            Or(member(m, q), member(m, g)), y.replied(m, b))))
-        do.need("P2 quorum", elects(q, in_force(k)))
-        do.need("C3", in_adopted_configurations(elects, q))
-        do.need("W4", covers(g, in_force(k)))
-        do.need("W5", in_adopted_configurations(covers, g))
+        do.need("P2 promises", every(lambda m: when(member(m, q), y.replied(m, b))))
+        do.need("P2 quorum", is_quorum(q, in_force(k)))
+        do.need("C3", every(lambda s: when(k < s, s <= k_last, is_quorum(q, in_force(s)))))
         if do.obeys("C9"):
-            system.axioms += [intersect(covers, commits), intersect(elects, confirms)]
-        do.need("P4", every(lambda m: when(member(m, g), y.reported_commit(m, b) <= k)))
+            system.axioms.append(QUORUMS_INTERSECT)
+        do.need("P4", every(lambda m: when(member(m, q), y.reported_commit(m, b) <= k)))
         do.need("P3", every(lambda m, s: when(
-            member(m, g), k < s, y.reported(m, b, s) <= ballot(s))))
+            member(m, q), k < s, y.reported(m, b, s) <= ballot(s))))
         do.need("P5", every(lambda s: when(
             k < s, ballot(s) != NONE, And(y.offered(s, ballot(s)), ballot(s) < b))))
         do.need("P6", every(lambda s: when(k_last < s, ballot(s) == NONE)))
@@ -290,7 +275,7 @@ def proposer(system, y):
                 y.commit_slot(n) < s, s <= y.accepted_slot(n))
         do.need("C2", follows(y.commit_slot(n), s))
         do.need("P8 votes", every(lambda m: when(member(m, q), s <= y.vote(m, b))))
-        do.need("W1", commits(q, y.in_force(b, y.commit_slot(n))))
+        do.need("P8 quorum", is_quorum(q, y.in_force(b, y.commit_slot(n))))
         is_new = y.chosen() < s
         do.put("commit_slot", (n,), s)
         do.put("announced", (b,), s)
@@ -347,7 +332,6 @@ def learner(system, y):
 
     @system.action
     def install_snapshot(do, n, k, h):
-        """Also the configurations that a witness receives (W2)."""
         do.need("K3 K6", k <= y.snapshot(h), Not(y.leads(n)))
         do.need("L7 snapshot", h <= y.disk_promised(n))
         do.put("checkpoint", (n,), larger(y.checkpoint(n), k))
@@ -512,10 +496,8 @@ def reads(system, y):
 
     @system.action
     def note_index(do, n, b, r):
-        """Without witnesses the leader waits for its barrier, which implies the guard."""
         do.need("role", y.leads(n), y.promised(n) == b)
-        do.need("R2 W7", every(lambda s: when(
-            y.commit_slot(n) < s, s <= y.adopted(b), Not(is_commands(y.proposal(b, s))))))
+        do.need("R2 index", y.adopted(b) < y.commit_slot(n))
         do.put("noted", (r, b), True)
         do.put("index", (r, b), y.commit_slot(n))
 
@@ -551,15 +533,13 @@ def reads(system, y):
     @system.action
     def confirm_read(do, n, b, r, q):
         """By pongs or by a lease, which is valid now: after the read began (R9)."""
-        k = y.commit_slot(n)
-
         def is_leased(m):
             return And(y.leased(m, b), Not(y.released(b)))
 
         do.need("role", y.leads(n), y.promised(n) == b)
         do.need("R1", every(lambda m: when(member(m, q), Or(y.answered(r, m, b), is_leased(m)))))
-        do.need("C10", every(lambda s: when(
-            k <= s, s <= larger(k, y.adopted(b)), confirms(q, y.in_force(b, s)))))
+        do.need("R2 confirmation", y.adopted(b) < y.commit_slot(n))
+        do.need("C10", is_quorum(q, y.in_force(b, y.commit_slot(n))))
         do.put("confirmed", (r, b), True)
 
     @system.action

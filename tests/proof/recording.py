@@ -8,11 +8,11 @@ import arithmetic
 import numpy
 
 Line = collections.namedtuple("Line", "number node kind words")
-Configuration = collections.namedtuple("Configuration", "voters witnesses sizes change_slot")
+Configuration = collections.namedtuple("Configuration", "voters change_slot")
 
 MEMBER = re.compile(r"\d+#[0-9a-f]+")
 BALLOT = re.compile(r"\b\d+\.\d+\b")
-VALUE = re.compile(r"noop|unsupported|commands/[0-9a-f]*|members/\w+/\[.*?\]/\[.*?\](?:/\d+){4}")
+VALUE = re.compile(r"noop|unsupported|commands/[0-9a-f-]+|members/\w+/\[.*?\]/\d+")
 SLOT = re.compile(r"\b(\d+)@")
 # Reads of one node that are followed at the same time. Further ones are left out.
 READS_PER_NODE = 4
@@ -60,12 +60,8 @@ class Recording:
         return sum(1 << self.nodes[member] for member in items(word))
 
     def configuration(self, word):
-        _, _, voters, witnesses, *numbers = word.split("/")
-        voters, witnesses = self.group(voters), self.group(witnesses)
-        phase_one, phase_two, copies, change_slot = map(int, numbers)
-        counts = voters.bit_count(), witnesses.bit_count()
-        sizes = arithmetic.Sizes(*counts, phase_one, phase_two, copies if witnesses else 0)
-        return Configuration(voters, witnesses, sizes, change_slot)
+        _, _, voters, change_slot = word.split("/")
+        return Configuration(self.group(voters), int(change_slot))
 
     def entry(self, word):
         """(slot, ballot, value)"""
@@ -103,18 +99,15 @@ class Recording:
             volatile=[n in passive for n in self.nodes.values()],
             member=Table(lambda n, q: bool(q >> n & 1)),
             noop=numpy.array(0), first_configuration=numpy.array(self.values[first.words[-1]]),
-            is_commands=numpy.array([word.startswith("commands/") for word in self.values]),
             is_configuration=is_configuration, names=names, change_slot=change_slot,
-            **{can.__name__: self.quorums(can) for can in (
-                arithmetic.elects, arithmetic.commits, arithmetic.confirms, arithmetic.covers)})
+            is_quorum=self.quorums())
 
-    def quorums(self, can):
+    def quorums(self):
         @functools.cache
         def by_value(q):
             able = numpy.zeros(len(self.values), bool)
-            for v, known in self.configurations.items():
-                counts = (q & known.voters).bit_count(), (q & known.witnesses).bit_count()
-                able[v] = arithmetic.is_valid(known.sizes) and can(known.sizes, *counts)
+            for v, (voters, _) in self.configurations.items():
+                able[v] = arithmetic.is_majority((q & voters).bit_count(), voters.bit_count())
             return able
 
         return Table(lambda q, v: by_value(q)[v])

@@ -84,7 +84,7 @@ class Replay:
                      for line in recording.lines if line.kind == "received"}
         self.refused_promises = {}
         self.durable_promise = collections.defaultdict(int)  # as the core was told
-        self.heard, self.adopted = collections.defaultdict(dict), collections.defaultdict(dict)
+        self.heard, self.adopted = collections.defaultdict(int), collections.defaultdict(dict)
         self.open_reads = {}  # the node of each read that no leader has confirmed yet
 
     def run(self):
@@ -215,19 +215,18 @@ class Replay:
         self.sync(n)
         self.expect(y.commit_slot[n] == int(commit), "reports another commit slot")
         reported = self.recording.runs(runs)
-        k = min(int(commit), min(reported, default=int(commit) + 1) - 1)
-        self.refused_promises[n, b] = self.attempt("send_promise", n, b, k, int(last), h)
+        self.refused_promises[n, b] = self.attempt("send_promise", n, b, int(last), h)
         if y.replied[n, b]:
             held = numpy.flatnonzero(y.reported[n, b])
             expected = {s: y.reported[n, b, s] for s in held if s >= int(asked)}
             self.expect(reported == expected, "reports other entries than it has")
 
-    def on_received(self, n, ballot, member, commit, runs, counts):
+    def on_received(self, n, ballot, member, commit, runs):
         m, b = self.recording.nodes[member], self.ballot[ballot]
         if rule := self.refused_promises.get((m, b)):
             raise Refused(f"`{rule}` forbids send_promise")
         self.expect_durable_promise(m, b)
-        self.heard[n][m] = counts == "true"
+        self.heard[n] |= 1 << m
 
     def on_adopt(self, n, entry):
         s, b, _ = self.recording.entry(entry)
@@ -239,7 +238,7 @@ class Replay:
             self.step("offer_entry", n, s)
 
     def on_lead(self, n, ballot, commit, barrier):
-        y, heard, adopted = self.y, self.heard.pop(n, {}), self.adopted.pop(n, {})
+        y, q, adopted = self.y, self.heard.pop(n, 0), self.adopted.pop(n, {})
         self.expect(y.commit_slot[n] == int(commit), "leads with another commit slot")
         ballots, in_force = numpy.zeros_like(y.decider), y.decided_in_force.copy()
         for s in range(int(commit) + 1, int(barrier)):
@@ -247,9 +246,8 @@ class Replay:
             self.attempt("offer_entry", n, s)
             v = y.proposal[ballots[s], s]
             in_force[s] = v if v in self.recording.configurations else in_force[s - 1]
-        q, g = sum(1 << m for m in heard), sum(counts << m for m, counts in heard.items())
         self.sync(n)
-        self.step("lead", n, self.ballot[ballot], q, g, int(barrier) - 1, ballots, in_force)
+        self.step("lead", n, self.ballot[ballot], q, int(barrier) - 1, ballots, in_force)
         self.confirm_reads()
 
     def on_step_down(self, n):
