@@ -1,7 +1,8 @@
 //! State machine replication: describe your state, start three [`Replica`]s, and get a replicated
 //! service with a durable log.
 //!
-//! With the feature `typed`, the state, commands and queries are serde types:
+//! With the feature `typed`, the state, commands and queries are serde types. Run this on three
+//! machines, with the numbers 1, 2 and 3:
 //!
 #![cfg_attr(feature = "typed", doc = "```no_run")]
 #![cfg_attr(not(feature = "typed"), doc = "```ignore")]
@@ -36,20 +37,26 @@
 //!     }
 //! }
 //!
-//! # async fn run() -> Result<(), Box<dyn std::error::Error>> {
-//! // Replicas 2 and 3 run on the other machines.
-//! let replica = Replica::builder(1)
-//!     .members(["10.0.0.1:7101", "10.0.0.2:7101", "10.0.0.3:7101"])
-//!     .directory("/var/lib/counter")
-//!     .start(Typed::new(Counter::default()))?;
-//! replica.ready().await?;
+//! #[tokio::main(flavor = "current_thread")]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let number = std::env::args().nth(1).ok_or("pass 1, 2 or 3")?.parse()?;
+//!     let replica = Replica::builder(number)
+//!         .members(["10.0.0.1:7101", "10.0.0.2:7101", "10.0.0.3:7101"])
+//!         .directory("/var/lib/counter")
+//!         .secret("replace this: openssl rand -hex 32") // the same on all three
+//!         .start(Typed::new(Counter::default()))?;
+//!     replica.ready().await?;
 //!
-//! let counter = TypedClient::<Counter>::from(replica.handle());
-//! let sum = counter.execute(&Command::Add(5)).await?;
-//! let read = counter.query(&(), Consistency::Linearizable).await?;
+//!     let counter = TypedClient::<Counter>::from(replica.handle());
+//!     let sum = counter.execute(&Command::Add(5)).await?;
+//!     let read = counter.query(&(), Consistency::Linearizable).await?;
+//!     println!("the sum was {sum}, and is {read}");
 //!
-//! replica.shutdown().await;
-//! # Ok(()) }
+//!     // The other replicas need this one for their majority.
+//!     tokio::signal::ctrl_c().await?;
+//!     replica.shutdown().await;
+//!     Ok(())
+//! }
 //! ```
 //!
 //! Outside async code, call `wait()` instead of `await`. [`Replica::ready`] is for async code only:
@@ -171,11 +178,6 @@ pub mod transport {
         Signaling, Transport, Wake, conformance,
     };
 }
-
-/// Compiles the example of the front page.
-#[cfg(doctest)]
-#[doc = include_str!("../../README.md")]
-struct Readme;
 
 /// Runs the example of the page about shards.
 #[cfg(all(doctest, feature = "client", feature = "shards"))]

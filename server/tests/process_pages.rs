@@ -5,7 +5,7 @@
 //! - `toml` and `text` blocks that begin with a path are files on each machine.
 //! - Blocks with `no_run` need what this test does not have. The book marks them.
 //! - `rust` blocks belong to the library's tutorial, which `.ci/tutorial` executes. That of the
-//!   front page is a doc test of `quorate`.
+//!   front page runs in `quorate/examples/services/front_pages`.
 //!
 //! `QUORATE_PAGE=backup` selects the pages with this word in their path.
 
