@@ -86,3 +86,11 @@ fn completions_and_manual_pages_cover_the_commands() {
     let page = fs::read_to_string(pages.join("quorate-member-replace.1")).expect("a page");
     assert!(page.contains("Replace a voter"), "{page}");
 }
+
+/// A replica that cannot open one of them falls back to TCP.
+#[test]
+fn the_unit_allows_the_devices_of_libibverbs_and_librdmacm() {
+    let unit = include_str!("../../deploy/quorate.service");
+    let allowed: Vec<_> = unit.lines().filter_map(|it| it.strip_prefix("DeviceAllow=")).collect();
+    assert_eq!(allowed, ["char-infiniband_verbs rw", "/dev/infiniband/rdma_cm rw"]);
+}
