@@ -1,7 +1,7 @@
 //! Job queues: scripts, collections and blocking pops while leaders are killed.
 
-use crate::process::Cluster;
 use crate::process::client::{Client, Outcome, Reply, encode, read_reply};
+use crate::process::{Cluster, PATIENCE};
 use std::collections::BTreeSet;
 use std::io::{BufReader, Write};
 use std::net::TcpStream;
@@ -101,6 +101,48 @@ fn blocking_pops_that_were_given_up_during_an_outage_take_nothing() {
     });
     client.insist("SET behind the-pops");
     assert_eq!(client.insist("LLEN jobs"), Reply::Integer(3));
+}
+
+#[test]
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_workers_that_only_wait_take_nothing_while_their_replica_is_cut_off() {
+    let mut cluster = Cluster::prepare("queue-idle-workers", "file", |config| {
+        config.client.request_timeout_ms = Some(1_000);
+    });
+    cluster.start_all();
+    let leader = cluster.leader();
+    let lonely = cluster.follower(&[]);
+    let other = cluster.follower(&[lonely]);
+    let mut client = Client::new(&cluster.address(lonely));
+    client.insist("DEL jobs");
+
+    // A worker waits once the replica has applied its first attempt.
+    let applied = |cluster: &Cluster| Some(cluster.report(lonely)?.counters.commands_applied);
+    let workers = [0; 3].map(|_| {
+        cluster.converged();
+        let before = applied(&cluster);
+        let mut worker = TcpStream::connect(cluster.address(lonely)).unwrap();
+        worker.write_all(b"BRPOP jobs 0\r\n").unwrap();
+        cluster.wait("a worker that waits", || (applied(&cluster) > before).then_some(()));
+        worker.set_read_timeout(Some(PATIENCE)).unwrap();
+        BufReader::new(worker)
+    });
+
+    cluster.pause(leader);
+    cluster.pause(other);
+    let replies = workers.map(|mut worker| read_reply(&mut worker).unwrap());
+
+    // The majority gets the jobs before anything that the replica has kept for it.
+    cluster.pause(lonely);
+    cluster.resume(leader);
+    cluster.resume(other);
+    Client::new(&cluster.address(leader)).insist("SADD majority serves");
+    let pushed = Client::new(&cluster.address(leader)).insist("RPUSH jobs a b c");
+    cluster.resume(lonely);
+    client.insist("SET behind the-pops");
+    assert_eq!(client.insist("LLEN jobs"), pushed, "{replies:?}");
+    let is_rejected = |reply: &Reply| format!("{reply:?}").contains("nothing was executed");
+    assert!(replies.iter().all(is_rejected), "{replies:?}");
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Blocking commands: the connection repeats one until the store's reply is not nil.
 //!
 //! A proposed write cannot be withdrawn. During an outage, clients time out and retry. Each of
-//! those pops would commit afterwards and remove a job that no client receives. A pop therefore
-//! begins with a linearizable read, which has no effect after a timeout.
+//! those pops would commit afterwards and remove a job that no client receives. Each attempt to
+//! pop therefore begins with a linearizable read, which has no effect after a timeout.
 
 use super::{Connection, Outcome};
 use crate::backend::{Backend, Freshness, SubmitError};
@@ -97,12 +97,14 @@ where
 
         let command = encode(database, operation, &words);
         let bytes = COPIES * command.len() + KEY_BYTES * keys.len();
-        if operation.is_write()
-            && let Some(outcome) = self.reach_majority(bytes).await?
-        {
-            return Ok(outcome);
-        }
         loop {
+            // Being woken is no evidence of a majority: a replica that is cut off wakes all
+            // waiters, and one that fails wakes the next.
+            if operation.is_write()
+                && let Some(outcome) = self.reach_majority(bytes).await?
+            {
+                return Ok(outcome);
+            }
             let outcome = self.call(1, operation.is_write(), &command).await?;
             if !matches!(outcome.tokens().next(), Some(Token::Nil | Token::NilArray)) {
                 return Ok(outcome);
