@@ -214,6 +214,42 @@ fn a_quiescent_sentinel_stops_naming_a_leader_that_hangs() {
     });
 }
 
+#[test]
+fn a_sentinel_without_a_leader_names_no_master() {
+    let mut cluster = Cluster::start("lonely-sentinel", "memory");
+    let leader = cluster.leader();
+    let follower = cluster.follower(&[]);
+    let other = cluster.follower(&[follower]);
+    let joining = cluster.join();
+
+    let assert_names_none = |cluster: &Cluster, node| {
+        let mut sentinel = Client::new(&cluster.address(node));
+        cluster.wait("no leader", || cluster.report(node).filter(|it| it.leader.is_none()));
+        assert_eq!(sentinel.reply("SENTINEL get-master-addr-by-name mymaster"), Reply::Array(None));
+        assert_eq!(sentinel.reply("SENTINEL MASTERS"), Reply::Array(Some(Vec::new())));
+        let master = format!("{:?}", sentinel.words("SENTINEL MASTER mymaster"));
+        assert!(master.contains("No such master"), "{master}");
+        let Reply::Array(Some(role)) = sentinel.reply("ROLE") else { panic!() };
+        assert_eq!(role[0], Reply::text("slave"));
+    };
+    assert_names_none(&cluster, joining);
+
+    cluster.pause(follower);
+    cluster.pause(other);
+    assert_names_none(&cluster, leader);
+
+    cluster.pause(leader);
+    cluster.resume(follower);
+    assert_names_none(&cluster, follower);
+
+    cluster.resume(other);
+    let mut sentinel = Client::new(&cluster.address(follower));
+    cluster.wait("a master", || {
+        let named = sentinel.reply("SENTINEL get-master-addr-by-name mymaster");
+        (named != Reply::Array(None)).then_some(())
+    });
+}
+
 fn kill_leader(cluster: &mut Cluster) {
     cluster.kill(cluster.leader());
 }

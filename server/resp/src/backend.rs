@@ -135,11 +135,9 @@ pub trait Backend: Clone + Send + Sync + 'static {
 /// The members that serve clients, with their addresses as `host:port`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Topology {
-    /// This replica.
-    pub own: String,
-    /// All other ones.
+    /// All but this replica.
     pub others: Vec<String>,
-    /// The leader, if this replica follows one or leads.
+    /// The leader, if this replica follows one or leads, and applies its log.
     pub leader: Option<String>,
     /// A number that rises with each election.
     pub epoch: u64,

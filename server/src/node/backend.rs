@@ -5,8 +5,8 @@ use crate::advice;
 use crate::config::OnFollower;
 use crate::node::health::Health;
 use quorate::{
-    Bytes, Consistency, Failure, Handle, NodeId, Reason, ReconfigurationError, RoleName, Slot,
-    Status,
+    Bytes, Consistency, Failure, Handle, NodeId, Problem, Reason, ReconfigurationError, RoleName,
+    Slot, Status,
 };
 use quorate_consensus::LATE_SLOTS;
 use quorate_replica::Commands;
@@ -112,7 +112,8 @@ impl ReplicaBackend {
     }
 
     fn accepts_writes(&self, status: &Status) -> bool {
-        self.on_follower == OnFollower::Forward || status.role == RoleName::Leader
+        working_leader(status)
+            .is_some_and(|leader| self.on_follower == OnFollower::Forward || leader == status.node)
     }
 
     /// Sends `+switch-master` to the subscribers of this replica whenever the leader changes.
@@ -127,7 +128,8 @@ impl ReplicaBackend {
             }
 
             let status = self.handle.status();
-            let leader = status.leader.and_then(|leader| self.client_address(&status, leader));
+            let leader =
+                working_leader(&status).and_then(|leader| self.client_address(&status, leader));
             let Some(new) = leader else { continue };
             // The first leader is announced too: a client may have seen one before it.
             let old = known.replace(new.clone());
@@ -164,6 +166,12 @@ impl ReplicaBackend {
             Failure::Rejected(reason) => SubmitError::Rejected(reason.to_string()),
         }
     }
+}
+
+/// The leader for which this replica can vouch. One that was removed, or has failed, may still
+/// remember a leader of the past.
+fn working_leader(status: &Status) -> Option<NodeId> {
+    status.leader.filter(|_| !status.problem.as_ref().is_some_and(Problem::stops_updates))
 }
 
 /// The error code of a rejected membership change.
@@ -274,9 +282,8 @@ impl Backend for ReplicaBackend {
         };
         let others = members.into_iter().filter(|node| *node != status.node);
         Topology {
-            own: self.client_address(&status, status.node).unwrap_or_default(),
             others: others.filter_map(|node| self.client_address(&status, node)).collect(),
-            leader: status.leader.and_then(|leader| self.client_address(&status, leader)),
+            leader: working_leader(&status).and_then(|leader| self.client_address(&status, leader)),
             epoch: status.ballot.round,
             accepts_writes: self.accepts_writes(&status),
         }

@@ -2,6 +2,10 @@
 //!
 //! Clients are sent to the leader, where a write saves a hop. A former leader keeps forwarding, so
 //! a client that misses a change loses nothing.
+//!
+//! A replica without a leader cannot distinguish an election from a partition. It answers as a
+//! Sentinel that does not monitor the service, so that the client asks the next one. The flag
+//! `s_down` would need an address to go with it, and `get-master-addr-by-name` has no flags.
 
 use crate::backend::{Backend, Topology};
 use crate::pubsub::Broker;
@@ -9,6 +13,10 @@ use crate::wire::keyword::is;
 use crate::wire::writer::Writer;
 use quorate_store::Args;
 use sha1::{Digest, Sha1};
+
+/// It begins with the text of Sentinel.
+const NO_MASTER: &str =
+    "ERR No such master with that name: this replica has no leader, ask another Sentinel";
 
 /// The host, without the brackets of IPv6, and the port of an address.
 fn split(address: &str) -> (&str, &str) {
@@ -35,22 +43,24 @@ pub(crate) fn role(backend: &impl Backend, writer: &mut Writer<'_>) {
 /// `SENTINEL`. `name` is that of the service for `MASTERS`; the other subcommands accept any.
 pub(crate) fn run(name: &str, args: Args<'_>, topology: &Topology, writer: &mut Writer<'_>) {
     let name = args.get(2).unwrap_or(name.as_bytes());
-    // During an election this replica holds the commands of its clients for the next leader.
-    let primary = topology.leader.as_deref().unwrap_or(&topology.own);
+    let primary = topology.leader.as_deref();
     let describe = |address, flags, writer: &mut Writer<'_>| {
         put_instance(name, address, flags, topology, writer);
     };
     match args.at(1) {
         word if is(word, "get-master-addr-by-name") => {
-            let (host, port) = split(primary);
+            let Some((host, port)) = primary.map(split) else { return writer.nil_array() };
             writer.array(2);
             writer.bulk(host.as_bytes());
             writer.bulk(port.as_bytes());
         }
-        word if is(word, "master") => describe(primary, "master", writer),
+        word if is(word, "master") => match primary {
+            Some(primary) => describe(primary, "master", writer),
+            None => writer.error(NO_MASTER),
+        },
         word if is(word, "masters") => {
-            writer.array(1);
-            describe(primary, "master", writer);
+            writer.array(usize::from(primary.is_some()));
+            primary.into_iter().for_each(|primary| describe(primary, "master", writer));
         }
         word if is(word, "sentinels") => {
             writer.array(topology.others.len());
