@@ -262,3 +262,26 @@ fn long_queues_run_and_follow_the_leader_as_clients_of_sentinel() {
         crate::process_clients::run(Command::new(interpreter), program, &mut cluster, kill_leader);
     }
 }
+
+#[test]
+fn no_client_publishes_on_the_channels_of_sentinel() {
+    let cluster = Cluster::start("sentinel-channels", "memory");
+    let mut client = Client::new(&cluster.address(cluster.leader()));
+    client.insist("EVAL return 0");
+    let assert_refused = |outcome: Outcome| {
+        let text = format!("{outcome:?}");
+        assert!(text.contains("belongs to Sentinel"), "{text}");
+    };
+
+    let script = b"return redis.call('publish', ARGV[1], 'mymaster')";
+    for channel in ["+switch-master", "switch-master", "+sdown", "-odown", "+slave", "+sentinel"] {
+        assert_refused(client.words(&format!("PUBLISH {channel} mymaster")));
+        assert_refused(client.call(&[b"EVAL", script, b"0", channel.as_bytes()]));
+        client.reply("MULTI");
+        client.reply(&format!("PUBLISH {channel} mymaster"));
+        assert_refused(client.words("EXEC"));
+    }
+    for channel in ["+4930123456", "+news", "sentinel", "switch-master-room"] {
+        assert_eq!(client.insist(&format!("PUBLISH {channel} text")), Reply::Integer(0));
+    }
+}

@@ -385,6 +385,12 @@ pub(crate) fn persist(args: Args<'_>) -> Parsed<'_> {
 }
 
 pub(crate) fn publish(args: Args<'_>) -> Parsed<'_> {
+    // Transactions and scripts pass here too, whatever their user may do.
+    if super::sentinel::is_reserved(args.at(1)) {
+        return Err(
+            "ERR this channel belongs to Sentinel, and only the server publishes there".into()
+        );
+    }
     Ok(Command::Publish { channel: args.at(1), message: args.at(2) })
 }
 

@@ -99,6 +99,33 @@ fn put_instance(
     }
 }
 
+/// The events of Sentinel without their signs. Clients act on more of them than this server sends.
+#[rustfmt::skip]
+const EVENTS: &[&[u8]] = &[
+    b"config-update-from", b"convert-to-slave", b"dup-sentinel", b"elected-leader",
+    b"failover-detected", b"failover-end", b"failover-end-for-timeout", b"fix-slave-config",
+    b"monitor", b"new-epoch", b"no-good-slave", b"odown", b"promoted-slave", b"reboot",
+    b"replica-reconf-done", b"reset-master", b"role-change", b"sdown", b"selected-slave",
+    b"sentinel", b"sentinel-address-switch", b"sentinel-address-update", b"set", b"slave",
+    b"slave-reconf-done", b"slave-reconf-inprog", b"slave-reconf-sent", b"switch-master", b"tilt",
+    b"try-failover", b"vote-for-leader",
+];
+
+/// Whether only the server may write to this channel. No client of a real Sentinel can publish its
+/// events, so clients trust them: they connect to the announced address, and log in there.
+pub(crate) fn is_reserved(channel: &[u8]) -> bool {
+    let event = match channel {
+        [b'+' | b'-', event @ ..] => event,
+        // Sentinel's manual lists some events without a sign, and clients subscribe to those names.
+        // A plain word such as `monitor` remains an ordinary channel.
+        event if event.contains(&b'-') => event,
+        _ => return channel == b"__sentinel__:hello",
+    };
+    let is_failover_step =
+        event.starts_with(b"failover-state-") || event.starts_with(b"failover-abort-");
+    is_failover_step || EVENTS.contains(&event)
+}
+
 /// Sends `+switch-master` to the subscribers of this replica, and before it `+sdown` for a former
 /// leader: node-redis subscribes to `switch-master`, without the sign, but also to that.
 pub fn announce_leader(broker: &Broker, name: &str, old: &str, new: &str) {
