@@ -1,85 +1,80 @@
-//! Resolution of host names on a separate thread, because the system's resolver blocks.
+//! Resolution of host names on separate threads, because the system's resolver blocks.
+//!
+//! Each lookup has a thread of its own. The name of a peer that is down may get no answer for many
+//! seconds, and behind a shared thread the names of the majority would wait as long.
 
-use crate::{Readiness, Target};
 use quorate_consensus::NodeId;
 use quorate_transport::Channel;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::mpsc::{self, Receiver, SyncSender, TryRecvError};
+use std::sync::mpsc::{self, Receiver, TryRecvError};
 use std::task::Waker;
 
-/// Maximum number of pending requests. Each dialing channel has at most one.
-const QUESTIONS_MAX: usize = 1024;
 /// Maximum number of addresses per name. They are tried in turn.
 const ADDRESSES_MAX: usize = 16;
 
 /// On success there is at least one address.
 type Answer = io::Result<Vec<SocketAddr>>;
 
-struct Question {
-    name: String,
-    answer: SyncSender<Answer>,
-    waker: Waker,
-}
-
-/// A question whose answer was not taken yet.
+/// A lookup whose answer was not taken yet.
 #[derive(Debug)]
 struct Lookup {
     name: String,
     answer: Receiver<Answer>,
 }
 
-/// The thread starts with the first question, and ends after the last when this value is dropped.
-#[derive(Debug, Default)]
+/// The lookups in progress. A channel waits for its answer before it asks again, so the number of
+/// channels bounds the number of threads, apart from those for an address that has just changed.
+#[derive(Debug)]
 pub(crate) struct Resolver {
-    questions: Option<SyncSender<Question>>,
+    look_up: fn(&str) -> Answer,
     lookups: BTreeMap<(NodeId, Channel), Lookup>,
 }
 
+impl Default for Resolver {
+    fn default() -> Self {
+        Self { look_up, lookups: BTreeMap::new() }
+    }
+}
+
 impl Resolver {
-    /// Takes the answer for `target`, or fails with `WouldBlock` and wakes `readiness` later.
-    pub(crate) fn resolve(&mut self, target: Target<'_>, readiness: Readiness<'_>) -> Answer {
-        let key = (target.peer, target.channel);
-        let lookup = match self.lookups.remove(&key) {
-            Some(lookup) if lookup.name == target.address => lookup,
-            _ => self.ask(target.address, readiness.waker())?,
+    /// Takes the answer for `name`, which `channel` dials, or fails with `WouldBlock` and calls
+    /// `waker` later.
+    pub(crate) fn resolve(
+        &mut self,
+        channel: (NodeId, Channel),
+        name: &str,
+        waker: Waker,
+    ) -> Answer {
+        let lookup = match self.lookups.remove(&channel) {
+            Some(lookup) if lookup.name == name => lookup,
+            _ => self.start(name, waker)?,
         };
 
         match lookup.answer.try_recv() {
             Ok(answer) => answer,
             Err(TryRecvError::Empty) => {
-                self.lookups.insert(key, lookup);
+                self.lookups.insert(channel, lookup);
                 Err(io::ErrorKind::WouldBlock.into())
             }
             Err(TryRecvError::Disconnected) => Err(io::Error::other("the resolver has stopped")),
         }
     }
 
-    fn ask(&mut self, name: &str, waker: Waker) -> io::Result<Lookup> {
-        let questions = match &self.questions {
-            Some(questions) => questions,
-            None => self.questions.insert(start_thread()?),
-        };
+    fn start(&self, name: &str, waker: Waker) -> io::Result<Lookup> {
         let (sender, answer) = mpsc::sync_channel(1);
-        let question = Question { name: name.to_owned(), answer: sender, waker };
-        if questions.try_send(question).is_err() {
-            return Err(io::Error::other("too many pending name resolutions"));
-        }
-        Ok(Lookup { name: name.to_owned(), answer })
-    }
-}
-
-fn start_thread() -> io::Result<SyncSender<Question>> {
-    let (questions, asked) = mpsc::sync_channel::<Question>(QUESTIONS_MAX);
-    std::thread::Builder::new().name("quorate-resolver".into()).spawn(move || {
-        for Question { name, answer, waker } in asked {
-            if answer.send(look_up(&name)).is_ok() {
+        let look_up = self.look_up;
+        let question = name.to_owned();
+        let thread = std::thread::Builder::new().name("quorate-resolver".into()).spawn(move || {
+            if sender.send(look_up(&question)).is_ok() {
                 waker.wake();
             }
-        }
-    })?;
-    Ok(questions)
+        });
+        // A lack of threads is `EAGAIN`, which the transport would take for a lookup in progress.
+        thread.map_err(|error| io::Error::other(format!("no thread for the resolver: {error}")))?;
+        Ok(Lookup { name: name.to_owned(), answer })
+    }
 }
 
 fn look_up(name: &str) -> Answer {
@@ -89,4 +84,39 @@ fn look_up(name: &str) -> Answer {
         return Err(io::Error::other("the name has no address"));
     }
     Ok(addresses)
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
+mod tests {
+    use super::*;
+    use std::sync::Mutex;
+    use std::time::{Duration, Instant};
+
+    /// The lookup of the name `silent` ends when the test releases this lock.
+    static NAME_SERVER: Mutex<()> = Mutex::new(());
+
+    #[test]
+    fn a_name_without_an_answer_delays_no_other() {
+        let _silence = NAME_SERVER.lock().unwrap();
+        let look_up = |name: &str| {
+            if name == "silent" {
+                drop(NAME_SERVER.lock());
+            }
+            Ok(vec![SocketAddr::from(([10, 0, 0, 2], 7101))])
+        };
+        let mut resolver = Resolver { look_up, ..Resolver::default() };
+        let mut is_resolved = |peer, name| {
+            let channel = (NodeId(peer), Channel::Control);
+            resolver.resolve(channel, name, Waker::noop().clone()).is_ok()
+        };
+
+        assert!(!is_resolved(1, "silent"));
+        let deadline = Instant::now() + Duration::from_secs(20);
+        while !is_resolved(2, "known") {
+            assert!(Instant::now() < deadline, "it waits for the silent name");
+            std::thread::yield_now();
+        }
+        assert!(!is_resolved(1, "silent"));
+    }
 }

@@ -95,7 +95,9 @@ impl Connector for Tcp {
         let address = match target.address.parse() {
             Ok(literal) => literal,
             Err(_) => {
-                let addresses = self.resolver.resolve(target, readiness)?;
+                let channel = (target.peer, target.channel);
+                let addresses =
+                    self.resolver.resolve(channel, target.address, readiness.waker())?;
                 addresses[target.failures % addresses.len()]
             }
         };
