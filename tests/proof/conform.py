@@ -23,7 +23,7 @@ from replay import Replay
 ROOT = pathlib.Path(__file__).resolve().parents[2]
 FORGED = "forged scripts refused"
 WALKS = ["walk", "walk", "walk", "storm"]
-CLUSTERS = [[], [], [], [], ["--passive"], ["--disasters"], [], ["--passive"]]
+CLUSTERS = [[], [], [], ["--focus", "leases"], ["--passive"], ["--disasters"], [], ["--passive"]]
 
 
 @functools.cache

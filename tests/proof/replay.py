@@ -8,6 +8,7 @@ import collections
 
 import numpy
 from execute import Refused, Run
+from pings import Pings
 from recording import READS_PER_NODE, items
 
 
@@ -78,7 +79,7 @@ class Replay:
         self.y = Run(program, recording.sizes(), self.constants)
         self.step, self.attempt = self.y.step, self.y.attempt
         self.future, self.process = processes(recording), {}
-        self.line = None
+        self.pings, self.line = Pings(), None
         # Only the promises that an election has used are steps.
         self.used = {(recording.nodes[line.words[1]], line.words[0], *line.words[2:4])
                      for line in recording.lines if line.kind == "received"}
@@ -128,7 +129,7 @@ class Replay:
                 process.durable_vote = max(process.durable_vote, (b, s))
         process.durable = max(process.durable, int(count))
 
-    def on_start(self, n, promised, commit, log_first, is_intact, *_):
+    def on_start(self, n, promised, commit, log_first, is_intact, now, lease, drift_ppm, _):
         y, process, commit = self.y, self.future[n].pop(0), int(commit)
         disk = {s: entry for s, entry in process.disk.items() if s >= int(log_first)}
         # A checkpoint must cover what the log lacks.
@@ -149,6 +150,7 @@ class Replay:
         self.step("recall_commit_slot", n, commit)
         self.expect(y.promised[n] == self.ballot[promised], "starts with another promise")
         self.expect(y.commit_slot[n] == commit, "starts below its checkpoint")
+        self.pings.on_start(n, self.ballot[promised] != 0, int(now), int(lease), int(drift_ppm))
 
     def restart(self, n, disk, covered, checkpoint, is_intact):
         y = self.y
@@ -204,11 +206,12 @@ class Replay:
         self.step("campaign" if process.is_campaigning else "promise", n, b)
         process.is_campaigning = False
 
-    def on_reply(self, n, ballot, commit, runs, asked, first, last, released, _):
+    def on_reply(self, n, ballot, commit, runs, asked, first, last, released, now):
         y, b, h = self.y, self.ballot[ballot], self.ballot[released]
+        self.pings.on_reply(n, b, h, int(now))
         if (n, ballot, commit, runs) not in self.used or y.replied[n, b]:
             return
-        # The grant has run out. If its leader still uses the lease, that read is refused.
+        # `Pings` has checked that the grant has run out.
         if y.granted[n] > h:
             self.step("end_lease", n, y.granted[n])
             self.step("end_grant", n)
@@ -334,6 +337,7 @@ class Replay:
     # Reads. Each leader of the model confirms a read as early as it may.
 
     def on_read(self, n, ticket):
+        self.pings.on_read(n, int(ticket))
         reads = self.process[n].reads
         if len(reads) == READS_PER_NODE:
             if not self.y.damaged[n]:
@@ -359,16 +363,34 @@ class Replay:
                 if not self.attempt("confirm_read", n, b, r, q) and y.damaged[reader]:
                     self.step("report_last_slot", reader, b, r)
 
-    def on_pong(self, n, ballot, ping, lease, _):
-        b = self.ballot[ballot]
+    def quorum_test(self, n):
+        """Whether some nodes and the leader n are a quorum for its first open slot."""
+        v = self.y.in_force[self.y.promised[n], self.y.commit_slot[n]]
+        return lambda others: self.constants["is_quorum"][sum(1 << m for m in {n, *others}), v]
+
+    def on_ping(self, n, ping, now):
+        self.pings.on_ping(n, self.y.promised[n], int(ping), int(now))
+
+    def on_confirm(self, n, ping, ticket):
+        self.pings.on_confirm(self.y.promised[n], int(ping), int(ticket), self.quorum_test(n))
+
+    def on_lease(self, n, time):
+        self.pings.on_lease(self.y.promised[n], int(time), self.quorum_test(n))
+
+    def on_pong(self, n, ballot, ping, lease_micros, now):
+        b, lease = self.ballot[ballot], int(lease_micros) * 1000
+        self.pings.on_pong(n, b, int(ping), lease, int(now))
         for r in self.open_reads:
             self.step("answer_ping", n, b, r)
-        if int(lease):
+        if lease:
             self.expect_durable_promise(n, b)
             if self.attempt("grant_lease", n, b):
                 self.sync(n)
                 self.step("grant_lease", n, b)
         self.confirm_reads()
+
+    def on_grant(self, n, now, end):
+        self.pings.on_grant(n, int(now), int(end))
 
     def on_give_up_lease(self, n, ballot):
         self.step("release_lease", n, self.ballot[ballot])

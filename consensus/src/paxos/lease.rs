@@ -5,7 +5,7 @@
 
 use super::state::State;
 use crate::role::Role;
-use crate::trace::trace;
+use crate::trace::{Trace, trace};
 use crate::{Ballot, Nanos, NodeId, Row, ensures};
 use alloc::collections::VecDeque;
 
@@ -46,9 +46,10 @@ struct Grant {
 
 impl Lease {
     /// The clock was read. A grant starts at the first reading after its ping arrived.
-    pub(super) fn on_time(&mut self, now: Nanos) {
+    pub(super) fn on_time(&mut self, now: Nanos, trace: &Trace) {
         if let Some(grant) = self.grant.as_mut().filter(|grant| grant.until.is_none()) {
             grant.until = Some(now + grant.length);
+            trace!(trace, "grant {} {}", now.0, grant.until.unwrap_or_default().0);
         }
     }
 
@@ -165,6 +166,7 @@ impl Lease {
         leader.ping += 1;
         self.newest_ping = leader.ping;
         self.record_ping(leader.ping, state.now);
+        trace!(state.settings.trace, "ping {} {}", leader.ping, state.now.0);
         leader.ping
     }
 
@@ -203,6 +205,7 @@ impl Lease {
         let newest = times.filter(|since| is_granted_since(*since)).max();
         if let Some(since) = newest {
             self.extend(since + self.lease_length(state));
+            trace!(state.settings.trace, "lease {}", self.until.0);
         }
     }
 
@@ -302,7 +305,7 @@ mod tests {
         lease.grant(Nanos(100), ballot(1), Nanos(50));
         assert!(lease.binds(Nanos(1_000), ballot(2), Ballot::ZERO));
 
-        lease.on_time(Nanos(1_000));
+        lease.on_time(Nanos(1_000), &Trace::default());
         assert!(lease.binds(Nanos(1_049), ballot(2), Ballot::ZERO));
         assert!(!lease.binds(Nanos(1_049), ballot(1), Ballot::ZERO), "the leader itself");
         assert!(!lease.binds(Nanos(1_049), ballot(2), ballot(1)), "released");

@@ -305,7 +305,7 @@ impl Paxos {
             return;
         }
         self.state.now = now;
-        self.reads.lease.on_time(now);
+        self.reads.lease.on_time(now, &self.state.settings.trace);
         if self.state.is_leader() {
             self.reads.age();
         }

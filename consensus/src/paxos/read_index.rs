@@ -161,6 +161,7 @@ impl Reads {
 
     fn start_unconfirmed_reads(&mut self, state: &mut State) {
         if self.lease.holds_lease(state) {
+            trace!(state.settings.trace, "lease {}", state.now.0);
             let batch = core::mem::take(&mut self.aged);
             return self.release_reads(state, batch, state.commit_slot);
         }
@@ -259,6 +260,7 @@ impl Reads {
             return;
         }
         let Some(Confirming { batch, .. }) = self.confirming.take() else { return };
+        trace!(state.settings.trace, "confirm {ping} {}", batch.local.unwrap_or(0));
         self.release_reads(state, batch, slot);
         self.start_reads(state);
     }

@@ -61,13 +61,14 @@ impl State {
         settings.trace = settings.trace.of(member);
         trace!(
             settings.trace,
-            "start {} {} {} {} {} {} {}",
+            "start {} {} {} {} {} {} {} {}",
             restored.promised,
             restored.commit_slot,
             restored.log_first,
             restored.state_intact,
             now.0,
             settings.lease.0,
+            settings.clock_drift_ppm,
             Word(restored.configurations.at(restored.commit_slot.next()))
         );
 

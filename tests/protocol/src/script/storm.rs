@@ -2,7 +2,8 @@
 //!
 //! A random walk rarely gets beyond two unfinished leaderships. Here every leader is elected by a
 //! random group, repeats the same membership change, and ends in a crash of all replicas. So the
-//! logs become mixtures of many ballots, and each of them is read by a restart.
+//! logs become mixtures of many ballots, and each of them is read by a restart. Under the last
+//! leader, one follower loses the end of its log and repairs it.
 
 use super::cluster::{Cluster, Options};
 use super::network::Channel;
@@ -38,6 +39,9 @@ pub fn storm(seed: u64, aloud: bool, steps: Trace) -> Walked {
         if let Some(leader) = storm.elect() {
             storm.lead(leader);
         }
+    }
+    if let Some(leader) = storm.cluster.leaders().pop() {
+        storm.damage_a_follower(leader);
     }
     let chosen = storm.cluster.ledger().chosen().len() as u64;
     Walked { wrong: storm.cluster.take_violations(), chosen, ..Walked::default() }
@@ -98,6 +102,29 @@ impl Storm {
                 self.deliver_all_but_records();
             }
         }
+    }
+
+    /// The follower loses entries for which it has voted, and which may not be chosen yet. The
+    /// leader answers its question (rule A10) before the records arrive again. In a walk the
+    /// records nearly always come first, which hides a repair that ends too early.
+    fn damage_a_follower(&mut self, leader: NodeId) {
+        let mut followers = self.cluster.nodes();
+        followers.retain(|node| *node != leader);
+        let follower = followers[self.random.below(followers.len() as u64) as usize];
+
+        self.cluster.crash(follower);
+        let Some(replica) = self.cluster.replica_mut(follower) else { return };
+        let also_lost = self.random.below(3) as usize;
+        if let Some(&first_lost) = replica.disk.log.keys().nth_back(also_lost) {
+            replica.damage(first_lost, false);
+        }
+        self.cluster.restart(follower, Slot(u64::MAX));
+
+        for _ in 0..3 {
+            self.deliver_all_but_records();
+            self.cluster.tick(Nanos::from_millis(50), &[leader, follower]);
+        }
+        self.cluster.settle();
     }
 
     fn propose(&mut self, leader: NodeId) {
