@@ -422,7 +422,8 @@ fn damaged_checkpoints_are_replaced_by_an_older_one_or_by_a_peer() {
     replicas[0] = cluster.start(1);
     assert_eq!(read(&replicas[0].handle()), expected(3000));
     let handle = replicas[0].handle();
-    until("the status is current", || handle.status().checkpoints.bad == 1);
+    until("a replacement of the damaged one", || handle.status().checkpoints.taken == 1);
+    assert_eq!(handle.status().checkpoints.bad, 0);
     let status = handle.status();
     assert_eq!((status.checkpoints.received, status.votes), (0, true));
 
@@ -485,4 +486,50 @@ fn a_command_covered_by_a_fetched_checkpoint_gets_its_reply() {
     assert_eq!(reply, expected(51).len().to_string());
     until("the status is current", || handle.status().checkpoints.received == 1);
     assert_eq!(read(&handle), expected(written));
+}
+
+// Rule K5.
+#[test]
+fn the_backup_after_one_that_found_damage_succeeds_without_a_write_between_them() {
+    let cluster = Cluster::new(11, |options| options.scrub_interval = Duration::ZERO);
+    let replicas: Vec<_> = (1..=3).map(|node| cluster.start(node)).collect();
+    let handle = replicas[0].handle();
+    write(&handle, 0, 10);
+    let mut intact = Vec::new();
+    let slot = handle.backup(&mut intact).unwrap().slot;
+
+    damage(&cluster.directory(1), slot);
+    let error = handle.backup(Vec::new()).unwrap_err().to_string();
+    assert!(error.contains("is damaged") && error.contains("repeat the backup"), "{error}");
+
+    let mut repeated = Vec::new();
+    assert_eq!(handle.backup(&mut repeated).unwrap().slot, slot);
+    assert_eq!(repeated, intact);
+}
+
+// Rule K5.
+#[test]
+fn a_damaged_checkpoint_that_a_peer_asks_for_is_replaced_although_an_older_one_serves() {
+    let cluster = Cluster::new(12, |options| options.scrub_interval = Duration::ZERO);
+    let mut replicas: Vec<_> = (1..=3).map(|node| cluster.start(node)).collect();
+    let handles = [0, 1].map(|index| replicas[index].handle());
+    write(&handles[0], 0, 1);
+    stop(&mut replicas[2]);
+    for round in 0..2 {
+        (0..40).for_each(|_| drop(handles[0].propose(&[b'x'; 7 << 10]).wait().unwrap()));
+        for (node, handle) in (1..).zip(&handles) {
+            handle.barrier().wait().unwrap();
+            let slot = handle.checkpoint().wait().unwrap().slot;
+            if round == 1 {
+                damage(&cluster.directory(node), slot);
+            }
+        }
+    }
+
+    replicas[2] = cluster.start(3);
+    until("a replacement at the source of the transfer", || {
+        let mut checkpoints = handles.iter().map(|handle| handle.status().checkpoints);
+        checkpoints.any(|it| (it.taken, it.kept, it.bad) == (3, 2, 0))
+    });
+    assert_eq!(read(&replicas[2].handle()), read(&handles[0]));
 }

@@ -142,6 +142,8 @@ impl Worker {
                 let blocks = self.export(slot, first);
                 let moved = blocks.as_ref().map_or(0, Bytes::len) as u64;
                 self.shared.queue().reads -= 1;
+                // If it was damaged, the next request for a checkpoint must see that.
+                self.publish_summary();
                 let _ = reply.send(blocks);
                 moved
             }
@@ -449,12 +451,18 @@ impl Worker {
             return Ok(Bytes::new());
         }
 
-        let blocks = self.store.blocks(&found, first, IMAGE_PIECE_BYTES).map_err(|error| {
-            self.store.mark_damaged(slot);
-            unreadable(error.to_string())
-        })?;
-        self.pin(None, slot);
-        Ok(blocks.into())
+        match self.store.blocks(&found, first, IMAGE_PIECE_BYTES) {
+            Ok(blocks) => {
+                self.pin(None, slot);
+                Ok(blocks.into())
+            }
+            Err(error @ CheckpointError::Full { .. }) => Err(unreadable(error.to_string())),
+            Err(error) => {
+                tracing::error!(%error, "a backup found a damaged checkpoint; taking another one");
+                self.store.mark_damaged(slot);
+                Err(unreadable(format!("{error}. A new one replaces it: repeat the backup")))
+            }
+        }
     }
 
     /// The checkpoint that a peer should get, and its first block: the one it requested if it still

@@ -246,13 +246,16 @@ impl Checkpoints {
             && (self.newest_is_useless(cluster) || self.is_due_by_policy(now, slot, bytes))
     }
 
-    /// Whether peers cannot use the newest checkpoint: it precedes a recovery (rule N7), or it is
-    /// damaged. The log may be trimmed up to it, so that lagging peers need another one.
+    /// Whether peers and backups cannot use the newest checkpoint: it precedes a recovery (rule
+    /// N7), or a read has found it damaged. The log may be trimmed up to it, so that a restart and
+    /// lagging peers need another one.
     pub(super) fn newest_is_useless(&self, cluster: u64) -> bool {
         let Some(newest) = &self.newest else { return false };
         let is_installed =
             || self.steps.summary().installed.iter().any(|found| found.id == newest.id);
-        newest.id.cluster != cluster || (self.is_wanted && !is_installed())
+        // A transfer from a peer removes it, too, and brings its own replacement.
+        let is_needed = self.is_wanted || self.transfer.is_none();
+        newest.id.cluster != cluster || (is_needed && !is_installed())
     }
 
     fn is_due_by_policy(&self, now: Nanos, slot: Slot, bytes: u64) -> bool {
