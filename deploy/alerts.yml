@@ -80,6 +80,14 @@ groups:
           summary: "The clock of {{ $labels.instance }} is off by {{ $value }} seconds."
           action: Check the time synchronization of the machine.
 
+      - alert: QuorateTimeAhead
+        expr: max by (job) (quorate_time_skew_seconds) > 5
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Replicated time is {{ $value }} seconds ahead of the clocks, so keys expire early."
+          action: Check that the clocks are right, then run `quorate reset-time`.
+
       - alert: QuorateConnectionsRejected
         expr: increase(quorate_client_connections_rejected_total[5m]) > 0
         labels: {severity: warning}

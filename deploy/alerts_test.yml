@@ -63,3 +63,18 @@ tests:
             exp_annotations:
               summary: The certificate in k of a expires within 14 days.
               action: Renew it. The replica loads the new files without a restart.
+
+  - name: replicated time that stays ahead of the clocks
+    interval: 1m
+    input_series:
+      - {series: 'quorate_time_skew_seconds{job="quorate", instance="a"}', values: 0 3600x5}
+      - {series: 'quorate_time_skew_seconds{job="quorate", instance="b"}', values: 0x6}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: QuorateTimeAhead}
+      - eval_time: 3m
+        alertname: QuorateTimeAhead
+        exp_alerts:
+          - exp_labels: {severity: critical, job: quorate}
+            exp_annotations:
+              summary: Replicated time is 3600 seconds ahead of the clocks, so keys expire early.
+              action: Check that the clocks are right, then run `quorate reset-time`.

@@ -220,6 +220,32 @@ impl NewCluster {
     }
 }
 
+/// Sets replicated time back, on the request of an operator (rule T6). A group of
+/// [`CONTROL_SESSION`] contains it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ResetTime {
+    /// How far replicated time is behind the time stamps from now on. It includes all earlier
+    /// resets, so that a repeated request does not set time back twice.
+    pub set_back_ms: u64,
+}
+
+impl ResetTime {
+    const TAG: u8 = 5;
+
+    /// A group with this command only.
+    #[must_use]
+    pub fn to_group(self) -> Bytes {
+        control_group(&[&[9, Self::TAG], &self.set_back_ms.to_le_bytes()[..]].concat())
+    }
+
+    /// Decodes the content of an item. None for any other bytes.
+    #[must_use]
+    pub fn decode(item: &[u8]) -> Option<Self> {
+        let set_back_ms = item.strip_prefix(&[Self::TAG])?.try_into().ok()?;
+        Some(Self { set_back_ms: u64::from_le_bytes(set_back_ms) })
+    }
+}
+
 /// A group of [`CONTROL_SESSION`] with one item.
 fn control_group(item: &[u8]) -> Bytes {
     let header = GroupHeader {

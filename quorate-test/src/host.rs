@@ -238,6 +238,10 @@ impl StateMachine for HostedMachine {
         self.host.enter_at(time_ms, || self.inner.advance(time_ms));
     }
 
+    fn set_time_back(&mut self, by_ms: u64) {
+        self.host.enter(|| self.inner.set_time_back(by_ms));
+    }
+
     fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
         let inner = self.host.enter(|| self.inner.checkpoint())?;
         Some(Box::new(Hosted { inner, host: Arc::clone(&self.host) }))

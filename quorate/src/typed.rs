@@ -115,6 +115,9 @@ pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'stat
     /// See [`StateMachine::advance`].
     fn advance(&mut self, _time_ms: u64) {}
 
+    /// See [`StateMachine::set_time_back`].
+    fn set_time_back(&mut self, _by_ms: u64) {}
+
     /// See [`StateMachine::enter_new_cluster`].
     fn enter_new_cluster(&mut self, _time_ms: u64) {}
 
@@ -295,6 +298,11 @@ impl<M: TypedStateMachine> StateMachine for Typed<M> {
     fn privileged(&self) -> fn(&[u8]) -> bool {
         // An activation stops every replica that does not support its version.
         |command| command.starts_with(ACTIVATE)
+    }
+
+    fn set_time_back(&mut self, by_ms: u64) {
+        self.machine.set_time_back(by_ms);
+        self.notify();
     }
 
     fn enter_new_cluster(&mut self, time_ms: u64) {

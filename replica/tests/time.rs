@@ -3,7 +3,8 @@
 use bytes::BytesMut;
 use quorate_consensus::{Nanos, NodeId};
 use quorate_replica::{
-    Clock, Consistency, Context, Handle, LeaderEligibility, Node, Pending, Runner, StateMachine,
+    Clock, Consistency, Context, Handle, LeaderEligibility, Node, Pending, Problem, Runner,
+    StateMachine,
 };
 use quorate_rig::{Driven, Start, Turns, members};
 use quorate_support_network::MemoryNetwork;
@@ -36,6 +37,10 @@ impl StateMachine for Stamps {
         self.advances.lock().unwrap().push(time_ms);
         let mut deadline = self.deadline.lock().unwrap();
         *deadline = deadline.filter(|due| *due > time_ms);
+    }
+
+    fn set_time_back(&mut self, by_ms: u64) {
+        self.deadline.lock().unwrap().iter_mut().for_each(|due| *due -= by_ms);
     }
 }
 
@@ -180,6 +185,46 @@ fn one_clock_does_not_decide_the_time() {
     let right_ms = cluster.right_ms() + 7_200_000;
     let stamp_ms = stamp(&mut cluster, &machines[next], next);
     assert!(stamp_ms.abs_diff(right_ms) < 100, "{stamp_ms} at {right_ms}");
+}
+
+// Rule T6.
+#[test]
+fn time_that_is_ahead_of_all_clocks_is_a_problem_until_it_is_reset() {
+    let network = MemoryNetwork::new(1);
+    let machines: [Stamps; 3] = Default::default();
+    let nodes = members().into_iter().zip(machines.clone());
+    let nodes = nodes.map(|(node, machine)| Start::of(node).node_in(&network, machine));
+    let mut cluster = Driven::new(nodes, Nanos::MILLISECOND);
+    cluster.leads_ms = vec![7_200_000; 3];
+    cluster.within(5_000, "a leader", |cluster| cluster.leader().is_some());
+    let leader = cluster.leader().unwrap();
+    let follower = (leader + 1) % 3;
+    let deadline = stamp(&mut cluster, &machines[leader], leader) + 20_000;
+
+    cluster.leads_ms = vec![0; 3];
+    let all_have = |cluster: &Driven, is_it: fn(Option<Problem>) -> bool| {
+        cluster.nodes.iter().flatten().all(|node| is_it(node.status().problem))
+    };
+    cluster.within(15_000, "the problem", |cluster| {
+        all_have(cluster, |it| matches!(it, Some(Problem::TimeAhead { ahead_ms: 7_190_000.. })))
+    });
+    machines.iter().for_each(|machine| *machine.deadline.lock().unwrap() = Some(deadline));
+    let remaining_ms = deadline - stamp(&mut cluster, &machines[leader], leader);
+    let due_ms = cluster.right_ms() + remaining_ms;
+
+    // Only the leader takes the request, and two requests count as one.
+    let requests = [follower, leader, leader].map(|at| cluster.node(at).handle().reset_time());
+    cluster.turns(100);
+    assert_eq!(requests.map(|request| request.wait().is_ok()), [false, true, true]);
+    assert!(all_have(&cluster, |problem| problem.is_none()));
+
+    // The next leader continues with the new time, and the deadline has kept its remaining time.
+    cluster.nodes[leader] = None;
+    cluster.within(5_000, "the next leader", |cluster| cluster.leader().is_some());
+    let stamp_ms = stamp(&mut cluster, &machines[follower], follower);
+    assert!(stamp_ms.abs_diff(cluster.right_ms()) < 100, "{stamp_ms}");
+    cluster.within(25_000, "the deadline", |_| machines[follower].next_deadline_ms().is_none());
+    assert!(cluster.right_ms().abs_diff(due_ms) < 100, "{} for {due_ms}", cluster.right_ms());
 }
 
 fn nodes_that_quiesce() -> Vec<Node> {

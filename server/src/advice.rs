@@ -34,6 +34,7 @@ pub fn for_problem(problem: &Problem) -> String {
             &format!("Run `quorate member replace {node} {node}`")
         }
         Problem::MemoryFull { .. } => "`CONFIG SET maxmemory` sets it",
+        Problem::TimeAhead { .. } => "Run `quorate reset-time`",
         Problem::UsersDiffer { .. } => {
             "Repeat the `ACL` command at each. Or send `ACL SAVE` where they are right, copy that \
              file, and send the others `ACL LOAD`"
@@ -99,6 +100,7 @@ mod tests {
             (Problem::NotMember, "`quorate member add`"),
             (Problem::VoteLost { node }, "`quorate member replace 2 2`"),
             (Problem::MemoryFull { bytes: 1 }, "`CONFIG SET maxmemory`"),
+            (Problem::TimeAhead { ahead_ms: 5_000 }, "`quorate reset-time`"),
             (Problem::UsersDiffer { peer: node }, "`ACL LOAD`"),
         ];
         for (problem, command) in commands {

@@ -77,6 +77,11 @@ pub enum Command {
     /// The replica keeps running and keeps its vote. Only a replica whose status reports such a
     /// difference accepts this.
     Rebuild(RebuildArgs),
+    /// Set replicated time back to the clocks, after the clocks of a majority were ahead.
+    ///
+    /// Correct the clocks first. Each key keeps the time to live that it has now. Safe to run
+    /// again.
+    ResetTime(ClusterAddressArgs),
     /// Inspect a log, or skip a slot in it.
     #[command(subcommand)]
     Log(LogCommand),

@@ -2,7 +2,7 @@
 #![forbid(unsafe_code)]
 
 use clap::Parser;
-use quorate_server::admin::{backup, checkpoint, members, rebuild, status, transfer};
+use quorate_server::admin::{backup, checkpoint, members, rebuild, reset_time, status, transfer};
 use quorate_server::cli::{Cli, Command, ConfigCommand};
 use quorate_server::config::Config;
 use quorate_server::local::cluster;
@@ -71,6 +71,7 @@ fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
         Command::Restore(args) => restore::run(args),
         Command::Log(command) => log_command::run(command),
         Command::Rebuild(args) => rebuild::run(args),
+        Command::ResetTime(cluster) => reset_time::run(cluster),
         Command::Recover(args) => recover::run(args),
         Command::Replay(args) => replay::run(args),
         Command::Transfer(args) => transfer::run(args),

@@ -27,6 +27,7 @@ mod process_service;
 mod process_status;
 mod process_storage;
 mod process_subscriptions;
+mod process_time;
 mod process_tls;
 mod process_upgrade;
 mod process_users;

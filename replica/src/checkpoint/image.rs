@@ -36,9 +36,9 @@ pub(crate) enum Contents {
 impl Contents {
     fn magic(self) -> &'static [u8; 8] {
         match self {
-            Self::View => b"QIMAGE02",
-            Self::Marker => b"QMARKER1",
-            Self::Files => b"QFILES01",
+            Self::View => b"QIMAGE03",
+            Self::Marker => b"QMARKER2",
+            Self::Files => b"QFILES02",
         }
     }
 
@@ -68,7 +68,15 @@ impl Preamble {
         let sessions = SessionTable::new();
         let session_times = sessions.times();
         let contents = Contents::View;
-        let head = Head { id, time_ms: 0, session_times, entered: 0, configurations, contents };
+        let head = Head {
+            id,
+            time_ms: 0,
+            set_back_ms: 0,
+            session_times,
+            entered: 0,
+            configurations,
+            contents,
+        };
         Self { head, sessions, omissions: Omissions::default() }
     }
 
@@ -134,8 +142,10 @@ impl StoredPosition {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Head {
     pub(crate) id: CheckpointId,
-    /// Replicated time.
+    /// The newest time stamp.
     pub(crate) time_ms: u64,
+    /// How far the time of the state machine is behind it (rule T6).
+    pub(crate) set_back_ms: u64,
     /// [`SessionTable::times`].
     pub(crate) session_times: (u64, u64),
     /// The last cluster that took over this state from another one; 0 if none did.
@@ -164,6 +174,7 @@ impl Head {
             self.id.digest,
             self.id.cluster,
             self.time_ms,
+            self.set_back_ms,
             self.session_times.0,
             self.session_times.1,
             self.entered,
@@ -175,7 +186,7 @@ impl Head {
     }
 
     fn decode(mut bytes: Bytes, contents: Contents) -> Option<Self> {
-        if bytes.len() < 56 {
+        if bytes.len() < 64 {
             return None;
         }
         let id = CheckpointId {
@@ -184,10 +195,11 @@ impl Head {
             cluster: bytes.get_u64_le(),
         };
         let time_ms = bytes.get_u64_le();
+        let set_back_ms = bytes.get_u64_le();
         let session_times = (bytes.get_u64_le(), bytes.get_u64_le());
         let entered = bytes.get_u64_le();
         let configurations = Configurations::decode(&bytes)?;
-        Some(Self { id, time_ms, session_times, entered, configurations, contents })
+        Some(Self { id, time_ms, set_back_ms, session_times, entered, configurations, contents })
     }
 }
 
@@ -315,6 +327,7 @@ mod tests {
         Head {
             id: CheckpointId { slot: Slot(12), digest: 34, cluster: 56 },
             time_ms: 78,
+            set_back_ms: 7,
             session_times: (78, 0),
             entered: 90,
             contents: Contents::View,

@@ -161,6 +161,19 @@ impl Handle {
         Pending::receiving(receiver)
     }
 
+    /// Sets replicated time back to the clocks of a majority, which ends
+    /// [`crate::Problem::TimeAhead`]. Check first that those clocks are right. This replica must be
+    /// leader. [`crate::StateMachine::set_time_back`] decides what happens to deadlines.
+    ///
+    /// Resolves when the leader has taken the request; [`Status::time_skew_ms`] shows the outcome.
+    /// A change of the leader may lose it, and repeating it is harmless.
+    #[must_use]
+    pub fn reset_time(&self) -> Pending<()> {
+        let (reply, receiver) = oneshot::channel();
+        self.shared.submit(Request::ResetTime { reply });
+        Pending::receiving(receiver)
+    }
+
     /// Changes the membership of the cluster. This replica must be leader. Resolves to the slot of
     /// the new configuration once it is proposed. The change is complete
     /// when [`Status::configuration`] is finalized. Fails with [`crate::Reason::Members`].

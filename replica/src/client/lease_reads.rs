@@ -24,6 +24,8 @@ pub(crate) struct LeaseReads {
     lease: PublishedLease,
     /// Newest applied time stamp in milliseconds.
     time_ms: AtomicU64,
+    /// How far the time of the state machine is behind the time stamps (rule T6).
+    set_back_ms: AtomicU64,
     /// Replicated time from which on the applied state is too old for a read (rule T5).
     outdated_at_ms: AtomicU64,
     /// Replicated time minus the replica's clock, in nanoseconds.
@@ -53,6 +55,7 @@ impl LeaseReads {
             start: OnceLock::new(),
             lease: PublishedLease::default(),
             time_ms: AtomicU64::new(0),
+            set_back_ms: AtomicU64::new(0),
             outdated_at_ms: AtomicU64::new(u64::MAX),
             time_offset: AtomicI64::new(0),
             clock_offset: AtomicI64::new(0),
@@ -84,10 +87,17 @@ impl LeaseReads {
     }
 
     /// The state machine includes all slots up to `slot`.
-    pub(crate) fn on_applied(&self, slot: Slot, time_ms: u64, outdated_at_ms: Option<u64>) {
+    pub(crate) fn on_applied(
+        &self,
+        slot: Slot,
+        time_ms: u64,
+        set_back_ms: u64,
+        outdated_at_ms: Option<u64>,
+    ) {
         if self.reader.is_some() {
             self.outdated_at_ms.store(outdated_at_ms.unwrap_or(u64::MAX), Ordering::Relaxed);
             self.time_ms.store(time_ms, Ordering::Relaxed);
+            self.set_back_ms.store(set_back_ms, Ordering::Relaxed);
             self.lease.on_applied(slot);
         }
     }
@@ -119,6 +129,7 @@ impl LeaseReads {
         if time_ms >= self.outdated_at_ms.load(Ordering::Relaxed) {
             return None;
         }
+        let time_ms = time_ms.saturating_sub(self.set_back_ms.load(Ordering::Relaxed));
         let context = Context { slot, time_ms, reply_bytes_max: REPLY_BYTES_MAX };
         let mut rest = queries;
         let mut replies = Replies::with_capacity(256);
@@ -175,10 +186,10 @@ mod tests {
     fn committed_slots_are_applied_before_a_read() {
         let reads = with_lease(true);
         assert_eq!(query(&reads, at(1)), None);
-        reads.on_applied(Slot(4), 0, None);
+        reads.on_applied(Slot(4), 0, 0, None);
         assert_eq!(query(&reads, at(1)), None);
 
-        reads.on_applied(Slot(5), 0, None);
+        reads.on_applied(Slot(5), 0, 0, None);
         assert_eq!(query(&reads, at(1)).as_deref(), Some(&[1, b'?'][..]));
         assert_eq!(reads.served(), 1);
     }
@@ -186,7 +197,7 @@ mod tests {
     #[test]
     fn no_read_after_expiry_clock_jump_or_revocation() {
         let reads = with_lease(true);
-        reads.on_applied(Slot(5), 0, None);
+        reads.on_applied(Slot(5), 0, 0, None);
         assert!(query(&reads, at(99)).is_some());
         assert_eq!(query(&reads, at(100)), None);
 
@@ -201,7 +212,7 @@ mod tests {
     #[test]
     fn unreadable_state_falls_back_to_the_replica_thread() {
         let reads = with_lease(false);
-        reads.on_applied(Slot(5), 0, None);
+        reads.on_applied(Slot(5), 0, 0, None);
         assert_eq!(query(&reads, at(1)), None);
     }
 }

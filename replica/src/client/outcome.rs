@@ -53,6 +53,9 @@ pub enum Reason {
     /// This replica did not apply the requested slot within the time limit.
     #[error("this replica has not applied slot {0} yet")]
     NotApplied(Slot),
+    /// Only a leader that has the clocks of a majority resets the time.
+    #[error("this replica is not the leader, or lacks the clocks of a majority: ask the leader")]
+    TimeNotReset,
     /// The leadership transfer failed.
     #[error("leadership was not transferred: {0}")]
     NotTransferred(String),

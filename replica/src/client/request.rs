@@ -90,6 +90,7 @@ pub(crate) enum Request {
     Group { bytes: Bytes, reply: ReplySender<GroupOutcome> },
     Checkpoint { reply: ReplySender<CheckpointTaken> },
     Rebuild { reply: ReplySender<()> },
+    ResetTime { reply: ReplySender<()> },
     Blocks { slot: Slot, first: u64, reply: ReplySender },
     Transfer { to: Option<NodeId>, reply: ReplySender<NodeId> },
     Members { goal: Goal, reply: ReplySender<Configuration> },
@@ -107,6 +108,7 @@ impl Request {
             | Self::ReadLog { .. }
             | Self::Blocks { .. }
             | Self::Rebuild { .. }
+            | Self::ResetTime { .. }
             | Self::Transfer { .. }
             | Self::Members { .. }
             | Self::Change { .. } => 0,
@@ -131,6 +133,7 @@ impl Request {
             | Self::ReadLog { .. }
             | Self::Blocks { .. }
             | Self::Rebuild { .. }
+            | Self::ResetTime { .. }
             | Self::Transfer { .. }
             | Self::Members { .. }
             | Self::Change { .. } => true,
@@ -147,7 +150,7 @@ impl Request {
             Self::Group { reply, .. } => drop(reply.send(Err(failure))),
             Self::ReadLog { reply, .. } => drop(reply.send(Err(failure))),
             Self::Checkpoint { reply } => drop(reply.send(Err(failure))),
-            Self::Rebuild { reply } => drop(reply.send(Err(failure))),
+            Self::Rebuild { reply } | Self::ResetTime { reply } => drop(reply.send(Err(failure))),
             Self::Transfer { reply, .. } => drop(reply.send(Err(failure))),
             Self::Members { reply, .. } => drop(reply.send(Err(failure))),
             Self::Change { reply, .. } => drop(reply.send(Err(failure))),

@@ -73,13 +73,15 @@ pub(super) struct Machine {
 /// The part of the replicated state that turns use.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Summary {
-    /// Replicated time, in milliseconds since 1970.
+    /// The newest time stamp, in milliseconds since 1970.
     pub(super) time_ms: u64,
+    /// How far the time of the state machine is behind the time stamps (rule T6).
+    pub(super) set_back_ms: u64,
     /// See [`crate::Status::digest`].
     pub(super) digest: u64,
     /// The last cluster that took over the state from another one.
     pub(super) entered: u64,
-    /// See [`StateMachine::next_deadline_ms`].
+    /// The time stamp that reaches [`StateMachine::next_deadline_ms`].
     pub(super) deadline_ms: Option<u64>,
 }
 
@@ -97,8 +99,9 @@ impl Summary {
     }
 
     pub(super) fn of(state: &ReplicatedState<dyn StateMachine>) -> Self {
-        let deadline_ms = state.machine.next_deadline_ms();
-        Self { time_ms: state.time_ms, digest: state.digest, entered: state.entered, deadline_ms }
+        let ReplicatedState { time_ms, set_back_ms, digest, entered, .. } = *state;
+        let deadline_ms = state.machine.next_deadline_ms().map(|ms| ms.saturating_add(set_back_ms));
+        Self { time_ms, set_back_ms, digest, entered, deadline_ms }
     }
 }
 

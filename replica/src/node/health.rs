@@ -40,7 +40,8 @@ impl Parts {
                 .or_else(|| self.checkpoint_problem())
                 .or_else(|| self.throttle.slowed_for().map(|peer| Problem::WritesSlowed { peer }))
                 .or_else(|| self.scrub_problem())
-                .or_else(|| self.clock_problem()),
+                .or_else(|| self.clock_problem())
+                .or_else(|| self.time_problem()),
         })
     }
 
@@ -113,6 +114,11 @@ impl Parts {
     fn clock_problem(&self) -> Option<Problem> {
         let ahead_ms = self.time.clock_skew_ms(self.env.clock);
         (ahead_ms.unsigned_abs() >= CLOCK_SKEW_MS_MAX).then_some(Problem::ClockSkew { ahead_ms })
+    }
+
+    fn time_problem(&self) -> Option<Problem> {
+        let ahead_ms = u64::try_from(self.time.skew_ms()).ok()?;
+        (ahead_ms >= CLOCK_SKEW_MS_MAX).then_some(Problem::TimeAhead { ahead_ms })
     }
 
     /// Whether this replica has lost a part of its log.

@@ -61,6 +61,7 @@ impl Running<'_> {
             links: &mut self.parts.links,
             log: &mut self.parts.log,
             application: &mut self.parts.application,
+            time: &self.parts.time,
             checkpoints: &mut self.parts.checkpoints,
             scrub: &mut self.parts.scrub,
             divergence: &mut self.parts.divergence,

@@ -309,7 +309,7 @@ impl<M: StateMachine> Replay<M> {
     /// Replicated time, in milliseconds since 1970.
     #[must_use]
     pub fn time_ms(&self) -> u64 {
-        self.state.time_ms
+        self.state.machine_time_ms(self.state.time_ms)
     }
 
     /// Number of open sessions.

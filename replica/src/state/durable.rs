@@ -84,6 +84,14 @@ pub trait DurableStateMachine: Send + 'static {
         Ok(())
     }
 
+    /// See [`StateMachine::set_time_back`]. Its changes belong to the open transaction.
+    ///
+    /// # Errors
+    /// If the storage fails.
+    fn set_time_back(&mut self, _by_ms: u64) -> io::Result<()> {
+        Ok(())
+    }
+
     /// See [`StateMachine::enter_new_cluster`]. Its changes belong to the open transaction.
     ///
     /// # Errors
@@ -278,6 +286,10 @@ impl StateMachine for Durable {
 
     fn advance(&mut self, time_ms: u64) {
         self.call(|machine| machine.advance(time_ms));
+    }
+
+    fn set_time_back(&mut self, by_ms: u64) {
+        self.call(|machine| machine.set_time_back(by_ms));
     }
 
     fn enter_new_cluster(&mut self, time_ms: u64) {

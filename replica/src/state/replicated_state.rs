@@ -8,7 +8,8 @@ use crate::state::replies::{DueCommands, PREPARED, Replies, next_items};
 use crate::state::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};
 use bytes::Bytes;
 use quorate_consensus::batch::{
-    CONTROL_SESSION, Group, GroupHeader, NewCluster, SessionCommand, take_group, take_item,
+    CONTROL_SESSION, Group, GroupHeader, NewCluster, ResetTime, SessionCommand, take_group,
+    take_item,
 };
 use quorate_consensus::session::{Admission, SessionTable};
 use quorate_consensus::{
@@ -25,8 +26,10 @@ pub(crate) struct ReplicatedState<M: StateMachine + ?Sized> {
     pub(crate) machine: Box<M>,
     pub(crate) sessions: SessionTable,
     pub(crate) omissions: Omissions,
-    /// Replicated time: the newest time stamp of an applied batch, in milliseconds since 1970.
+    /// The newest time stamp of an applied batch, in milliseconds since 1970.
     pub(crate) time_ms: u64,
+    /// How far the time of the state machine is behind the time stamps (rule T6).
+    pub(crate) set_back_ms: u64,
     /// See [`crate::Status::digest`].
     pub(crate) digest: u64,
     /// The last cluster that took over this state from another one; 0 if none did.
@@ -126,6 +129,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             sessions: SessionTable::new(),
             omissions: Omissions::default(),
             time_ms: 0,
+            set_back_ms: 0,
             digest: 0,
             entered: 0,
             configuration: None,
@@ -138,6 +142,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
     /// Takes over everything but the state machine from a checkpoint.
     pub(crate) fn resume(&mut self, Preamble { head, sessions, omissions }: Preamble) {
         self.time_ms = head.time_ms;
+        self.set_back_ms = head.set_back_ms;
         self.digest = head.id.digest;
         self.entered = head.entered;
         self.sessions = sessions;
@@ -173,6 +178,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         let head = Head {
             id: CheckpointId { slot, digest: self.digest, cluster: record.cluster },
             time_ms: self.time_ms,
+            set_back_ms: self.set_back_ms,
             session_times: self.sessions.times(),
             entered: self.entered,
             configurations: self.configurations(record),
@@ -212,7 +218,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         if stamp > self.time_ms {
             self.time_ms = stamp;
             self.sessions.advance(stamp);
-            self.machine.advance(stamp);
+            self.machine.advance(self.machine_time_ms(stamp));
         }
 
         self.room = VALUE_REPLY_BYTES_MAX;
@@ -262,7 +268,8 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             return outcomes.on_deferred(header, first);
         }
 
-        let context = Context { slot, time_ms: self.time_ms, reply_bytes_max: REPLY_BYTES_MAX };
+        let time_ms = self.machine_time_ms(self.time_ms);
+        let context = Context { slot, time_ms, reply_bytes_max: REPLY_BYTES_MAX };
         let position = |rest: usize| self.position.set(bytes_after + rest);
         let due = DueCommands { group, duplicates, value, room };
         let (replies, end) = self.replies.apply(&mut *self.machine, &context, due, position);
@@ -293,16 +300,26 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
                 && cluster != self.entered
             {
                 self.entered = cluster;
-                self.machine.enter_new_cluster(self.time_ms);
+                self.machine.enter_new_cluster(self.machine_time_ms(self.time_ms));
+            } else if let Some(ResetTime { set_back_ms }) = ResetTime::decode(item)
+                && set_back_ms > self.set_back_ms
+            {
+                self.machine.set_time_back(set_back_ms - self.set_back_ms);
+                self.set_back_ms = set_back_ms;
             }
         }
+    }
+
+    /// The time that the state machine gets for a time stamp. An older stamp counts as the newest.
+    pub(crate) fn machine_time_ms(&self, stamp_ms: u64) -> u64 {
+        stamp_ms.max(self.time_ms).saturating_sub(self.set_back_ms)
     }
 
     /// Runs queries, each a length-prefixed item, until their replies have spent the budget of a
     /// read. `applied` is the newest applied slot, `now_ms` the replicated time between two time
     /// stamps.
     pub(crate) fn query(&mut self, applied: Slot, now_ms: u64, queries: &[u8]) -> Bytes {
-        let time_ms = now_ms.max(self.time_ms);
+        let time_ms = self.machine_time_ms(now_ms);
         let context = Context { slot: applied, time_ms, reply_bytes_max: REPLY_BYTES_MAX };
         let mut rest = queries;
         self.replies.reserve(64);

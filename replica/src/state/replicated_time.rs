@@ -1,10 +1,15 @@
-//! Replicated time between two time stamps (rules T1 and T4).
+//! Replicated time between two time stamps (rules T1, T4 and T6).
 //!
 //! All clocks are written as offsets: their time minus the monotonic clock of this replica, in
 //! nanoseconds. The offset of a clock is constant as long as it runs at the right rate.
+//!
+//! A reset does not lower the time stamps: batches in flight, a replayed log or a lagging leader
+//! would raise them again. It widens their distance from the time of the state machine instead. So
+//! this module counts in time stamps, and adds that distance to the wall clocks.
 
 use crate::clock::Clock;
 use quorate_consensus::Nanos;
+use quorate_consensus::batch::ResetTime;
 
 /// Time that is ahead of a majority runs slower by one part in this many.
 const SLOWDOWN: i128 = 10;
@@ -46,6 +51,8 @@ impl MajorityClock {
 #[derive(Debug, Default)]
 pub(crate) struct ReplicatedTime {
     offset: i128,
+    /// How far the time stamps should be ahead of the wall clocks.
+    set_back: i128,
     adjusted_at: Nanos,
     majority: Option<MajorityClock>,
     /// Buffer for the clocks of the voters.
@@ -56,6 +63,23 @@ impl ReplicatedTime {
     /// Whether to adjust the time. Once per millisecond, the unit of time stamps, is enough.
     pub(crate) fn is_due(&self, now: Nanos) -> bool {
         !self.has_majority() || now.since(self.adjusted_at) >= Nanos::MILLISECOND
+    }
+
+    /// Takes over how far the applied resets have set time back. After a new one, the next
+    /// adjustment starts from the newest time stamp: this replica may have followed wrong clocks
+    /// further than the leader has.
+    pub(crate) fn follow_reset(&mut self, set_back_ms: u64) {
+        let set_back = i128::from(set_back_ms) * NANOS_PER_MS;
+        if std::mem::replace(&mut self.set_back, set_back) != set_back {
+            self.offset = 0;
+        }
+    }
+
+    /// The reset that returns time to the wall clocks of a majority, if they are known. It moves
+    /// time by at least a millisecond, so that every replica notices it.
+    pub(crate) fn reset(&self) -> Option<ResetTime> {
+        let lead_ms = self.majority?.lead_ms(self.offset - self.set_back).max(1);
+        Some(ResetTime { set_back_ms: (self.set_back / NANOS_PER_MS) as u64 + lead_ms as u64 })
     }
 
     /// Adjusts the time by the newest applied time stamp and by the wall clocks of the voters
@@ -75,13 +99,14 @@ impl ReplicatedTime {
         self.clocks.extend(clocks);
         self.majority = MajorityClock::of(&mut self.clocks);
         let Some(MajorityClock { reached, not_passed }) = self.majority else { return };
+        let [reached, not_passed] = [reached, not_passed].map(|clock| clock + self.set_back);
         if self.offset > not_passed + TOLERANCE_NANOS {
             self.offset = not_passed.max(self.offset - elapsed / SLOWDOWN);
         }
         self.offset = self.offset.max(reached);
     }
 
-    /// Milliseconds since 1970.
+    /// The time stamp for `now`, in milliseconds since 1970.
     pub(crate) fn at(&self, now: Nanos) -> u64 {
         let nanos = i128::from(now.0) + self.offset;
         // A division with 128 bits is a call.
@@ -102,7 +127,7 @@ impl ReplicatedTime {
 
     /// How far replicated time is ahead of the wall clocks of a majority, in milliseconds.
     pub(crate) fn skew_ms(&self) -> i64 {
-        self.majority.map_or(0, |majority| majority.lead_ms(self.offset))
+        self.majority.map_or(0, |majority| majority.lead_ms(self.offset - self.set_back))
     }
 
     /// How far the wall clock of this machine is ahead of those of a majority, in milliseconds;
@@ -170,5 +195,19 @@ mod tests {
         let end = after(&mut time, 36_000, right);
         assert!((0..=TOLERANCE_NANOS).contains(&end), "{end}");
         assert_eq!(after(&mut time, 1, [Some(0), Some(HOUR), Some(HOUR)]), HOUR);
+    }
+
+    // Rule T6.
+    #[test]
+    fn a_reset_also_ends_a_lead_that_no_time_stamp_has() {
+        let mut time = ReplicatedTime::default();
+        after(&mut time, 1, [Some(HOUR); 3]);
+        after(&mut time, 10, [Some(0); 3]);
+        assert_eq!(time.reset(), Some(ResetTime { set_back_ms: 3_599_000 }));
+
+        // The leader has never seen the wrong clocks.
+        time.follow_reset(1);
+        after(&mut time, 1, [Some(0); 3]);
+        assert_eq!(time.skew_ms(), 0);
     }
 }

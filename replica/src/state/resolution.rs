@@ -48,7 +48,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         let due = groups(batch).zip(&skipped).flat_map(|(group, count)| items(&group).skip(*count));
         let commands: Vec<&[u8]> = due.collect();
 
-        let time_ms = self.time_ms.max(u64::from_le_bytes(*stamp));
+        let time_ms = self.machine_time_ms(u64::from_le_bytes(*stamp));
         let context = Context { slot, time_ms, reply_bytes_max: REPLY_BYTES_MAX };
         let used = batch.bytes.len() + PREFIX_BYTES * count_unresolved(batch, is_unresolved);
         let room = bytes_max.saturating_sub(used);

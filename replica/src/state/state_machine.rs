@@ -14,8 +14,8 @@ pub struct Context {
     /// Slot of the command; for a query, the newest applied slot.
     pub slot: Slot,
     /// Milliseconds since 1970. For a command, the leader's time stamp for its batch: the same on
-    /// every replica, and it never decreases. For a query, the same time as this replica continues
-    /// it from the newest time stamp; only for display.
+    /// every replica, and it decreases only by [`crate::Handle::reset_time`]. For a query, the same
+    /// time as this replica continues it from the newest time stamp; only for display.
     pub time_ms: u64,
     /// Size that the reply should not exceed, the same on every replica and for every request. A
     /// longer one still reaches a caller in this process. A remote client gets
@@ -118,6 +118,11 @@ pub trait StateMachine: Send + 'static {
 
     /// Replicated time advanced to `time_ms`. Called before the commands of the batch.
     fn advance(&mut self, _time_ms: u64) {}
+
+    /// Replicated time was ahead of the clocks, and [`crate::Handle::reset_time`] has set it back
+    /// by `by_ms`. Subtract that from stored deadlines, so that each keeps its remaining time. By
+    /// default they keep their values, and so pass that much later.
+    fn set_time_back(&mut self, _by_ms: u64) {}
 
     /// The state continues in a new cluster, which was restored from a backup or recovered from a
     /// quorum loss. Called before the first command of that cluster, at replicated time `time_ms`.

@@ -242,6 +242,13 @@ pub enum Problem {
         if *.ahead_ms > 0 { "ahead of" } else { "behind" }
     )]
     ClockSkew { ahead_ms: i64 },
+    #[error(
+        "replicated time is {} s ahead of the clocks of a majority, so absolute deadlines pass \
+         that much too early. It needs ten times as long to return by itself. If the clocks are \
+         right now, reset the time",
+        .ahead_ms / 1_000
+    )]
+    TimeAhead { ahead_ms: u64 },
 
     /// In the status of a replica that runs another version: a problem that this one lacks.
     #[error("{text}")]
@@ -289,6 +296,7 @@ impl Problem {
                 | UsersDiffer { .. }
                 | LeasesSuspended
                 | ClockSkew { .. }
+                | TimeAhead { .. }
         )
     }
 }

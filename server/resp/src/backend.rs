@@ -84,6 +84,15 @@ pub trait Backend: Clone + Send + Sync + 'static {
         Err("there is no rebuild without replication".into())
     }
 
+    /// Starts to set replicated time back to the clocks (`QUORATE RESETTIME`). The status shows the
+    /// outcome.
+    ///
+    /// # Errors
+    /// The reason, without a prefix.
+    fn begin_time_reset(&self) -> Result<(), String> {
+        Err("there is no replicated time without replication".into())
+    }
+
     /// Starts a backup (`QUORATE BACKUP`) and returns its reply in pieces.
     /// `server/src/admin/backup.rs` describes the format.
     ///

@@ -4,6 +4,7 @@ pub mod backup;
 pub mod checkpoint;
 pub mod members;
 pub mod rebuild;
+pub mod reset_time;
 pub mod status;
 #[cfg(feature = "top")]
 pub mod top;
@@ -231,6 +232,14 @@ pub fn probe(address: &str) -> Result<(), AdminError> {
 /// [`AdminError`].
 pub fn begin_rebuild(address: &str) -> Result<(), AdminError> {
     request_ok(address, &["QUORATE", "REBUILD"])
+}
+
+/// Asks the leader at `address` to set replicated time back to the clocks of a majority.
+///
+/// # Errors
+/// [`AdminError`].
+pub fn begin_time_reset(address: &str) -> Result<(), AdminError> {
+    request_ok(address, &["QUORATE", "RESETTIME"])
 }
 
 /// Requests a backup from the replica at `address`. `backup.rs` describes the reply.

@@ -103,6 +103,16 @@ impl ReplicaBackend {
         Err(SubmitError::NotLeader { leader: self.client_address(&status, leader) })
     }
 
+    /// Rejects an operator's request that only the leader executes.
+    fn require_leadership(&self) -> Result<(), String> {
+        let status = self.handle.status();
+        match status.leader {
+            _ if status.role == RoleName::Leader => Ok(()),
+            Some(leader) => Err(format!("not the leader: send this to replica {leader}")),
+            None => Err("there is no leader".into()),
+        }
+    }
+
     fn client_address(&self, status: &Status, node: NodeId) -> Option<String> {
         // The replicated configuration is newer than the configuration file.
         let current = status.configuration.as_ref().and_then(|members| members.address(node));
@@ -240,13 +250,7 @@ impl Backend for ReplicaBackend {
     }
 
     fn transfer(&self, to: Option<u16>) -> Result<(), String> {
-        let status = self.handle.status();
-        if status.role != RoleName::Leader {
-            return Err(match status.leader {
-                Some(leader) => format!("not the leader: send this to replica {leader}"),
-                None => "there is no leader".into(),
-            });
-        }
+        self.require_leadership()?;
         // The transfer continues without this connection. The status shows its outcome.
         drop(self.handle.transfer(to.map(NodeId)));
         Ok(())
@@ -263,6 +267,12 @@ impl Backend for ReplicaBackend {
             return Err(Reason::NotDiverged.to_string());
         }
         drop(self.handle.rebuild());
+        Ok(())
+    }
+
+    fn begin_time_reset(&self) -> Result<(), String> {
+        self.require_leadership()?;
+        drop(self.handle.reset_time());
         Ok(())
     }
 

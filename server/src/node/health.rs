@@ -153,7 +153,11 @@ impl Health {
         while !self.replica.is_stopped() {
             sleep(WATCH_INTERVAL).await;
             let status = self.replica.status();
-            let problems = self.own_problems(&status);
+            let mut problems = self.own_problems(&status);
+            // No event of the replica begins this one, so the replica does not log it.
+            problems.extend(
+                status.problem.clone().filter(|it| matches!(it, Problem::TimeAhead { .. })),
+            );
             let kind = |problem: &Problem| (std::mem::discriminant(problem), problem.is_warning());
             for problem in problems.iter().filter(|problem| !logged.contains(&kind(problem))) {
                 tracing::warn!("{}", advice::for_problem(problem));

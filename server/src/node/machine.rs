@@ -228,6 +228,10 @@ impl StateMachine for KvMachine {
         self.change(|store| store.advance(time_ms));
     }
 
+    fn set_time_back(&mut self, by_ms: u64) {
+        self.change(|store| store.set_time_back(by_ms));
+    }
+
     fn enter_new_cluster(&mut self, time_ms: u64) {
         self.change(|store| store.skip_revisions(time_ms));
     }

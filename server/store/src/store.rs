@@ -234,6 +234,24 @@ impl Store {
         self.free_discarded();
     }
 
+    /// Sets the time and the deadlines of all keys back, so that each key keeps its time to live.
+    /// That is no modification of the keys. Times inside values, such as those of streams, remain.
+    pub fn set_time_back(&mut self, by_ms: u64) {
+        self.in_each_database(|store| {
+            let expiring = store.table.entries().filter(|entry| entry.deadline_ms != 0);
+            let keys: Vec<(Box<[u8]>, u64)> =
+                expiring.map(|entry| (entry.key.into(), entry.version)).collect();
+            for (key, version) in keys {
+                if let (Some(value), Some(deadline_ms)) = store.remove_entry(&key, true) {
+                    // The deadline 0 would mean that there is none.
+                    let deadline_ms = deadline_ms.saturating_sub(by_ms).max(1);
+                    store.insert(&key, NewValue::Moved(value), deadline_ms, version);
+                }
+            }
+        });
+        self.set_time(self.time_ms.saturating_sub(by_ms));
+    }
+
     pub(crate) fn set_time(&mut self, time_ms: u64) {
         self.databases.iter_mut().for_each(|database| database.time_ms = time_ms);
     }

@@ -170,6 +170,16 @@ impl Instance {
         }
     }
 
+    pub(crate) fn set_time_back(&mut self, by_ms: u64, ledger: &Mutex<Ledger>) {
+        let set_back = attempt(|| {
+            self.machine.set_time_back(by_ms);
+            self.save_image();
+        });
+        if let Err(panic) = set_back {
+            lock(ledger).fail(format!("`set_time_back` by {by_ms} ms: panic: {panic}"));
+        }
+    }
+
     pub(crate) fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
         self.machine.checkpoint()
     }

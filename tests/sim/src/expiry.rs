@@ -1,5 +1,5 @@
-//! Replicated time: it does not follow a minority of wrong clocks, and a key expires soon after its
-//! deadline (rules T3 and T4).
+//! Replicated time: it does not follow a minority of wrong clocks, a key expires soon after its
+//! deadline, and a reset ends a lead over all clocks (rules T3, T4 and T6).
 
 use crate::random::Random;
 use crate::run::{is_member, leader, served};
@@ -15,6 +15,8 @@ const TOLERANCE_MS: u64 = 200;
 const LOCK_MS: u64 = 300;
 /// Jump of clocks before the lock is taken.
 const JUMP_MS: i64 = 3_600_000;
+/// Lead that may remain after a reset, while the wrong clocks of some runs drift by a third.
+const LEAD_MS_MAX: i64 = JUMP_MS / 10;
 
 impl World {
     /// Sets the wall clock of a replica forward, or back.
@@ -22,6 +24,16 @@ impl World {
         self.log(|| format!("the clock of replica {} jumps by {milliseconds} ms", node + 1));
         self.replicas[node].wall_off_ms += milliseconds;
         self.replicas[node].clock_jumped = true;
+    }
+
+    /// Asks the leader, if there is one, to set replicated time back to the clocks.
+    pub(crate) fn reset_time(&mut self) {
+        let Some((_, node)) = leader(self) else { return };
+        if let Some(process) = &self.replicas[node].process {
+            drop(process.handle.reset_time());
+            self.log(|| format!("replica {} is asked to reset the time", node + 1));
+            self.wake(node);
+        }
     }
 
     /// Checks that replicated time is not ahead of all right clocks, if the clocks of a majority
@@ -46,7 +58,8 @@ impl World {
 }
 
 /// Takes a lock at a healed replica, and checks that it expires. In a third of the runs time is far
-/// ahead of all clocks, in another third the clock of the leader is wrong.
+/// ahead of all clocks, in another third the clock of the leader is wrong. In half of all runs the
+/// time is reset while the lock is held.
 pub(crate) fn check_lock(world: &mut World) {
     let node = served(world).into_iter().find(|node| is_member(world, *node));
     let Some(node) = node else { return };
@@ -81,6 +94,10 @@ pub(crate) fn check_lock(world: &mut World) {
         }
     }
 
+    if Random::split(world.hash, 18).below(2) == 0 {
+        check_reset(world, node);
+    }
+
     // The slowest clock runs at two thirds of the right rate, and time that is ahead slower still.
     // The leader may change once.
     let limit = world.now + 2 * LOCK_MS * MS + 10 * world.shape.election_max;
@@ -91,6 +108,23 @@ pub(crate) fn check_lock(world: &mut World) {
         }
         if world.now >= limit {
             return world.fail(format!("T3: a lock of {LOCK_MS} ms does not expire"));
+        }
+    }
+}
+
+/// Resets the time, again in each election timeout, until `node` is no longer far ahead.
+fn check_reset(world: &mut World, node: usize) {
+    let limit = world.now + 10_000 * MS + 60 * world.shape.election_max;
+    loop {
+        world.reset_time();
+        world.run_until(world.now + world.shape.election_max);
+        let process = world.replicas[node].process.as_ref();
+        let lead_ms = process.map_or(0, |process| process.node.status().time_skew_ms);
+        if lead_ms <= LEAD_MS_MAX || world.violation.is_some() {
+            return;
+        }
+        if world.now >= limit {
+            return world.fail(format!("T6: time is still {lead_ms} ms ahead after a reset"));
         }
     }
 }

@@ -226,6 +226,8 @@ impl World {
             Fault::Clock { node, milliseconds } => {
                 self.coverage.inject(if milliseconds < 0 { Row::F36 } else { Row::F35 });
                 self.set_clock(node, milliseconds);
+                // An operator may do this at any time, also needlessly and among other faults.
+                self.reset_time();
             }
         }
     }

@@ -390,6 +390,15 @@ impl StateMachine for SimMachine {
         }
     }
 
+    fn set_time_back(&mut self, by_ms: u64) {
+        if let Some(application) = &mut self.application {
+            application.set_time_back(by_ms, &self.ledger);
+        }
+        if let Some(deadline_ms) = self.lock_deadline_ms() {
+            lock(&self.state).insert(LOCK_KEY, (deadline_ms - by_ms).to_le_bytes().to_vec());
+        }
+    }
+
     fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
         let own = self.image();
         let Some(application) = &self.application else {

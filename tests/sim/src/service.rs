@@ -159,6 +159,11 @@ impl DurableStateMachine for OnDisk {
         self.machine.advance(time_ms);
         Ok(())
     }
+
+    fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
+        self.machine.set_time_back(by_ms);
+        Ok(())
+    }
 }
 
 /// What the clients of a run know about epochs.

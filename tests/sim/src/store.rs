@@ -288,6 +288,10 @@ impl StateMachine for Machine {
         self.0.advance(time_ms);
     }
 
+    fn set_time_back(&mut self, by_ms: u64) {
+        self.0.set_time_back(by_ms);
+    }
+
     fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
         Some(Box::new(View(self.0.freeze().into_view())))
     }

@@ -21,6 +21,7 @@ use crate::node::reads::Read;
 use crate::node::report::Metrics;
 use crate::node::scrub::Scrub;
 use crate::options::nanos;
+use crate::state::replicated_time::ReplicatedTime;
 use bytes::Bytes;
 use quorate_consensus::batch::{CONTROL_SESSION, groups_are_whole, take_group, take_item};
 use quorate_consensus::{
@@ -37,6 +38,7 @@ pub(crate) struct Admission<'a> {
     pub(crate) links: &'a mut Links,
     pub(crate) log: &'a mut ReplicaLog,
     pub(crate) application: &'a mut Application,
+    pub(crate) time: &'a ReplicatedTime,
     pub(crate) checkpoints: &'a mut Checkpoints,
     pub(crate) scrub: &'a mut Scrub,
     pub(crate) divergence: &'a mut Divergence,
@@ -152,6 +154,7 @@ impl Admission<'_> {
                 | Request::ReadLog { .. }
                 | Request::Blocks { .. }
                 | Request::Rebuild { .. }
+                | Request::ResetTime { .. }
                 | Request::Transfer { .. }
                 | Request::Members { .. }
                 | Request::Change { .. } => true,
@@ -219,6 +222,7 @@ impl Admission<'_> {
             }
             Request::Checkpoint { reply } => self.checkpointer().request_checkpoint(reply),
             Request::Rebuild { reply } => self.comparer().rebuild(reply),
+            Request::ResetTime { reply } => drop(reply.send(self.reset_time())),
             Request::Blocks { slot, first, reply } => {
                 let now = self.env.now();
                 if let Some(storage) = &mut self.checkpoints.storage {
@@ -271,6 +275,19 @@ impl Admission<'_> {
                 self.clients.reads.push_linearizable(ticket, read);
             }
         }
+    }
+
+    /// Rule T6. The command is right only behind a time stamp of the replica that has computed it.
+    /// It therefore waits among the forwarded groups, which are dropped with the leadership.
+    fn reset_time(&mut self) -> Result<(), Failure> {
+        let reset = self.time.reset().filter(|_| self.core.is_leader());
+        let group = reset.ok_or(Failure::Rejected(Reason::TimeNotReset))?.to_group();
+        if !self.inbox.forwarded.has_room(group.len()) {
+            return Err(Failure::Rejected(Reason::Busy));
+        }
+        tracing::warn!(ahead_ms = self.time.skew_ms(), "resetting replicated time");
+        self.inbox.forwarded.push(group, 0);
+        Ok(())
     }
 
     fn transfer_leadership(&mut self, to: Option<NodeId>, reply: ReplySender<NodeId>) {

@@ -46,7 +46,9 @@ impl Proposer<'_> {
         };
         let voters = self.core.configurations().latest().voters.iter();
         let clocks = voters.map(|member| offset(member.node));
-        self.time.adjust(self.env.now(), self.application.summary.time_ms, clocks);
+        let summary = &self.application.summary;
+        self.time.follow_reset(summary.set_back_ms);
+        self.time.adjust(self.env.now(), summary.time_ms, clocks);
     }
 
     /// Proposes waiting commands, or forwards them to the leader.

@@ -291,6 +291,7 @@ pub fn subcommands(name: &str) -> &'static [(&'static str, i32)] {
             ("probe", 2),
             ("read", 3),
             ("rebuild", 2),
+            ("resettime", 2),
             ("slot", 2),
             ("status", 2),
             ("transfer", -2),

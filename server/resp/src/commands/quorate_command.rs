@@ -29,6 +29,7 @@ pub(crate) fn run<B: Backend>(
         }
         word if is(word, "checkpoint") => answer(backend.begin_checkpoint(), writer),
         word if is(word, "rebuild") => answer(backend.begin_rebuild(), writer),
+        word if is(word, "resettime") => answer(backend.begin_time_reset(), writer),
         word if is(word, "read") => read(session, args.at(2), writer),
         word if is(word, "transfer") => transfer(args, backend, writer),
         word if is(word, "members") => {
