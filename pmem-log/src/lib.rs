@@ -77,7 +77,7 @@ pub use boot::Boot;
 pub use checkpoint::{
     BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, BlockEncoder, BlockStream, Checkpoint, CheckpointError,
     CheckpointId, CheckpointReader, CheckpointReceiver, CheckpointStore, CheckpointWriter,
-    Finished,
+    Finished, checkpoint_disk_bytes_max,
 };
 pub use error::{Fault, LogError, OpenError};
 pub use inspect::{

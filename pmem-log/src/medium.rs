@@ -75,9 +75,9 @@ pub trait Medium: Send + Sync + Debug {
     /// If a system call fails.
     fn names(&self) -> io::Result<Vec<String>>;
 
-    /// Free space in bytes; 0 if it is unknown, or if the medium is process memory.
-    fn free_bytes(&self) -> u64 {
-        0
+    /// Free space in bytes; `None` if it is unknown, or if the medium is process memory.
+    fn free_bytes(&self) -> Option<u64> {
+        None
     }
 
     /// Opens an existing area.

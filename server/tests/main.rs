@@ -24,6 +24,7 @@ mod process_queues;
 mod process_recover;
 mod process_replay;
 mod process_service;
+mod process_space;
 mod process_status;
 mod process_storage;
 mod process_subscriptions;

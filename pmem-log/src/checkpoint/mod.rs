@@ -38,6 +38,7 @@ use std::sync::Arc;
 
 pub use block::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES};
 pub use encoder::BlockEncoder;
+pub use parts::checkpoint_disk_bytes_max;
 pub use reader::CheckpointReader;
 pub use stream::BlockStream;
 pub use writer::{CheckpointReceiver, CheckpointWriter, Finished};
@@ -385,6 +386,14 @@ impl CheckpointStore {
         }
 
         self.remove_oldest(self.installed.len().saturating_sub(self.keep), pinned)
+    }
+
+    /// Removes all usable checkpoints except the newest one and those in `pinned`.
+    ///
+    /// # Errors
+    /// If the medium fails.
+    pub fn remove_older(&mut self, pinned: &[Slot]) -> io::Result<()> {
+        self.remove_oldest(self.installed.len().saturating_sub(1), pinned)
     }
 
     /// Removes all usable checkpoints except those in `pinned`. Only for a log that no restart

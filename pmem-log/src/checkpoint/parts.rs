@@ -1,6 +1,6 @@
 //! The areas of a checkpoint.
 
-use super::block::BLOCK_BYTES;
+use super::block::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES};
 use crate::medium::{Area, Medium};
 use quorate_consensus::Slot;
 use std::io;
@@ -78,6 +78,14 @@ pub(super) fn place(block: u64) -> (u32, u64) {
 /// The size of a part.
 pub(super) fn part_bytes(part: u32) -> u64 {
     (BLOCK_BYTES as u64) << part.min(SHIFT_MAX)
+}
+
+/// The most disk space that the parts of an image take. Parts are allocated whole, so that is twice
+/// its size, or one of the largest parts more.
+#[must_use]
+pub fn checkpoint_disk_bytes_max(image_bytes: u64) -> u64 {
+    let bytes = image_bytes.div_ceil(BLOCK_PAYLOAD_BYTES as u64) * BLOCK_BYTES as u64;
+    bytes + bytes.min(part_bytes(SHIFT_MAX))
 }
 
 /// Removes all parts of a checkpoint. The last part is removed first, so that after a crash the
@@ -175,6 +183,10 @@ mod tests {
         let mut offset = 0;
         for block in 0..20_000 {
             assert_eq!(place(block), (part, offset), "block {block}");
+            let image_bytes = block * BLOCK_PAYLOAD_BYTES as u64 + 1;
+            assert!(
+                checkpoint_disk_bytes_max(image_bytes) >= (0..=part).map(part_bytes).sum::<u64>()
+            );
             offset += BLOCK_BYTES as u64;
             if offset == part_bytes(part) {
                 (part, offset) = (part + 1, 0);

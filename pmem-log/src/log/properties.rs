@@ -46,6 +46,12 @@ impl Log {
         self.index.first_damaged(slot.next())
     }
 
+    /// The size of one segment.
+    #[must_use]
+    pub fn segment_bytes(&self) -> u64 {
+        self.geometry.segment_bytes
+    }
+
     /// The total size of the segments, without spares.
     #[must_use]
     pub fn disk_bytes(&self) -> u64 {

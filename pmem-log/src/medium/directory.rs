@@ -73,9 +73,10 @@ impl Directory {
         self.path.join(name)
     }
 
-    pub(super) fn free_bytes(&self) -> u64 {
+    pub(super) fn free_bytes(&self) -> Option<u64> {
         let free = |space: rustix::fs::StatVfs| space.f_bavail.saturating_mul(space.f_frsize);
-        rustix::fs::fstatvfs(&self.handle).map_or(0, free)
+        // Some file systems report no size at all.
+        rustix::fs::fstatvfs(&self.handle).ok().filter(|space| space.f_blocks > 0).map(free)
     }
 
     pub(super) fn names(&self) -> io::Result<Vec<String>> {

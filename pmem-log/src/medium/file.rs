@@ -73,7 +73,7 @@ impl Medium for FileMedium {
         self.directory.names()
     }
 
-    fn free_bytes(&self) -> u64 {
+    fn free_bytes(&self) -> Option<u64> {
         self.directory.free_bytes()
     }
 

@@ -153,10 +153,10 @@ impl Medium for MappedMedium {
         }
     }
 
-    fn free_bytes(&self) -> u64 {
+    fn free_bytes(&self) -> Option<u64> {
         match &self.location {
             Location::Directory(directory) => directory.free_bytes(),
-            Location::Memory(_) => 0,
+            Location::Memory(_) => None,
         }
     }
 

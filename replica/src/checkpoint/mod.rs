@@ -80,6 +80,8 @@ pub(crate) enum Job {
     OpenSnapshot { preamble: Preamble, snapshot: Box<dyn Snapshot> },
     /// Drop that snapshot.
     CloseSnapshot,
+    /// Remove the checkpoints before the newest one, for their disk space.
+    RemoveOlder { now: Nanos },
     /// Verify entries of the log.
     ScrubLog(ScrubPiece),
     /// Verify blocks of the checkpoint at `slot` or, if that is gone, of the next newer one.
@@ -317,10 +319,14 @@ impl CheckpointSteps {
         }
     }
 
-    /// Queues a job. Returns false if it was dropped: reads are limited. The window of a
-    /// transfer limits its writes, and the replica has at most one other job of each kind.
+    /// Queues a job. Returns false if it was dropped: reads and removals are limited. The window of
+    /// a transfer limits its writes, and the replica has at most one other job of each kind.
     pub(crate) fn submit(&self, job: Job) -> bool {
         let mut queue = self.shared.queue();
+        let is_removal = |job: &Job| matches!(job, Job::RemoveOlder { .. });
+        if is_removal(&job) && queue.jobs.iter().any(is_removal) {
+            return false;
+        }
         if matches!(job, Job::Read { .. } | Job::Export { .. }) {
             if queue.reads >= READS_MAX {
                 if let Job::Export { reply, .. } = job {

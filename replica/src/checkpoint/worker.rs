@@ -104,6 +104,14 @@ impl Worker {
                 }
                 0
             }
+            Job::RemoveOlder { now } => {
+                self.now = self.now.max(now);
+                let pinned = self.pinned();
+                if let Err(error) = self.store.remove_older(&pinned) {
+                    tracing::debug!(%error, "an old checkpoint cannot be removed; retrying later");
+                }
+                0
+            }
             Job::ScrubLog(piece) => {
                 self.report(Done::ScrubbedLog(piece.verify()));
                 0
@@ -448,6 +456,8 @@ impl Worker {
         let found = self.store.installed().iter().find(|found| found.id.slot == slot).copied();
         let found = found.ok_or_else(|| unreadable("a newer one replaced it".into()))?;
         if first >= found.blocks {
+            // The backup is complete, and the disk may need the space of its checkpoint.
+            self.pins.retain(|pin| (pin.reader, pin.slot) != (None, slot));
             return Ok(Bytes::new());
         }
 

@@ -2,6 +2,7 @@
 
 use super::application::Application;
 use super::replay_time::ReplayTime;
+use super::space::Space;
 use super::storage::{MembershipSnapshot, Storage};
 use super::transfer::Transfer;
 use crate::checkpoint::{CheckpointSteps, Head, Job, READER_TIMEOUT, Source};
@@ -50,6 +51,7 @@ pub(crate) struct Checkpoints {
     pub(super) started_at: Nanos,
     pub(super) retry_at: Nanos,
     pub(super) replay_time: ReplayTime,
+    pub(super) space: Space,
     /// The checkpoint that is being fetched from a peer.
     pub(super) transfer: Option<Transfer>,
     pub(super) retry_transfer_at: Nanos,
@@ -116,6 +118,7 @@ impl Checkpoints {
             started_at: Nanos(0),
             retry_at: Nanos(0),
             replay_time: ReplayTime::default(),
+            space: Space::default(),
             transfer: None,
             retry_transfer_at: Nanos(0),
             totals: Totals::default(),
@@ -210,7 +213,7 @@ impl Checkpoints {
         self.newest.map_or(Slot::ZERO, |newest| newest.id.slot)
     }
 
-    fn newest_bytes(&self) -> u64 {
+    pub(super) fn newest_bytes(&self) -> u64 {
         self.newest.map_or(0, |newest| newest.bytes)
     }
 
@@ -266,7 +269,8 @@ impl Checkpoints {
         let replay_time = if self.storage.is_some() { Nanos(0) } else { self.replay_time.get() };
         let is_old = after(self.policy.log_bytes_due(self.newest_bytes(), elapsed), bytes)
             || after(self.policy.replay_time_due(self.newest_bytes()).0, replay_time.0)
-            || after(interval.0, elapsed.0);
+            || after(interval.0, elapsed.0)
+            || self.space.needs_checkpoint();
         // A volatile log is trimmed only while the state machine is known to return views.
         let has_copy = self.storage.as_ref().is_some_and(|storage| storage.has_copy);
         let is_needed =
@@ -299,8 +303,11 @@ impl Checkpoints {
     /// Bytes of the log that are kept although no checkpoint needs them. Markers are frequent, and
     /// a peer that has missed more than this must fetch the whole state.
     pub(super) fn log_tail_bytes(&self) -> u64 {
-        let policy = &self.policy;
-        if self.storage.is_some() { policy.usual_log_bytes() } else { policy.log_tail_bytes }
+        match self.storage {
+            _ if self.space.is_low() => 0,
+            Some(_) => self.policy.usual_log_bytes(),
+            None => self.policy.log_tail_bytes,
+        }
     }
 
     /// The slot below which no checkpoint of this replica needs the log.
@@ -345,8 +352,9 @@ impl Checkpoints {
         self.readers.iter().filter_map(needed).chain(self.snapshot_slot().map(Slot::next)).min()
     }
 
-    /// Maximum size of a log that is kept for peers, if `free_bytes` are free on the disk.
-    pub(super) fn log_bytes_max(&self, free_bytes: u64) -> u64 {
+    /// Maximum size of a log that is kept for peers.
+    pub(super) fn log_bytes_max(&self, log: &Log) -> u64 {
+        let free_bytes = log.shared_medium().free_bytes().unwrap_or(0);
         self.policy.usual_log_bytes().saturating_mul(2).max(self.newest_bytes()).max(free_bytes)
     }
 
@@ -356,7 +364,7 @@ impl Checkpoints {
         if self.policy.on_demand {
             return self.policy.usual_log_bytes() / 2;
         }
-        let half = self.log_bytes_max(log.shared_medium().free_bytes()) / 2;
+        let half = self.log_bytes_max(log) / 2;
         // A marker does not show the size of the state.
         if self.storage.is_some() { half } else { half.min(4 * self.newest_bytes()) }
     }

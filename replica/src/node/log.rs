@@ -33,6 +33,8 @@ pub(crate) struct ReplicaLog {
     window: FlowWindow,
     /// Start and cause of the time in which the log cannot grow.
     pub(super) full: Option<(Nanos, Arc<str>)>,
+    /// Bytes of entries that the free space allows until the next periodic check (rule K15).
+    pub(super) allowance: usize,
     /// Why this replica no longer votes until its restart.
     pub(super) failure: Option<String>,
     pub(super) peer_reads: PeerReads,
@@ -47,6 +49,7 @@ impl ReplicaLog {
             recovered,
             unappended: None,
             full: None,
+            allowance: usize::MAX,
             failure: None,
             peer_reads: PeerReads::default(),
         }
@@ -67,8 +70,8 @@ impl ReplicaLog {
             // Its records are dropped.
             _ if self.has_failed() && !self.is_full() => usize::MAX,
             _ if self.is_full() || self.unappended.is_some() => 0,
-            Some(unsynced) => self.window.limit().saturating_sub(unsynced),
-            None => usize::MAX,
+            Some(unsynced) => self.window.limit().saturating_sub(unsynced).min(self.allowance),
+            None => self.allowance,
         }
     }
 
@@ -148,19 +151,20 @@ impl ReplicaLog {
             }
             return Ok(None);
         };
-        if self.unsynced >= Some(self.window.limit()) {
-            self.unappended = Some(persist);
-            return Ok(None);
-        }
-
         let bytes = match &persist {
             Persist::Promise(_) => 0,
             Persist::Entry(entry) => entry.value.bytes.len(),
         };
+        if self.unsynced >= Some(self.window.limit()) || (bytes > 0 && self.allowance == 0) {
+            self.unappended = Some(persist);
+            return Ok(None);
+        }
+
         if let Err(error) = self.log.append(&persist, core.log_commit_slot()) {
             self.unappended = Some(persist);
             return if matches!(error, LogError::WouldBlock) { Ok(None) } else { Err(error) };
         }
+        self.allowance = self.allowance.saturating_sub(bytes);
         if std::mem::replace(&mut self.unsynced, self.log.unsynced_bytes()) == Some(0) {
             self.window.begin(now);
         }

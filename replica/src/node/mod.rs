@@ -29,6 +29,7 @@ mod reads;
 mod replay_time;
 mod report;
 mod scrub;
+mod space;
 mod startup;
 mod steps;
 mod storage;

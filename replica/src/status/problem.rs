@@ -223,6 +223,22 @@ pub enum Problem {
     )]
     MemoryFull { bytes: u64 },
     #[error(
+        "disk space is low: replica {node} has room for the log and the checkpoints of {bytes} \
+         bytes of data, so commands that add data fail. Delete data, or give that replica more \
+         disk space; they then work again by themselves"
+    )]
+    DiskLow {
+        #[serde(with = "json")]
+        node: NodeId,
+        bytes: u64,
+    },
+    #[error(
+        "disk space is low: this replica has room for the log and the checkpoints of only {bytes} \
+         bytes of data. The others continue, also when its disk is full. Give it more disk space, \
+         or delete data"
+    )]
+    DiskTooSmall { bytes: u64 },
+    #[error(
         "the users of this replica differ from those of replica {peer}: give all replicas the same \
          users"
     )]
@@ -293,6 +309,8 @@ impl Problem {
                 | WritesSlowed { .. }
                 | CertificateExpires { seconds_left: 0.., .. }
                 | MemoryFull { .. }
+                | DiskLow { .. }
+                | DiskTooSmall { .. }
                 | UsersDiffer { .. }
                 | LeasesSuspended
                 | ClockSkew { .. }

@@ -197,6 +197,9 @@ pub enum SubmitError {
         /// The limit.
         limit: usize,
     },
+    /// All commands add data, and the disks have no room for more; nothing was executed.
+    #[error("{}", quorate_store::DISK_LOW)]
+    DiskLow,
     /// The server is shutting down; nothing was executed.
     #[error("CLUSTERDOWN this server is shutting down, nothing was executed")]
     ShuttingDown,

@@ -3,6 +3,7 @@
 use crate::admin::code;
 use crate::advice;
 use crate::config::OnFollower;
+use crate::node::disk::only_add_data;
 use crate::node::health::Health;
 use quorate::{
     Bytes, Consistency, Failure, Handle, NodeId, Problem, Reason, ReconfigurationError, RoleName,
@@ -103,6 +104,13 @@ impl ReplicaBackend {
         Err(SubmitError::NotLeader { leader: self.client_address(&status, leader) })
     }
 
+    /// Anticipates the store's rejection of commands that add data. In the log they would take the
+    /// space that deletions need. The barrier lets an acknowledged deletion count.
+    async fn check_disk(&self) -> Result<(), SubmitError> {
+        self.handle.barrier().await.map_err(Self::submit_error)?;
+        self.health.keyspace.low_disk().map_or(Ok(()), |_| Err(SubmitError::DiskLow))
+    }
+
     /// Rejects an operator's request that only the leader executes.
     fn require_leadership(&self) -> Result<(), String> {
         let status = self.handle.status();
@@ -197,6 +205,9 @@ impl Backend for ReplicaBackend {
     async fn write(&self, count: usize, commands: Commands) -> Result<Bytes, SubmitError> {
         self.check_loaded().await?;
         self.check_leader()?;
+        if self.health.keyspace.low_disk().is_some() && only_add_data(&commands) {
+            Box::pin(self.check_disk()).await?;
+        }
         let outcome = quorate_resp::propose_items(&self.handle, count as u32, commands).await;
         outcome.map_err(Self::submit_error)
     }

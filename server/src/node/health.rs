@@ -15,6 +15,7 @@ use quorate_resp::users::Users;
 use quorate_store::Command;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
@@ -53,6 +54,8 @@ pub struct Health {
     /// Device and inode of the directory at the start.
     directory_id: Option<(u64, u64)>,
     probed_at: Mutex<Option<Instant>>,
+    /// The most data that the disk of this replica has room for.
+    pub(super) disk_limit: AtomicU64,
 }
 
 impl Health {
@@ -60,7 +63,14 @@ impl Health {
     #[must_use]
     pub fn new(replica: Handle, keyspace: Arc<Keyspace>, checked: Checked) -> Arc<Self> {
         let directory_id = checked.directory.as_deref().and_then(log_directory_id);
-        Arc::new(Self { replica, keyspace, checked, directory_id, probed_at: Mutex::default() })
+        Arc::new(Self {
+            replica,
+            keyspace,
+            checked,
+            directory_id,
+            probed_at: Mutex::default(),
+            disk_limit: u64::MAX.into(),
+        })
     }
 
     /// The status of the replica, with the most important problem of the whole server.
@@ -91,6 +101,12 @@ impl Health {
         let memory = self.keyspace.memory();
         if (1..=memory.used).contains(&memory.max) {
             problems.push(Problem::MemoryFull { bytes: memory.max });
+        }
+        let own_limit = self.disk_limit.load(Ordering::Relaxed);
+        if let Some((node, bytes)) = self.keyspace.low_disk() {
+            problems.push(Problem::DiskLow { node, bytes });
+        } else if memory.used >= own_limit {
+            problems.push(Problem::DiskTooSmall { bytes: own_limit });
         }
         problems
     }

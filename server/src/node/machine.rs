@@ -1,12 +1,12 @@
 //! The key-value store as a replicated state machine.
 
-use quorate::{Bytes, BytesMut, CheckpointView, Context, StateMachine, StateReader};
+use quorate::{Bytes, BytesMut, CheckpointView, Context, NodeId, StateMachine, StateReader};
 use quorate_resp::Memory;
 use quorate_resp::pubsub::{Broker, Publisher};
 use quorate_resp::scripts::Runner;
 use quorate_store::{DATABASES, FrozenView, Limits, Store};
 use std::io::{self, Read};
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 
 /// A [`Store`] as a [`StateMachine`].
@@ -35,6 +35,9 @@ pub struct Keyspace {
     pub initialized: AtomicBool,
     memory: AtomicU64,
     memory_max: AtomicU64,
+    /// The replica of [`Store::reached_disk_limit`], 0 for none, and its limit.
+    low_disk: AtomicU16,
+    low_disk_bytes: AtomicU64,
 }
 
 impl Keyspace {
@@ -48,6 +51,17 @@ impl Keyspace {
         self.memory.store(store.memory_bytes() as u64, Ordering::Relaxed);
         self.memory_max.store(store.memory_max().unwrap_or(0), Ordering::Relaxed);
         self.initialized.store(store.memory_max().is_some(), Ordering::Relaxed);
+        let limit = store.reached_disk_limit();
+        if let Some(limit) = limit {
+            self.low_disk_bytes.store(limit.bytes, Ordering::Relaxed);
+        }
+        self.low_disk.store(limit.map_or(0, |limit| limit.replica), Ordering::Release);
+    }
+
+    /// The replica for whose disk the store rejects further data, and the limit in bytes.
+    pub fn low_disk(&self) -> Option<(NodeId, u64)> {
+        let node = self.low_disk.load(Ordering::Acquire);
+        (node != 0).then(|| (NodeId(node), self.low_disk_bytes.load(Ordering::Relaxed)))
     }
 
     /// For each database from 0 on, the number of keys and of those with a deadline.

@@ -103,6 +103,7 @@ async fn run(config: &Config, stop_with_stdin: bool) -> Result<()> {
     let memory_max =
         config.limits.memory_max.unwrap_or_else(|| default_limit(1, config.client.connections_max));
     tokio::spawn(initialize_store(handle.clone(), Arc::clone(&health.keyspace), memory_max));
+    tokio::spawn(super::disk::watch(Arc::clone(&health)));
     tokio::spawn(Arc::clone(&health).watch(Arc::clone(&broker)));
     let backend = backend(config, health, broker);
     tokio::spawn(backend.clone().report_subscriptions());

@@ -6,11 +6,13 @@
 //!
 //! Collections follow the strings, in pieces. A piece is an entry with the version 0. Its value has
 //! the real version, the kind, the counters of a stream, and some elements or records of consumer
-//! groups. The scripts and the subscriptions come first, as hashes whose real version is 0.
+//! groups. The scripts, the limits of the disks and the subscriptions come first, as hashes whose
+//! real version is 0.
 //!
 //! Each further database follows an empty frame, its number, and its number of keys.
 
 use crate::collection::{Collection, Kind};
+use crate::disks::Disks;
 use crate::frame::{put_bytes, put_varint};
 use crate::page::{Entry, Page};
 use crate::store::Store;
@@ -39,6 +41,7 @@ pub struct FrozenStore {
     memory_max: Option<u64>,
     scripts: Collection,
     subscriptions: Subscriptions,
+    disks: Disks,
 }
 
 impl FrozenStore {
@@ -48,7 +51,9 @@ impl FrozenStore {
         let subscriptions = self.subscriptions.0.iter().map(|((replica, is_pattern), names)| {
             ([&replica.to_be_bytes()[..], &[u8::from(*is_pattern)]].concat(), names)
         });
-        let hashes = std::iter::once((Vec::new(), &self.scripts)).chain(subscriptions);
+        let hashes = [(Vec::new(), &self.scripts), (vec![0], &self.disks.0)]
+            .into_iter()
+            .chain(subscriptions);
         let hashes = hashes.filter(|(_, hash)| hash.len() > 0).map(|(key, hash)| {
             let collection = Arc::new(hash.clone());
             Unwritten { key: key.into(), deadline_ms: 0, version: 0, collection, next: 0 }
@@ -211,6 +216,7 @@ impl Store {
             memory_max: self.memory_max(),
             scripts: self.scripts.clone(),
             subscriptions: self.subscriptions.clone(),
+            disks: self.disks.clone(),
         }
     }
 }

@@ -90,4 +90,5 @@ codes! {
     Select = 57, since PROTOCOL_FIRST;
     FlushDb = 58, since PROTOCOL_FIRST;
     Subscribed = 59, since PROTOCOL_FIRST;
+    DiskLimit = 60, since PROTOCOL_FIRST;
 }

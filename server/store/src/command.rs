@@ -227,6 +227,8 @@ pub enum Command<'a> {
     /// A replica's numbers of subscribers ([`crate::Subscriptions::push_count`]). With `is_reset`
     /// they replace all its earlier ones.
     Subscribed { replica: u16, is_reset: bool, counts: Items<'a> },
+    /// How much data the disk of a replica has room for. It replaces that replica's last report.
+    DiskLimit(crate::DiskLimit),
 }
 
 impl<'a> Command<'a> {
@@ -246,7 +248,7 @@ impl<'a> Command<'a> {
             Collection { operation, .. } => operation.is_write(),
             Eval(_) | Effects { .. } | ScriptLoad { .. } | ScriptFlush => true,
             ScriptExists { .. } | Select { .. } => false,
-            FlushDb | Subscribed { .. } => true,
+            FlushDb | Subscribed { .. } | DiskLimit(_) => true,
         }
     }
 
@@ -430,6 +432,11 @@ impl<'a> Command<'a> {
                 [first, second, memory_max].into_iter().for_each(|number| put_varint(out, number));
             }
             Command::SetMemoryMax { bytes } => put_varint(out, bytes),
+            Command::DiskLimit(crate::DiskLimit { replica, bytes, tolerated }) => {
+                [replica.into(), bytes, tolerated.into()]
+                    .into_iter()
+                    .for_each(|it| put_varint(out, it));
+            }
 
             Command::Collection { operation, seed, args } => {
                 put_varint(out, operation.code());
@@ -513,6 +520,7 @@ impl<'a> Command<'a> {
             Command::Transaction { .. } => Code::Transaction,
             Command::Initialize { .. } => Code::Initialize,
             Command::SetMemoryMax { .. } => Code::SetMemoryMax,
+            Command::DiskLimit(_) => Code::DiskLimit,
             Command::DelIfEqual { .. } => Code::DelIfEqual,
             Command::Publish { .. } => Code::Publish,
             Command::WatchPrefix { .. } => Code::WatchPrefix,
@@ -598,6 +606,11 @@ fn take_command<'a>(input: &mut &'a [u8]) -> Option<Command<'a>> {
             memory_max: take_varint(input)?,
         },
         Code::SetMemoryMax => Command::SetMemoryMax { bytes: take_varint(input)? },
+        Code::DiskLimit => Command::DiskLimit(crate::DiskLimit {
+            replica: take_varint(input)?.try_into().ok()?,
+            bytes: take_varint(input)?,
+            tolerated: take_varint(input)?.try_into().ok()?,
+        }),
         Code::DelIfEqual => {
             Command::DelIfEqual { key: take_bytes(input)?, value: take_bytes(input)? }
         }

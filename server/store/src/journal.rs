@@ -6,6 +6,7 @@
 
 use crate::collection::Collection;
 use crate::database::Database;
+use crate::disks::Disks;
 use crate::page::{NewValue, Value};
 use crate::store::{Store, free_database};
 use crate::subscriptions::Subscriptions;
@@ -38,6 +39,7 @@ pub(crate) struct Savepoint {
     memory_max: Option<u64>,
     scripts: Collection,
     subscriptions: Subscriptions,
+    disks: Disks,
     selected: u8,
     expired: u64,
     databases: usize,
@@ -71,6 +73,7 @@ impl Store {
             memory_max: self.memory_max,
             scripts: self.scripts.clone(),
             subscriptions: self.subscriptions.clone(),
+            disks: self.disks.clone(),
             selected: self.selected,
             expired: self.expired,
             databases: self.databases.len(),
@@ -124,6 +127,7 @@ impl Store {
         self.selected = savepoint.selected;
         self.expired = savepoint.expired;
         self.subscriptions = savepoint.subscriptions;
+        self.disks = savepoint.disks;
         self.memory_max = savepoint.memory_max;
         self.scripts = savepoint.scripts;
         self.events.truncate(savepoint.events);

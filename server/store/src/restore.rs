@@ -261,6 +261,7 @@ impl Store {
                     let owner = (u16::from_be_bytes([high, low]), is_pattern != 0);
                     Arc::make_mut(&mut self.subscriptions.0).insert(owner, collection);
                 }
+                [_] => self.disks.0 = collection,
                 _ => self.scripts = collection,
             }
         } else if version == 0 || self.table.get(&key).is_some() {

@@ -15,7 +15,6 @@ use crate::frame::{SLACK_BYTES, take_bytes};
 use crate::items::{Items, PackedItems};
 use crate::reply::{Token, take_reply};
 use crate::store::{Store, put_error};
-use crate::strings::OUT_OF_MEMORY;
 use crate::transaction::TRANSACTION_REJECTED;
 use bytes::{Bytes, BytesMut};
 use std::borrow::Cow;
@@ -118,8 +117,11 @@ impl Workspace<'_> {
         let start = reply.len();
         if !command.is_write() {
             self.store.read_selected(command, budget, reply);
-        } else if self.checks_memory && self.store.is_full() && command.adds_data() {
-            put_error(reply, OUT_OF_MEMORY);
+        } else if self.checks_memory
+            && command.adds_data()
+            && let Err(error) = self.store.check_room(0)
+        {
+            put_error(reply, error);
         } else {
             let database = self.database();
             self.writes.push(|out| command.encode_addressed(database, out));
@@ -165,7 +167,7 @@ impl Workspace<'_> {
                     return Ok(());
                 }
                 // A full store admits a transaction whose only data is added by scripts.
-                self.checks_memory = self.store.is_full();
+                self.checks_memory = self.store.check_room(0).is_err();
                 Token::Array(commands.len() as u64).encode(reply);
                 let ran =
                     commands.iter().try_for_each(|inner| match Command::decode_inner(inner) {

@@ -7,12 +7,14 @@ use crate::budget::{Budget, Limits};
 use crate::collection::{Collection, Kind};
 use crate::command::Command;
 use crate::database::Database;
+use crate::disks::{DISK_LOW, DiskLimit, Disks};
 use crate::events::Events;
 use crate::frame::take_bytes;
 use crate::journal::Journal;
 use crate::operations::Outcome;
 use crate::page::{Entry, NewValue, Value};
 use crate::reply::Token;
+use crate::strings::OUT_OF_MEMORY;
 use crate::subscriptions::Subscriptions;
 use crate::table::{HashKey, Table};
 use bytes::{Bytes, BytesMut};
@@ -63,6 +65,7 @@ pub struct Store {
     /// The sources of scripts, as a hash by their SHA-1.
     pub(crate) scripts: Collection,
     pub(crate) subscriptions: Subscriptions,
+    pub(crate) disks: Disks,
     /// Keys that this process has removed after their deadline. Not part of the state.
     pub(crate) expired: u64,
     pub(crate) events: Events,
@@ -107,6 +110,7 @@ impl Store {
             sequence: 0,
             scripts: Collection::new(Kind::Hash),
             subscriptions: Subscriptions::default(),
+            disks: Disks::default(),
             expired: 0,
             events: Events::default(),
             journal: Journal::default(),
@@ -249,7 +253,9 @@ impl Store {
                 }
             }
         });
-        self.set_time(self.time_ms.saturating_sub(by_ms));
+        let time_ms = self.time_ms;
+        self.disks.set_time_back(time_ms, by_ms);
+        self.set_time(time_ms.saturating_sub(by_ms));
     }
 
     pub(crate) fn set_time(&mut self, time_ms: u64) {
@@ -317,14 +323,22 @@ impl Store {
         self.memory_max
     }
 
-    /// Whether commands that add data fail.
-    pub(crate) fn is_full(&self) -> bool {
-        self.is_full_with(0)
+    /// The limit of a replica's disk by which commands that add data fail, if there is one.
+    pub fn reached_disk_limit(&self) -> Option<DiskLimit> {
+        self.disks.reached(|| self.memory_bytes() as u64, self.time_ms)
     }
 
-    /// The same after adding `bytes`.
-    pub(crate) fn is_full_with(&self, bytes: usize) -> bool {
-        self.memory_max.is_some_and(|max| max > 0 && (self.memory_bytes() + bytes) as u64 >= max)
+    /// Checks the limits of memory and disks for a command that adds data, as if the store had
+    /// `added` more bytes already.
+    ///
+    /// # Errors
+    /// The reply to that command.
+    pub(crate) fn check_room(&self, added: usize) -> Result<(), &'static str> {
+        let bytes = || (self.memory_bytes() + added) as u64;
+        if self.memory_max.is_some_and(|max| max > 0 && bytes() >= max) {
+            return Err(OUT_OF_MEMORY);
+        }
+        self.disks.reached(bytes, self.time_ms).map_or(Ok(()), |_| Err(DISK_LOW))
     }
 
     /// Sets the parameters of a new store. Has no effect if they are set already.

@@ -48,8 +48,10 @@ impl Store {
         if budget.is_spent() {
             return put_error(reply, TOO_MUCH_WORK);
         }
-        if self.is_full() && command.adds_data() {
-            return put_error(reply, OUT_OF_MEMORY);
+        if let Err(error) = self.check_room(0)
+            && command.adds_data()
+        {
+            return put_error(reply, error);
         }
         self.write(command, budget, reply);
     }
@@ -146,6 +148,11 @@ impl Store {
             }
             Command::SetMemoryMax { bytes } => {
                 self.memory_max = Some(bytes);
+                Token::Ok.encode(reply);
+            }
+            Command::DiskLimit(limit) => {
+                let time_ms = self.time_ms;
+                self.disks.update(limit, time_ms);
                 Token::Ok.encode(reply);
             }
             _ => self.execute_on_keys(command, reply),

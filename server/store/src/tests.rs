@@ -1,6 +1,7 @@
 //! Scenarios of the store: determinism, time, versions and checkpoints.
 
 mod collections;
+mod disks;
 
 use super::*;
 use crate::frame::{put_bytes, put_varint};

@@ -18,7 +18,6 @@ use crate::frame::{take_byte, take_varint};
 use crate::items::Items;
 use crate::reply::{REPLY_TOO_LONG, Token};
 use crate::store::{Store, put_error};
-use crate::strings::OUT_OF_MEMORY;
 use bytes::BytesMut;
 use std::collections::BTreeMap;
 
@@ -121,8 +120,8 @@ impl Store {
         let mut changed = Vec::new();
         let mut renamed = Vec::new();
         for write in decoded().filter(Command::is_write) {
-            if self.is_full() && write.adds_data() {
-                return Err(OUT_OF_MEMORY);
+            if write.adds_data() {
+                self.check_room(0)?;
             }
             budget.spend_command(&write);
             match write {

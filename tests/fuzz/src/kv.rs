@@ -4,8 +4,8 @@ use crate::{Input, put_piece};
 use bytes::BytesMut;
 use quorate_store::frame::{put_bytes, put_varint};
 use quorate_store::{
-    Command, Condition, ExpireOptions, Expiry, Items, Limits, OPERATIONS, Recorded, Script,
-    SetForm, Store, TtlForm, take_reply,
+    Command, Condition, DiskLimit, ExpireOptions, Expiry, Items, Limits, OPERATIONS, Recorded,
+    Script, SetForm, Store, TtlForm, take_reply,
 };
 
 const LIMITS: Limits = Limits { max_value_bytes: 64 << 10, max_reply_bytes: 64 << 10 };
@@ -184,6 +184,7 @@ fn commands() -> Vec<Vec<u8>> {
         Command::SetMemoryMax { bytes: 1 << 10 },
         Command::Select { database: 1 },
         Command::Subscribed { replica: 1, is_reset: true, counts: items },
+        Command::DiskLimit(DiskLimit { replica: 1, bytes: 1 << 10, tolerated: 0 }),
         Command::Del { keys: items },
         Command::FlushDb,
         Command::FlushAll,

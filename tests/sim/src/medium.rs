@@ -502,6 +502,11 @@ impl Medium for SimMedium {
         PathBuf::from("sim").join(name)
     }
 
+    /// A simulated disk has no size: it is full, or has any room.
+    fn free_bytes(&self) -> Option<u64> {
+        self.control().is_full().then_some(0)
+    }
+
     fn names(&self) -> io::Result<Vec<String>> {
         Ok(lock(&self.areas).keys().cloned().collect())
     }

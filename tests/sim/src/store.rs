@@ -8,7 +8,7 @@ use crate::random::Random;
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_replica::{CheckpointView, Context, StateMachine};
 use quorate_store::{
-    Aborted, Command, Condition, ExpireOptions, Expiry, FrozenView, Interpreter, Limits,
+    Aborted, Command, Condition, DiskLimit, ExpireOptions, Expiry, FrozenView, Interpreter, Limits,
     NOT_RESOLVED, OPERATIONS, PackedItems, Script, SetForm, Store, TtlForm, Workspace,
 };
 use std::io::{self, Read};
@@ -184,6 +184,7 @@ fn draw_write(random: &mut Random, out: &mut BytesMut) {
         _ => random.pick(&[
             Command::FlushAll,
             Command::FlushDb,
+            Command::DiskLimit(DiskLimit { replica: key.len() as u16, bytes: 1_000, tolerated: 1 }),
             Command::Subscribed { replica: 1, is_reset: only_if_absent, counts: list.items() },
             Command::Publish { channel: key, message: value },
             Command::WatchPrefix { prefix: key },

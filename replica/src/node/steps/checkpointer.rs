@@ -311,7 +311,7 @@ impl Checkpointer<'_> {
         let is_log_durable = barrier <= self.core.durable_through();
         // The slots in a checkpoint imply a promise (rule L7), so that must be durable in any case.
         let replaces_log = !is_log_durable
-            && self.log.is_full()
+            && (self.log.is_full() || self.log.allowance == 0)
             && now.since(self.checkpoints.started_at) >= FULL_LOG_TIMEOUT
             && self.core.is_promise_durable();
 

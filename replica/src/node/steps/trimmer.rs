@@ -20,7 +20,7 @@
 //! This has two costs. A replica whose state machine has panicked can give a peer only its log. And
 //! the leader slows its writes during a transfer, so that they fit that limit (`throttle.rs`).
 
-use crate::checkpoint::READER_TIMEOUT;
+use crate::checkpoint::{Job, READER_TIMEOUT};
 use crate::links::Links;
 use crate::node::checkpoints::Checkpoints;
 use crate::node::clients::Clients;
@@ -68,6 +68,34 @@ impl Trimmer<'_> {
         self.trim_log();
     }
 
+    /// Keeps room on the disk for the next checkpoint (rule K15).
+    pub(crate) fn preserve_space(&mut self) {
+        let now = self.env.now();
+        let checkpoints = &mut *self.checkpoints;
+        // The files of a checkpoint in progress are a part of the reserve, and must not count
+        // twice.
+        if !checkpoints.is_taking() && !checkpoints.policy.on_demand {
+            let newest_bytes = checkpoints.newest_bytes();
+            let newest = checkpoints.newest_slot();
+            checkpoints.space.measure(now, &self.log.log, newest, newest_bytes);
+        }
+
+        // An election, and the checkpoint itself (rule K9), may wait for a promise behind entries.
+        let allowance = match checkpoints.is_taking() && self.core.is_promise_durable() {
+            true => checkpoints.space.allowance_during_checkpoint(self.log.log.disk_bytes()),
+            false => checkpoints.space.allowance(),
+        };
+        self.log.allowance = usize::try_from(allowance).unwrap_or(usize::MAX);
+
+        if !checkpoints.space.is_low() || checkpoints.will_restore() {
+            return;
+        }
+        if self.checkpoints.steps.summary().installed.len() > 1 {
+            self.checkpoints.steps.submit(Job::RemoveOlder { now });
+        }
+        self.trim_log();
+    }
+
     /// The log has no space: removes the part that is kept for peers.
     pub(crate) fn trim_for_space(&mut self) {
         if !self.checkpoints.readers.is_empty() || self.checkpoints.snapshot_slot().is_some() {
@@ -90,9 +118,10 @@ impl Trimmer<'_> {
         }
 
         let log = &self.log.log;
-        let log_bytes_max = self.checkpoints.log_bytes_max(log.shared_medium().free_bytes());
+        let log_bytes_max = self.checkpoints.log_bytes_max(log);
         if let Some(needed) = needed
             && log.disk_bytes() <= log_bytes_max
+            && !self.checkpoints.space.is_exhausted()
         {
             below = below.min(needed);
         }

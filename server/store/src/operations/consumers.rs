@@ -11,7 +11,6 @@ use crate::database::Database;
 use crate::groups::{Group, Pending};
 use crate::reply::Token;
 use crate::store::Store;
-use crate::strings::OUT_OF_MEMORY;
 use std::collections::BTreeMap;
 
 /// Maximum length of the name of a consumer. Each of its pending entries repeats it.
@@ -80,8 +79,8 @@ fn parse_options(call: &Call<'_>, is_create: bool) -> Outcome<(bool, Option<u64>
 /// `XGROUP`.
 pub(super) fn administer(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let Some(subcommand) = call.subcommand(&SUBCOMMANDS)? else { return Ok(()) };
-    if subcommand.starts_with("create") && store.is_full() {
-        return Err(OUT_OF_MEMORY.into());
+    if subcommand.starts_with("create") {
+        store.check_room(0)?;
     }
     let (creates_stream, read) = parse_options(call, subcommand == "create")?;
     let key = call.args[1];

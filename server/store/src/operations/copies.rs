@@ -7,7 +7,6 @@ use crate::page::{Entry, NewValue, Value};
 use crate::rdb;
 use crate::reply::Token;
 use crate::store::{Store, entry_bytes};
-use crate::strings::OUT_OF_MEMORY;
 
 const SAME_KEY: &str = "ERR source and destination objects are the same";
 /// Work for encoding or decoding a byte of a payload, with its checksum.
@@ -65,8 +64,8 @@ pub(super) fn copy(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     // The limit of work bounds what other commands add beyond the limit of memory. A copy of a
     // collection costs no work, but a checkpoint and a restart need its full size.
     let size = |entry: Entry<'_>| entry_bytes(call.args[1], entry.value, entry.collection);
-    if store.entry(call.key()).is_some_and(|entry| store.is_full_with(size(entry))) {
-        return Err(OUT_OF_MEMORY.into());
+    if let Some(entry) = store.entry(call.key()) {
+        store.check_room(size(entry))?;
     }
     let is_copied = share(store, call.key(), (database, call.args[1]), (replaces, "copy_to"))?;
     call.count(is_copied.into())

@@ -1,0 +1,121 @@
+//! Disk space: the log leaves room for the checkpoint that trims it (rule K15).
+//!
+//! Only a checkpoint frees space, and it first needs some. A log that had taken all of it could
+//! never be trimmed again, and would not even take the command that deletes the data.
+
+use quorate_consensus::{Nanos, Slot};
+use quorate_pmem_log::{Log, checkpoint_disk_bytes_max};
+
+/// Other files can fill the disk while the log does not grow.
+const MEASURE_INTERVAL: Nanos = Nanos::from_millis(1_000);
+
+/// The free space, compared with the needs of the next checkpoint.
+#[derive(Default)]
+pub(super) struct Space {
+    /// `None` if the free space is unknown.
+    usage: Option<Usage>,
+    measured_at: Option<Nanos>,
+    /// The size of the log at that time.
+    log_bytes: u64,
+}
+
+/// What a replica has on its disk, in bytes.
+#[derive(Clone, Copy)]
+struct Usage {
+    free: u64,
+    segment: u64,
+    /// The image of the newest checkpoint.
+    newest: u64,
+    /// The log behind that checkpoint.
+    behind_newest: u64,
+}
+
+impl Usage {
+    /// The space for the next checkpoint, since a state seldom grows by more than the commands that
+    /// it has applied. The log needs a segment for its last record, and prepares another one.
+    fn reserved(&self) -> u64 {
+        checkpoint_disk_bytes_max(self.newest + self.behind_newest) + 2 * self.segment
+    }
+
+    fn spare(&self) -> u64 {
+        self.free.saturating_sub(self.reserved())
+    }
+}
+
+impl Space {
+    /// Measures the disk if the log has changed its size, and else once in a while: that is a
+    /// system call, and a host may have a thousand idle replicas. `newest` is the slot of the
+    /// newest checkpoint, and `newest_bytes` its size.
+    pub(super) fn measure(&mut self, now: Nanos, log: &Log, newest: Slot, newest_bytes: u64) {
+        let is_recent = self.measured_at.is_some_and(|at| now.since(at) < MEASURE_INTERVAL);
+        if is_recent && log.disk_bytes() == self.log_bytes && !self.is_low() {
+            return;
+        }
+        self.measured_at = Some(now);
+        self.log_bytes = log.disk_bytes();
+        self.usage = log.shared_medium().free_bytes().map(|free| Usage {
+            free,
+            segment: log.segment_bytes(),
+            newest: newest_bytes,
+            behind_newest: log.bytes_between(newest, Slot(u64::MAX)),
+        });
+    }
+
+    /// Whether the replica keeps neither an older checkpoint nor a tail of the log. The quarter is
+    /// for the writes during the next checkpoint, so that they seldom have to wait.
+    pub(super) fn is_low(&self) -> bool {
+        self.usage.is_some_and(|usage| usage.spare() < usage.reserved() / 4)
+    }
+
+    /// Whether the log has no space beyond the reserve, not even for a peer that catches up.
+    pub(super) fn is_exhausted(&self) -> bool {
+        self.usage.is_some_and(|usage| usage.spare() == 0)
+    }
+
+    /// Whether space is low, and a checkpoint would let the log shrink by a segment.
+    pub(super) fn needs_checkpoint(&self) -> bool {
+        self.is_low() && self.usage.is_some_and(|usage| usage.behind_newest >= usage.segment)
+    }
+
+    /// How much the log may take until the next periodic check, between two checkpoints. Each byte
+    /// may add two to the next one. Some room always remains, also in the reserve: the next record
+    /// may be the deletion that lets a checkpoint fit.
+    pub(super) fn allowance(&self) -> u64 {
+        self.usage.map_or(u64::MAX, |usage| (usage.spare() / 3).max(usage.segment / 4))
+    }
+
+    /// The same during a checkpoint, by the measurement before it, if the log now has `log_bytes`.
+    /// The log may wait here, since a checkpoint ends.
+    pub(super) fn allowance_during_checkpoint(&self, log_bytes: u64) -> u64 {
+        let grown = log_bytes.saturating_sub(self.log_bytes);
+        self.usage.map_or(u64::MAX, |usage| usage.spare().saturating_sub(grown))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: u64 = 1 << 20;
+
+    /// A state of 20 MiB with 10 MiB of log behind it: 64 MiB are reserved.
+    fn space(free_mib: u64) -> Space {
+        let usage = Usage {
+            free: free_mib * MIB,
+            segment: 2 * MIB,
+            newest: 20 * MIB,
+            behind_newest: 10 * MIB,
+        };
+        Space { usage: Some(usage), measured_at: None, log_bytes: 12 * MIB }
+    }
+
+    // Rule K15.
+    #[test]
+    fn a_checkpoint_is_due_while_it_fits_and_the_log_stops_only_for_one_in_progress() {
+        assert!(!space(81).needs_checkpoint() && space(79).needs_checkpoint());
+        assert_eq!(space(79).allowance_during_checkpoint(22 * MIB) / MIB, 4);
+        assert_eq!(space(79).allowance_during_checkpoint(28 * MIB), 0);
+        assert_eq!(space(0).allowance(), MIB / 2);
+        assert!(!Space::default().is_low() && Space::default().allowance() == u64::MAX);
+    }
+}

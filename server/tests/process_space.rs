@@ -1,0 +1,135 @@
+//! Disks that fill up: commands that add data fail while everything that frees space still works.
+
+use crate::process::client::{Client, Outcome, Reply};
+use crate::process::{Cluster, PATIENCE};
+use crate::process_backup::{ran, text};
+use quorate::{NodeId, Problem};
+use std::fs;
+use std::io::Write;
+use std::path::PathBuf;
+use std::process::Command;
+
+const MIB: u64 = 1 << 20;
+const VALUE: [u8; 200_000] = [b'v'; 200_000];
+
+/// A file system of a fixed size. It is unmounted when the last process has left it.
+struct Disk(PathBuf);
+
+impl Drop for Disk {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
+    }
+}
+
+/// Starts a cluster whose replicas have disks of these sizes, and the default policy for
+/// checkpoints, which alone would need far larger ones. `None` where nothing can be mounted.
+fn start(name: &str, sizes_mib: [u64; 3]) -> Option<(Cluster, Vec<Disk>)> {
+    let mut cluster = Cluster::prepare(name, "emulated", |config| {
+        config.replica.segment_bytes = 2 * MIB;
+        config.client.value_bytes_max = MIB as usize;
+        config.replica.directory.push("data");
+    });
+    let mut disks = Vec::new();
+    for (replica, size) in cluster.replicas.iter().zip(sizes_mib) {
+        let disk = Disk(replica.config.replica.directory.parent().unwrap().to_owned());
+        fs::create_dir(&disk.0).unwrap();
+        let mut mount = Command::new("mount");
+        mount.args(["-t", "tmpfs", "-o", &format!("size={size}m"), "none"]).arg(&disk.0);
+        if !mount.status().is_ok_and(|status| status.success()) {
+            // Directly to stderr, for CI: the test harness hides the output of passing tests.
+            std::io::stderr().write_all(b"skipped: no mounts here\n").unwrap();
+            return None;
+        }
+        disks.push(disk);
+    }
+    cluster.start_all();
+    cluster.leader();
+    Some((cluster, disks))
+}
+
+fn client(cluster: &Cluster, node: u16) -> Client {
+    Client::new(&cluster.address(node)).timeout(PATIENCE)
+}
+
+fn is_disk_low(outcome: &Outcome) -> bool {
+    format!("{outcome:?}").contains("OOM command not allowed when disk space is low")
+}
+
+/// Pushes jobs until that is refused for the disks. Returns their number.
+fn fill(client: &mut Client) -> i64 {
+    let mut jobs = 0;
+    loop {
+        match client.call(&[b"RPUSH", b"jobs", &VALUE]) {
+            Outcome::Reply(Reply::Integer(count)) => jobs = count,
+            outcome => {
+                assert!(is_disk_low(&outcome), "after {jobs} jobs: {outcome:?}");
+                return jobs;
+            }
+        }
+    }
+}
+
+fn wait_for_problem(cluster: &Cluster, node: u16, is_it: impl Fn(Option<Problem>) -> bool) {
+    cluster.wait("a status", || is_it(cluster.report(node)?.problem).then_some(()));
+}
+
+// Rule K15.
+#[test]
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_one_small_disk_rejects_data_at_every_replica_and_deletions_end_that() {
+    let Some((cluster, _disks)) = start("space-small", [300, 300, 48]) else { return };
+    let mut client = client(&cluster, 1);
+    client.insist("EVAL return 0");
+    let jobs = fill(&mut client);
+    assert!(jobs >= 30, "only {jobs} jobs");
+    for node in 1..=3 {
+        wait_for_problem(&cluster, node, |it| {
+            matches!(it, Some(Problem::DiskLow { node: NodeId(3), .. }))
+        });
+    }
+
+    // These reach the log before they are refused, and together exceed the small disk.
+    let script = b"return redis.call('rpush', 'jobs', ARGV[1])";
+    assert!(is_disk_low(&client.call(&[b"EVAL", script, b"0", &VALUE])));
+    for _ in 0..300 {
+        client.reply("MULTI");
+        client.call(&[b"RPUSH", b"jobs", &VALUE]);
+        assert!(is_disk_low(&client.words("EXEC")));
+    }
+    // A plain command does not.
+    let before = cluster.converged().counters.commands_applied;
+    (0..100).for_each(|_| assert!(is_disk_low(&client.call(&[b"SET", b"key", &VALUE]))));
+    assert!(cluster.converged().counters.commands_applied < before + 100);
+
+    assert_eq!(client.reply("LLEN jobs"), Reply::Integer(jobs));
+    ran(&["checkpoint", &cluster.address(3)], 0);
+    assert_eq!(client.reply("LPOP jobs"), Reply::Bulk(Some(VALUE.into())));
+    ran(&["backup", &cluster.address(3), &text(&cluster.root.path().join("backup"))], 0);
+
+    assert_eq!(client.reply("DEL jobs"), Reply::Integer(1));
+    (1..=3).for_each(|node| wait_for_problem(&cluster, node, |problem| problem.is_none()));
+    assert!(fill(&mut self::client(&cluster, 2)) >= 30);
+    cluster.converged();
+    assert_eq!(cluster.report(3).unwrap().checkpoints.failed, 0);
+}
+
+#[test]
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_other_files_limit_the_data_only_on_the_disks_of_a_majority() {
+    let Some((cluster, disks)) = start("space-other-files", [100, 100, 100]) else { return };
+    let mut client = client(&cluster, 1);
+    (0..20).for_each(|_| assert!(client.call(&[b"RPUSH", b"jobs", &VALUE]).is_integer()));
+    let ballast = |node: usize| disks[node - 1].0.join("ballast");
+    let crowd = |node| fs::write(ballast(node), vec![0; 80 * MIB as usize]).unwrap();
+
+    crowd(3);
+    wait_for_problem(&cluster, 3, |it| matches!(it, Some(Problem::DiskTooSmall { .. })));
+    assert!(client.reply("SET key value").is_ok());
+
+    crowd(2);
+    cluster.wait("a rejection", || is_disk_low(&client.words("SET key value")).then_some(()));
+    assert_eq!(client.reply("DEL key"), Reply::Integer(1));
+
+    fs::remove_file(ballast(2)).unwrap();
+    cluster.wait("a write", || client.words("SET key value").is_ok().then_some(()));
+}
