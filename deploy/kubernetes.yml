@@ -4,6 +4,11 @@
 #   kubectl create secret generic quorate --from-literal=secret="$(openssl rand -hex 32)" \
 #       --from-literal=app="$(openssl rand -hex 16)" --from-literal=ops="$(openssl rand -hex 16)"
 #
+# When the pods run, create the cluster. Do this once, by hand, and never from the script of a pod:
+#
+#   kubectl exec quorate-0 -- sh -c \
+#       'QUORATE_AUTH="ops:$(cat /secret/ops)" quorate init --config /data/replica.toml'
+#
 # Clients in the same Kubernetes cluster connect to quorate:6379, as `app`. Prefix the image with
 # your registry.
 apiVersion: v1
@@ -81,7 +86,7 @@ metadata:
 spec:
   serviceName: quorate-replicas
   replicas: 3
-  # The first start needs all replicas at the same time.
+  # No pod is ready before `quorate init`, which needs all of them.
   podManagementPolicy: Parallel
   selector:
     matchLabels: {app: quorate}

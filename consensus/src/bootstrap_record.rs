@@ -7,8 +7,8 @@ use bytes::{Buf, BufMut, Bytes};
 
 /// The identity of a cluster and its first configuration.
 ///
-/// It is written once, when all initial members are online and new, and is the same on each of
-/// them. It ensures that one bootstrap creates one cluster.
+/// It is written once, at the request of the operator, when all initial members are online and new.
+/// Every replica of the cluster stores the same one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BootstrapRecord {
     /// The random ID of the cluster. Links and data directories of other clusters are rejected.

@@ -382,12 +382,17 @@ pub enum Message {
         /// The newest slot that the leader has proposed, for the repair of a log (rule A8).
         newest: Slot,
     },
-    /// Announces a new member before the cluster is bootstrapped.
+    /// Announces a replica that has no bootstrap record.
     Fresh {
         /// The sender's storage incarnation.
         incarnation: Incarnation,
         /// The backup that was restored into the sender's directory, if any.
         origin: Option<Origin>,
+    },
+    /// Asks the member with the lowest ID to create a cluster, on behalf of the operator.
+    Init {
+        /// The ID that follows from the disks of all members, as the sender has seen them.
+        cluster: u64,
     },
     /// The bootstrap record of the cluster.
     BootstrapRecord {

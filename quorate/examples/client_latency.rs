@@ -63,6 +63,8 @@ fn serve(name: &str, file: &str) -> Result<(), Box<dyn Error>> {
             .start(Echo)
     };
     let replicas = (1..=count).map(start).collect::<Result<Vec<_>, _>>()?;
+    // The cluster begins and ends with this process.
+    replicas[0].handle().init().wait()?;
     println!("{}", replicas[0].clients_address().ok_or("no port for clients")?);
 
     let leader = replicas[0].handle();

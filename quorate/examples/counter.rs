@@ -35,6 +35,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         replicas.push(replica);
     }
 
+    // All members are in this process, so the call cannot overlook an existing cluster. With
+    // several machines, call it only when an operator asks for a new cluster.
+    replicas[0].handle().init().wait()?;
+
     // Every replica accepts commands. A reply means that the command is durable at a majority.
     for (replica, number) in replicas.iter().cycle().zip(1..=30) {
         let sum = replica.handle().propose(number.to_string().as_bytes()).wait()?;

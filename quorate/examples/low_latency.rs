@@ -100,6 +100,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         replicas.push(builder.start(Echo)?);
     }
     let leader = replicas[0].handle();
+    // The cluster begins and ends with this process.
+    leader.init().wait()?;
     leader.propose(b"waits for the election").wait()?;
 
     // Without a descriptor or a dedicated core, the service is polled only while the replica is

@@ -56,7 +56,6 @@ pub enum StartError {
 pub struct Builder {
     pub(crate) node: NodeId,
     pub(crate) members: Vec<(NodeId, String)>,
-    pub(crate) join: bool,
     directory: Option<PathBuf>,
     medium: MediumKind,
     min_durability: Option<Durability>,
@@ -144,7 +143,6 @@ impl Replica {
         Builder {
             node: NodeId(node),
             members: Vec::new(),
-            join: false,
             directory: None,
             medium: MediumKind::File,
             min_durability: None,
@@ -207,7 +205,8 @@ impl Replica {
         loop {
             match handle.barrier().await {
                 // After the request timeout.
-                Err(Failure::Rejected(Reason::NoLeader | Reason::TimedOut)) => {}
+                Err(Failure::Rejected(Reason::NoCluster | Reason::NoLeader | Reason::TimedOut)) => {
+                }
                 outcome => return outcome.map(drop),
             }
         }
@@ -234,7 +233,7 @@ impl Replica {
 }
 
 impl Builder {
-    /// Peer addresses of all initial members, which get the IDs 1, 2, …
+    /// Peer addresses of the members, which get the IDs 1, 2, …
     #[must_use]
     pub fn members(mut self, addresses: impl IntoIterator<Item = impl Into<String>>) -> Self {
         let numbered = (1..).zip(addresses);
@@ -242,19 +241,11 @@ impl Builder {
         self
     }
 
-    /// Adds an initial member with its peer address.
+    /// Adds a member with its peer address. [`Handle::init`] creates a cluster of these members. A
+    /// replica for an existing cluster needs itself and some members of that cluster.
     #[must_use]
     pub fn member(mut self, node: u16, address: impl Into<String>) -> Self {
         self.members.push((NodeId(node), address.into()));
-        self
-    }
-
-    /// Joins an existing cluster instead of bootstrapping one. The replica is idle until
-    /// [`Handle::add_member`] or [`Handle::replace_member`] adds it. The members of this builder
-    /// are the replica itself and some members of that cluster. Later starts may keep both.
-    #[must_use]
-    pub fn join(mut self) -> Self {
-        self.join = true;
         self
     }
 
@@ -420,8 +411,8 @@ impl Builder {
 
     /// Starts the replica on its own thread.
     ///
-    /// The first start of a cluster (bootstrap) needs all initial members online. Later a majority
-    /// is enough.
+    /// A replica with an empty directory belongs to no cluster, and creates none by itself. It
+    /// waits until a member of its cluster reaches it, or until [`Handle::init`] creates a new one.
     ///
     /// # Errors
     /// [`StartError`].
@@ -453,8 +444,8 @@ impl Builder {
     }
 
     /// Writes a backup of [`Handle::backup`] into the empty directory of this replica, before its
-    /// first start. The members then form a new cluster with that state, once all of them run. The
-    /// others may have restored the same backup, or be empty. The storage of a durable state
+    /// first start. [`Handle::init`] then creates a new cluster with that state. The other members
+    /// may have restored the same backup, or be empty. The storage of a durable state
     /// machine must be empty at every member.
     ///
     /// # Errors
@@ -562,13 +553,12 @@ impl Builder {
     }
 
     pub(crate) fn node_options(&self) -> Result<NodeOptions, StartError> {
-        self.node_options_among(&self.members, self.join)
+        self.node_options_among(&self.members)
     }
 
     pub(crate) fn node_options_among(
         &self,
         named: &[(NodeId, String)],
-        join: bool,
     ) -> Result<NodeOptions, StartError> {
         let mut members: Vec<NodeId> = named.iter().map(|(node, _)| *node).collect();
         members.sort_unstable();
@@ -584,7 +574,6 @@ impl Builder {
         options.consensus.node = self.node;
         options.consensus.contacts = members;
         options.consensus.seed = crate::random();
-        options.join |= join;
 
         if options.addresses.is_empty() {
             let address = |(node, peer): &(NodeId, String)| crate::Address {

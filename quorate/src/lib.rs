@@ -2,7 +2,8 @@
 //! service with a durable log.
 //!
 //! With the feature `typed`, the state, commands and queries are serde types. Run this on three
-//! machines, with the numbers 1, 2 and 3:
+//! machines, with the numbers 1, 2 and 3. To create the cluster, start the last one with `3 init`,
+//! only this once:
 //!
 #![cfg_attr(feature = "typed", doc = "```no_run")]
 #![cfg_attr(not(feature = "typed"), doc = "```ignore")]
@@ -45,6 +46,9 @@
 //!         .directory("/var/lib/counter")
 //!         .secret("replace this: openssl rand -hex 32") // the same on all three
 //!         .start(Typed::new(Counter::default()))?;
+//!     if std::env::args().any(|word| word == "init") {
+//!         replica.handle().init().await?;
+//!     }
 //!     replica.ready().await?;
 //!
 //!     let counter = TypedClient::<Counter>::from(replica.handle());
@@ -90,8 +94,8 @@
 //!
 //! # Operation
 //!
-//! Members change while the cluster runs: see [`Handle::add_member`], and [`Builder::join`] for the
-//! replica to add. [`Handle::backup`] writes a backup, and [`Builder::restore`] reads it.
+//! [`Handle::init`] creates a cluster, once. Members change while it runs: see
+//! [`Handle::add_member`]. [`Handle::backup`] writes a backup, and [`Builder::restore`] reads it.
 //!
 //! Replicas authenticate each other with [`Builder::secret`], and encrypt their connections with
 //! `Builder::tls` (feature `tls`). The port of [`Builder::clients`] uses both, too.
@@ -128,10 +132,10 @@ use quorate_replica::random;
 pub use quorate_replica::{
     BUCKET_BOUNDS, BackupError, Buckets, CheckpointStatus, CheckpointTaken, CheckpointView,
     Committed, Consistency, Context, Counters, Durable, DurableStateMachine, Failure, FrontEnd,
-    Handle, Latencies, LeaderEligibility, Leadership, LocalClient, NodeError, NodeOptions,
-    Notification, PeerStatus, Pending, Problem, Quantiles, Reason, ReceivedFiles, Receiving,
-    RecoverError, RecoveredCluster, Recovery, Reply, RestoreError, RestoredBackup, Skip, Snapshot,
-    SnapshotFile, Stage, StageLatency, StateMachine, StateReader, Status, Subscription,
+    Handle, Initialized, Latencies, LeaderEligibility, Leadership, LocalClient, NodeError,
+    NodeOptions, Notification, PeerStatus, Pending, Problem, Quantiles, Reason, ReceivedFiles,
+    Receiving, RecoverError, RecoveredCluster, Recovery, Reply, RestoreError, RestoredBackup, Skip,
+    Snapshot, SnapshotFile, Stage, StageLatency, StateMachine, StateReader, Status, Subscription,
 };
 #[cfg(feature = "tcp")]
 pub use quorate_transport_tcp::Secret;

@@ -35,6 +35,7 @@ fn cluster(count: u16) -> Vec<Replica> {
             .medium(MediumKind::Memory)
             .clients("127.0.0.1:0")
             .start(Sum::default())
+            .inspect(crate::init)
             .unwrap()
     };
     (1..=count).map(start).collect()
@@ -249,7 +250,12 @@ fn vanished_clients_are_probed() {
 fn client_port_demands_the_secret_of_the_replica() {
     const SECRET: &str = "the secret of this cluster";
     let builder = Replica::builder(1).members(loopback_addresses(1)).medium(MediumKind::Memory);
-    let replica = [builder.secret(SECRET).clients("127.0.0.1:0").start(Sum::default()).unwrap()];
+    let replica = [builder
+        .secret(SECRET)
+        .clients("127.0.0.1:0")
+        .start(Sum::default())
+        .inspect(crate::init)
+        .unwrap()];
     let add = |secret: Option<&str>, timeout| {
         let mut options = ClientOptions::new(addresses(&replica));
         options.secret = secret.map(quorate::Secret::new);
@@ -310,7 +316,8 @@ fn client_port_with_tls_demands_a_certificate_of_its_authority() {
     let config = tls_config(Some("replica"));
     let builder = Replica::builder(1).members(loopback_addresses(1)).medium(MediumKind::Memory);
     let builder = builder.tls(quorate::tls::Tls::new(move || config.clone()));
-    let replica = [builder.clients("127.0.0.1:0").start(Sum::default()).unwrap()];
+    let replica =
+        [builder.clients("127.0.0.1:0").start(Sum::default()).inspect(crate::init).unwrap()];
     let add = |tls: Option<quorate::tls::TlsConfig>, timeout| {
         let mut options = ClientOptions::new(addresses(&replica));
         options.tls = tls.map(|config| config.client);
@@ -367,7 +374,12 @@ fn commands_over_shared_memory_apply_once_across_the_upgrade_and_a_failover() {
     let peers = loopback_addresses(3);
     let start = |node| {
         let builder = Replica::builder(node).members(&peers).medium(MediumKind::Memory);
-        builder.shared_memory(&file).secret(secret).clients("127.0.0.1:0").start(Sum::default())
+        builder
+            .shared_memory(&file)
+            .secret(secret)
+            .clients("127.0.0.1:0")
+            .start(Sum::default())
+            .inspect(crate::init)
     };
     let mut replicas: Vec<_> = (1..=3).map(|node| start(node).unwrap()).collect();
     let connect = |replicas: &[Replica], secret: Option<&str>| {

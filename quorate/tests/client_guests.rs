@@ -59,7 +59,10 @@ fn each_command_applies_once_however_its_caller_waits() {
     let file = directory.path().join("shm");
     let builder = Replica::builder(1).members(loopback_addresses(1)).medium(MediumKind::Memory);
     let builder = builder.shared_memory(&file).clients("127.0.0.1:0");
-    let replica = builder.start(Counter::default()).unwrap();
+    let replica = builder
+        .start(Counter::default())
+        .inspect(|replica| quorate_rig::init(&replica.handle()))
+        .unwrap();
 
     let mut options = ClientOptions::new([replica.clients_address().unwrap().to_string()]);
     options.network = ClientNetwork::SharedMemory(file);

@@ -99,7 +99,7 @@ fn start_on_standby(standby: impl FnOnce(Sender<()>) -> Pass) -> (Replica, Recei
     let front_end = Scripted::new(main, Some(standby(release)));
     let builder = builder(1, &loopback_addresses(1)).front_end(front_end);
     let builder = builder.adjust(|options| options.command_bytes_max = 1_000);
-    (builder.start(Counter::default()).unwrap(), outcomes)
+    (builder.start(Counter::default()).inspect(crate::init).unwrap(), outcomes)
 }
 
 /// Proposes each list of commands in one pass, with their indices as IDs.
@@ -142,7 +142,8 @@ impl Service {
         let (commands, received) = channel();
         let (sender, outcomes) = channel();
         let proposer = Proposer { socket: theirs, commands: received, outcomes: sender };
-        let replica = builder.front_end(proposer).start(Counter::default()).unwrap();
+        let replica =
+            builder.front_end(proposer).start(Counter::default()).inspect(crate::init).unwrap();
         Self { replica, socket, commands, outcomes }
     }
 
@@ -163,7 +164,7 @@ fn turns_continue_and_the_standby_front_end_runs_while_the_front_end_blocks() {
     let front_end = Gated { socket: socket.into(), gate: gate.clone(), calls, thread: "main" };
     let closed = gate.lock().unwrap();
     let builder = builder(1, &loopback_addresses(1)).front_end(front_end);
-    let replica = builder.start(Counter::default()).unwrap();
+    let replica = builder.start(Counter::default()).inspect(crate::init).unwrap();
 
     let mut send = || {
         client.write_all(&[0]).unwrap();
@@ -213,7 +214,7 @@ fn a_front_end_that_takes_one_outcome_per_pass_gets_all() {
         client.next_outcome().into_iter().for_each(|(id, _)| sender.send(id).unwrap());
     });
     let builder = builder(1, &loopback_addresses(1)).front_end(Scripted::new(pass, None));
-    let _replica = builder.start(Counter::default()).unwrap();
+    let _replica = builder.start(Counter::default()).inspect(crate::init).unwrap();
     (0..10).for_each(|id| assert_eq!(outcomes.recv_timeout(TIMEOUT), Ok(id)));
 }
 
@@ -228,7 +229,7 @@ fn a_front_end_can_stop_its_replica_but_not_wait_for_it() {
         sender.send(outcome).unwrap();
     });
     let builder = builder(1, &loopback_addresses(1)).front_end(Scripted::new(pass, None));
-    own.send(builder.start(Counter::default()).unwrap()).unwrap();
+    own.send(builder.start(Counter::default()).inspect(crate::init).unwrap()).unwrap();
     let outcome = outcomes.recv_timeout(TIMEOUT).unwrap();
     assert_eq!(outcome, Err(Failure::Unknown(Reason::InsideStateMachine)));
 }
@@ -300,7 +301,8 @@ fn a_local_proposal_without_a_leader_times_out_like_that_of_a_handle() {
 
 #[test]
 fn spin_wait_returns_the_outcome_before_and_after_its_limit() {
-    let replica = builder(1, &loopback_addresses(1)).start(Counter::default()).unwrap();
+    let replica =
+        builder(1, &loopback_addresses(1)).start(Counter::default()).inspect(crate::init).unwrap();
     assert_eq!(replica.handle().propose(b"add").spin_wait(Duration::ZERO).unwrap(), "1");
     assert_eq!(replica.handle().propose(b"add").spin_wait(TIMEOUT).unwrap(), "2");
 

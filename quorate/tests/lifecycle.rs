@@ -13,6 +13,7 @@ fn start(node: u16, addresses: &[String], request_timeout: Duration) -> Replica 
         .medium(MediumKind::Memory)
         .adjust(move |options| options.request_timeout = request_timeout)
         .start(Counter::default())
+        .inspect(crate::init)
         .unwrap()
 }
 
@@ -28,7 +29,7 @@ async fn replica_is_ready_when_its_cluster_has_a_leader() {
     // The option from the closure is in force, and readiness outlives it.
     let asked_at = Instant::now();
     let failure = first.handle().query(b"", Consistency::Linearizable).await.unwrap_err();
-    assert_eq!(failure, quorate::Failure::Rejected(Reason::NoLeader));
+    assert_eq!(failure, quorate::Failure::Rejected(Reason::NoCluster));
     assert!(asked_at.elapsed() < Duration::from_secs(5), "{:?}", asked_at.elapsed());
 
     let others = [2, 3].map(|node| start(node, &addresses, timeout));

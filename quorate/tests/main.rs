@@ -4,6 +4,7 @@
 
 mod client;
 mod front_end;
+mod init;
 mod lifecycle;
 mod panic;
 mod passive;
@@ -13,3 +14,8 @@ mod tcp;
 mod transports;
 #[cfg(feature = "typed")]
 mod typed;
+
+/// Lets `replica` create its cluster when all members run, unless there is one.
+fn init(replica: &quorate::Replica) {
+    quorate_rig::init(&replica.handle());
+}

@@ -93,7 +93,7 @@ fn long_a_thousand_shards_reply_are_small_and_idle_and_survive_a_host() {
     let mut handles = vec![Vec::new(); hosts.len()];
     for shard in 0..SHARDS {
         for (host, handles) in hosts.iter().zip(&mut handles) {
-            handles.push(host.open(shard, Counter::default()).unwrap());
+            handles.push(host.open(shard, Counter::default()).inspect(quorate_rig::init).unwrap());
         }
         // Early, so that a failure does not exhaust the memory of the machine.
         assert!(resident_kib() - before < 1 << 20, "more than 1 GiB after shard {shard}");

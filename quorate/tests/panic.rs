@@ -19,7 +19,7 @@ impl StateMachine for Fragile {
 
 fn start(directory: &Path) -> Replica {
     let builder = Replica::builder(1).members(loopback_addresses(1)).directory(directory);
-    builder.segment_bytes(16 << 20).start(Fragile).unwrap()
+    builder.segment_bytes(16 << 20).start(Fragile).inspect(crate::init).unwrap()
 }
 
 /// The slot that the status names.

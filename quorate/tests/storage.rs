@@ -156,7 +156,7 @@ impl Site {
                 options.consensus.cache_bytes_max = 1;
             });
         match usize::from(node) > self.size {
-            true => builder.member(node, &self.addresses[usize::from(node) - 1]).join(),
+            true => builder.member(node, &self.addresses[usize::from(node) - 1]),
             false => builder,
         }
     }
@@ -166,14 +166,14 @@ impl Site {
     }
 
     fn start(&self, node: u16) -> Replica {
-        self.builder(node).start(self.machine(node)).unwrap()
+        self.builder(node).start(self.machine(node)).inspect(crate::init).unwrap()
     }
 
     /// Its requests time out soon.
     fn start_impatient(&self, node: u16) -> Replica {
         let timeout = Duration::from_millis(500);
         let builder = self.builder(node).adjust(move |options| options.request_timeout = timeout);
-        builder.start(self.machine(node)).unwrap()
+        builder.start(self.machine(node)).inspect(crate::init).unwrap()
     }
 }
 
@@ -288,7 +288,7 @@ fn storage_and_directory_must_belong_together() {
     assert!(matches!(error, StartError::Node(NodeError::MachineKind { .. })), "{error}");
 
     let new = Site::new(1);
-    let replica = new.builder(1).start(site.machine(1)).unwrap();
+    let replica = new.builder(1).start(site.machine(1)).inspect(crate::init).unwrap();
     assert!(storage_failure(&replica).contains("does not continue"));
 
     let other = Site::new(1);
@@ -408,7 +408,7 @@ fn a_member_that_never_appears_fails_with_the_reason() {
 fn a_replica_without_a_quorum_does_not_confirm_a_membership() {
     let site = Site::new(2);
     let builder = site.builder(1).adjust(|it| it.request_timeout = Duration::from_millis(300));
-    let replica = builder.start(site.machine(1)).unwrap();
+    let replica = builder.start(site.machine(1)).inspect(crate::init).unwrap();
     read(&site.start(2));
     let outcome = replica.handle().remove_member(4).wait();
     assert!(matches!(outcome, Err(Failure::Rejected(_))), "{outcome:?}");
@@ -478,7 +478,8 @@ fn storage_that_the_log_does_not_reach_is_reported() {
     replica.stop();
 
     site.disk(1).with(|empty| *empty = disk);
-    let replica = site.builder(1).directory(older).start(site.machine(1)).unwrap();
+    let replica =
+        site.builder(1).directory(older).start(site.machine(1)).inspect(crate::init).unwrap();
     assert!(storage_failure(&replica).contains("logs of a quorum have lost"));
 }
 
@@ -587,7 +588,8 @@ fn a_member_joins_during_a_slow_backup() {
 fn a_shard_that_is_closed_during_an_export_does_not_stall_its_host() {
     let site = Site::new(1);
     let host = site.builder(1).host().unwrap();
-    let handles = [1, 2].map(|shard| host.open(shard, site.machine(shard)).unwrap());
+    let handles = [1, 2]
+        .map(|shard| host.open(shard, site.machine(shard)).inspect(quorate_rig::init).unwrap());
     handles[0].propose(b"a").wait().unwrap();
     site.disk(1).with(|disk| disk.blocking = "files");
     let _snapshot = handles[0].checkpoint();
@@ -678,7 +680,7 @@ fn the_log_is_followed_and_retained_within_its_limit() {
         options.retain_log_from = Some(Slot(1));
         options.retained_log_bytes_max = 1 << 20;
     });
-    let replicas = [builder.start(site.machine(1)).unwrap()];
+    let replicas = [builder.start(site.machine(1)).inspect(crate::init).unwrap()];
     let handle = replicas[0].handle();
     until_settled(&handle);
     handle.propose(b"a").wait().unwrap();
@@ -707,7 +709,7 @@ fn counter(node: u16, addresses: &[String], is_eligible: &Arc<AtomicBool>) -> Re
     let is_eligible = Arc::clone(is_eligible);
     let builder = Replica::builder(node).members(addresses).medium(quorate::MediumKind::Memory);
     let builder = builder.leader_eligible(move || is_eligible.load(Ordering::Relaxed));
-    builder.start(Counter::default()).unwrap()
+    builder.start(Counter::default()).inspect(crate::init).unwrap()
 }
 
 /// Proposes under its first epoch for each line of input, and prints the outcome.

@@ -30,6 +30,7 @@ fn start(node: u16, addresses: &[String], directory: &Path) -> Replica {
         .segment_bytes(16 << 20)
         .min_durability(Durability::PowerFailure)
         .start(Sum::default())
+        .inspect(crate::init)
         .unwrap()
 }
 

@@ -56,6 +56,7 @@ fn start<const VERSION: u32>(node: u16, addresses: &[String], directory: &Path) 
         .segment_bytes(16 << 20)
         .clients("127.0.0.1:0")
         .start(Typed::new(Sum::<VERSION>::default()))
+        .inspect(crate::init)
         .unwrap()
 }
 
@@ -192,6 +193,7 @@ fn checkpoint_that_would_not_decode_fails() {
         .directory(directory.path())
         .segment_bytes(16 << 20)
         .start(Typed::new(Untagged::Number(1)))
+        .inspect(crate::init)
         .unwrap();
     let client = TypedClient::<Untagged>::from(replica.handle());
     client.execute(&()).wait().unwrap();

@@ -40,7 +40,7 @@ pub use client::commands::Commands;
 pub use client::handle::Handle;
 pub use client::leadership::Leadership;
 pub use client::local_client::{LocalClient, Reply};
-pub use client::operations::BackupError;
+pub use client::operations::{BackupError, INIT_GRACE, Initialized};
 pub use client::outcome::{Committed, Failure, GroupOutcome, Reason};
 pub use client::pending::{Pending, Responder, WaitingWork};
 pub use client::request::{Consistency, Notification, REQUEST_BYTES_MAX};

@@ -28,9 +28,6 @@ const FORWARDED_COMMAND_BYTES_MAX: usize = MESSAGE_BYTES_MAX - BATCH_OVERHEAD_BY
 pub struct NodeOptions {
     /// Identity, members, timers and windows of the consensus protocol.
     pub consensus: Settings,
-    /// Join an existing cluster instead of bootstrapping one. The replica is idle until a
-    /// membership change adds it.
-    pub join: bool,
     /// Passive follower (decision 23): where the transport supports it, a completed write of the
     /// leader into this replica's ring counts as its vote. Also whether this replica, as leader,
     /// counts such votes of others. Requires a log in memory.
@@ -195,7 +192,6 @@ impl NodeOptions {
         consensus.seed = seed;
         Self {
             consensus,
-            join: false,
             passive: false,
             addresses: Vec::new(),
             leader_eligible: LeaderEligibility::default(),

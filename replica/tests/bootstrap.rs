@@ -1,16 +1,17 @@
-//! A replica participates and passes the bootstrap record on only after it persisted the record
-//! (rule N3). The test steps three replicas; fsync of the superblock, which contains the record,
-//! fails at one of them.
+//! Only an act of the operator creates a cluster (rules N1 and N2), and a replica participates and
+//! passes the bootstrap record on only after it persisted the record (rule N3). The tests step
+//! three replicas.
 
 use quorate_consensus::Nanos;
 use quorate_pmem_log::Medium;
-use quorate_replica::Node;
+use quorate_replica::{Failure, Node, Reason};
 use quorate_rig::machines::Nothing;
 use quorate_rig::{Driven, Start, Turns, members};
 use quorate_support_disk::{DIRECT, Disk};
 use quorate_support_network::MemoryNetwork;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 /// Far more than a bootstrap needs.
 const MANY_TURNS: usize = 20_000;
@@ -98,4 +99,70 @@ fn a_member_without_a_durable_record_does_not_participate() {
     trio.restart(2);
     trio.within(MANY_TURNS, "it participates", |trio| trio.participates(2));
     assert_eq!(trio.node(2).status().cluster, trio.node(0).status().cluster);
+}
+
+const GRACE: Duration = Duration::from_millis(300);
+const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Three connected replicas without a cluster, and without an act. A turn is a millisecond.
+fn waiting() -> Driven {
+    let network = MemoryNetwork::new(7);
+    let start = |node| Start { inits: false, ..Start::of(node) }.node_in(&network, Nothing);
+    Driven::new(members().into_iter().map(start), Nanos::from_millis(1))
+}
+
+fn clusters(trio: &Driven) -> [Option<u64>; 3] {
+    [0, 1, 2].map(|index| trio.node(index).cluster())
+}
+
+// Rule N1.
+#[test]
+fn empty_replicas_create_no_cluster_and_their_errors_state_that() {
+    let mut trio = waiting();
+    let write = trio.node(0).handle().propose(b"early");
+    trio.turns(MANY_TURNS);
+    assert_eq!(clusters(&trio), [None; 3]);
+    assert_eq!(write.wait(), Err(Failure::Rejected(Reason::NoCluster)));
+    assert!(trio.node(0).status().unhealthy_reason().contains("initialize one"));
+}
+
+// Rule N2.
+#[test]
+fn acts_at_several_replicas_create_one_cluster_after_the_grace_period() {
+    for acting in [&[2][..], &[1, 2], &[0, 1, 2]] {
+        let mut trio = waiting();
+        let act = |trio: &Driven, index| trio.node(index).handle().init_with(GRACE, TIMEOUT);
+        let acts: Vec<_> = acting.iter().map(|index| act(&trio, *index)).collect();
+        trio.turns(290);
+        assert_eq!(clusters(&trio), [None; 3]);
+        trio.turns(400);
+        let cluster = trio.node(0).cluster().unwrap();
+        assert_eq!(clusters(&trio), [Some(cluster); 3]);
+        let outcomes: Vec<_> = acts.into_iter().map(|act| act.wait().unwrap()).collect();
+        assert!(outcomes.iter().all(|outcome| outcome.cluster == cluster));
+        assert!(outcomes.iter().any(|outcome| outcome.is_new));
+
+        let repeated = act(&trio, 1);
+        trio.turn();
+        let repeated = repeated.wait().unwrap();
+        assert_eq!((repeated.cluster, repeated.is_new), (cluster, false));
+    }
+}
+
+// Rule N2.
+#[test]
+fn an_act_is_void_after_its_timeout_or_when_its_caller_gives_up() {
+    let mut trio = waiting();
+    trio.pause_only(&[2]);
+    let expired = trio.node(0).handle().init_with(GRACE, TIMEOUT);
+    let abandoned = trio.node(1).handle().init_with(GRACE, Duration::MAX);
+    trio.turns(1_100);
+    let failure = expired.wait().unwrap_err();
+    assert!(matches!(failure, Failure::Rejected(Reason::NotInitialized(_))), "{failure}");
+    assert!(failure.to_string().contains("no contact to replica 3"), "{failure}");
+    drop(abandoned);
+
+    trio.pause_only(&[]);
+    trio.turns(2_000);
+    assert_eq!(clusters(&trio), [None; 3]);
 }

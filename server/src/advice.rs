@@ -8,8 +8,10 @@
 use quorate::{Problem, Status};
 
 /// Phrases of the library, each with its command or setting.
-const REMEDIES: [(&str, &str); 10] = [
+const REMEDIES: [(&str, &str); 12] = [
     ("then add it as a member", "`quorate member add`"),
+    ("initialize one", "`quorate init`"),
+    ("must be added first", "`quorate member add`"),
     ("skip the slot on all replicas", "`quorate log skip`"),
     ("export its data by a replay", "`quorate replay --export`"),
     ("name the other one as a further survivor", "`--merge`"),
@@ -29,7 +31,7 @@ pub fn for_problem(problem: &Problem) -> String {
         Problem::LogDamaged { .. } => "`quorate log verify` shows the damage",
         Problem::LogLostByReboot => "See `quorate recover --help`",
         Problem::Diverged { can_rebuild: true, .. } => "Run `quorate rebuild` with its address",
-        Problem::NotAdded | Problem::NotMember => "Run `quorate member add`",
+        Problem::NotMember => "Run `quorate member add`",
         Problem::VoteLost { node } | Problem::RolledBack { node, .. } => {
             &format!("Run `quorate member replace {node} {node}`")
         }
@@ -39,8 +41,10 @@ pub fn for_problem(problem: &Problem) -> String {
             "Repeat the `ACL` command at each. Or send `ACL SAVE` where they are right, copy that \
              file, and send the others `ACL LOAD`"
         }
-        // The replica also logs this one, so its command is among the phrases.
-        Problem::StateMachineFailed { .. } => return for_text(&problem.to_string()),
+        // The replica also logs these, so their commands are among the phrases.
+        Problem::StateMachineFailed { .. } | Problem::NoCluster { .. } => {
+            return for_text(&problem.to_string());
+        }
         _ => return problem.to_string(),
     };
     format!("{problem}. {command}")
@@ -96,7 +100,7 @@ mod tests {
             (Problem::LogLostByReboot, "`quorate recover --help`"),
             (Problem::Diverged { slot: Slot(1), can_rebuild: true }, "`quorate rebuild`"),
             (Problem::StateMachineFailed { cause: "a panic".into() }, "`quorate log skip`"),
-            (Problem::NotAdded, "`quorate member add`"),
+            (Problem::NoCluster { missing: vec![node] }, "`quorate init`"),
             (Problem::NotMember, "`quorate member add`"),
             (Problem::VoteLost { node }, "`quorate member replace 2 2`"),
             (Problem::MemoryFull { bytes: 1 }, "`CONFIG SET maxmemory`"),
@@ -132,6 +136,8 @@ mod tests {
             ("replica/src/offline/recovery.rs", "export its data by a replay"),
             ("replica/src/offline/recovery.rs", "name the other one as a further survivor"),
             ("replica/src/options.rs", "keep the log in memory"),
+            ("replica/src/status/problem.rs", "initialize one"),
+            ("replica/src/status/problem.rs", "must be added first"),
             ("replica/src/status/problem.rs", "skip the slot on all replicas"),
             ("transport-rdma/src/diagnosis.rs", "use the TCP transport"),
             ("transport-rdma/src/proof.rs", "use active followers"),

@@ -43,6 +43,13 @@ pub enum Command {
     ///
     /// Exit code 0: a signal stopped it; 2: it could not start, or it failed.
     Serve(ServeArgs),
+    /// Create a new cluster of running replicas, once.
+    ///
+    /// All members must run, with empty or restored directories. If the cluster exists, nothing is
+    /// changed. Never run this at each start: a replica that has lost its disk joins by itself.
+    ///
+    /// Exit code 0: the cluster was created, or it exists; 2: there is none yet.
+    Init(InitArgs),
     /// Work with configuration files.
     #[command(subcommand)]
     Config(ConfigCommand),
@@ -69,8 +76,8 @@ pub enum Command {
     /// --dir DIR`.
     ///
     /// For one replica per machine: empty the directories of all replicas, and run `quorate restore
-    /// FILE --config CONFIG` for one of them, or for each. Then start all replicas: the cluster
-    /// serves when all of them run.
+    /// FILE --config CONFIG` for one of them, or for each. Then start all replicas, and run
+    /// `quorate init`.
     Restore(RestoreArgs),
     /// Replace the state of a replica that differs from the majority by the state of a peer.
     ///
@@ -245,6 +252,17 @@ impl ClusterAddressArgs {
         })?;
         Ok(manifest.client_addresses())
     }
+}
+
+/// `quorate init`
+#[derive(Debug, Args)]
+pub struct InitArgs {
+    /// Time out after N seconds. Safe to run again.
+    #[arg(long, value_name = "N", default_value_t = 30)]
+    pub timeout: u64,
+    /// The replicas.
+    #[command(flatten)]
+    pub cluster: ClusterAddressArgs,
 }
 
 /// `quorate status`

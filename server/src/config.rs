@@ -78,10 +78,6 @@ pub struct ReplicaConfig {
     pub spin_us: u64,
     /// [`NodeOptions::dedicated_core`]: the processor on which the replica's thread polls.
     pub dedicated_core: Option<usize>,
-    /// Join an existing cluster instead of bootstrapping one. The replica is idle until it is added
-    /// with `quorate member add`. `members` lists it and some members of that cluster.
-    #[serde(default)]
-    pub join: bool,
     /// Size of a log segment.
     #[serde(default = "default_segment_bytes")]
     pub segment_bytes: u64,
@@ -563,7 +559,6 @@ impl Config {
         options.consensus.protocol = protocol_max.clamp(PROTOCOL_FIRST, PROTOCOL_NEWEST);
         options.spin = Duration::from_micros(self.replica.spin_us);
         options.dedicated_core = self.replica.dedicated_core;
-        options.join = self.replica.join;
         options.passive = self.replica.followers == Followers::Passive;
 
         let address = |member: &MemberConfig| Address {
@@ -636,11 +631,18 @@ pub fn check_followers(replica: &ReplicaConfig) -> Result<(), String> {
 }
 
 /// Keys of earlier builds, each with what to do instead.
-const REMOVED_KEYS: &[(&str, &str)] = &[(
-    "witness",
-    "every voter stores the data. Delete the line, and run this replica as a voter or a learner, \
+const REMOVED_KEYS: &[(&str, &str)] = &[
+    (
+        "witness",
+        "every voter stores the data. Delete the line, and run this replica as a voter or a learner, \
      with an empty directory if it was a witness",
-)];
+    ),
+    (
+        "join",
+        "a replica with an empty directory always joins, and only `quorate init` creates a \
+    cluster. Delete the line",
+    ),
+];
 
 /// Adds the nearest known key to an error about an unknown one.
 fn with_suggestion(message: &str) -> String {

@@ -2,7 +2,9 @@
 #![forbid(unsafe_code)]
 
 use clap::Parser;
-use quorate_server::admin::{backup, checkpoint, members, rebuild, reset_time, status, transfer};
+use quorate_server::admin::{
+    backup, checkpoint, init, members, rebuild, reset_time, status, transfer,
+};
 use quorate_server::cli::{Cli, Command, ConfigCommand};
 use quorate_server::config::Config;
 use quorate_server::local::cluster;
@@ -62,6 +64,7 @@ fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
             logging::print(&format!("{} is valid", file.display()));
             Ok(ExitCode::SUCCESS)
         }
+        Command::Init(args) => init::run(args),
         Command::Status(args) => status::run(args),
         #[cfg(feature = "top")]
         Command::Top(args) => quorate_server::admin::top::run(args),

@@ -25,7 +25,11 @@ impl StateMachine for Slow {
 fn start(node: u16, ports: &Ports, root: &Path, duration: Duration) -> Replica {
     let builder = Replica::builder(node).members((1..=3).map(|node| ports.peer(node)));
     let builder = builder.directory(root.join(node.to_string())).medium(MediumKind::Emulated);
-    builder.segment_bytes(16 << 20).start(Slow(duration)).unwrap()
+    builder
+        .segment_bytes(16 << 20)
+        .start(Slow(duration))
+        .inspect(|replica| quorate_rig::init(&replica.handle()))
+        .unwrap()
 }
 
 #[tokio::test]
@@ -51,7 +55,7 @@ async fn commands_are_rejected_until_the_log_is_applied() {
         );
         let begin = Instant::now();
         let mut reply = Err(SubmitError::NoLeader);
-        while reply == Err(SubmitError::NoLeader) {
+        while matches!(reply, Err(SubmitError::NoLeader | SubmitError::NoCluster)) {
             reply = backend.read(0, quorate::Bytes::new(), Freshness::Linearizable).await;
         }
         assert_eq!(reply, Err(SubmitError::Loading));

@@ -80,6 +80,7 @@ fn long_backup_contains_all_earlier_writes_and_becomes_a_new_cluster() {
     let printed = ran(&["restore", &text(&file), "--config", &config], 2);
     assert!(printed.contains("contains a log already"), "{printed}");
     cluster.start_all();
+    cluster.init();
     assert!(Client::new(&cluster.address(2)).insist("SET first write").is_ok());
     cluster.kill(2);
     assert_eq!(
@@ -159,6 +160,7 @@ fn a_restore_on_every_replica_gives_one_cluster_with_new_revisions() {
 
     restore(&mut cluster, 3, &files[1]);
     cluster.restart(3);
+    cluster.init();
     cluster.converged();
     assert_eq!(Client::new(&cluster.address(3)).insist("GET key"), Reply::text("newer"));
     assert!(Client::new(&cluster.address(1)).insist("SET key after").is_ok());

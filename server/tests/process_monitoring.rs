@@ -97,6 +97,7 @@ fn probes_and_metrics_follow_the_state_of_the_cluster() {
 
     cluster.restart(2);
     cluster.restart(3);
+    cluster.init();
     cluster.leader();
     wait("readiness", process::PATIENCE, || (get(&endpoint, "/ready").0 == 200).then_some(()));
     let shows_replica_3 = || get(&endpoint, "/metrics").1.contains("quorate_peer_up{peer=\"3\"} ");

@@ -85,7 +85,7 @@ impl Drop for ClusterCommand {
 }
 
 /// A base port whose ports are all free, and that no other test of this program gets.
-fn free_base_port() -> u16 {
+pub(crate) fn free_base_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
     // Programs that run at the same time begin at different places.
     let start = (std::process::id() % 50) as u16;
@@ -118,6 +118,7 @@ fn replicas_continue_when_log_lines_cannot_be_written() {
         // A failed test reads the log.
         cluster.replica(node).log = log;
     }
+    cluster.init();
     cluster.leader();
     // A change of the leader logs more lines.
     cluster.kill(cluster.leader());
@@ -152,6 +153,7 @@ fn replicas_continue_when_nothing_reads_their_log() {
         cluster.restart(node);
         cluster.replica(node).log = log;
     }
+    cluster.init();
     let mut client = Client::new(&cluster.address(cluster.leader()));
     client.insist("SET key value");
 }

@@ -188,6 +188,7 @@ for machine in 1 2 3; do step start $machine '*' <<<'
     echo a-secret-of-all-replicas-of-this-cluster >/etc/quorate/secret
     systemctl start quorate'
 done
+step start 1 '*' <<<'quorate init --config /etc/quorate/replica.toml'
 step start 1 '*' <<<'quorate status --config /etc/quorate/replica.toml'
 ";
 

@@ -80,8 +80,12 @@ fn new_cluster_starts_from_two_of_five_replicas_and_rejects_the_old_one() {
     cluster.kill(2);
 
     let plan = ran(&["recover", "--config", &file, "--merge", &second], 1);
-    let wanted =
-        ["replicas 1, 2, 3, 4, 5; 3 votes", "missing: 1, 4, 5", "COMMITTED", "LOST       entries"];
+    let wanted = [
+        "replicas 1, 2, 3, 4, 5; a quorum is 3",
+        "missing: 1, 4, 5",
+        "COMMITTED",
+        "LOST       entries",
+    ];
     for part in wanted {
         assert!(plan.contains(part), "{part}: {plan}");
     }

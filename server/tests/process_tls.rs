@@ -107,7 +107,7 @@ fn start_one(certificates: &Certificates, adjust: impl Fn(&mut Config)) -> Clust
         certificates.configure(config);
         adjust(config);
     });
-    cluster.start_all();
+    cluster.spawn_all();
     wait("a TLS connection", PATIENCE, || {
         ping(certificates.connect(&cluster.address(1), true)).ok()
     });
@@ -165,8 +165,9 @@ fn administrative_commands_use_tls() {
     let certificates = Certificates::create();
     let mut cluster =
         Cluster::prepare("tls-admin", "file", |config| certificates.configure(config));
-    cluster.start_all();
+    cluster.spawn_all();
     let addresses = cluster.addresses().join(",");
+    assert!(certificates.quorate(&["init", "--addr", &addresses]).status.success());
     wait("a healthy cluster", PATIENCE, || {
         certificates.quorate(&["status", "--addr", &addresses]).status.success().then_some(())
     });
@@ -265,13 +266,15 @@ fn client_certificate_is_required() {
     let output = certificates.quorate(&arguments);
     assert!(text(&output).contains("set QUORATE_TLS_CERTIFICATE=FILE"), "{}", text(&output));
 
-    let mut command = Command::new(QUORATE);
-    command.args(arguments).env("QUORATE_TLS_CA", certificates.path(CA));
-    command.env("QUORATE_TLS_CERTIFICATE", certificates.path(CERTIFICATE));
-    command.env("QUORATE_TLS_KEY", certificates.path(KEY));
-    wait("a healthy replica", PATIENCE, || {
-        command.output().unwrap().status.success().then_some(())
-    });
+    let succeeds = |subcommand| {
+        let mut command = Command::new(QUORATE);
+        command.args([subcommand, "--addr", &address]).env("QUORATE_TLS_CA", certificates.path(CA));
+        command.env("QUORATE_TLS_CERTIFICATE", certificates.path(CERTIFICATE));
+        command.env("QUORATE_TLS_KEY", certificates.path(KEY));
+        command.output().unwrap().status.success()
+    };
+    assert!(succeeds("init"));
+    wait("a healthy replica", PATIENCE, || succeeds("status").then_some(()));
 }
 
 #[test]
@@ -330,7 +333,7 @@ fn replicas_encrypt_their_connections() {
     let config = &mut cluster.replica(3).config.replica;
     let [certificate, key, ca] =
         [&mut config.tls_certificate, &mut config.tls_key, &mut config.tls_ca].map(Option::take);
-    cluster.start_all();
+    cluster.spawn_all();
     let refused = |cluster: &Cluster| cluster.replicas[0].logged().contains("connection refused");
     cluster.wait("a rejected greeting", || refused(&cluster).then_some(()));
     assert!(cluster.reports().into_iter().flatten().all(|report| report.leader.is_none()));
@@ -339,6 +342,7 @@ fn replicas_encrypt_their_connections() {
     let config = &mut cluster.replica(3).config.replica;
     (config.tls_certificate, config.tls_key, config.tls_ca) = (certificate, key, ca);
     cluster.restart(3);
+    cluster.init();
     let leader = cluster.leader();
     let mut client = Client::new(&cluster.address(cluster.follower(&[])));
     let value = "x".repeat(5 << 20);
@@ -347,4 +351,27 @@ fn replicas_encrypt_their_connections() {
     cluster.restart(leader);
     client.insist("SET key value");
     cluster.converged();
+}
+
+// Rule N10.
+#[test]
+fn a_stranger_with_only_a_certificate_prevents_a_new_cluster_and_is_no_peer() {
+    let certificates = Certificates::create();
+    let mut cluster = Cluster::prepare("tls-stranger", "memory", |config| {
+        config.replica.secret_file = None;
+        config.replica.tls_certificate = Some(certificates.path(CERTIFICATE));
+        config.replica.tls_key = Some(certificates.path(KEY));
+        config.replica.tls_ca = Some(certificates.path(CA));
+    });
+    cluster.start_all();
+    cluster.leader();
+    cluster.kill(1);
+    cluster.replica(1).config.members.truncate(1);
+    cluster.restart(1);
+    cluster.wait("its status", || cluster.report(1));
+
+    let output = quorate(&["init", "--addr", &cluster.address(1), "--timeout", "0"]);
+    assert!(text(&output).contains("of an existing cluster"), "{}", text(&output));
+    let report = cluster.report(1).unwrap();
+    assert!(report.cluster.is_none() && report.peers.is_empty(), "{report:?}");
 }

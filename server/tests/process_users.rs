@@ -12,7 +12,7 @@ fn administration_needs_a_login() {
     let mut cluster = Cluster::prepare("users", "memory", |config| {
         config.client.users = Some(file.clone());
     });
-    cluster.start_all();
+    cluster.spawn_all();
 
     let run = |login: Option<&str>, arguments: &[&str]| {
         let mut command = Command::new(QUORATE);
@@ -23,6 +23,7 @@ fn administration_needs_a_login() {
         let text = [output.stdout, output.stderr].concat();
         (output.status.code(), String::from_utf8(text).unwrap())
     };
+    assert_eq!(run(Some("ops:key"), &["init"]).0, Some(0));
     wait("a healthy cluster", PATIENCE, || {
         (run(Some("ops:key"), &["status"]).0 == Some(0)).then_some(())
     });

@@ -20,6 +20,7 @@ fn start(node: u16, peers: &[String], root: &Path, program: fn(&mut NodeOptions)
         .segment_bytes(16 << 20)
         .adjust(program)
         .start(KvMachine::new(Limits::default()))
+        .inspect(|replica| quorate_rig::init(&replica.handle()))
         .unwrap()
 }
 

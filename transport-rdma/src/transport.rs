@@ -644,6 +644,11 @@ impl Transport for RdmaTransport {
         self.full_poll = true;
     }
 
+    fn advertise(&mut self, address: &str) {
+        self.tcp.advertise(address);
+        self.full_poll = true;
+    }
+
     fn status(&self, peer: NodeId) -> LinkStatus {
         let tcp = self.tcp.status(peer);
         let Some(index) = self.peer_index(peer) else { return tcp };

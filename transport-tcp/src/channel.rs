@@ -66,7 +66,7 @@ pub(crate) struct ChannelSlot {
     was_up: bool,
 }
 
-/// State of the dialing end. The listening end stays `Idle`.
+/// State of the dialing end. The listening end stays `Idle`, except for its knocks.
 #[derive(Debug)]
 pub(crate) enum Dial {
     /// Nothing to do: the channel is up, the peer dials, or its address is unknown.

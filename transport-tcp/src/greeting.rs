@@ -21,21 +21,36 @@ pub(crate) struct Greeting {
     pub(crate) sent: Option<Hello>,
     /// Bytes that the stream has not accepted yet: at most two greetings and a reason.
     pub(crate) unsent: Vec<u8>,
+    /// The address that the peer has advertised; empty if it has not.
+    pub(crate) address: String,
     received: Vec<u8>,
 }
 
 impl Greeting {
     pub(crate) fn new(stream: Stream, deadline: Instant, nonce: u64) -> Self {
-        let received = Vec::with_capacity(HELLO_BYTES);
-        Self { stream, deadline, nonce, ready: true, sent: None, unsent: Vec::new(), received }
+        Self {
+            stream,
+            deadline,
+            nonce,
+            ready: true,
+            sent: None,
+            unsent: Vec::new(),
+            address: String::new(),
+            received: Vec::with_capacity(HELLO_BYTES),
+        }
     }
 
-    /// Queues this end's greeting for [`Self::transmit`].
-    pub(crate) fn queue(&mut self, hello: &Hello, reason: &str) {
-        let reason = truncated(reason);
-        let rejection = hello.rejection.map(|_| reason.len() as u16);
-        self.unsent.extend_from_slice(&Hello { rejection, ..*hello }.encode());
-        self.unsent.extend_from_slice(reason.as_bytes());
+    /// Queues this end's greeting for [`Self::transmit`]. `text` is the reason of a rejection, or
+    /// else the address of this end.
+    pub(crate) fn queue(&mut self, hello: &Hello, text: &str) {
+        let text = truncated(text);
+        let length = text.len() as u16;
+        let header = match hello.rejection {
+            Some(_) => Hello { rejection: Some(length), ..*hello },
+            None => Hello { address_bytes: length, ..*hello },
+        };
+        self.unsent.extend_from_slice(&header.encode());
+        self.unsent.extend_from_slice(text.as_bytes());
         self.sent = Some(*hello);
     }
 
@@ -72,22 +87,21 @@ impl Greeting {
         self.transmit().map_err(connection_lost)?;
         loop {
             let mut wanted = HELLO_BYTES;
-            let mut rejection = None;
             if let Some(bytes) = self.received.first_chunk::<HELLO_BYTES>() {
                 let hello = Hello::decode(bytes).map_err(|error| error.to_string())?;
-                let Some(length) = hello.rejection else {
+                wanted += usize::from(hello.rejection.unwrap_or(hello.address_bytes));
+                if self.received.len() == wanted {
+                    let text = printable(&self.received[HELLO_BYTES..]);
+                    if hello.rejection.is_some() {
+                        return Err(format!("rejected by replica {}: {text}", hello.from));
+                    }
+                    // The greeting with the proof does not repeat the address.
+                    if !text.is_empty() {
+                        self.address = text;
+                    }
                     self.received.clear();
                     return Ok(Some(hello));
-                };
-                wanted += usize::from(length);
-                rejection = Some(hello.from);
-            }
-
-            if let Some(from) = rejection
-                && self.received.len() == wanted
-            {
-                let reason = printable(&self.received[HELLO_BYTES..]);
-                return Err(format!("rejected by replica {from}: {reason}"));
+                }
             }
 
             let mut buffer = [0; HELLO_BYTES];

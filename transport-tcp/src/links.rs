@@ -2,13 +2,17 @@
 //!
 //! The replica with the higher ID dials, and the one with the lower ID listens. Each end sends a
 //! greeting with a nonce. The two nonces determine the incarnation of the epoch.
+//!
+//! A replica that has lost its disk may not know its peers any more, and would never dial those
+//! with lower IDs. So these *knock* while the data channel is down: they dial too, only to deliver
+//! their ID and address. A knock is always rejected, and neither end reports that as an error.
 
-use crate::channel::{CHANNELS, CONNECT_TIMEOUT, Dial, GREETING_TIMEOUT, host};
+use crate::channel::{BACK_OFF_MAX, CHANNELS, CONNECT_TIMEOUT, Dial, GREETING_TIMEOUT, host};
 use crate::connection::{Connection, Ready};
 use crate::greeting::{Greeting, Pending};
 use crate::secret::{End, PROOF_REQUESTED, nonce};
 use crate::stream::Stream;
-use crate::wire::{HELLO_BYTES, Hello, NO_PROOF, incarnation};
+use crate::wire::{Hello, NO_PROOF, incarnation};
 use crate::{ByteStream, Connector, StreamTransport, Target, tokens};
 use mio::Token;
 use quorate_transport::{Channel, Event};
@@ -28,7 +32,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 impl<C: Connector + ?Sized> StreamTransport<C> {
     pub(crate) fn dial_soon(&mut self, index: usize) {
         if self.local < self.peers[index].id {
-            return;
+            return self.knock_later(index);
         }
         for channel in CHANNELS {
             let slot = self.peers[index].channel(channel);
@@ -37,6 +41,16 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             }
         }
         self.unsettled = true;
+    }
+
+    /// Schedules a knock at a peer with a higher ID, which has usually dialed before it is due.
+    pub(crate) fn knock_later(&mut self, index: usize) {
+        let is_wanted = self.local < self.peers[index].id && !self.address.is_empty();
+        let slot = self.peers[index].channel(Channel::Data);
+        if is_wanted && slot.connection.is_none() && slot.ready.is_none() {
+            slot.dial = Dial::Waiting(Instant::now() + BACK_OFF_MAX);
+            self.unsettled = true;
+        }
     }
 
     /// Brings up the channels whose greeting was completed in an earlier poll, and reports them.
@@ -85,6 +99,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             let reason = reason.to_owned();
             self.events.push(Event::LinkDown { peer: peer.id, channel, reason });
         }
+        self.knock_later(index);
     }
 
     /// Advances everything except data transfer: new connections, greetings, connection attempts
@@ -191,7 +206,9 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             let outcome = match received {
                 Ok(Some(hello)) => {
                     let pending = self.acceptor.pending.swap_remove(index);
-                    self.answer_greeting(pending, &hello)
+                    let is_knock = hello.from < self.local && !pending.greeting.address.is_empty();
+                    let answered = self.answer_greeting(pending, &hello);
+                    if is_knock { Ok(()) } else { answered }
                 }
                 Ok(None) if greeting.deadline > now => {
                     index += 1;
@@ -225,6 +242,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
                 return Err(format!("replica {from} did not prove the secret of the cluster"));
             }
             let proof = secret.proof(End::Listener, &opening, &sent);
+            self.admit_or_reject(&mut pending.greeting, &opening, sent)?;
             pending.greeting.send(&Hello { proof, ..sent }, "")?;
             return self.accept_peer(pending, &opening);
         }
@@ -238,12 +256,11 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             process: self.process,
             proof: NO_PROOF,
             rejection: None,
+            address_bytes: 0,
         };
-        let checked = self.check_greeting(hello);
-        if let Err(reason) = checked.and_then(|at| self.check_name(at, &pending.greeting.stream)) {
-            // The peer may already have closed the connection.
-            let _ = pending.greeting.send(&Hello { rejection: Some(0), ..reply }, &reason);
-            return Err(format!("rejected replica {}: {reason}", hello.from));
+        // A stranger is rejected only after its proof, which decides whether it is reported.
+        if self.secret.is_none() || !self.is_stranger(&pending.greeting, hello) {
+            self.admit_or_reject(&mut pending.greeting, hello, reply)?;
         }
 
         if self.secret.is_none() {
@@ -254,6 +271,39 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         pending.greeting.send(&reply, "")?;
         pending.unproven = Some(*hello);
         self.acceptor.pending.push(pending);
+        Ok(())
+    }
+
+    /// Whether the greeting is from a member of a cluster that this replica could belong to, and
+    /// that member is no peer.
+    fn is_stranger(&self, greeting: &Greeting, hello: &Hello) -> bool {
+        !greeting.address.is_empty()
+            && hello.to == self.local
+            && hello.from != self.local
+            && self.check_cluster(hello.cluster).is_ok()
+            && self.peer_index(hello.from).is_none()
+    }
+
+    /// Checks a greeting, and sends `reply` with the reason if it is not acceptable.
+    fn admit_or_reject(
+        &mut self,
+        greeting: &mut Greeting,
+        hello: &Hello,
+        reply: Hello,
+    ) -> Result<(), String> {
+        if self.is_stranger(greeting, hello) {
+            // Only the address of a known peer distinguishes its certificate from a client's.
+            let is_replica = self.tls.is_none() || self.secret.is_some();
+            let address = is_replica.then(|| greeting.address.clone());
+            self.events.push(Event::Stranger { peer: hello.from, address });
+        }
+
+        let checked = self.check_greeting(hello);
+        if let Err(reason) = checked.and_then(|index| self.check_name(index, &greeting.stream)) {
+            // The peer may already have closed the connection.
+            let _ = greeting.send(&Hello { rejection: Some(0), ..reply }, &reason);
+            return Err(format!("rejected replica {}: {reason}", hello.from));
+        }
         Ok(())
     }
 
@@ -277,6 +327,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         let slot = self.peers[index].channel(hello.channel);
         slot.token = pending.token;
         slot.ready = Some(ready);
+        slot.dial = Dial::Idle;
         Ok(())
     }
 
@@ -367,6 +418,11 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
     }
 
     fn dial_failed(&mut self, index: usize, channel: Channel, reason: &str) {
+        if self.local < self.peers[index].id {
+            // The count of failures selects the next address of the peer.
+            self.peers[index].channel(channel).back_off(&mut self.random, None);
+            return self.knock_later(index);
+        }
         let peer = &mut self.peers[index];
         // Log a repeated error only once.
         if peer.note_failure(reason) {
@@ -378,6 +434,8 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
     /// Requests a stream from the connector, and queues the greeting for it.
     fn start_dial(&mut self, index: usize, channel: Channel, now: Instant) -> Result<Dial, String> {
         let peer = self.peers[index].id;
+        // The last connection of the channel may have been accepted, under another token.
+        self.peers[index].channel(channel).token = tokens::of_channel(peer, channel);
         let (address, failures) = self.peers[index].next_address(channel);
         if address.is_empty() {
             return Ok(Dial::Idle);
@@ -406,8 +464,9 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             process: self.process,
             proof: NO_PROOF,
             rejection: None,
+            address_bytes: 0,
         };
-        greeting.queue(&hello, "");
+        greeting.queue(&hello, &self.address);
         step_connecting(greeting, address.to_owned(), now)
     }
 
@@ -483,10 +542,11 @@ fn new_nonce() -> Result<u64, String> {
 /// Tries to write the greeting. A stream is established when it accepts the first byte; until then
 /// a write reports the failure of the attempt.
 fn step_connecting(mut greeting: Greeting, address: String, now: Instant) -> Result<Dial, String> {
+    let queued = greeting.unsent.len();
     if greeting.ready {
         greeting.transmit().map_err(|error| cannot_connect(&address, &error))?;
     }
-    if greeting.unsent.len() < HELLO_BYTES {
+    if greeting.unsent.len() < queued {
         greeting.deadline = now + GREETING_TIMEOUT;
         return Ok(Dial::Greeting(greeting));
     }

@@ -99,7 +99,7 @@ impl Secret {
     fn code(&self, end: End, dialer: &Hello, listener: &Hello) -> Hmac<Sha256> {
         let mut code = self.begin(end as u8);
         for hello in [dialer, listener] {
-            code.update(&Hello { proof: NO_PROOF, ..*hello }.encode());
+            code.update(&Hello { proof: NO_PROOF, address_bytes: 0, ..*hello }.encode());
         }
         code
     }

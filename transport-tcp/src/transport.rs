@@ -123,6 +123,8 @@ pub struct StreamTransport<C: ?Sized> {
     pub(crate) tls: Option<Tls>,
     /// ID of the cluster that this one was recovered from.
     pub(crate) recovered_from: Option<u64>,
+    /// See [`Transport::advertise`]. Empty until then.
+    pub(crate) address: String,
     pub(crate) connector: Box<C>,
     pub(crate) poller: Poller,
     pub(crate) acceptor: Acceptor,
@@ -164,6 +166,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             secret,
             tls,
             recovered_from: None,
+            address: String::new(),
             connector,
             poller: Poller {
                 poll,
@@ -474,6 +477,13 @@ impl<C: Connector + ?Sized> Transport for StreamTransport<C> {
                     self.drop_channel(index, channel, "the peer belongs to another cluster", true);
                 }
             }
+        }
+    }
+
+    fn advertise(&mut self, address: &str) {
+        if self.address != address {
+            address.clone_into(&mut self.address);
+            (0..self.peers.len()).for_each(|index| self.knock_later(index));
         }
     }
 

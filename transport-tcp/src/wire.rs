@@ -4,7 +4,8 @@ use quorate_consensus::{Incarnation, NodeId};
 use quorate_transport::integrity::{mix, seeded_crc};
 use quorate_transport::{Channel, RegionId};
 
-/// Length of a greeting. A rejection is followed by its reason.
+/// Length of a greeting. A rejection is followed by its reason, any other by the address of
+/// its sender, which may be empty.
 pub(crate) const HELLO_BYTES: usize = 64;
 /// Length of the proof that the sender has the secret of the cluster.
 pub(crate) const PROOF_BYTES: usize = 16;
@@ -36,6 +37,8 @@ pub(crate) struct Hello {
     pub(crate) proof: [u8; PROOF_BYTES],
     /// `Some` for a rejection: length of the reason that follows.
     pub(crate) rejection: Option<u16>,
+    /// Length of the address that follows.
+    pub(crate) address_bytes: u16,
 }
 
 /// Greeting decode error.
@@ -64,6 +67,7 @@ impl Hello {
         bytes[24..32].copy_from_slice(&self.nonce.to_le_bytes());
         bytes[32..40].copy_from_slice(&self.process.to_le_bytes());
         bytes[40..56].copy_from_slice(&self.proof);
+        bytes[56..58].copy_from_slice(&self.address_bytes.to_le_bytes());
         bytes[58..60].copy_from_slice(&self.rejection.unwrap_or(0).to_le_bytes());
         let crc = crc(Incarnation(0), &bytes[..60]);
         bytes[60..64].copy_from_slice(&crc.to_le_bytes());
@@ -91,7 +95,8 @@ impl Hello {
         };
 
         let length = u16_at(bytes, 58);
-        if usize::from(length) > REASON_BYTES_MAX {
+        let address_bytes = u16_at(bytes, 56);
+        if usize::from(length.max(address_bytes)) > REASON_BYTES_MAX {
             return Err(HelloError::Malformed);
         }
 
@@ -104,6 +109,7 @@ impl Hello {
             process: u64_at(bytes, 32),
             proof: array(bytes, 40),
             rejection: (bytes[11] != 0).then_some(length),
+            address_bytes,
         })
     }
 }
@@ -266,6 +272,7 @@ mod tests {
     #[test]
     fn greetings_round_trip_and_every_flipped_bit_is_detected() {
         let hello = Hello {
+            address_bytes: 14,
             channel: Channel::Data,
             from: NodeId(3),
             to: NodeId(1),

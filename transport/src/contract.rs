@@ -121,6 +121,15 @@ pub enum Event {
         /// The level that they reached.
         level: Level,
     },
+    /// A replica that is no peer has tried to connect, and was rejected. It will try again, so the
+    /// caller may [add](Transport::add_peer) it. This is how a cluster finds a member that has lost
+    /// its disk, and with it the IDs and addresses of the others.
+    Stranger {
+        /// The replica.
+        peer: NodeId,
+        /// Its address for [`Transport::add_peer`]. `None` if it could not prove to be a replica.
+        address: Option<String>,
+    },
 }
 
 impl Event {
@@ -133,7 +142,8 @@ impl Event {
             | Self::Control { peer, .. }
             | Self::Written { peer, .. }
             | Self::Receiving { peer, .. }
-            | Self::Completed { peer, .. } => *peer,
+            | Self::Completed { peer, .. }
+            | Self::Stranger { peer, .. } => *peer,
         }
     }
 }
@@ -426,6 +436,11 @@ pub trait Transport: Send {
     /// `recovered_from` is the cluster that this one replaced after a quorum loss. Its members are
     /// rejected with that reason.
     fn set_cluster(&mut self, _cluster: u64, _recovered_from: Option<u64>) {}
+
+    /// Sets the address of this replica, once it belongs to a cluster. From now on a peer that does
+    /// not know this replica should get an [`Event::Stranger`] with it. If a transport does not
+    /// report that event, an empty replica joins only through the members that it is started with.
+    fn advertise(&mut self, _address: &str) {}
 
     /// The state of the link to `peer`.
     fn status(&self, peer: NodeId) -> LinkStatus;

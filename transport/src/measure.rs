@@ -113,7 +113,10 @@ impl<'t> End<'t> {
                 Event::LinkDown { channel: Channel::Data, .. } => self.data_up = false,
                 Event::LinkDown { channel: Channel::Control, .. } => self.control_up = false,
                 Event::Control { message, .. } => self.messages.push(message),
-                Event::Written { .. } | Event::Receiving { .. } | Event::Completed { .. } => {}
+                Event::Written { .. }
+                | Event::Receiving { .. }
+                | Event::Completed { .. }
+                | Event::Stranger { .. } => {}
             }
         }
     }

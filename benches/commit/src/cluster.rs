@@ -122,6 +122,7 @@ impl Cluster {
     }
 
     pub(crate) fn wait_until_connected(&self, leader: &Replica) -> Result<()> {
+        leader.handle().init_with(Duration::ZERO, START_TIMEOUT).wait()?;
         let start = Instant::now();
         while !self.is_connected(leader) {
             ensure!(

@@ -125,7 +125,10 @@ fn in_process(args: &ClusterArgs, lease: bool) -> Result<Vec<Replica>> {
             .options(options)
             .start(machine(Limits::default()))
     };
-    (1..=3).map(|node| start(node).context("cannot start a replica")).collect()
+    let replicas: Vec<Replica> =
+        (1..=3).map(start).collect::<Result<_, _>>().context("cannot start a replica")?;
+    replicas[0].handle().init().wait()?;
+    Ok(replicas)
 }
 
 fn wait_for_leader(replicas: &[Replica]) -> Result<Handle> {

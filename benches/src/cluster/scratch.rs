@@ -6,6 +6,7 @@ use crate::process::{Process, unused, wait_for};
 use anyhow::{Context, Result, bail};
 use quorate_consensus::{Incarnation, NodeId, Settings};
 use quorate_server::admin;
+use quorate_server::admin::init::{self, Grace, InitReply};
 use quorate_server::config::{Followers, TimerConfig, TransportKind};
 use quorate_server::local::manifest::Manifest;
 use std::fs;
@@ -70,6 +71,11 @@ impl Scratch {
             replicas.push(Process::serve(command, &path, &log_path)?);
         }
 
+        wait_for("a cluster", || {
+            let reply = init::request(&manifest.client_address(1), Grace::Skip);
+            let exists = matches!(reply, Ok(InitReply::Created(_) | InitReply::Exists(_)));
+            (exists || replicas.iter_mut().any(Process::has_ended)).then_some(())
+        })?;
         let leader = wait_for("a leader", || match leader(&manifest) {
             None if !replicas.iter_mut().any(Process::has_ended) => None,
             outcome => Some(outcome),

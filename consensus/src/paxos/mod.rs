@@ -420,6 +420,7 @@ impl Paxos {
             // The replica around the core handles these.
             Message::Forward { .. }
             | Message::Fresh { .. }
+            | Message::Init { .. }
             | Message::BootstrapRecord { .. }
             | Message::SnapshotRequest { .. }
             | Message::SnapshotReply { .. }
@@ -429,6 +430,17 @@ impl Paxos {
             | Message::Digest { .. }
             | Message::Goodbye { .. } => {}
         }
+    }
+
+    /// A replica that is no peer has tried to connect. Without a vote, this one may know none of
+    /// the current members, and takes it as a further contact. Returns whether it is a peer now.
+    pub fn on_stranger(&mut self, now: Nanos, peer: NodeId) -> bool {
+        self.advance_clock(now);
+        if !self.votes() && !self.state.settings.contacts.contains(&peer) {
+            self.state.settings.contacts.push(peer);
+            self.state.refresh_peers();
+        }
+        self.state.peers.get(peer).is_some()
     }
 
     /// The data channel to `peer` came up in a new epoch.

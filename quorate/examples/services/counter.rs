@@ -37,6 +37,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             .start(Typed::new(Counter::default()))?;
         replicas.push(replica);
     }
+    // The cluster begins and ends with this process.
+    replicas[0].handle().init().await?;
     for replica in &replicas {
         replica.ready().await?;
     }

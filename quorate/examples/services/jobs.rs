@@ -1,6 +1,7 @@
 //! A job queue with leases: three processes, each with an HTTP API.
 //!
-//! Start `cargo run -p quorate-examples --bin jobs -- 1`, and the same with 2 and 3. Then:
+//! Start `cargo run -p quorate-examples --bin jobs -- 1`, and the same with 2 and 3. To
+//! create the cluster, add the argument `init` to one of them, only this once. Then:
 //!
 //! ```sh
 //! curl 127.0.0.1:8001/jobs -d 'send mail'              # add a job
@@ -87,8 +88,9 @@ async fn execute(client: Client, command: Command) -> Result<Json<Job>, (StatusC
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let mut arguments = std::env::args().skip(1);
-    let node: u16 = arguments.next().ok_or("usage: jobs REPLICA [HOST] [DIRECTORY]")?.parse()?;
+    let mut arguments = std::env::args().skip(1).filter(|word| word != "init");
+    let usage = "usage: jobs REPLICA [init] [HOST] [DIRECTORY]";
+    let node: u16 = arguments.next().ok_or(usage)?.parse()?;
     let host = arguments.next().unwrap_or_else(|| "127.0.0.1".into());
     let directory = arguments.next().unwrap_or_else(|| "target/jobs".into());
 
@@ -96,6 +98,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .members([7001, 7002, 7003].map(|port| format!("{host}:{port}")))
         .directory(format!("{directory}/{node}"))
         .start(Typed::new(Jobs::default()))?;
+    if std::env::args().any(|word| word == "init") {
+        replica.handle().init().await?;
+    }
     replica.ready().await?;
 
     let add = async |State(client), task| execute(client, Command::Add(task)).await;

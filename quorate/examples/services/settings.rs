@@ -1,6 +1,7 @@
 //! A replicated configuration that clients watch: three processes, each with an HTTP API.
 //!
-//! Start `cargo run -p quorate-examples --bin settings -- 1`, and the same with 2 and 3. Then:
+//! Start `cargo run -p quorate-examples --bin settings -- 1`, and the same with 2 and 3. To
+//! create the cluster, add the argument `init` to one of them, only this once. Then:
 //!
 //! ```sh
 //! curl 127.0.0.1:8001/settings/after/0           # waits for the first change
@@ -74,8 +75,8 @@ async fn set(
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let mut arguments = std::env::args().skip(1);
-    let usage = "usage: settings REPLICA [HOST] [DIRECTORY]";
+    let mut arguments = std::env::args().skip(1).filter(|word| word != "init");
+    let usage = "usage: settings REPLICA [init] [HOST] [DIRECTORY]";
     let node: u16 = arguments.next().ok_or(usage)?.parse()?;
     let host = arguments.next().unwrap_or_else(|| "127.0.0.1".into());
     let directory = arguments.next().unwrap_or_else(|| "target/settings".into());
@@ -87,6 +88,9 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .members([7001, 7002, 7003].map(|port| format!("{host}:{port}")))
         .directory(format!("{directory}/{node}"))
         .start(machine)?;
+    if std::env::args().any(|word| word == "init") {
+        replica.handle().init().await?;
+    }
     replica.ready().await?;
 
     let service = Router::new()

@@ -3,6 +3,7 @@
 //! Start `cargo run -p quorate-examples --bin sqlite -- 1`, and the same with 2 and 3. Then:
 //!
 //! ```sh
+//! curl 127.0.0.1:8001/init -X POST    # once
 //! curl 127.0.0.1:8001/execute -d "CREATE TABLE notes (text); INSERT INTO notes VALUES ('hi')"
 //! curl 127.0.0.1:8002/query -d "SELECT * FROM notes"
 //! ```
@@ -254,6 +255,10 @@ async fn query(State(replica): State<Handle>, sql: Bytes) -> Response {
     respond(replica.query(&sql, Consistency::Linearizable).await)
 }
 
+async fn init(State(replica): State<Handle>) -> Response {
+    respond(replica.init().await.map(|outcome| format!("+{outcome:?}\n").into()))
+}
+
 async fn add_member(State(replica): State<Handle>, Path(node): Path<u16>, at: String) -> Response {
     let added = replica.add_member(node, at).await;
     respond(added.map(|members| format!("+{} voters\n", members.voters.len()).into()))
@@ -279,13 +284,14 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .members([7001, 7002, 7003].map(|port| format!("{host}:{port}")))
         .directory(directory.join(node.to_string()));
     if node > 3 {
-        builder = builder.member(node, format!("{host}:{}", 7000 + node)).join();
+        builder = builder.member(node, format!("{host}:{}", 7000 + node));
     }
     let replica = builder.start(Durable::new(database))?;
 
     let service = Router::new()
         .route("/execute", post(execute))
         .route("/query", post(query))
+        .route("/init", post(init))
         .route("/members/{node}", post(add_member))
         .route("/status", get(status))
         .with_state(replica.handle());

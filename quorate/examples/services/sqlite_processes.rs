@@ -67,6 +67,7 @@ impl Cluster {
         let host = format!("127.{high}.{low}.{number}");
         let mut cluster = Self { host, children: Vec::new(), directory };
         cluster.children = (1..=3).map(|node| cluster.spawn(node)).collect();
+        cluster.until(1, "POST /init", "");
         cluster.until(1, "POST /execute", "CREATE TABLE IF NOT EXISTS rows (number, text)");
         cluster
     }

@@ -38,6 +38,10 @@ pub(crate) fn run(directory: &str) -> Result<(), Box<dyn Error>> {
             .start(Counter::default())?;
         replicas.push(replica);
     }
+    // All members are in this process, so the call cannot overlook an existing cluster. With
+    // several machines, call it only when an operator asks for a new cluster.
+    replicas[0].handle().init().wait()?;
+
     let count = replicas[0].handle().propose(b"count").wait()?;
     println!("with three replicas: {}", count.escape_ascii());
 

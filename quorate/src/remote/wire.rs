@@ -220,7 +220,7 @@ fn take_node(body: &mut Bytes) -> Option<NodeId> {
 }
 
 /// Reasons with a code, by position. Other reasons are sent as text.
-const REASONS: [Reason; 9] = [
+const REASONS: [Reason; 10] = [
     Reason::Busy,
     Reason::NoLeader,
     Reason::TimedOut,
@@ -230,6 +230,7 @@ const REASONS: [Reason; 9] = [
     Reason::Malformed,
     Reason::ReplyDropped,
     Reason::Privileged,
+    Reason::NoCluster,
 ];
 
 fn put_reason(out: &mut BytesMut, status: u8, reason: &Reason) {

@@ -1,7 +1,7 @@
 //! [`Host`]: many replicated state machines in one process.
 
 use super::links::{Multiplexer, ShardId};
-use super::members_file::{MembersFile, Opening};
+use super::members_file::MembersFile;
 use super::{HostRunner, SyncPool};
 use crate::builder::{Builder, StartError};
 use crate::{Handle, Nanos, NodeId, NodeOptions, StateMachine};
@@ -147,8 +147,9 @@ impl Host {
     }
 
     /// Starts this process's replica of shard `id` (0..=16383). Its log is in the subdirectory
-    /// `shard-ID`. Bootstrap and restart are the same as for a single replica. If that log was
-    /// opened by a [`ShardBuilder`], its members and `join` apply again.
+    /// `shard-ID`. Like a single replica, it waits without a log until it joins its shard, or until
+    /// [`Handle::init`] creates that. If the log was opened by a [`ShardBuilder`], its members
+    /// apply again.
     ///
     /// # Errors
     /// [`StartError`], also if the shard is open in this process.
@@ -159,7 +160,7 @@ impl Host {
     /// Configures this process's replica of shard `id` (0..=16383) with members of its own.
     #[must_use]
     pub fn shard(&self, id: u16) -> ShardBuilder<'_> {
-        ShardBuilder { host: self, id, members: Vec::new(), join: lock(&self.builder).join }
+        ShardBuilder { host: self, id, members: Vec::new() }
     }
 
     /// The handle of shard `id`, if it is open in this process.
@@ -199,23 +200,14 @@ pub struct ShardBuilder<'a> {
     host: &'a Host,
     id: u16,
     members: Vec<(NodeId, String)>,
-    join: bool,
 }
 
 impl ShardBuilder<'_> {
-    /// Adds an initial member of this shard with the peer address of its process, or with
-    /// [`ShardBuilder::join`] a current member. Replaces the members of the builder. This process
-    /// is included automatically.
+    /// Adds a member of this shard with the peer address of its process. Replaces the members of
+    /// the builder. This process is included automatically.
     #[must_use]
     pub fn member(mut self, node: u16, address: impl Into<String>) -> Self {
         self.members.push((NodeId(node), address.into()));
-        self
-    }
-
-    /// Joins an existing shard instead of bootstrapping one. The replica is idle until it is added.
-    #[must_use]
-    pub fn join(mut self) -> Self {
-        self.join = true;
         self
     }
 
@@ -224,7 +216,7 @@ impl ShardBuilder<'_> {
     /// # Errors
     /// [`StartError`]; also if the shard is open in this process.
     pub fn open(self, machine: impl StateMachine) -> Result<Handle, StartError> {
-        let Self { host, id, members, join } = self;
+        let Self { host, id, members } = self;
         if !host.is_running() {
             return Err(StartError::Options(
                 "the host has ended by a panic: start it again".into(),
@@ -233,9 +225,9 @@ impl ShardBuilder<'_> {
         let mut log = lock(&host.builder).log_options()?;
         log.directory.push(format!("shard-{id}"));
         let file = MembersFile::read(&log)?;
-        let opening = file.complete(Opening { members, join });
+        let given = file.complete(members);
 
-        let mut members = opening.members.clone();
+        let mut members = given.clone();
         let builder = lock(&host.builder);
         let own = builder.node;
         if members.is_empty() {
@@ -244,7 +236,7 @@ impl ShardBuilder<'_> {
             let known = builder.members.iter().find(|(node, _)| *node == own);
             members.push(known.cloned().unwrap_or((own, String::new())));
         }
-        let options = builder.node_options_among(&members, opening.join)?;
+        let options = builder.node_options_among(&members)?;
         drop(builder);
 
         members.retain(|(node, _)| *node != own);
@@ -253,7 +245,7 @@ impl ShardBuilder<'_> {
             .open_among(ShardId(id), &members)
             .map_err(|error| StartError::Options(error.to_string()))?;
 
-        file.write(&opening)?;
+        file.write(&given)?;
         let waker = transport.waker();
         let wake = Arc::new(move || waker.wake());
         let incarnation = Incarnation(crate::random());

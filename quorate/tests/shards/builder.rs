@@ -32,7 +32,10 @@ fn start(addresses: &[String], directory: &Path) -> Vec<Host> {
 }
 
 fn open(hosts: &[Host], shard: u16) -> Vec<Handle> {
-    hosts.iter().map(|host| host.open(shard, Last::default()).unwrap()).collect()
+    hosts
+        .iter()
+        .map(|host| host.open(shard, Last::default()).inspect(quorate_rig::init).unwrap())
+        .collect()
 }
 
 #[test]
@@ -66,7 +69,8 @@ fn a_host_refuses_the_directory_of_a_single_replica_until_its_files_are_moved() 
         Replica::builder(1).members(&addresses).directory(directory).segment_bytes(1 << 20)
     };
     let small = |options: &mut quorate::NodeOptions| options.command_bytes_max = 256 << 10;
-    let replica = builder("single").adjust(small).start(Last::default()).unwrap();
+    let replica =
+        builder("single").adjust(small).start(Last::default()).inspect(crate::init).unwrap();
     replica.handle().propose(b"kept").wait().unwrap();
     replica.stop();
 
@@ -77,7 +81,7 @@ fn a_host_refuses_the_directory_of_a_single_replica_until_its_files_are_moved() 
     std::fs::rename(directory.path().join("single"), directory.path().join("host/shard-5"))
         .unwrap();
     let host = builder("host").host().unwrap();
-    let shard = host.open(5, Last::default()).unwrap();
+    let shard = host.open(5, Last::default()).inspect(quorate_rig::init).unwrap();
     assert_eq!(shard.query(b"", Consistency::Linearizable).wait().unwrap(), "kept");
 }
 
@@ -123,7 +127,7 @@ fn shard_moves_to_an_added_process() {
         let shard = (1..=3).fold(host.shard(1), |shard, node| {
             shard.member(node, &addresses[usize::from(node) - 1])
         });
-        shard.join().open(Last::default()).unwrap()
+        shard.open(Last::default()).inspect(quorate_rig::init).unwrap()
     };
     hosts.push(fourth());
     moves.push(joining(&hosts[3]));
@@ -164,5 +168,5 @@ fn shard_moves_to_an_added_process() {
 fn joining_again(host: &Host, addresses: &[String]) -> Handle {
     let shard = (2..=4)
         .fold(host.shard(1), |shard, node| shard.member(node, &addresses[usize::from(node) - 1]));
-    shard.open(Last::default()).unwrap()
+    shard.open(Last::default()).inspect(quorate_rig::init).unwrap()
 }

@@ -36,8 +36,8 @@ fn a_client_stays_with_its_shard_when_hosts_close_it() {
     let peers = loopback_addresses(3);
     let hosts: Vec<Host> = (1..=3).map(|node| builder(node, &peers).host().unwrap()).collect();
     for host in &hosts {
-        host.open(0, Counter::default()).unwrap();
-        host.open(7, Counter::default()).unwrap();
+        host.open(0, Counter::default()).inspect(quorate_rig::init).unwrap();
+        host.open(7, Counter::default()).inspect(quorate_rig::init).unwrap();
     }
     let addresses: Vec<_> = hosts.iter().map(|host| host.clients_address().unwrap()).collect();
     let first = Client::with_options(options(&addresses, Some(0))).unwrap();
@@ -64,7 +64,7 @@ fn a_client_stays_with_its_shard_when_hosts_close_it() {
 fn a_client_for_the_wrong_shard_gets_the_reason() {
     let peers = loopback_addresses(2);
     let host = builder(1, &peers[..1]).host().unwrap();
-    let replica = builder(1, &peers[1..]).start(Counter::default()).unwrap();
+    let replica = builder(1, &peers[1..]).start(Counter::default()).inspect(crate::init).unwrap();
     let at_host = [host.clients_address().unwrap()];
     let at_replica = [replica.clients_address().unwrap()];
     let mut stranger = options(&at_host, Some(5));

@@ -67,9 +67,9 @@ fn run(host: &HostRunner, node: u16, shard: u16, members: &[u16], join: bool) ->
     let transport = host.open_among(ShardId(shard), &peers).unwrap();
     let mut start = Start::at_random(NodeId(node));
     start.segment_bytes = 64 << 10;
+    start.inits = !join;
     let options = &mut start.options;
     options.consensus.contacts = nodes(members);
-    options.join = join;
     options.request_timeout = Duration::from_secs(1);
     options.command_bytes_max = 16 << 10;
     options.batch_bytes_max = 16 << 10;

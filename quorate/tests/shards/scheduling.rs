@@ -57,7 +57,9 @@ fn builder() -> Builder {
 
 /// Opens shards, and waits until each has applied a command.
 fn open(host: &Host, count: u16, journal: &Journal) -> Vec<Handle> {
-    let handles: Vec<_> = (0..count).map(|id| host.open(id, journal.clone()).unwrap()).collect();
+    let handles: Vec<_> = (0..count)
+        .map(|id| host.open(id, journal.clone()).inspect(quorate_rig::init).unwrap())
+        .collect();
     propose_to_all(&handles);
     journal.entries.lock().unwrap().clear();
     handles
@@ -160,7 +162,12 @@ fn a_shard_that_is_closed_during_a_command_stops_after_it() {
     until("the shard has stopped", || handle.is_stopped());
     assert_eq!(handle.status().problem, Some(Problem::Stopped));
     let successor = Journal::default();
-    host.open(0, successor.clone()).unwrap().propose(b"fast").wait().unwrap();
+    host.open(0, successor.clone())
+        .inspect(quorate_rig::init)
+        .unwrap()
+        .propose(b"fast")
+        .wait()
+        .unwrap();
     assert_eq!(successor.commands(), ["fast"]);
 }
 
@@ -185,7 +192,7 @@ fn a_slow_destructor_stalls_no_other_shard() {
     let journal = Journal::default();
     let host = builder().host().unwrap();
     let other = open(&host, 1, &Journal::default());
-    let large = host.open(1, Large(journal.clone())).unwrap();
+    let large = host.open(1, Large(journal.clone())).inspect(quorate_rig::init).unwrap();
     large.propose(b"fast").wait().unwrap();
 
     host.close(1);
@@ -212,15 +219,24 @@ fn a_shard_is_opened_again_as_it_was_opened_first() {
     };
     let hosts = [1, 2].map(start);
     let shared = hosts.each_ref().map(|host| {
-        host.shard(0).member(1, &peers[0]).member(2, &peers[1]).open(Journal::default()).unwrap()
+        host.shard(0)
+            .member(1, &peers[0])
+            .member(2, &peers[1])
+            .open(Journal::default())
+            .inspect(quorate_rig::init)
+            .unwrap()
     });
     propose_to_all(&shared);
-    hosts[1].shard(1).member(1, &peers[0]).join().open(Journal::default()).unwrap();
+    hosts[1].shard(1).member(1, &peers[0]).open(Journal::default()).unwrap();
     drop(hosts);
 
     let hosts = [1, 2].map(start);
-    propose_to_all(&hosts.each_ref().map(|host| host.open(0, Journal::default()).unwrap()));
-    let owner = hosts[0].open(1, Journal::default()).unwrap();
+    propose_to_all(
+        &hosts
+            .each_ref()
+            .map(|host| host.open(0, Journal::default()).inspect(quorate_rig::init).unwrap()),
+    );
+    let owner = hosts[0].open(1, Journal::default()).inspect(quorate_rig::init).unwrap();
     let joining = hosts[1].open(1, Journal::default()).unwrap();
     until("a leader", || owner.barrier().wait().is_ok());
     owner.add_member(2, &peers[1]).wait().unwrap();
@@ -240,7 +256,8 @@ fn threads_share_a_host() {
         std::thread::spawn(move || {
             // The threads compete for the same shards.
             let ids = (0..8).map(|id| (id + thread) % 8);
-            ids.filter(|id| host.open(*id, Journal::default()).is_ok()).count()
+            ids.filter(|id| host.open(*id, Journal::default()).inspect(quorate_rig::init).is_ok())
+                .count()
         })
     };
     let threads: Vec<_> = (0..4).map(open).collect();

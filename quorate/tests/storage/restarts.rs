@@ -7,7 +7,7 @@ use super::*;
 fn a_restart_after_a_crash_keeps_the_retained_log() {
     let site = Site::new(1);
     let host = site.builder(1).host().unwrap();
-    let handle = host.open(1, site.machine(1)).unwrap();
+    let handle = host.open(1, site.machine(1)).inspect(quorate_rig::init).unwrap();
     until("the log is trimmed", || {
         handle.propose(&[b'f'; 10_000]).wait().unwrap();
         handle.status().checkpoints.log_first > Slot(1)
@@ -23,7 +23,13 @@ fn a_restart_after_a_crash_keeps_the_retained_log() {
         })
     };
     let host = builder().host().unwrap();
-    let state = host.open(1, site.machine(1)).unwrap().propose(b"a").wait().unwrap();
+    let state = host
+        .open(1, site.machine(1))
+        .inspect(quorate_rig::init)
+        .unwrap()
+        .propose(b"a")
+        .wait()
+        .unwrap();
     until("a commit", || site.disk(1).with(|disk| disk.commands == state));
     let crashed = site.directory.path().join("crashed");
     let mut copy = Command::new("cp");
@@ -34,7 +40,7 @@ fn a_restart_after_a_crash_keeps_the_retained_log() {
     let host = builder().directory(crashed).host().unwrap();
     // The periodic checks of a shard precede its first task if the host has run for a while.
     std::thread::sleep(Duration::from_millis(100));
-    let handle = host.open(1, site.machine(1)).unwrap();
+    let handle = host.open(1, site.machine(1)).inspect(quorate_rig::init).unwrap();
     let state = handle.propose(b"b").wait().unwrap();
     until("a commit", || site.disk(1).with(|disk| disk.commands == state));
     assert_eq!(read_log(&handle, first).unwrap(), b"ab");
@@ -60,7 +66,12 @@ fn storage_ahead_of_the_commit_slot_replaces_lost_markers() {
         }
     }
 
-    assert_eq!(read(&site.builder(1).directory(older).start(site.machine(1)).unwrap()), state);
+    assert_eq!(
+        read(
+            &site.builder(1).directory(older).start(site.machine(1)).inspect(crate::init).unwrap()
+        ),
+        state
+    );
 }
 
 // Rules A10, K14.
@@ -69,7 +80,7 @@ fn storage_that_contains_a_damaged_entry_replaces_the_log() {
     let site = Site::new(1);
     let start = || {
         let builder = site.builder(1).adjust(|options| options.checkpoint_log_bytes = 1 << 30);
-        builder.start(site.machine(1)).unwrap()
+        builder.start(site.machine(1)).inspect(crate::init).unwrap()
     };
     let replica = start();
     replica.handle().propose(b"the only copy").wait().unwrap();
@@ -134,5 +145,8 @@ fn storage_from_the_backup_belongs_to_the_restored_cluster() {
     });
     let state = read(&replicas[1]);
     replicas.pop();
-    assert_eq!(read(&restored.builder(2).start(site.machine(1)).unwrap()), state);
+    assert_eq!(
+        read(&restored.builder(2).start(site.machine(1)).inspect(crate::init).unwrap()),
+        state
+    );
 }

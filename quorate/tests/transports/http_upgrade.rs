@@ -132,7 +132,7 @@ impl Application {
 fn cluster_replicates_over_ports_that_also_serve_http() {
     let application = Application::start();
     let (addresses, builders) = application.cluster(3);
-    let start = |builder: Builder| builder.start(Counter::default()).unwrap();
+    let start = |builder: Builder| builder.start(Counter::default()).inspect(crate::init).unwrap();
     let replicas: Vec<_> = builders.into_iter().map(start).collect();
     for (count, replica) in (1..).zip(&replicas) {
         assert_eq!(replica.handle().propose(b"1").wait().unwrap(), format!("{count}"));

@@ -66,6 +66,7 @@ fn cluster_over_unix_sockets_survives_its_leader_and_takes_it_back() {
             .directory(directory.path().join(node.to_string()))
             .segment_bytes(16 << 20)
             .start(Counter::default())
+            .inspect(crate::init)
             .unwrap()
     };
     let count = |replica: &Replica| replica.handle().propose(b"1").wait().unwrap();
@@ -93,8 +94,13 @@ fn member_with_a_path_as_its_address_is_added() {
         Replica::builder(node).connector(connector).secret(SECRET).medium(MediumKind::Memory)
     };
     // The higher ID dials, and only the change contains the address.
-    let first = builder(2).member(2, path(2)).start(Counter::default()).unwrap();
-    let added = builder(1).members([path(1), path(2)]).join().start(Counter::default()).unwrap();
+    let first =
+        builder(2).member(2, path(2)).start(Counter::default()).inspect(crate::init).unwrap();
+    let added = builder(1)
+        .members([path(1), path(2)])
+        .start(Counter::default())
+        .inspect(crate::init)
+        .unwrap();
     first.handle().propose(b"1").wait().unwrap();
 
     let change = Change {
@@ -153,7 +159,8 @@ fn stream_takes_over_a_socket_that_accept_has_watched() {
 fn connector_rejects_a_peer_without_the_secret() {
     let directory = tempfile::tempdir().unwrap();
     let builder = |node| over_unix_sockets(directory.path(), node, 2);
-    let _guarded = builder(1).secret(SECRET).start(Counter::default()).unwrap();
+    let _guarded =
+        builder(1).secret(SECRET).start(Counter::default()).inspect(crate::init).unwrap();
     let mut stranger = builder(2).build_transport().unwrap();
     until("the greeting has failed", || {
         stranger.poll(&mut Vec::new());
@@ -168,7 +175,7 @@ fn connector_needs_a_secret_or_a_trusted_network() {
     let directory = tempfile::tempdir().unwrap();
     let builder = || over_unix_sockets(directory.path(), 1, 1);
     assert!(start_error(builder()).contains("anything that reaches the connector"));
-    builder().trusted_network().start(Counter::default()).unwrap();
+    builder().trusted_network().start(Counter::default()).inspect(crate::init).unwrap();
 }
 
 #[test]

@@ -105,7 +105,7 @@ fn required_methods_pass_the_conformance_suite() {
 fn required_methods_carry_a_cluster() {
     let start = |(node, transport)| {
         let builder = Replica::builder(node).members(["a", "b", "c"]).medium(MediumKind::Memory);
-        builder.transport(transport).start(Counter::default()).unwrap()
+        builder.transport(transport).start(Counter::default()).inspect(crate::init).unwrap()
     };
     let replicas: Vec<_> = (1..).zip(minimal_transports(3)).map(start).collect();
     for replica in &replicas {

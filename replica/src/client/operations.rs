@@ -2,7 +2,7 @@
 
 use crate::client::handle::Handle;
 use crate::client::outcome::{Failure, Reason};
-use crate::client::pending::Pending;
+use crate::client::pending::{Pending, ReplySender};
 use crate::client::request::Request;
 use crate::node::Goal;
 use crate::status::CheckpointTaken;
@@ -10,6 +10,7 @@ use bytes::{Buf, Bytes};
 use quorate_consensus::{Configuration, NodeId, Slot};
 use quorate_pmem_log::{BLOCK_BYTES, BlockStream};
 use std::io::{self, Read, Write};
+use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// Why a backup is incomplete. What was written cannot be restored.
@@ -24,9 +25,65 @@ pub enum BackupError {
     Write(#[from] io::Error),
 }
 
+/// How long [`Handle::init`] waits for the members of an existing cluster. They try to connect
+/// several times per second.
+pub const INIT_GRACE: Duration = Duration::from_secs(2);
+
+/// How long [`Handle::init`] waits in all.
+const INIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The outcome of [`Handle::init`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Initialized {
+    /// The ID of the cluster.
+    pub cluster: u64,
+    /// Whether the call has created the cluster. If not, it existed, and the call had no effect.
+    pub is_new: bool,
+}
+
+/// The request to create a cluster.
+#[derive(Debug)]
+pub(crate) struct Init {
+    pub(crate) grace: Duration,
+    pub(crate) timeout: Duration,
+    pub(crate) reply: ReplySender<Initialized>,
+}
+
+impl Init {
+    pub(crate) fn reply(self, outcome: Result<Initialized, Failure>) {
+        let _ = self.reply.send(outcome);
+    }
+}
+
 impl Handle {
-    /// Makes replica `node`, which runs as one that joins at `address`, a voter. It catches up as a
-    /// learner first. Resolves to the new configuration when that is the only one in force.
+    /// Creates a new cluster of the members that this replica was started with. Call it **once**,
+    /// at any one of them, when an operator asks for it. Never call it at each start: a replica
+    /// that has lost its disk and cannot reach its cluster may then create a second one.
+    ///
+    /// All members must run, with empty or restored directories. The call waits
+    /// up to 30 s for that, and 2 s of those for a member of an existing cluster to reach them. If
+    /// there is a cluster, it changes nothing: see [`Initialized::is_new`].
+    ///
+    /// Fails with [`Reason::NotInitialized`]. The request is not stored: it also ends when the
+    /// future is dropped or the replica stops.
+    #[must_use]
+    pub fn init(&self) -> Pending<Initialized> {
+        self.init_with(INIT_GRACE, INIT_TIMEOUT)
+    }
+
+    /// [`Handle::init`] with other periods. A shorter `grace` is only for addresses that no cluster
+    /// can have.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn init_with(&self, grace: Duration, timeout: Duration) -> Pending<Initialized> {
+        let (reply, receiver) = oneshot::channel();
+        self.shared.submit(Request::Init(Init { grace, timeout, reply }));
+        Pending::receiving(receiver)
+    }
+
+    /// Makes replica `node`, which runs with an empty directory at `address`, a voter. It catches
+    /// up as a learner first. Resolves to the new configuration when that is the only one in force.
     ///
     /// It waits for as long as that replica is connected, has not failed, and has not caught up.
     /// Any other obstacle fails it after two request timeouts, as

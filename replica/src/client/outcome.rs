@@ -44,6 +44,15 @@ pub enum Reason {
          if the directory is new, replace the member by itself"
     )]
     VoterAbsent(NodeId),
+    /// The replica has not joined a cluster within the time limit.
+    #[error(
+        "this replica belongs to no cluster yet: it waits to join its own. Only if there is none, \
+         initialize one"
+    )]
+    NoCluster,
+    /// [`crate::Handle::init`] has timed out, for the quoted reason.
+    #[error("the cluster is not created yet: {0}")]
+    NotInitialized(String),
     /// There was no leader within the time limit.
     #[error("no leader is known: fewer than a majority of the replicas can reach each other")]
     NoLeader,

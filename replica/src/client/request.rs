@@ -3,6 +3,7 @@
 use crate::client::commands::Commands;
 use crate::client::leadership::EpochState;
 use crate::client::lease_reads::LeaseReads;
+use crate::client::operations::Init;
 use crate::client::outcome::{Committed, Failure, GroupOutcome, Reason};
 use crate::client::pending::ReplySender;
 use crate::client::request_queue::RequestQueue;
@@ -88,6 +89,7 @@ pub(crate) enum Request {
     ReadLog { first: Slot, reply: ReplySender<Committed> },
     Read { count: u32, queries: Bytes, consistency: Consistency, reply: ReplySender },
     Group { bytes: Bytes, reply: ReplySender<GroupOutcome> },
+    Init(Init),
     Checkpoint { reply: ReplySender<CheckpointTaken> },
     Rebuild { reply: ReplySender<()> },
     ResetTime { reply: ReplySender<()> },
@@ -107,6 +109,7 @@ impl Request {
             Self::Checkpoint { .. }
             | Self::ReadLog { .. }
             | Self::Blocks { .. }
+            | Self::Init(_)
             | Self::Rebuild { .. }
             | Self::ResetTime { .. }
             | Self::Transfer { .. }
@@ -132,6 +135,7 @@ impl Request {
             | Self::Fenced { .. }
             | Self::ReadLog { .. }
             | Self::Blocks { .. }
+            | Self::Init(_)
             | Self::Rebuild { .. }
             | Self::ResetTime { .. }
             | Self::Transfer { .. }
@@ -150,6 +154,7 @@ impl Request {
             Self::Group { reply, .. } => drop(reply.send(Err(failure))),
             Self::ReadLog { reply, .. } => drop(reply.send(Err(failure))),
             Self::Checkpoint { reply } => drop(reply.send(Err(failure))),
+            Self::Init(init) => init.reply(Err(failure)),
             Self::Rebuild { reply } | Self::ResetTime { reply } => drop(reply.send(Err(failure))),
             Self::Transfer { reply, .. } => drop(reply.send(Err(failure))),
             Self::Members { reply, .. } => drop(reply.send(Err(failure))),

@@ -32,14 +32,14 @@ impl Links {
         self.members = members.into_iter().map(|(node, _)| node).collect();
     }
 
-    fn add_peer(&mut self, core: &mut Paxos, now: Nanos, peer: NodeId, address: &str) {
-        let was_up = self.channels_of(peer).map(|channels| channels.data_up);
-        if was_up.is_none() {
+    /// Opens the channels to `peer`, or changes its address. Returns whether it has channels.
+    pub(crate) fn open_peer(&mut self, peer: NodeId, address: &str) -> bool {
+        if self.channels_of(peer).is_none() {
             match Channels::open(self.transport.as_mut(), peer, &self.options) {
                 Ok(channels) => self.channels.push(channels),
                 Err(error) => {
                     tracing::error!(%peer, %error, "no memory for the channels of a new member");
-                    return;
+                    return false;
                 }
             }
             self.channels.sort_by_key(|channels| channels.peer);
@@ -48,6 +48,12 @@ impl Links {
         if let Err(error) = self.transport.add_peer(peer, address) {
             tracing::error!(%peer, %error, "the address of a member is invalid");
         }
+        true
+    }
+
+    fn add_peer(&mut self, core: &mut Paxos, now: Nanos, peer: NodeId, address: &str) {
+        let was_up = self.channels_of(peer).map(|channels| channels.data_up);
+        self.open_peer(peer, address);
 
         // The core ignored the link while the peer was not a member.
         if was_up == Some(true) && !self.members.contains(&peer) {

@@ -1,12 +1,11 @@
 //! Health: selects the most important problem of a replica for its status.
 
 use super::Phase;
-use super::bootstrap::Bootstrap;
 use super::checkpoints::Checkpoints;
 use super::divergence::Agreement;
 use super::parts::Parts;
 use crate::status::Problem;
-use quorate_consensus::{Nanos, Paxos};
+use quorate_consensus::{BootstrapRecord, Nanos, Paxos};
 
 /// Clock skew that is reported as a problem. Rows can be late by some seconds during an overload.
 const CLOCK_SKEW_MS_MAX: u64 = 5_000;
@@ -27,14 +26,14 @@ impl Parts {
             .or_else(|| self.divergence())
             .or_else(|| self.application.problem(phase.core(), self.env.now()));
         local.or_else(|| match phase {
-            Phase::Bootstrapping(bootstrap) => Some(self.bootstrap_state(bootstrap)),
-            Phase::Running { core, .. } => self
+            Phase::Bootstrapping(bootstrap) => Some(bootstrap.problem(self.env.now())),
+            Phase::Running { core, record } => self
                 .checkpoints
                 .is_restoring()
                 .then_some(Problem::Restoring)
                 .or_else(|| self.lost_state(core))
                 .or_else(|| self.missing_state(core))
-                .or_else(|| self.membership_problem(core))
+                .or_else(|| self.membership_problem(core, record))
                 .or_else(|| self.commit_problem(core))
                 .or_else(|| leadership_problem(core))
                 .or_else(|| self.checkpoint_problem())
@@ -92,20 +91,6 @@ impl Parts {
         (!is_replaced).then_some(Problem::ScrubFoundDamage)
     }
 
-    fn bootstrap_state(&self, bootstrap: &Bootstrap) -> Problem {
-        if bootstrap.is_refused {
-            return Problem::BackupNotUsed;
-        }
-        if let Some((one, other)) = bootstrap.conflict() {
-            let own = bootstrap.own_origin().map(|origin| origin.slot);
-            return Problem::BackupsDiffer { one, other, own };
-        }
-        if bootstrap.is_joining() {
-            return Problem::NotAdded;
-        }
-        Problem::Bootstrapping { missing: bootstrap.missing() }
-    }
-
     fn checkpoint_problem(&self) -> Option<Problem> {
         let cause = &self.checkpoints.error;
         (!cause.is_empty()).then(|| Problem::CheckpointFailed { cause: cause.clone() })
@@ -141,14 +126,14 @@ impl Parts {
         (stored.next() < log_first).then_some(Problem::StateMissing { stored, log_first })
     }
 
-    fn membership_problem(&self, core: &Paxos) -> Option<Problem> {
+    fn membership_problem(&self, core: &Paxos, record: &BootstrapRecord) -> Option<Problem> {
         let latest = core.configurations().latest();
         let supported = self.env.options.consensus.protocol;
         if latest.protocol > supported {
             return Some(Problem::ProtocolTooOld { active: latest.protocol, supported });
         }
         // A replica that joins passes through configurations from before its time.
-        if core.is_removed() && (self.was_member || !self.env.options.join) {
+        if core.is_removed() && (self.was_member || record.configuration.names(core.node())) {
             return Some(Problem::Removed);
         }
 

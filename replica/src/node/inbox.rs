@@ -2,6 +2,7 @@
 
 use super::environment::Environment;
 use crate::client::local_client::{LocalOutcome, Proposal};
+use crate::client::operations::Init;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::request::{REQUEST_BYTES_MAX, Request, Shared};
 use crate::options::NodeOptions;
@@ -140,6 +141,16 @@ impl Inbox {
         let next = self.waiting.pop_front_if(|(request, arrived)| condition(request, *arrived))?;
         shared.request_bytes.fetch_sub(next.0.length(), Ordering::Relaxed);
         Some(next)
+    }
+
+    /// Removes a request to create a cluster. It overtakes the others, which wait for that cluster.
+    pub(super) fn take_init(&mut self) -> Option<Init> {
+        let at =
+            self.waiting.iter().position(|(request, _)| matches!(request, Request::Init(_)))?;
+        match self.waiting.remove(at) {
+            Some((Request::Init(init), _)) => Some(init),
+            _ => None,
+        }
     }
 
     /// Takes requests from the clients' queue, as many as there is room for.

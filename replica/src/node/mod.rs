@@ -53,7 +53,7 @@ use crate::status::stages::Stage;
 use application::Frozen;
 use bootstrap::Bootstrap;
 use parts::{Parts, Running};
-use quorate_consensus::{BootstrapRecord, Message, Nanos, NodeId, Paxos};
+use quorate_consensus::{BootstrapRecord, Member, Message, Nanos, NodeId, Paxos};
 use quorate_pmem_log::{Log, Recovered};
 use quorate_transport::{Channel, Event, Transport, codec};
 use std::sync::Arc;
@@ -127,6 +127,15 @@ impl Node {
     #[must_use]
     pub fn core(&self) -> Option<&Paxos> {
         self.phase.core()
+    }
+
+    /// The ID of the cluster, once this replica belongs to one.
+    #[must_use]
+    pub fn cluster(&self) -> Option<u64> {
+        match &self.phase {
+            Phase::Bootstrapping(_) => None,
+            Phase::Running { record, .. } => Some(record.cluster),
+        }
     }
 
     /// The transport. Tests use it to break connections.
@@ -373,6 +382,7 @@ impl Node {
                     links.on_completed(core, peer, through);
                 }
             }
+            Event::Stranger { peer, address } => self.on_stranger(peer, address),
         }
     }
 
@@ -391,16 +401,17 @@ impl Node {
     }
 
     fn on_message(&mut self, from: NodeId, message: Message) {
+        let now = self.parts.env.now();
         match message {
             Message::Fresh { incarnation, origin } => {
                 let Parts { links, log, .. } = &mut self.parts;
                 if let Some(document) = log.recovered.identity.bootstrap_record.clone() {
                     links.post(from, &Message::BootstrapRecord { document });
                 } else if let Phase::Bootstrapping(bootstrap) = &mut self.phase {
-                    bootstrap.on_fresh(from, incarnation);
-                    bootstrap.set_origin(from, origin);
+                    bootstrap.on_fresh(now, Member { node: from, incarnation }, origin);
                 }
             }
+            Message::Init { cluster } => self.create_cluster(cluster),
             Message::BootstrapRecord { document } => self.on_bootstrap_record(from, document),
             Message::Goodbye { reason, .. } => {
                 let reason = String::from_utf8_lossy(&reason);
@@ -419,6 +430,9 @@ impl Node {
         clients.fail_all(&Reason::Stopped);
         if let Some(request) = clients.members.take() {
             request.fail(Reason::Stopped);
+        }
+        if let Phase::Bootstrapping(bootstrap) = &mut self.phase {
+            bootstrap.fail_acts(&Reason::Stopped);
         }
         checkpoints.steps.stop();
         inbox.fail_all(&env.shared);

@@ -152,7 +152,7 @@ impl Node {
     }
 
     #[inline(never)]
-    fn publish_status(&mut self) {
+    pub(super) fn publish_status(&mut self) {
         let now = self.parts.env.now();
         let before = std::mem::replace(&mut self.parts.metrics.reported_at, now);
         if let Some(core) = self.phase.core() {

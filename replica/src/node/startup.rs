@@ -20,6 +20,7 @@ use super::{Node, Phase};
 use crate::checkpoint::{CheckpointSteps, Contents, Preamble, Purpose, StoredPosition};
 use crate::client::lease_reads::LeaseReads;
 use crate::client::local_session::LocalSession;
+use crate::client::outcome::Reason;
 use crate::client::request::Shared;
 use crate::clock::Clock;
 use crate::links::{LinkOptions, Links};
@@ -32,7 +33,7 @@ use crate::state::state_machine::catch;
 use crate::status::Problem;
 use bytes::Bytes;
 use quorate_consensus::{
-    BootstrapRecord, Configuration, Configurations, Message, Nanos, NodeId, Origin, Paxos,
+    BootstrapRecord, Configuration, Configurations, Member, Message, Nanos, NodeId, Origin, Paxos,
     Restored, Settings, Slot, ValueKind,
 };
 use quorate_pmem_log::{CheckpointId, CheckpointStore, Damage, Log, LogError, Recovered};
@@ -113,7 +114,6 @@ impl Parts {
         }
 
         let Settings { node, contacts, .. } = &self.env.options.consensus;
-        let mut bootstrap = Bootstrap::new(*node, identity.incarnation, contacts.clone());
         let origin = self.checkpoints.head.as_ref().map(|head| Origin {
             slot: head.id.slot,
             digest: head.id.digest,
@@ -122,12 +122,9 @@ impl Parts {
         if origin.is_none() && self.checkpoints.log_from > Slot::ZERO {
             return Err(NodeError::Backup);
         }
-        bootstrap.set_origin(*node, origin);
-        Ok(Phase::Bootstrapping(if self.env.options.join {
-            bootstrap.joining()
-        } else {
-            bootstrap
-        }))
+        tracing::info!("{}", Problem::NoCluster { missing: Vec::new() });
+        let own = Member { node: *node, incarnation: identity.incarnation };
+        Ok(Phase::Bootstrapping(Bootstrap::new(own, origin, contacts.clone())))
     }
 
     fn start_core(&mut self, record: BootstrapRecord) -> Result<Phase, NodeError> {
@@ -177,6 +174,10 @@ impl Parts {
         }
 
         self.links.transport.set_cluster(record.cluster, record.lost_cluster());
+        let own = self.env.options.addresses.iter().find(|at| at.node == core.node());
+        if let Some(own) = own.filter(|own| !own.peer.is_empty()) {
+            self.links.transport.advertise(&own.peer);
+        }
         self.links.follow_membership(&mut core, self.env.now());
 
         let mut running = Running { parts: self, core: &mut core, record: &record };
@@ -358,29 +359,74 @@ impl Running<'_> {
 }
 
 impl Node {
-    /// The turn of a replica that bootstraps: announces it, or writes the bootstrap record once all
-    /// members are present.
+    /// The turn of a replica without a cluster: announces it, and continues the acts of the
+    /// operator.
     pub(super) fn continue_bootstrap(&mut self) {
         let parts = &mut self.parts;
+        let Phase::Bootstrapping(bootstrap) = &mut self.phase else { return };
+        let now = parts.env.now();
+        parts.inbox.fill(&parts.env);
+        while let Some(init) = parts.inbox.take_init() {
+            bootstrap.on_init(now, init);
+        }
+
         if let Err(error) = parts.log.durable(&parts.env) {
             parts.log.stop_serving(&error.to_string(), &mut parts.clients);
         }
         if parts.begin_checks() {
             parts.application.check_eligibility(&parts.env, &parts.divergence);
-            parts.expire_requests(false);
+            parts.expire_requests(None);
+        }
+        if parts.log.has_failed() {
+            return bootstrap.fail_acts(&Reason::LogFailed);
         }
 
-        let Phase::Bootstrapping(bootstrap) = &mut self.phase else { return };
-        if parts.log.has_failed() {
+        let proposed = bootstrap.poll_acts(now);
+        let writer = bootstrap.writer();
+        if let Some(message) = bootstrap.announcement(now) {
+            parts.post_to_all(&message);
+            if let Some(cluster) = proposed.filter(|_| writer != parts.env.options.consensus.node) {
+                parts.links.post(writer, &Message::Init { cluster });
+            }
+        }
+        if let Some(cluster) = proposed {
+            self.create_cluster(cluster);
+        }
+    }
+
+    /// An act at this replica or at a peer asks for `cluster` (rule N2).
+    pub(super) fn create_cluster(&mut self, cluster: u64) {
+        let Phase::Bootstrapping(bootstrap) = &self.phase else { return };
+        if let Some(record) = bootstrap.record_to_write(self.parts.env.now(), cluster) {
+            tracing::info!(cluster = format_args!("{cluster:016x}"), "creating a new cluster");
+            self.join_cluster(record.encode(), record);
+        }
+    }
+
+    /// A replica that is no peer has tried to connect (rule N10). It may be of the cluster that has
+    /// grown from this replica's lost disk, which the options do not describe.
+    pub(super) fn on_stranger(&mut self, peer: NodeId, address: Option<String>) {
+        let Parts { links, env, .. } = &mut self.parts;
+        if links.peers().any(|known| known == peer)
+            || links.peers().count() >= Configuration::MEMBERS_MAX
+        {
             return;
         }
-        if let Some(document) = bootstrap.document() {
-            if let Some(record) = BootstrapRecord::decode(&document) {
-                tracing::info!(cluster = format_args!("{:016x}", record.cluster), "bootstrap");
-                self.join_cluster(document, record);
+        match (&mut self.phase, address) {
+            (Phase::Bootstrapping(bootstrap), None) => {
+                bootstrap.refuse(env.now(), Problem::UnknownPeer { peer });
             }
-        } else if let Some(message) = bootstrap.announcement(parts.env.now()) {
-            parts.post_to_all(&message);
+            (Phase::Bootstrapping(bootstrap), Some(address)) => {
+                if links.open_peer(peer, &address) {
+                    bootstrap.on_stranger(env.now(), peer);
+                }
+            }
+            (Phase::Running { core, .. }, Some(address)) => {
+                if core.on_stranger(env.now(), peer) {
+                    links.open_peer(peer, &address);
+                }
+            }
+            (Phase::Running { .. }, None) => {}
         }
     }
 
@@ -388,26 +434,28 @@ impl Node {
     /// N3). A replica that forgot the record in a crash could help to bootstrap a second cluster.
     fn join_cluster(&mut self, document: Bytes, record: BootstrapRecord) {
         let Phase::Bootstrapping(bootstrap) = &mut self.phase else { return };
+        let parts = &mut self.parts;
         let own = bootstrap.own_origin();
         if own.is_some() && own != record.origin {
             // Rule N8.
-            if !std::mem::replace(&mut bootstrap.is_refused, true) {
-                tracing::error!(
-                    "the other replicas have a cluster that was not restored from this backup"
-                );
-            }
-            return;
+            return bootstrap.refuse(parts.env.now(), Problem::BackupNotUsed);
         }
 
-        let parts = &mut self.parts;
         if let Err(error) = parts.log.log.set_bootstrap_record(document.clone()) {
             return parts.log.stop_serving(&error.to_string(), &mut parts.clients);
         }
         parts.log.recovered.identity.bootstrap_record = Some(document.clone());
+        parts.env.options.consensus.contacts.append(&mut bootstrap.strangers);
+        let cluster = record.cluster;
         match parts.start_core(record) {
             Ok(phase) => {
-                self.phase = phase;
                 parts.post_to_all(&Message::BootstrapRecord { document });
+                let ended = std::mem::replace(&mut self.phase, phase);
+                // The caller of an act finds the cluster in the status.
+                self.publish_status();
+                if let Phase::Bootstrapping(mut bootstrap) = ended {
+                    bootstrap.on_joined(cluster);
+                }
             }
             Err(error) => {
                 tracing::error!(%error, "the replica cannot participate");

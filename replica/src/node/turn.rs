@@ -15,7 +15,7 @@ use crate::client::outcome::Reason;
 use crate::options::nanos;
 use crate::status::stages::Stage;
 use quorate_consensus::buggify::Point;
-use quorate_consensus::{Nanos, NodeId, RowFlags, Slot};
+use quorate_consensus::{Nanos, NodeId, Paxos, RowFlags, Slot};
 use quorate_pmem_log::MediumKind;
 use quorate_transport::Channel;
 use std::sync::atomic::Ordering;
@@ -86,7 +86,7 @@ impl Running<'_> {
         self.appender().poll_durable();
         let Parts { application, env, divergence, log, .. } = self.parts;
         application.report_to(self.core, env, divergence, log);
-        self.parts.expire_requests(self.core.leader().is_some());
+        self.parts.expire_requests(Some(self.core));
         self.parts.was_member |= self.core.configurations().latest().names(self.core.node());
         self.follow_leadership();
         self.admission().pursue_members();
@@ -340,13 +340,18 @@ impl Parts {
     }
 
     /// Probes for lost commands, and fails requests that have waited too long.
-    pub(super) fn expire_requests(&mut self, has_leader: bool) {
+    pub(super) fn expire_requests(&mut self, core: Option<&Paxos>) {
         let now = self.env.now();
         if self.env.buggify(Point::EarlyResend) {
             self.clients.local.resend(now);
         }
         let timeout = nanos(self.env.options.request_timeout);
-        let reason = if has_leader { Reason::TimedOut } else { Reason::NoLeader };
+        let has_leader = core.is_some_and(|core| core.leader().is_some());
+        let reason = match core {
+            None => Reason::NoCluster,
+            Some(_) if has_leader => Reason::TimedOut,
+            Some(_) => Reason::NoLeader,
+        };
 
         let failed = &mut self.metrics.counters.requests_failed;
         *failed += self.clients.local.on_time(now);

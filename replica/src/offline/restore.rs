@@ -4,7 +4,7 @@
 //! new cluster keeps the state machine, the sessions and replicated time. Its ID, its members and
 //! their storage incarnations are new, so that nothing passes between the two clusters.
 //!
-//! A restored directory belongs to no cluster yet. An ordinary bootstrap creates the cluster, and
+//! A restored directory belongs to no cluster yet. `Handle::init` creates the cluster, and
 //! needs all its members (rule N8). The backup may therefore be restored on one of their machines
 //! or on several, and no replica serves clients before all members have agreed on the backup.
 //!
@@ -66,8 +66,8 @@ pub struct RestoredBackup {
 /// Writes a backup into the empty directories `members`. `random` returns random numbers other
 /// than 0.
 ///
-/// The replicas then bootstrap a new cluster with the state of the backup, once all of its initial
-/// members run. The others may have an empty directory or the same backup.
+/// [`crate::Handle::init`] then creates a new cluster with the state of the backup. Its other
+/// members may have an empty directory or the same backup.
 ///
 /// # Errors
 /// [`RestoreError`].

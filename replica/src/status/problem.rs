@@ -130,10 +130,22 @@ pub enum Problem {
     #[error("the last checkpoint failed ({cause}): the log grows until one succeeds")]
     CheckpointFailed { cause: String },
 
-    #[error("{}", bootstrapping(.missing))]
-    Bootstrapping {
+    #[error(
+        "this replica belongs to no cluster yet{}. It joins its cluster when a member reaches it; \
+         a new member must be added first. Only if there is no cluster, initialize one",
+        no_contact(.missing)
+    )]
+    NoCluster {
         #[serde(with = "json")]
         missing: Vec<NodeId>,
+    },
+    #[error(
+        "replica {peer} of an existing cluster tries to reach this one, which cannot verify its \
+         certificate without its address: list it among the members, and restart this replica"
+    )]
+    UnknownPeer {
+        #[serde(with = "json")]
+        peer: NodeId,
     },
     #[error(
         "this directory was restored from a backup, but the other replicas already have a cluster \
@@ -154,8 +166,6 @@ pub enum Problem {
         #[serde(with = "json")]
         own: Option<Slot>,
     },
-    #[error("this replica is not a member yet: add it to the cluster")]
-    NotAdded,
     #[error("this replica is not a member: add it to the cluster")]
     NotMember,
     #[error("this replica was removed from the cluster; it can be shut down")]
@@ -322,16 +332,12 @@ impl Problem {
 const REBUILD: &str = "Keep a copy of its directory for analysis, then rebuild it from a peer";
 const REPLACE: &str = "Start it with an empty directory, and make it a member again";
 
-fn bootstrapping(missing: &[NodeId]) -> String {
-    if missing.is_empty() {
-        return "the cluster is being bootstrapped".into();
-    }
+fn no_contact(missing: &[NodeId]) -> String {
     let missing: Vec<_> = missing.iter().map(ToString::to_string).collect();
-    format!(
-        "the cluster is not bootstrapped yet: no contact to replica {}. The first start needs all \
-         members online",
-        missing.join(", ")
-    )
+    match missing.is_empty() {
+        true => String::new(),
+        false => format!(", and has no contact to replica {}", missing.join(", ")),
+    }
 }
 
 /// The two keys of a problem in the JSON of a status: `problem` for programs, `unhealthy_reason`

@@ -123,6 +123,14 @@ pub trait Backend: Clone + Send + Sync + 'static {
         async { Err("ERR there are no members to change".into()) }
     }
 
+    /// Creates the cluster unless it exists (`QUORATE INIT`), and returns a line that states which.
+    ///
+    /// # Errors
+    /// The text of an error reply.
+    fn init(&self, _grace: Grace) -> impl Future<Output = Result<String, String>> + Send {
+        async { Err("ERR there is no cluster to create without replication".into()) }
+    }
+
     /// The backend's sections of `INFO`: `# Section` and `key:value` lines, each ended by `\r\n`.
     /// They follow the sections of the front end.
     fn info(&self) -> String;
@@ -139,6 +147,15 @@ pub trait Backend: Clone + Send + Sync + 'static {
 
     /// The number of replicas besides the leader that hold every acknowledged write (`WAIT`).
     fn acknowledged_replicas(&self) -> u32;
+}
+
+/// Whether `QUORATE INIT` gives the members of an existing cluster time to reach the replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Grace {
+    /// It does.
+    Wait,
+    /// It does not (`NOWAIT`): for replicas with a new secret, which no cluster can reach.
+    Skip,
 }
 
 /// The members that serve clients, with their addresses as `host:port`.
@@ -174,6 +191,12 @@ pub enum SubmitError {
     /// The outcome is unknown: the commands may have been executed, or may be executed later.
     #[error("UNKNOWN outcome, the command may or may not take effect: {0}")]
     Unknown(String),
+    /// The replica belongs to no cluster; nothing was executed.
+    #[error(
+        "CLUSTERDOWN this replica belongs to no cluster yet, nothing was executed: it waits to \
+         join its own. Only if there is none, run `quorate init`"
+    )]
+    NoCluster,
     /// The cluster has no leader; nothing was executed.
     #[error("CLUSTERDOWN no leader at the moment, nothing was executed: try again")]
     NoLeader,

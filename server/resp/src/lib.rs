@@ -34,7 +34,7 @@ pub mod tls;
 pub mod users;
 pub mod wire;
 
-pub use backend::{Backend, Freshness, Memory, SubmitError, Topology};
+pub use backend::{Backend, Freshness, Grace, Memory, SubmitError, Topology};
 pub use commands::cluster_protocol::ClusterProtocol;
 pub use commands::sentinel::announce_leader;
 pub use connection::Connection;

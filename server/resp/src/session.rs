@@ -75,7 +75,7 @@ struct Login {
 /// Whether a subcommand of `QUORATE` replies after its batch. No transaction can contain such a
 /// reply.
 fn replies_later(args: Args<'_>) -> bool {
-    is(args.at(1), "members") || is(args.at(1), "backup")
+    is(args.at(1), "members") || is(args.at(1), "init") || is(args.at(1), "backup")
 }
 
 /// The state of one connection.
@@ -106,8 +106,8 @@ pub struct Session {
     pub(crate) closing: bool,
     /// A long reply, sent after those of the current batch. The connection closes after it.
     pub(crate) stream: Option<mpsc::Receiver<Bytes>>,
-    /// The argument of a `QUORATE MEMBERS` that is executed after the current batch.
-    pub(crate) members_change: Option<String>,
+    /// The `QUORATE` command that is executed after the current batch.
+    pub(crate) deferred: Option<crate::commands::quorate_command::Deferred>,
     /// Present while there are subscriptions.
     pub(crate) subscriber: Option<Subscriber>,
     /// Whether the reply to `RESET` is delayed until the end of its subscriptions is in the log.
@@ -153,7 +153,7 @@ impl Session {
             cluster_protocol: PROTOCOL_FIRST,
             closing: false,
             stream: None,
-            members_change: None,
+            deferred: None,
             subscriber: None,
             awaits_report: false,
             requested_changes: None,

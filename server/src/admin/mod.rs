@@ -2,6 +2,7 @@
 
 pub mod backup;
 pub mod checkpoint;
+pub mod init;
 pub mod members;
 pub mod rebuild;
 pub mod reset_time;
@@ -32,8 +33,12 @@ const STATUS_BYTES_MAX: usize = 1 << 20;
 /// Interval between polls while there is no leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Error codes of `QUORATE MEMBERS`: the first word of the reply. The text after it may change.
+/// The first word of a reply to `QUORATE MEMBERS` or `QUORATE INIT`. The text after it may change.
 pub mod code {
+    /// The request has created the cluster.
+    pub const CREATED: &str = "CREATED";
+    /// The cluster existed, and the request had no effect.
+    pub const EXISTS: &str = "EXISTS";
     /// The cluster already has the requested configuration.
     pub const UNCHANGED: &str = "UNCHANGED";
     /// The change may be accepted later.

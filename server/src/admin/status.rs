@@ -278,16 +278,13 @@ fn indispensable_voters(polls: &[Poll]) -> Option<String> {
 /// A replica that waits to join the cluster of `newest`, and is not among its members.
 fn not_joined(poll: &Poll, newest: &Status) -> Option<String> {
     let status = poll.reachable().filter(|status| !is_named(newest, status.node))?;
-    match status.problem.as_ref()? {
-        Problem::NotAdded { .. } => Some(reason(poll, status)),
-        Problem::Bootstrapping { .. } => Some(format!(
-            "replica {} ({}) waits for a bootstrap, but replica {} has formed a cluster in which it \
-             is not a member: their [[member]] lists differ. Set `join = true` for it, restart it, \
-             and run `quorate member add`",
+    matches!(status.problem, Some(Problem::NoCluster { .. })).then(|| {
+        format!(
+            "replica {} ({}) is not a member of the cluster of replica {} yet: run `quorate member \
+             add`",
             status.node, poll.address, newest.node
-        )),
-        _ => None,
-    }
+        )
+    })
 }
 
 /// The members whose users differ from those of the leader. The most permissive one decides what
@@ -409,7 +406,7 @@ fn no_leader(polls: &[Poll], newest: Option<&Status>) -> String {
             "NO LEADER: {up} of {total} replicas are up, but only {voting} still have their voting \
              state, and {majority} are needed. With `memory` durability, a majority that restarted \
              has lost the data. Save what a replica still has with `quorate backup`, then stop all \
-             replicas and restart them to begin with an empty cluster"
+             replicas, restart them, and run `quorate init` to begin with an empty cluster"
         )
     } else if voting < majority {
         format!(

@@ -1,5 +1,6 @@
 //! `quorate cluster`: runs a local cluster and shows its status.
 
+use crate::admin::init::{self, Grace, InitReply};
 use crate::admin::{self, Poll};
 use crate::advice;
 use crate::cli::ClusterArgs;
@@ -40,23 +41,44 @@ pub fn run(args: &ClusterArgs, log_filter: &str) -> Result<ExitCode> {
         .context("cannot install a handler for Ctrl-C")?;
 
     let directory = ClusterDirectory::lock(manifest::directory(args.dir.as_deref())?)?;
-    run_in(&directory.path, args, log_filter, &interrupted).inspect_err(|_| directory.discard())
+    run_in(&directory, args, log_filter, &interrupted).inspect_err(|_| directory.discard())
 }
 
 fn run_in(
-    directory: &Path,
+    locked: &ClusterDirectory,
     args: &ClusterArgs,
     log_filter: &str,
     interrupted: &AtomicBool,
 ) -> Result<ExitCode> {
+    let directory = &locked.path;
     let manifest = plan(args, directory)?;
+    if locked.is_new {
+        locked.request_init()?;
+    }
+    // No replica of an earlier cluster has a secret that does not exist yet.
+    let has_secret = directory.join(Manifest::SECRET_FILE_NAME).exists();
+    let grace = if has_secret { Grace::Wait } else { Grace::Skip };
     Manifest::create_secret(directory)?;
     let mut cluster = ClusterProcesses::start(&manifest, directory, log_filter)?;
     manifest.write(directory)?;
     print_overview(&manifest, directory, &cluster)?;
 
+    // With `memory` the cluster has ended with the last run of this command.
+    let is_volatile = manifest.durability == MediumKind::Memory;
+    let mut needs_init = locked.needs_init() || is_volatile;
     let mut display = Display::default();
     while !interrupted.load(Ordering::Acquire) {
+        // What prevents the cluster appears among the problems of the replicas.
+        if needs_init
+            && let Ok(reply @ (InitReply::Created(_) | InitReply::Exists(_))) =
+                init::request(&manifest.client_address(1), grace)
+        {
+            locked.on_initialized()?;
+            needs_init = false;
+            if is_volatile && matches!(reply, InitReply::Created(_)) {
+                display.line.interrupt("this is a new, empty cluster: `memory` keeps no data");
+            }
+        }
         if !display.update(&manifest, &mut cluster) {
             display.check_started(&cluster)?;
             print(format_args!("all replicas have failed\n"));

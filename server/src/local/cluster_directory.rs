@@ -2,15 +2,20 @@
 
 use crate::local::manifest::Manifest;
 use anyhow::{Context, Result, bail};
+use quorate_resp::files;
 use std::fs::{self, File, TryLockError};
 use std::path::{Path, PathBuf};
+
+/// A file that exists from the creation of the directory until that of its cluster. Empty logs
+/// cannot show this: they may be lost ones.
+const NEW_FILE_NAME: &str = "new";
 
 /// A locked directory.
 #[derive(Debug)]
 pub(crate) struct ClusterDirectory {
     pub(crate) path: PathBuf,
     /// Whether it contained no cluster when it was locked.
-    is_new: bool,
+    pub(crate) is_new: bool,
     /// Directories that were created for this one, the innermost first.
     created: Vec<PathBuf>,
     _lock: File,
@@ -40,6 +45,34 @@ impl ClusterDirectory {
         Ok(Self { path, is_new, created, _lock: lock })
     }
 
+    /// Records durably that the cluster of this directory is still to be created.
+    ///
+    /// # Errors
+    /// When the file cannot be written.
+    pub(crate) fn request_init(&self) -> Result<()> {
+        let path = self.path.join(NEW_FILE_NAME);
+        let written = files::create(&path).and_then(|file| files::finish(&path, &file));
+        written.with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    /// Whether the cluster of this directory is still to be created.
+    pub(crate) fn needs_init(&self) -> bool {
+        self.path.join(NEW_FILE_NAME).exists()
+    }
+
+    /// Records durably that the cluster exists.
+    ///
+    /// # Errors
+    /// When the file cannot be removed.
+    pub(crate) fn on_initialized(&self) -> Result<()> {
+        if !self.needs_init() {
+            return Ok(());
+        }
+        let path = self.path.join(NEW_FILE_NAME);
+        let removed = fs::remove_file(&path).and_then(|()| File::open(&self.path)?.sync_all());
+        removed.with_context(|| format!("cannot remove {}", path.display()))
+    }
+
     /// Removes everything that a failed first start created. Does nothing if a replica has created
     /// a log, now or earlier.
     pub(crate) fn discard(&self) {
@@ -53,7 +86,7 @@ impl ClusterDirectory {
         for home in replicas {
             let _ = fs::remove_dir_all(home);
         }
-        for file in [Manifest::FILE_NAME, Manifest::SECRET_FILE_NAME] {
+        for file in [Manifest::FILE_NAME, Manifest::SECRET_FILE_NAME, NEW_FILE_NAME] {
             let _ = fs::remove_file(self.path.join(file));
         }
         for directory in &self.created {

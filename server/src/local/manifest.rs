@@ -152,7 +152,6 @@ impl Manifest {
                 tls_ca: None,
                 spin_us: crate::config::default_spin_us(),
                 dedicated_core: None,
-                join: false,
                 segment_bytes: quorate::SEGMENT_BYTES,
                 priority: None,
                 protocol_max: None,

@@ -10,9 +10,9 @@ use quorate::{
     Slot, Status,
 };
 use quorate_consensus::LATE_SLOTS;
-use quorate_replica::Commands;
+use quorate_replica::{Commands, INIT_GRACE};
 use quorate_resp::pubsub::{Broker, POSITION_QUERY};
-use quorate_resp::{Backend, ClusterProtocol, Freshness, Memory, SubmitError, Topology};
+use quorate_resp::{Backend, ClusterProtocol, Freshness, Grace, Memory, SubmitError, Topology};
 use std::fmt::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,6 +22,10 @@ use tokio::sync::mpsc;
 /// Timeout for a membership change to be proposed or rejected. The replica's thread needs one
 /// iteration of its loop.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long `QUORATE INIT` waits besides its grace period. It is short, so that the request does
+/// not outlast an interrupted `quorate init`, which repeats it.
+const INIT_PATIENCE: Duration = Duration::from_secs(1);
 
 /// How often a new replica is asked for its state before the first command.
 const STATUS_POLLS_MAX: usize = 20;
@@ -100,6 +104,9 @@ impl ReplicaBackend {
         if status.role == RoleName::Leader {
             return Ok(());
         }
+        if status.cluster.is_none() {
+            return Err(SubmitError::NoCluster);
+        }
         let Some(leader) = status.leader else { return Err(SubmitError::NoLeader) };
         Err(SubmitError::NotLeader { leader: self.client_address(&status, leader) })
     }
@@ -176,6 +183,7 @@ impl ReplicaBackend {
         match failure {
             Failure::Unknown(reason) => SubmitError::Unknown(reason.to_string()),
             Failure::Rejected(Reason::Busy) => SubmitError::Busy,
+            Failure::Rejected(Reason::NoCluster) => SubmitError::NoCluster,
             Failure::Rejected(Reason::NoLeader) => SubmitError::NoLeader,
             Failure::Rejected(Reason::Stopped) => SubmitError::ShuttingDown,
             Failure::Rejected(Reason::TooLarge { length, limit }) => {
@@ -336,6 +344,20 @@ impl Backend for ReplicaBackend {
             Failure::Unknown(reason) => (code::UNKNOWN, reason),
         };
         Err(format!("{code} {reason}"))
+    }
+
+    async fn init(&self, grace: Grace) -> Result<String, String> {
+        let grace = if grace == Grace::Wait { INIT_GRACE } else { Duration::ZERO };
+        match self.handle.init_with(grace, grace + INIT_PATIENCE).await {
+            Ok(outcome) => {
+                let code = if outcome.is_new { code::CREATED } else { code::EXISTS };
+                Ok(format!("{code} {:016x}", outcome.cluster))
+            }
+            Err(Failure::Rejected(reason) | Failure::Unknown(reason)) => {
+                let may_pass = matches!(reason, Reason::NotInitialized(_) | Reason::Busy);
+                Err(format!("{} {reason}", if may_pass { code::TRY_AGAIN } else { code::ERROR }))
+            }
+        }
     }
 
     fn info(&self) -> String {

@@ -35,11 +35,9 @@ pub fn run(args: &RestoreArgs) -> Result<ExitCode> {
     restore(&args.file, &configs)?;
     let is_member = |node: u16| configs.iter().any(|config| config.replica.node == node);
     let mut listed = configs.iter().flat_map(|config| &config.members);
+    print("Next: start all replicas, and run `quorate init` to create the new cluster.\n");
     if listed.any(|member| !is_member(member.node)) {
-        print(
-            "Next: start all replicas. The others need an EMPTY directory, or this same backup.\n\
-             The new cluster serves when all of them run.\n",
-        );
+        print("The others need an EMPTY directory, or this same backup.\n");
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -56,6 +54,7 @@ fn restore_local(backup: &Path, directory: &Path) -> Result<ExitCode> {
     let configs: Vec<Config> =
         (1..=manifest.replicas).map(|node| manifest.config(path, node)).collect();
     restore(backup, &configs).inspect_err(|_| directory.discard())?;
+    directory.request_init()?;
     manifest.write(path)?;
     print(&format!("Start it with: quorate cluster --dir {}\n", quoted(path)));
     Ok(ExitCode::SUCCESS)

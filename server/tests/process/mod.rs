@@ -13,6 +13,7 @@ pub use quorate_support_server::{PATIENCE, Process, client, history, wait};
 use network::Network;
 use quorate::{Configuration, NodeId, RoleName, Status};
 use quorate_server::admin;
+use quorate_server::admin::init::{self, Grace, InitReply};
 use quorate_server::config::{
     Config, Followers, MemberConfig, MetricsConfig, ReplicaConfig, TransportKind,
 };
@@ -216,6 +217,8 @@ pub struct Cluster {
     pub root: Directory,
     /// Number of initial members: replicas 1 to N.
     initial_members: u16,
+    /// Whether the replicas have been started together before.
+    has_started: bool,
 }
 
 impl Cluster {
@@ -295,10 +298,16 @@ impl Cluster {
             adjust(&mut config);
             Replica::new(config, &home, &ports)
         });
-        Self { replicas: replicas.collect(), ports, root, initial_members: count }
+        Self {
+            replicas: replicas.collect(),
+            ports,
+            root,
+            initial_members: count,
+            has_started: false,
+        }
     }
 
-    /// Starts another replica with `join`. Returns its ID.
+    /// Starts another replica, which waits to be added. Returns its ID.
     pub fn join(&mut self) -> u16 {
         self.join_with(|_| {})
     }
@@ -310,7 +319,6 @@ impl Cluster {
         fs::create_dir_all(&home).expect("a directory for the replica");
         let durability = self.replicas[0].config.replica.durability.to_string();
         let mut config = config(&self.ports, &home, node, &durability);
-        config.replica.join = true;
         config.replica.secret_file = Some(self.root.path().join(SECRET));
         let peer = self.ports.peer(node);
         let client = self.ports.client(node);
@@ -344,10 +352,29 @@ impl Cluster {
         &mut self.replicas[usize::from(node) - 1]
     }
 
+    /// Starts all replicas. The first time, it also creates their cluster.
     pub fn start_all(&mut self) {
+        let is_first = !self.has_started;
+        self.spawn_all();
+        if is_first {
+            self.init();
+        }
+    }
+
+    /// Starts all replicas, and creates no cluster.
+    pub fn spawn_all(&mut self) {
+        self.has_started = true;
         for replica in &mut self.replicas {
             replica.start();
         }
+    }
+
+    /// Creates the cluster, without the grace period of `quorate init`.
+    pub fn init(&self) {
+        self.wait("a cluster", || {
+            let reply = init::request(&self.address(1), Grace::Skip).ok();
+            reply.filter(|reply| !matches!(reply, InitReply::TryAgain(_)))
+        });
     }
 
     /// Starts a stopped replica with its data.
@@ -518,7 +545,6 @@ pub fn config(ports: &Ports, home: &Path, node: u16, durability: &str) -> Config
             tls_ca: None,
             spin_us: quorate_server::config::default_spin_us(),
             dedicated_core: None,
-            join: false,
             segment_bytes: 16 << 20,
             priority: None,
             protocol_max: None,

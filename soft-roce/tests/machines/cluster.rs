@@ -4,6 +4,7 @@ use crate::{REPLICAS, STEP_TIMEOUT, client_port};
 use anyhow::{Context, Result};
 use quorate::{RoleName, Status};
 use quorate_server::admin;
+use quorate_server::admin::init::{self, Grace, InitReply};
 use quorate_soft_roce::{Host, Lab, Program, Running};
 use quorate_support_server::client::Client;
 use std::collections::BTreeMap;
@@ -74,6 +75,10 @@ impl<'a> Cluster<'a> {
             std::fs::write(file, self.config(number, number))?;
             self.start_replica(number)?;
         }
+        self.wait("a cluster", || {
+            let reply = init::request(&self.address(1), Grace::Skip).ok();
+            reply.filter(|reply| !matches!(reply, InitReply::TryAgain(_)))
+        });
         self.leader();
         Ok(())
     }
@@ -93,14 +98,12 @@ impl<'a> Cluster<'a> {
         format!("{}-{number}.{extension}", self.name)
     }
 
-    /// Configuration of replica `node` in place of the initial member `number`. It joins unless it
-    /// is that member. The timers are long because machines pause on a busy host. Clients use a
-    /// separate interface.
+    /// Configuration of replica `node` in place of the initial member `number`. The timers are long
+    /// because machines pause on a busy host. Clients use a separate interface.
     fn config(&self, number: u16, node: u16) -> String {
         let Self { transport, durability, followers, .. } = self;
         let directory = self.directory(node);
         let port = client_port(number);
-        let join = node != number;
         // iWARP has no clients over RDMA, and its listener would occupy the TCP port.
         let is_iwarp = self.lab.share().join("siw.ko").exists();
         let listen_rdma = match *transport {
@@ -112,7 +115,6 @@ impl<'a> Cluster<'a> {
             "[replica]\n\
              trusted_network = true\n\
              node = {node}\n\
-             join = {join}\n\
              directory = \"{directory}\"\n\
              durability = \"{durability}\"\n\
              transport = \"{transport}\"\n\

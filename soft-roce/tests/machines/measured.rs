@@ -124,6 +124,7 @@ fn cluster_without_ipv4(lab: &Lab) -> Result<()> {
     let over_rdma = format!("$({status} | grep -c '\"carrier\": \"rdma\"')");
     let script = format!(
         "until [ \"{over_rdma}\" = {links} ]; do sleep 0.2; done\n\
+         '{quorate}' init --config /quorate/share/ipv6-1.toml >/dev/null\n\
          redis-cli -h fd00:77::2 -p 7000 SET over ipv6 && redis-cli -h fd00:77::3 -p 7000 GET over"
     );
     let said = lab.host(1).shell(&script, STEP_TIMEOUT)?;

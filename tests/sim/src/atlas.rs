@@ -80,7 +80,6 @@ impl World {
         replica.crash_rows = vec![Row::F58];
         replica.older = SimMedium::new(self.shape.profile);
         replica.medium = fresh;
-        replica.disk_replaced = true;
         replica.sent = (Ballot::ZERO, (Ballot::ZERO, Slot::ZERO));
         replica.incarnation = None;
         replica.known.clear();

@@ -32,6 +32,8 @@ pub(crate) enum WorldEvent {
     Session(usize),
     /// The operator acts.
     Operate,
+    /// The operator asks a replica to create the cluster.
+    Init,
     /// Checks the leader some time after a removed member campaigned.
     CheckLeader(Ballot),
 }

@@ -71,9 +71,6 @@ impl World {
                 }
                 self.coverage.observe(Row::F30);
             }
-            // Without any copy of the bootstrap record, the members would bootstrap a new cluster,
-            // which these checks do not cover.
-            Fault::Wipe { node } if self.is_last_initial_member(node) => {}
             Fault::Wipe { node } if self.shape.members.is_some() => {
                 if self.may_lose(node) && !self.replicas[node].idle {
                     self.coverage.inject(Row::F58);
@@ -88,7 +85,6 @@ impl World {
                 self.replicas[node].lost_sent_votes |= self.replicas[node].sent.1.1 > Slot::ZERO;
                 self.replicas[node].medium = crate::medium::SimMedium::new(self.shape.profile);
                 self.remember_disk(node);
-                self.replicas[node].disk_replaced = true;
                 self.mark_data_lost(node);
                 self.replicas[node].refused = false;
             }
@@ -274,12 +270,6 @@ impl World {
         self.mark_data_lost(node);
         self.log(|| format!("damage at replica {}: {what}", node + 1));
         true
-    }
-
-    /// Whether the disks of all other initial members were replaced.
-    pub(crate) fn is_last_initial_member(&self, node: usize) -> bool {
-        let initial_members = &self.replicas[..self.shape.initial_members];
-        initial_members.iter().all(|replica| replica.index == node || replica.disk_replaced)
     }
 
     /// Marks the disk of `node` as having lost durable data. In a safety run, fewer than a quorum

@@ -44,6 +44,7 @@ mod expiry;
 mod faults;
 mod focus;
 mod front_end;
+mod init;
 mod machine;
 mod medium;
 mod members;

@@ -330,8 +330,8 @@ impl Net {
         endpoint.for_epoch.clear();
         endpoint.inbox.clear();
         let generation = endpoint.generation;
-        for peer in peers.iter().filter(|peer| **peer != node) {
-            self.try_channels(node, *peer);
+        for peer in (0..nodes).filter(|peer| *peer != node) {
+            self.try_channels(node, peer);
         }
         generation
     }
@@ -553,6 +553,9 @@ impl Net {
         let reachable = self.endpoints[a].alive && self.endpoints[b].alive && !self.is_cut(a, b);
         if !self.are_peers(a, b) {
             // The channel is tried again when both are peers of each other.
+            if reachable {
+                self.report_stranger(a, b);
+            }
             return;
         }
         if !reachable {

@@ -361,7 +361,7 @@ impl World {
             self.stop(node);
         }
         let again = self.replicas[node].incarnation.is_some();
-        if again && self.operator.random.chance(500_000) && self.may_wipe(node) {
+        if again && self.operator.random.chance(500_000) && self.may_lose(node) {
             self.wipe(node);
         }
         self.start_with_contacts(node, members);
@@ -391,15 +391,11 @@ impl World {
         }
     }
 
-    fn may_wipe(&self, node: usize) -> bool {
-        self.may_lose(node) && !self.is_last_initial_member(node)
-    }
-
     /// Stops the process at `node`. Its disk remains, unless the log is in memory.
     fn stop(&mut self, node: usize) {
         if self.shape.profile.kind != MediumKind::Memory {
             self.crash(node, Survival::Everything);
-        } else if self.may_wipe(node) {
+        } else if self.may_lose(node) {
             self.wipe(node);
         }
     }

@@ -120,8 +120,7 @@ pub(crate) fn draw_disaster(seed: u64, shape: &Shape) -> Vec<Item> {
     let nodes = shape.nodes;
     let mut all: Vec<usize> = (0..nodes).collect();
     random.shuffle(&mut all);
-    // At least one disk stays intact: with empty disks only, the members would bootstrap a new
-    // cluster.
+    // At least one disk stays intact: with empty disks only, no cluster is left to check.
     let most = (nodes - 1).max(shape.quorum().min(nodes - 1)).max(1);
     all.truncate(random.between(shape.quorum().min(most) as u64, most as u64) as usize);
     let at = random.between(shape.safety_nanos / 2, shape.safety_nanos);

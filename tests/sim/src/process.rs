@@ -83,8 +83,8 @@ pub(crate) struct Replica {
     pub(crate) lost_sent_votes: bool,
     /// Whether its current process may have lost votes. It must not vote then.
     pub(crate) lost_votes: bool,
-    /// Whether its disk was replaced.
-    pub(crate) disk_replaced: bool,
+    /// Whether its last process had a bootstrap record.
+    pub(crate) has_record: bool,
     /// If its log was damaged at the last start: the newest vote sent before. The replica may vote
     /// only after it has repaired its log.
     pub(crate) damaged: Option<(Ballot, Slot)>,
@@ -136,7 +136,7 @@ impl Replica {
             planned_crash: None,
             lost_sent_votes: false,
             lost_votes: false,
-            disk_replaced: false,
+            has_record: false,
             damaged: None,
             crash_rows: Vec::new(),
             recovery_crashes: None,
@@ -229,7 +229,6 @@ pub(crate) fn options(
 
     let mut options = NodeOptions::new(NodeId(index as u16 + 1), members, seed);
     options.passive = shape.passive >> index & 1 == 1;
-    options.join = replica.contacts.is_some();
 
     options.consensus.heartbeat_interval = Nanos(shape.heartbeat);
     options.consensus.campaign_delay_max = Nanos(shape.campaign_delay);

@@ -202,6 +202,7 @@ impl World {
             Err(error) => return self.fail(format!("replica {} cannot start: {error}", node + 1)),
         };
 
+        self.note_record(node, product.cluster());
         let handle = product.handle();
         let started_at = self.now;
         let seen = checks::Seen::at_start(restored);

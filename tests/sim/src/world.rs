@@ -98,6 +98,7 @@ pub(crate) struct World {
     pub(crate) buggify: Buggify,
     /// The operator that changes the members.
     pub(crate) operator: Operator,
+    pub(crate) acts: crate::init::Acts,
     queue: BinaryHeap<Reverse<Scheduled>>,
     order: u64,
     epochs: u64,
@@ -145,6 +146,7 @@ impl World {
             session_random: Random::split(seed, 14),
             buggify: Buggify::new(Random::split(seed, 7).word(), shape.buggify),
             operator: Operator::new(Random::split(seed, 11)),
+            acts: crate::init::Acts::new(Random::split(seed, 47)),
             queue: BinaryHeap::new(),
             order: 0,
             epochs: 0,
@@ -155,6 +157,7 @@ impl World {
             let at = world.random.below(20 * MS);
             world.schedule(at, WorldEvent::Restart(node));
         }
+        world.schedule(0, WorldEvent::Init);
 
         for client in 0..world.clients.sessions_count() {
             let at = world.session_random.below(300 * MS);
@@ -282,6 +285,7 @@ impl World {
             WorldEvent::Restart(node) => self.restart(node),
             WorldEvent::CheckReturn(index) => self.check_return(index),
             WorldEvent::Session(client) => self.session(client),
+            WorldEvent::Init => self.init(),
             WorldEvent::Operate => self.operate(),
             WorldEvent::CheckLeader(ballot) => self.check_leader(ballot),
         }
@@ -419,6 +423,7 @@ impl World {
 
     fn observe(&mut self, node: usize) {
         self.settle_written();
+        self.check_cluster(node);
         let Some(subject) = self.replicas[node].subject() else { return };
         let Some(process) = &self.replicas[node].process else { return };
 

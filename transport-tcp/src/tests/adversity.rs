@@ -126,6 +126,7 @@ fn a_peer_may_send_single_bytes() {
 fn invalid_greetings_are_rejected_with_a_reason() {
     let mut running = listener();
     let good = Hello {
+        address_bytes: 0,
         channel: Channel::Data,
         from: B,
         to: A,

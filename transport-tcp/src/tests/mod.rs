@@ -120,7 +120,17 @@ impl RawPeer {
         let nonce = 5;
         let process = 0;
         let proof = NO_PROOF;
-        let hello = Hello { channel, from, to, cluster, nonce, process, proof, rejection: None };
+        let hello = Hello {
+            channel,
+            from,
+            to,
+            cluster,
+            nonce,
+            process,
+            proof,
+            rejection: None,
+            address_bytes: 0,
+        };
         for piece in hello.encode().chunks(length) {
             stream.write_all(piece).unwrap();
             running.turn();

@@ -131,8 +131,17 @@ fn greeting_without_a_proof_has_no_effect() {
     for proof in [NO_PROOF, [9; PROOF_BYTES]] {
         let channel = Channel::Control;
         let nonce = 5;
-        let hello =
-            Hello { channel, from: B, to: A, cluster: 7, nonce, process, proof, rejection: None };
+        let hello = Hello {
+            channel,
+            from: B,
+            to: A,
+            cluster: 7,
+            nonce,
+            process,
+            proof,
+            rejection: None,
+            address_bytes: 0,
+        };
         let mut stream = TcpStream::connect(a.transport.local_addr()).unwrap();
         stream.write_all(&hello.encode()).unwrap();
         stream.write_all(&hello.encode()).unwrap();

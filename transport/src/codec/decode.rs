@@ -188,6 +188,7 @@ impl Cursor {
             kind::FRESH => {
                 Message::Fresh { incarnation: Incarnation(self.u64()?), origin: self.origin()? }
             }
+            kind::INIT => Message::Init { cluster: self.u64()? },
             kind::BOOTSTRAP_RECORD => Message::BootstrapRecord { document: self.rest() },
             kind::GOODBYE => Message::Goodbye { to: self.node()?, reason: self.rest() },
             kind::SNAPSHOT_REQUEST => Message::SnapshotRequest {

@@ -59,7 +59,7 @@ pub fn encoded_len(message: &Message) -> usize {
         Message::CatchUpRequest { .. } => 12,
         Message::CatchUpReply { .. } => 28,
         Message::Forward { groups } => groups.len(),
-        Message::ReadIndex { .. } | Message::CopyRequest { .. } => 8,
+        Message::ReadIndex { .. } | Message::CopyRequest { .. } | Message::Init { .. } => 8,
         Message::Copies { .. } => 4,
         Message::VoteSeen { .. } => 24,
         Message::Digest { .. } | Message::Fresh { .. } => 32,
@@ -93,6 +93,7 @@ fn kind_of(message: &Message) -> u8 {
         Message::ReadIndex { .. } => kind::READ_INDEX,
         Message::ReadIndexReply { .. } => kind::READ_INDEX_REPLY,
         Message::Fresh { .. } => kind::FRESH,
+        Message::Init { .. } => kind::INIT,
         Message::BootstrapRecord { .. } => kind::BOOTSTRAP_RECORD,
         Message::Goodbye { .. } => kind::GOODBYE,
         Message::SnapshotRequest { .. } => kind::SNAPSHOT_REQUEST,
@@ -175,6 +176,7 @@ fn put_fixed(message: &Message, into: &mut BytesMut) {
                 into.put_u64_le(word);
             }
         }
+        Message::Init { cluster } => into.put_u64_le(*cluster),
         Message::BootstrapRecord { document } => into.put_slice(document),
         Message::SnapshotRequest { at_least, slot, digest, first, bytes_max } => {
             for word in [at_least.0, slot.0, *digest, *first] {

@@ -207,6 +207,8 @@ fn describe(address: IpAddr) -> Result<Machine> {
 struct Running {
     setup: Setup,
     replica: Replica,
+    /// The request to create the cluster, which ends when it is dropped.
+    _init: Option<quorate::Pending<quorate::Initialized>>,
     client: Option<Client>,
 }
 
@@ -237,7 +239,11 @@ impl Running {
         if setup.mode != Mode::Tcp {
             builder = builder.rdma_with(AdapterOptions { traffic_class, ..Default::default() });
         }
-        Ok(Self { replica: builder.start(Nothing)?, setup, client: None })
+        let replica = builder.start(Nothing)?;
+        // Each measurement has a new cluster, whose other members may start later.
+        let _init =
+            (setup.node == 1).then(|| replica.handle().init_with(Duration::ZERO, Duration::MAX));
+        Ok(Self { replica, _init, setup, client: None })
     }
 
     fn state(&self) -> State {

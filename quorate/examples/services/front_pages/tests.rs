@@ -21,7 +21,8 @@ ip link set lo up
 for number in 1 2 3; do ip address add 10.0.0.$number/32 dev lo; done
 for number in 1 2 3; do
     mkdir $number
-    unshare --mount sh -c 'mount --bind $1 /var/lib && exec "$0" $1' "$0" $number \
+    [ $number != 3 ] || init=init
+    unshare --mount sh -c 'mount --bind $1 /var/lib && exec "$0" "$@"' "$0" $number $init \
         >$number.out 2>&1 &
 done
 wait -n

@@ -67,6 +67,10 @@ impl Transport for ShardTransport {
         self.multiplexer.lock().remove_peer(self.id, peer);
     }
 
+    fn advertise(&mut self, address: &str) {
+        self.multiplexer.lock().transport.advertise(address);
+    }
+
     /// Reuses memory that was unregistered but not released yet, because a detached peer may still
     /// write to it. If the length is the same, the result is then [`RegionError::Exists`].
     fn register(&mut self, region: RegionId, length: usize) -> Result<(), RegionError> {

@@ -6,7 +6,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_consensus::{Incarnation, Nanos, NodeId};
 use quorate_transport::integrity::{Randomness, mix};
 use quorate_transport::{Channel, Event, Level, OpNumber, PostError, RegionId, Transport, Wake};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::{Duration, Instant};
@@ -69,6 +69,8 @@ pub(super) struct Link {
     pub(super) address: String,
     /// Shards that are still to be announced: `hello` with an epoch, or `bye`.
     pub(super) announcements: BTreeMap<ShardId, Option<u64>>,
+    /// Shards that the peer has announced and that were not open here.
+    unopened: BTreeSet<ShardId>,
     pub(super) detach_messages: DetachMessages,
     /// Writes that are not known to be visible: the link's number, the shard, and the shard's
     /// number.
@@ -267,6 +269,11 @@ impl Inner {
         let Some(shard) = self.shards.get_mut(&id) else { return };
         if !shard.open {
             shard.open = true;
+            for (&peer, link) in &mut self.links {
+                if link.unopened.remove(&id) {
+                    shard.report_stranger(peer, Some(&link.address));
+                }
+            }
             let peers: Vec<NodeId> = shard.attachments.keys().copied().collect();
             for peer in peers {
                 self.announce(peer, id);
@@ -333,6 +340,12 @@ impl Inner {
                     self.push_event(id, Event::Completed { peer, through, level });
                 }
             }
+            // Only a link could show which shards the stranger has.
+            Event::Stranger { peer, address } => {
+                for shard in self.shards.values_mut() {
+                    shard.report_stranger(peer, address.as_deref());
+                }
+            }
         }
     }
 
@@ -373,6 +386,7 @@ impl Inner {
             Channel::Control => {
                 link.control = None;
                 link.announcements.clear();
+                link.unopened.clear();
                 link.detach_messages = DetachMessages::default();
                 // The peer may have been restarted: its shards send `hello` again.
                 for shard in self.shards.values_mut() {
@@ -435,8 +449,15 @@ impl Inner {
 
     /// Handles the epoch of a shard at the peer; `None` if the shard is not there.
     pub(super) fn on_epoch(&mut self, peer: NodeId, id: ShardId, epoch: Option<u64>) {
-        // An unknown shard: if it is opened later, both ends exchange their epochs again.
-        let Some(shard) = self.shards.get_mut(&id) else { return };
+        // If the shard is opened later, or adds the peer, both ends exchange their epochs again.
+        let Some(link) = self.links.get_mut(&peer) else { return };
+        link.unopened.remove(&id);
+        let Some(shard) = self.shards.get_mut(&id) else {
+            return link.unopened.extend(epoch.map(|_| id));
+        };
+        if epoch.is_some() {
+            shard.report_stranger(peer, Some(&link.address));
+        }
         let Some(attachment) = shard.attachments.get_mut(&peer) else { return };
         let is_new_epoch = epoch.is_some() && attachment.remote_epoch != epoch;
         attachment.remote_epoch = epoch;
@@ -661,6 +682,13 @@ impl Link {
 }
 
 impl Shard {
+    /// Reports a host that tries to reach this shard, unless it is one of its peers.
+    fn report_stranger(&mut self, peer: NodeId, address: Option<&str>) {
+        if !self.attachments.contains_key(&peer) {
+            self.push_event(Event::Stranger { peer, address: address.map(str::to_owned) });
+        }
+    }
+
     /// Does not wake the shard: its timers do, and it takes its events before it runs them.
     fn note_receiving(&mut self, peer: NodeId, channel: Channel) {
         let event = Event::Receiving { peer, channel };

@@ -4,6 +4,7 @@ use super::checkpointer::Checkpointer;
 use super::comparer::Comparer;
 use crate::checkpoint::Job;
 use crate::client::local_client::{Caller, Proposal};
+use crate::client::operations::Initialized;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
 use crate::client::request::{Consistency, Request, has_items};
@@ -153,6 +154,7 @@ impl Admission<'_> {
                 Request::Checkpoint { .. }
                 | Request::ReadLog { .. }
                 | Request::Blocks { .. }
+                | Request::Init(_)
                 | Request::Rebuild { .. }
                 | Request::ResetTime { .. }
                 | Request::Transfer { .. }
@@ -177,10 +179,11 @@ impl Admission<'_> {
         match self.unusable_state() {
             None => {}
             Some(Reason::StateMachineFailed | Reason::Diverged) if request.is_for_leader() => {}
+            Some(_) if matches!(request, Request::Init(_)) => {}
             Some(Reason::Diverged) if matches!(request, Request::Rebuild { .. }) => {}
             Some(reason) => return self.reject(request, reason),
         }
-        if !matches!(request, Request::Read { .. } | Request::ReadLog { .. }) {
+        if !matches!(request, Request::Read { .. } | Request::ReadLog { .. } | Request::Init(_)) {
             // The quiescent leader may have failed.
             self.core.wake_up(self.env.now());
         }
@@ -221,6 +224,9 @@ impl Admission<'_> {
                 self.read(consistency, Read { count, queries, reply, arrived_at });
             }
             Request::Checkpoint { reply } => self.checkpointer().request_checkpoint(reply),
+            Request::Init(init) => {
+                init.reply(Ok(Initialized { cluster: self.record.cluster, is_new: false }));
+            }
             Request::Rebuild { reply } => self.comparer().rebuild(reply),
             Request::ResetTime { reply } => drop(reply.send(self.reset_time())),
             Request::Blocks { slot, first, reply } => {

@@ -287,6 +287,7 @@ pub fn subcommands(name: &str) -> &'static [(&'static str, i32)] {
             ("backup", 2),
             ("checkpoint", 2),
             ("help", 2),
+            ("init", -2),
             ("members", 3),
             ("probe", 2),
             ("read", 3),

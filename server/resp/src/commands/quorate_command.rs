@@ -1,12 +1,19 @@
 //! The `QUORATE` command: cluster status and administration over the client port.
 
-use crate::backend::{Backend, Freshness};
+use crate::backend::{Backend, Freshness, Grace};
 use crate::session::Session;
 use crate::wire::keyword::is;
 use crate::wire::writer::Writer;
 use bytes::BytesMut;
 use quorate_store::{Args, parse_integer};
 use std::sync::atomic::Ordering;
+
+/// A subcommand that waits for the replica, and is therefore the last request of its batch.
+#[derive(Debug)]
+pub(crate) enum Deferred {
+    Members(String),
+    Init(Grace),
+}
 
 /// Executes a subcommand. The command table has checked its name and the number of arguments.
 pub(crate) fn run<B: Backend>(
@@ -33,31 +40,36 @@ pub(crate) fn run<B: Backend>(
         word if is(word, "read") => read(session, args.at(2), writer),
         word if is(word, "transfer") => transfer(args, backend, writer),
         word if is(word, "members") => {
-            session.members_change = Some(String::from_utf8_lossy(args.at(2)).into_owned());
+            let change = String::from_utf8_lossy(args.at(2)).into_owned();
+            session.deferred = Some(Deferred::Members(change));
         }
+        word if is(word, "init") => match args.len() {
+            2 => session.deferred = Some(Deferred::Init(Grace::Wait)),
+            3 if is(args.at(2), "nowait") => session.deferred = Some(Deferred::Init(Grace::Skip)),
+            _ => writer.error("ERR QUORATE INIT takes no argument, or NOWAIT"),
+        },
         _ => writer.bulk(backend.status_json().as_bytes()),
     }
 }
 
-/// Completes `QUORATE MEMBERS`, which is the last request of its batch.
-pub(crate) async fn change_members<B: Backend>(
-    session: &mut Session,
-    backend: &B,
-    out: &mut BytesMut,
-) {
-    let Some(change) = session.members_change.take() else { return };
-    let result = backend.change_members(&change).await;
-    if session.muted {
-        return;
-    }
-    let mut writer = Writer::new(out, session.protocol);
-    match result {
-        Ok(slot) => writer.int(i64::try_from(slot).unwrap_or(i64::MAX)),
-        Err(error) => {
-            session.statistics.errors.fetch_add(1, Ordering::Relaxed);
-            writer.error(&error);
-        }
-    }
+/// Completes a [`Deferred`] subcommand.
+pub(crate) async fn complete<B: Backend>(session: &mut Session, backend: &B, out: &mut BytesMut) {
+    let Some(deferred) = session.deferred.take() else { return };
+    let mut discarded = BytesMut::new();
+    let out = if session.muted { &mut discarded } else { out };
+    let protocol = session.protocol;
+    let failure = match deferred {
+        Deferred::Members(change) => match backend.change_members(&change).await {
+            Ok(slot) => return Writer::new(out, protocol).int(slot.try_into().unwrap_or(i64::MAX)),
+            Err(error) => error,
+        },
+        Deferred::Init(grace) => match backend.init(grace).await {
+            Ok(outcome) => return Writer::new(out, protocol).simple(&outcome),
+            Err(error) => error,
+        },
+    };
+    session.statistics.errors.fetch_add(1, Ordering::Relaxed);
+    Writer::new(out, protocol).error(&failure);
 }
 
 fn answer(result: Result<(), String>, writer: &mut Writer<'_>) {

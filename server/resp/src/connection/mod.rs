@@ -160,8 +160,7 @@ where
             if let Some(delay) = self.session.login_delay.take() {
                 sleep(delay).await;
             }
-            quorate_command::change_members(&mut self.session, &self.backend, &mut self.output)
-                .await;
+            quorate_command::complete(&mut self.session, &self.backend, &mut self.output).await;
             self.session.watch_changes(self.backend.broker(), &mut self.output).await;
             self.session.put_messages(&mut self.output);
             self.write_output().await?;

@@ -100,6 +100,7 @@ pub fn kind(message: &Message) -> &'static str {
         Message::ReadIndex { .. } => "ReadIndex",
         Message::ReadIndexReply { .. } => "ReadIndexReply",
         Message::Fresh { .. } => "Fresh",
+        Message::Init { .. } => "Init",
         Message::BootstrapRecord { .. } => "BootstrapRecord",
         Message::Goodbye { .. } => "Goodbye",
         Message::SnapshotRequest { .. } => "SnapshotRequest",
@@ -160,6 +161,7 @@ pub fn message(message: &Message) -> String {
         | Message::MembersRefusal { .. }
         | Message::Digest { .. }
         | Message::Fresh { .. }
+        | Message::Init { .. }
         | Message::BootstrapRecord { .. }
         | Message::SnapshotRequest { .. }
         | Message::SnapshotReply { .. }

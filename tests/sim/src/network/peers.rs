@@ -20,6 +20,16 @@ impl Net {
         self.has_peer(a, b) && self.has_peer(b, a)
     }
 
+    /// Reports `a` to `b` or `b` to `a`, if only one of them has the other as a peer.
+    pub(super) fn report_stranger(&mut self, a: usize, b: usize) {
+        for (stranger, node) in [(a, b), (b, a)] {
+            if self.has_peer(stranger, node) {
+                let peer = crate::atlas::node_id(stranger);
+                self.notify(node, Event::Stranger { peer, address: Some(String::new()) });
+            }
+        }
+    }
+
     /// Adds a peer. Returns whether it exists.
     pub(crate) fn add_peer(&mut self, node: usize, peer: usize) -> bool {
         if peer == node || peer >= self.nodes() {
@@ -67,6 +77,7 @@ impl Net {
             | Event::Control { peer, .. }
             | Event::Written { peer, .. }
             | Event::Receiving { peer, .. }
+            | Event::Stranger { peer, .. }
             | Event::Completed { peer, .. } => *peer != gone,
         });
     }

@@ -17,6 +17,7 @@ use quorate_replica::{CheckpointSteps, Handle, Node, Task};
 use quorate_transport::{Transport, Wake};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 pub(super) struct Host {
     /// By shard: its disk. All have the clock of the host, and none has a process of its own.
@@ -37,6 +38,8 @@ struct Process {
 }
 
 struct Opened {
+    /// The request to create the shard, which ends when it is dropped. No disk is lost here.
+    _init: quorate_replica::Pending<quorate_replica::Initialized>,
     handle: Handle,
     waker: Arc<dyn Wake>,
     syncs: SyncSteps,
@@ -140,6 +143,7 @@ impl World {
             .map_err(|error| format!("shard {shard} cannot start: {error}"))?;
         let opened = Opened {
             handle: node.handle(),
+            _init: node.handle().init_with(Duration::ZERO, Duration::MAX),
             waker,
             syncs,
             checkpoints: node.checkpoint_steps(),

@@ -10,7 +10,7 @@ pub mod machines;
 mod start;
 
 pub use driven::{Driven, Turns};
-pub use start::{Start, members, peers_of, random};
+pub use start::{Start, init, members, peers_of, random};
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU8, Ordering};

@@ -2,12 +2,13 @@
 
 use quorate_consensus::{Incarnation, NodeId};
 use quorate_pmem_log::{Log, LogOptions, MappedMedium, Medium};
-use quorate_replica::{Node, NodeError, NodeOptions, StateMachine};
+use quorate_replica::{Handle, Initialized, Node, NodeError, NodeOptions, Pending, StateMachine};
 use quorate_support_network::MemoryNetwork;
 use quorate_transport::Transport;
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 /// Replicas 1, 2 and 3.
 #[must_use]
@@ -27,6 +28,13 @@ pub fn random() -> u64 {
     RandomState::new().build_hasher().finish()
 }
 
+/// Asks a replica to create its cluster as soon as all members run, and does not wait for that.
+pub fn init(handle: &Handle) {
+    // To drop a request would end it.
+    static REQUESTS: Mutex<Vec<Pending<Initialized>>> = Mutex::new(Vec::new());
+    REQUESTS.lock().unwrap().push(handle.init_with(Duration::ZERO, Duration::MAX));
+}
+
 /// Configuration of a test replica. Tests change what they need.
 #[derive(Debug)]
 pub struct Start {
@@ -38,6 +46,8 @@ pub struct Start {
     pub segment_bytes: u64,
     /// Storage incarnation for a new log.
     pub incarnation: Incarnation,
+    /// Whether the replica gets an [`init`] if it has no cluster. By default replica 1 does.
+    pub inits: bool,
 }
 
 impl Start {
@@ -53,6 +63,7 @@ impl Start {
             medium: Arc::new(MappedMedium::memory()),
             segment_bytes: 16 << 20,
             incarnation: Incarnation(100 + u64::from(node.0)),
+            inits: node == NodeId(1),
         }
     }
 
@@ -84,7 +95,11 @@ impl Start {
         let waker = transport.waker();
         let wake = Arc::new(move || waker.wake());
         let (log, recovered) = Log::open_on(self.medium, &log, self.incarnation, wake).unwrap();
-        Node::new(self.options, transport, log, recovered, Box::new(machine))
+        let node = Node::new(self.options, transport, log, recovered, Box::new(machine))?;
+        if self.inits && node.cluster().is_none() {
+            init(&node.handle());
+        }
+        Ok(node)
     }
 
     /// Opens the log and creates the replica, which must be eligible.

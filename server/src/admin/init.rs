@@ -1,0 +1,83 @@
+//! `quorate init`: creates a new cluster of running replicas.
+
+use crate::admin::{self, AdminError, Poll, code};
+use crate::cli::InitArgs;
+use anyhow::{Result, bail};
+pub use quorate_resp::Grace;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+/// Timeout for the reply to one request. The replica ends it after 3 s.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The reply to `QUORATE INIT`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum InitReply {
+    /// The request has created the cluster with this ID.
+    Created(String),
+    /// The cluster with this ID existed.
+    Exists(String),
+    /// There is no cluster yet, for this reason.
+    TryAgain(String),
+}
+
+/// Asks the replica at `address` to create its cluster.
+///
+/// # Errors
+/// [`AdminError`].
+pub fn request(address: &str, grace: Grace) -> Result<InitReply, AdminError> {
+    let mut words = vec!["QUORATE", "INIT"];
+    words.extend((grace == Grace::Skip).then_some("NOWAIT"));
+    let line = admin::read_line(&mut admin::request(address, &words, REPLY_TIMEOUT)?)?;
+    match line.trim_start_matches(['+', '-']).split_once(' ') {
+        Some((code::CREATED, cluster)) => Ok(InitReply::Created(cluster.into())),
+        Some((code::EXISTS, cluster)) => Ok(InitReply::Exists(cluster.into())),
+        Some((code::TRY_AGAIN, reason)) => Ok(InitReply::TryAgain(reason.into())),
+        _ => Err(AdminError::Reply(line)),
+    }
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// When a replica rejects the request, or there is no cluster after the timeout.
+pub fn run(args: &InitArgs) -> Result<ExitCode> {
+    let addresses = args.cluster.addresses()?;
+    let deadline = Instant::now() + Duration::from_secs(args.timeout);
+    loop {
+        match attempt(&addresses)? {
+            InitReply::Created(cluster) => println!("created cluster {cluster}"),
+            InitReply::Exists(cluster) => println!("cluster {cluster} exists: nothing was changed"),
+            InitReply::TryAgain(reason) if Instant::now() >= deadline => {
+                bail!("timed out (--timeout): {reason}");
+            }
+            InitReply::TryAgain(_) => {
+                std::thread::sleep(POLL_INTERVAL);
+                continue;
+            }
+        }
+        return Ok(ExitCode::SUCCESS);
+    }
+}
+
+/// Sends the request to the first replica that replies, unless any of them has a cluster: the two
+/// may be unable to reach each other.
+fn attempt(addresses: &[String]) -> Result<InitReply> {
+    let polls = admin::poll(addresses);
+    if let Some(cluster) = polls.iter().filter_map(Poll::reachable).find_map(|it| it.cluster) {
+        return Ok(InitReply::Exists(format!("{cluster:016x}")));
+    }
+    if let Some(rejection) = admin::rejection(&polls) {
+        bail!("{rejection}");
+    }
+    let Some(Poll { address, .. }) = polls.iter().find(|poll| poll.reachable().is_some()) else {
+        let reason = format!("no replica replies at {}: start all members", addresses.join(", "));
+        return Ok(InitReply::TryAgain(reason));
+    };
+    match request(address, Grace::Wait) {
+        Ok(reply) => Ok(reply),
+        Err(AdminError::Io(error)) => Ok(InitReply::TryAgain(format!("{address}: {error}"))),
+        Err(error) => bail!("{address}: {error}"),
+    }
+}
