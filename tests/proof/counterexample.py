@@ -3,19 +3,17 @@
 import itertools
 
 import z3
-from logic import ORDERS, SORTS, Bool, Slot, follows, symbols
-
-# Elements of each sort, in the order of `SORTS`.
-SIZES = [(1, 3, 3, 2, 1, 1), (2, 4, 3, 3, 2, 1), (3, 4, 4, 4, 3, 1)]
+from logic import ORDERS, SORT_OF, Bool, Slot, follows, symbols
 
 
 class World:
     """Finitely many elements, so that each quantifier is a conjunction or a disjunction."""
 
     def __init__(self, sizes):
+        """`sizes` has the number of elements by the name of each sort."""
         self.elements, self.facts, self.functions, self.cache = {}, [], {}, {}
-        for sort, size in zip(SORTS, sizes):
-            letter = "q" if str(sort) == "Group" else str(sort)[0].lower()
+        for name, size in sizes.items():
+            letter, sort = next(item for item in SORT_OF.items() if str(item[1]) == name)
             elements = [z3.Const(f"{letter}{index}", sort) for index in range(size)]
             self.elements[sort] = elements
             self.facts.append(z3.Distinct(elements))
@@ -95,3 +93,18 @@ def find(facts, claims, sizes, context=frozenset()):
     for name, claim in claims.items():
         if z3.is_false(found.eval(world.expand(claim), model_completion=True)):
             return name, world.describe(found, symbols(claim) | context)
+
+
+def has_run(build, steps, goal, sizes):
+    """Whether these steps, with any arguments, lead from the initial state to one with `goal`.
+    `build` makes the system for a tag."""
+    world, formulas, state = World(sizes), [], None
+    for index, name in enumerate(steps):
+        system = build(f"@{index}")
+        state = state or system.start()
+        for variable, function in vars(system.state).items():
+            value = getattr(state, variable)
+            formulas += [cell == value(*arguments) for arguments, cell in world.cells(function)]
+        formulas += [guard for _, guard in system.steps[name].guards]
+        state = system.steps[name].after(system.state)
+    return world.solve([*formulas, *system.axioms, goal(state)]) is not None

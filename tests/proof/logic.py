@@ -5,17 +5,21 @@ import inspect
 import z3
 from z3 import And, Implies, Not, Or
 
-Node, Ballot, Slot, Value, Group, Read = SORTS = [
-    z3.DeclareSort(name) for name in ("Node", "Ballot", "Slot", "Value", "Group", "Read")
-]
 Bool = z3.BoolSort()
 
 # The first letter of a variable gives its sort.
-SORT_OF = {
-    letter: sort
-    for letters, sort in zip(["nm", "abch", "pstk", "v", "qg", "r"], SORTS)
-    for letter in letters
-}
+SORT_OF = {}
+
+
+def sort(name, letters):
+    SORT_OF.update(dict.fromkeys(letters, z3.DeclareSort(name)))
+    return SORT_OF[letters[0]]
+
+
+Node, Ballot, Slot = sort("Node", "nm"), sort("Ballot", "bach"), sort("Slot", "sptk")
+Value, Group, Read = sort("Value", "v"), sort("Group", "qg"), sort("Read", "r")
+Replica, File, Cluster = sort("Replica", "ij"), sort("File", "f"), sort("Cluster", "uw")
+Backup, Act = sort("Backup", "o"), sort("Act", "de")
 
 
 def names(function):
@@ -56,10 +60,10 @@ class Order:
         self.zero = z3.Const(f"zero_{sort}", sort)
 
 
-ORDERS = {Ballot: Order(Ballot), Slot: Order(Slot)}
+ORDERS = {sort: Order(sort) for sort in (Ballot, Slot, Replica, Cluster, Backup)}
 follows = relation("follows", "ps")  # s = p + 1
 
-# Ballots and slots are compared with the usual operators.
+# Numbers are compared with the usual operators.
 z3.ExprRef.__le__ = lambda x, y: ORDERS[x.sort()].relation(x, y)
 z3.ExprRef.__ge__ = lambda x, y: y <= x
 z3.ExprRef.__lt__ = lambda x, y: Not(y <= x)
@@ -122,27 +126,28 @@ def overlay(old, key, value):
 
 
 class System:
-    """A transition system. `removed` names the rules to leave out."""
+    """A transition system. `removed` names the rules to leave out. Systems with different tags
+    share no variable and no parameter, so that each can stand for one step of a run."""
 
-    def __init__(self, removed=()):
-        self.removed = set(removed)
+    def __init__(self, removed=(), tag=""):
+        self.removed, self.tag = set(removed), tag
         self.state = State({})
         self.axioms, self.initial, self.steps = [], {}, {}
         self.groups, self.theorems, self.arguments = {}, {}, {}
 
     def variable(self, name, letters, result=Bool, initially=None):
         """Relations are empty at the start, and numbers zero."""
-        setattr(self.state, name, relation(name, letters, result))
+        setattr(self.state, name, relation(name + self.tag, letters, result))
         if initially is None:
             initially = ORDERS[result].zero if result in ORDERS else False
         self.initial[name] = initially
 
     def action(self, define):
-        step = Step(define.__name__, self.removed)
+        step = Step(define.__name__ + self.tag, self.removed)
         for name in names(define)[1:]:
             step.parameters[name] = z3.Const(f"{step.name}.{name}", SORT_OF[name[0]])
         define(step, *list(step.parameters.values()))
-        self.steps[step.name] = step
+        self.steps[define.__name__] = step
 
     def invariants(self, *uses):
         """Adds a group of named invariants. Each step keeps them, given themselves and `uses`."""

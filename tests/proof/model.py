@@ -36,10 +36,17 @@ QUORUMS_INTERSECT = every(lambda q, g, v: when(
 AXIOMS = [
     Not(is_configuration(NOOP)),
     every(lambda v: Or(is_configuration(v), change_slot(v) == ZERO)),
-    # Rule N2: the bootstrap record names one disk of each replica.
+    # The bootstrap record names one disk of each replica (`write_record` in `clusters.py`).
     every(lambda n, m, b: when(
         names(FIRST_CONFIGURATION, n), names(FIRST_CONFIGURATION, m), owns(n, b), owns(m, b),
         n == m)),
+]
+
+# Elements of each sort in the searches for a counterexample.
+SIZES = [
+    dict(Node=1, Ballot=3, Slot=3, Value=2, Group=1, Read=1),
+    dict(Node=2, Ballot=4, Slot=3, Value=3, Group=2, Read=1),
+    dict(Node=3, Ballot=4, Slot=4, Value=4, Group=3, Read=1),
 ]
 
 

@@ -1,5 +1,6 @@
 #!/usr/bin/env python3
 """Checks the theorems: the invariants hold at the start, each step keeps them, and they imply them.
+Also finds the runs of `clusters.py`, which show that its theorems are not vacuous.
 
 Exit status 0: proved, or with --each-rule, every rule is needed. Otherwise 1.
 """
@@ -13,6 +14,7 @@ import time
 
 import arguments
 import arithmetic
+import clusters
 import counterexample
 import invariants
 import logic
@@ -24,17 +26,27 @@ import z3
 NO_RULES = {"message", "role", "fault"}
 
 LEGEND = """\
-  The arguments of the step, then the state before it. The invariant is in invariants.py.
-  Ballots and slots are numbered in their order; b0 is none. What is left out is false or zero."""
+  The arguments of the step, then the state before it. Search tests/proof for the invariant.
+  Ballots, slots and clusters are numbered, and 0 is none. What is left out is false or zero."""
+
+
+def protocol(removed):
+    system = model.build(removed)
+    invariants.add(system)
+    arguments.add(system)
+    return system
+
+
+# What builds each model, and the sizes of its counterexamples.
+MODELS = {"protocol": (protocol, model.SIZES), "clusters": (clusters.build, clusters.SIZES)}
 
 
 class Proof:
-    """The obligations of the model without the rules in `removed`."""
+    """The obligations of a model without the rules in `removed`."""
 
-    def __init__(self, removed=()):
-        self.system = system = model.build(removed)
-        invariants.add(system)
-        arguments.add(system)
+    def __init__(self, name, removed=()):
+        build, self.sizes = MODELS[name]
+        self.system = system = build(removed)
         self.groups = {name: define(system.state) for name, (define, _) in system.groups.items()}
         self.before = self.invariants_in(system.state)
         self.symbols = {name: logic.symbols(formula) for name, formula in self.before.items()}
@@ -91,53 +103,68 @@ class Proof:
 
 
 @functools.cache
-def whole_proof():
-    return Proof()
+def whole_proof(name):
+    return Proof(name)
 
 
-def check(subject):
+def check(name, subject):
     """The number of obligations, and the names of those without a proof."""
     count, failed = 0, []
-    for name, hypotheses, claim in whole_proof().obligations(subject):
+    for obligation, hypotheses, claim in whole_proof(name).obligations(subject):
         count += 1
         if not solver.refutes(hypotheses + [z3.Not(claim)], rounds=4):
-            failed.append(name)
+            failed.append(obligation)
     return subject, count, failed
 
 
-def prove(pool):
-    steps = list(whole_proof().system.steps)
+def prove(pool, name):
+    proof = whole_proof(name)
+    steps = list(proof.system.steps)
+    assert not {"start", "theorems"} & set(steps), "a step of this name would not be checked"
     total, is_proved = 0, True
-    for subject, count, failed in pool.imap_unordered(check, ["start", "theorems", *steps]):
+    results = pool.imap_unordered(functools.partial(check, name), ["start", "theorems", *steps])
+    for subject, count, failed in results:
         total += count
-        for name in failed:
+        for obligation in failed:
             is_proved = False
-            print(f"NOT PROVED: {name} in {subject}")
+            print(f"NOT PROVED: {obligation} in {subject}")
         if failed and subject in steps:
-            print(refute(whole_proof(), [subject])[1])
-    for name, is_true in arithmetic.lemmas():
-        total += 1
-        is_proved &= is_true
-        if not is_true:
-            print(f"NOT PROVED: {name}")
-    proof = whole_proof()
+            print(refute(proof, [subject])[1])
     print(f"{', '.join(proof.system.theorems)}: {'proved' if is_proved else 'NOT PROVED'}; "
           f"{len(steps)} steps, {len(proof.before)} invariants, {total} obligations")
     return is_proved
 
 
+def prove_arithmetic():
+    lemmas = dict(arithmetic.lemmas())
+    for name, is_true in lemmas.items():
+        print(f"{name}: {'proved' if is_true else 'NOT PROVED'}")
+    return all(lemmas.values())
+
+
+def find_run(run):
+    what, removed, steps = run
+    build = functools.partial(clusters.build, removed)
+    is_found = counterexample.has_run(
+        build, steps.split(), clusters.two_clusters_serve, clusters.SIZES[-1])
+    rules = f"without {', '.join(removed)}" if removed else "with all rules"
+    print(f"{rules}, {what}: {'a run exists' if is_found else 'NO RUN'}", flush=True)
+    return is_found
+
+
 def rules():
-    """Each rule, with the steps that it affects."""
+    """Each rule, with its model and the steps that it affects."""
     found = {}
-    for step in whole_proof().system.steps.values():
-        for rule in step.rules:
-            found.setdefault(rule, []).append(step.name)
-    return {rule: steps for rule, steps in found.items() if rule not in NO_RULES}
+    for name in MODELS:
+        for step in whole_proof(name).system.steps.values():
+            for rule in step.rules:
+                found.setdefault(rule, (name, []))[1].append(step.name)
+    return {rule: place for rule, place in found.items() if rule not in NO_RULES}
 
 
 def refute(proof, steps):
     """A headline, None without a counterexample, and the state before the step."""
-    for sizes in counterexample.SIZES:
+    for sizes in proof.sizes:
         for step in steps:
             if found := proof.counterexample(step, sizes):
                 headline = f"{step} breaks {found[0]}"
@@ -146,7 +173,8 @@ def refute(proof, steps):
 
 
 def without(rule):
-    return rule, *refute(Proof([rule]), rules()[rule])
+    name, steps = rules()[rule]
+    return rule, *refute(Proof(name, [rule]), steps)
 
 
 def main():
@@ -166,7 +194,8 @@ def main():
                 if options.without:
                     print(state)
         else:
-            is_right = prove(pool)
+            proved = [prove(pool, name) for name in MODELS]
+            is_right = all([*proved, prove_arithmetic(), *pool.map(find_run, clusters.RUNS)])
     print(f"{time.monotonic() - started:.0f} s")
     return int(not is_right)
 

@@ -15,7 +15,7 @@ OF_ANY_SORT = {z3.Z3_OP_EQ: operator.eq, z3.Z3_OP_DISTINCT: z3.Distinct, z3.Z3_O
 
 
 class Numbers:
-    """Writes ballots and slots as natural numbers, which the solver orders without axioms."""
+    """Writes the ordered sorts as natural numbers, which the solver orders without axioms."""
 
     def __init__(self):
         self.cache = {}

@@ -16,8 +16,8 @@ use std::collections::BTreeSet;
 /// The pages with the rules.
 const SPEC: &str = "docs/spec/";
 
-/// The proved model, and the page that lists the rules which it lacks.
-const MODEL: &str = "tests/proof/model.py";
+/// The proved models, and the page that lists the rules which they lack.
+const MODELS: [&str; 2] = ["tests/proof/model.py", "tests/proof/clusters.py"];
 const PROOF_PAGE: &str = "docs/proof.md";
 
 /// Files that may cite rules. Elsewhere the same letters number clauses of the transport contract
@@ -111,20 +111,26 @@ fn check(sources: &[Source], report: &mut Report) {
 
 fn check_proof(sources: &[Source], rules: &[Rule], report: &mut Report) {
     let text = |path| find(sources, path).map_or("", |source| source.text.as_str());
-    let calls = ["do.need(\"", "do.obeys(\""].map(|call| text(MODEL).split(call).skip(1));
-    let labels = calls.into_iter().flatten().filter_map(|rest| rest.split('"').next());
-    let guarded: BTreeSet<String> = labels.flat_map(names).collect();
+    let mut guarded = BTreeSet::new();
+    for model in MODELS {
+        let calls = ["do.need(\"", "do.obeys(\""].map(|call| text(model).split(call).skip(1));
+        let labels = calls.into_iter().flatten().filter_map(|rest| rest.split('"').next());
+        for name in labels.flat_map(names) {
+            if rules.iter().all(|rule| rule.name != name) {
+                report.fault(format!("{model}: rule {name} is not in {SPEC}"));
+            }
+            guarded.insert(name);
+        }
+    }
+
     let table = text(PROOF_PAGE).split("| rules | why |").nth(1).unwrap_or_default();
     let excused: Vec<String> =
         table.lines().filter_map(|row| row.split('|').nth(1)).flat_map(names).collect();
 
-    for name in guarded.iter().filter(|name| rules.iter().all(|rule| rule.name != **name)) {
-        report.fault(format!("{MODEL}: rule {name} is not in {SPEC}"));
-    }
     for Rule { name, place, text } in rules {
         if !guarded.contains(name) && !excused.contains(name) && !text.contains("*Progress") {
             report.fault(format!(
-                "{place}: {name} has no guard in {MODEL}, and is not in {PROOF_PAGE}"
+                "{place}: {name} has no guard in tests/proof, and is not in {PROOF_PAGE}"
             ));
         }
     }
