@@ -101,7 +101,7 @@ pub struct LogOptions {
     pub medium: MediumKind,
     /// The replica that opens the log. The directory of another replica is rejected.
     pub node: NodeId,
-    /// Segment size in bytes, for a new log.
+    /// Segment size in bytes, for a new log. A larger record gets a larger file of its own.
     pub segment_bytes: u64,
 }
 

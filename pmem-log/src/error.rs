@@ -211,8 +211,8 @@ pub enum LogError {
         /// A description of the damage.
         what: &'static str,
     },
-    /// The value does not fit a segment.
-    #[error("a value of {bytes} bytes is too large: at most {bytes_max}; use larger segments")]
+    /// The value is larger than any replica admits.
+    #[error("a value of {bytes} bytes is too large: at most {bytes_max}")]
     TooLarge {
         /// The size of the value.
         bytes: usize,

@@ -14,6 +14,8 @@ pub(crate) const HEADER_BYTES: usize = 64;
 pub(crate) const WORD_BYTES: u64 = 8;
 /// The largest segment. Recovery reads one segment at a time into memory.
 pub(crate) const SEGMENT_BYTES_MAX: u64 = 1 << 30;
+/// The largest value that every log takes, whatever its segment size: twice what replicas can send.
+const VALUE_BYTES_MAX: u64 = 64 << 20;
 /// The smallest segment.
 pub(crate) const SEGMENT_BYTES_MIN: u64 = 16 << 10;
 
@@ -28,6 +30,10 @@ const SEGMENT_MAGIC: [u8; 8] = *b"QLOGSEG\0";
 ///
 /// A *position* is `segment number * segment_bytes + offset`. It identifies a byte of the log
 /// permanently.
+///
+/// A record that is larger than a segment gets an *extended* segment of its own: a file whose size
+/// is a multiple of `segment_bytes`, and which takes as many numbers. So a replica stores what any
+/// other one has proposed, whatever the sizes of their segments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Geometry {
     pub(crate) incarnation: Incarnation,
@@ -60,9 +66,20 @@ impl Geometry {
         self.align_up(HEADER_BYTES as u64)
     }
 
-    /// The largest payload that fits a segment.
+    /// The largest payload of a record.
     pub(crate) fn payload_bytes_max(&self) -> u64 {
-        self.segment_bytes - self.first_offset() - HEADER_BYTES as u64
+        VALUE_BYTES_MAX.max(self.segment_bytes - self.first_offset() - HEADER_BYTES as u64)
+    }
+
+    /// The size of the segment in a file of `file_bytes`. The two differ if the file is damaged.
+    pub(crate) fn extent(&self, file_bytes: u64) -> u64 {
+        (file_bytes.min(SEGMENT_BYTES_MAX) / self.segment_bytes).max(1) * self.segment_bytes
+    }
+
+    /// Whether a segment of `extent` bytes may have a record of `bytes` at `offset`. Only its first
+    /// record may use an extension, so that the start of any record identifies its file.
+    pub(crate) fn fits(&self, extent: u64, offset: u64, bytes: u64) -> bool {
+        offset + bytes <= if offset == self.first_offset() { extent } else { self.segment_bytes }
     }
 
     /// CRC-32C of the log's incarnation, the position and `bytes`. Bytes that were written for

@@ -341,11 +341,10 @@ impl Log {
     pub fn trim_keeping(&mut self, below: Slot, tail_bytes: u64) -> Result<(), LogError> {
         self.check()?;
         let tail = tail_bytes.div_ceil(self.geometry.segment_bytes);
-        let kept = usize::try_from(tail).unwrap_or(usize::MAX).max(1);
         let mut retired = Vec::new();
-        while self.segments.len() > kept
-            && let Some(first) = self.segments.front()
-            && self.can_retire(first, below)
+        while let (Some(first), Some(next)) = (self.segments.front(), self.segments.get(1))
+            && self.next_number() - next.number >= tail
+            && self.can_retire(first, next, below)
             && let Some(area) = first.area.clone()
         {
             requires!(
@@ -378,9 +377,9 @@ impl Log {
         }
     }
 
-    fn can_retire(&self, segment: &Segment, below: Slot) -> bool {
+    fn can_retire(&self, segment: &Segment, next: &Segment, below: Slot) -> bool {
         // The next segment must hold a durable record: it repeats the promise of this one.
-        let next_record = self.geometry.position(segment.number + 1, self.geometry.first_offset());
+        let next_record = self.geometry.position(next.number, self.geometry.first_offset());
         segment.last_slot < below && next_record < self.durable_end
     }
 
@@ -438,10 +437,10 @@ impl Log {
         }
 
         let used = self.offset > self.geometry.first_offset();
-        if self.offset + bytes > self.geometry.segment_bytes
-            || used && self.buggify.has(Point::EarlyRoll)
-        {
-            self.roll()?;
+        let fits = self.offset + bytes <= self.geometry.segment_bytes
+            || self.geometry.fits(self.current_extent(), self.offset, bytes);
+        if !fits || used && self.buggify.has(Point::EarlyRoll) {
+            self.roll(bytes)?;
         }
 
         if matches!(&self.writer, Writer::Direct(staging) if staging.is_empty()) {
@@ -451,13 +450,14 @@ impl Log {
         Ok(())
     }
 
-    /// Ends the batch and continues in a new segment.
-    fn roll(&mut self) -> Result<(), LogError> {
-        let number = self.current().number + 1;
+    /// Ends the batch and continues in a new segment, with room for a record of `bytes`.
+    fn roll(&mut self, bytes: u64) -> Result<(), LogError> {
+        let number = self.next_number();
         let area = match &mut self.writer {
             Writer::Direct(_) => {
                 self.persist_batch()?;
-                let area = self.allocator.create(number, self.end, ZeroFill::Partial);
+                let bytes = self.geometry.first_offset() + bytes;
+                let area = self.allocator.create(number, self.end, bytes, ZeroFill::Partial);
                 let area = area.map_err(|error| self.fail(&Failure::of_write(&error)))?;
                 self.full = None;
                 Some(area)
@@ -474,6 +474,18 @@ impl Log {
         self.segments.push_back(Segment { number, area, last_slot: Slot::ZERO });
         self.offset = self.geometry.first_offset();
         Ok(())
+    }
+
+    /// The size of the last segment. Until the sync thread has created it, its records decide.
+    fn current_extent(&self) -> u64 {
+        let file_bytes = self.current().area.as_ref().map_or(0, |area| area.bytes());
+        let used = self.offset.next_multiple_of(self.geometry.segment_bytes);
+        self.geometry.extent(file_bytes).max(used)
+    }
+
+    /// The first number that no segment takes.
+    fn next_number(&self) -> u64 {
+        self.current().number + self.current_extent() / self.geometry.segment_bytes
     }
 
     fn current(&self) -> &Segment {

@@ -284,7 +284,7 @@ pub(crate) fn list(
 pub(crate) fn is_empty_segment(geometry: Geometry, tail: &Tail, last: &Present) -> bool {
     let start = geometry.position(last.number, 0);
     tail.last_segment.is_none_or(|kept| last.number > kept)
-        || (tail.end <= start && last.area.bytes() != geometry.segment_bytes)
+        || (tail.end <= start && last.area.bytes() != geometry.extent(last.area.bytes()))
 }
 
 /// Truncates the torn tail, and persists the records before it: a crashed process may have left
@@ -421,21 +421,23 @@ fn append_offset(
     segments: &mut VecDeque<Segment>,
     end: u64,
 ) -> Result<u64, OpenError> {
-    let ended_in = geometry.number(end - 1);
-    if let Some(last) = segments.back().filter(|last| last.number >= ended_in) {
-        let whole = last.area.as_ref().is_some_and(|area| area.bytes() == geometry.segment_bytes);
+    if let Some(last) = segments.back() {
+        let file_bytes = last.area.as_ref().map_or(0, |area| area.bytes());
+        let extent = geometry.extent(file_bytes);
         let start = geometry.position(last.number, 0);
         let begin = start + geometry.first_offset();
-        return Ok(match whole {
-            true => geometry.align_up(end.max(begin)) - start,
-            // The log does not append to a shortened file.
-            false => geometry.segment_bytes,
-        });
+        if end <= start + extent {
+            return Ok(match file_bytes == extent {
+                true => geometry.align_up(end.max(begin)) - start,
+                // The log does not append to a shortened file.
+                false => extent,
+            });
+        }
     }
 
-    let number = ended_in + 1;
+    let number = geometry.number(end - 1) + 1;
     let area = allocator
-        .create(number, end, ZeroFill::Complete)
+        .create(number, end, geometry.segment_bytes, ZeroFill::Complete)
         .map_err(|source| io_error(medium, "create", &segment_name(number), source))?;
     segments.push_back(Segment { number, area: Some(area), last_slot: Slot::ZERO });
     Ok(geometry.first_offset())

@@ -177,7 +177,7 @@ impl Scanner<'_> {
     fn scan_segment(&mut self, index: usize) -> io::Result<()> {
         let number = self.segments[index].number;
         let segment = &self.segments[index];
-        self.lost = load(segment, self.geometry.segment_bytes, &mut self.buffer)?;
+        self.lost = load(segment, &self.geometry, &mut self.buffer)?;
         (self.sink)(Event::Segment);
 
         let start = self.geometry.position(number, 0);
@@ -219,11 +219,21 @@ impl Scanner<'_> {
 
         if number >= self.newest {
             let is_own = own.is_some() || self.tail.end > start && !self.tail.ends_damaged;
-            let has_its_size = self.segments[index].area.bytes() >= self.geometry.segment_bytes;
             self.newest = number;
-            self.is_newest_whole = is_own && has_its_size;
+            self.is_newest_whole = is_own && self.has_its_size(&self.segments[index]);
         }
         Ok(())
+    }
+
+    /// Whether the file of the current segment is as long as it was created. That of an extended
+    /// one held its first record.
+    fn has_its_size(&self, segment: &Present) -> bool {
+        let offset = self.geometry.first_offset();
+        let position = self.geometry.position(segment.number, offset);
+        let first = Header::decode(&self.buffer[offset as usize..], &self.geometry, position);
+        let needed = first.map_or(0, |header| offset + header.bytes());
+        segment.area.bytes()
+            >= needed.next_multiple_of(self.geometry.segment_bytes).max(self.geometry.segment_bytes)
     }
 
     fn scan_records(&mut self, index: usize, recycled: bool) -> io::Result<()> {
@@ -263,7 +273,8 @@ impl Scanner<'_> {
                 // becomes readable again later must not claim new bytes as its value.
                 None => {
                     if self.is_unreadable_from(offset) {
-                        self.report_gap(self.geometry.position(number + 1, 0), UNREADABLE);
+                        let end = self.geometry.position(number, self.buffer.len() as u64);
+                        self.report_gap(end, UNREADABLE);
                     }
                     return Ok(());
                 }
@@ -388,7 +399,7 @@ impl Scanner<'_> {
         let header = Header::decode(bytes, &self.geometry, position)?;
         let since_opening =
             position < self.superblock.opened_at || header.epoch >= self.superblock.epoch;
-        let fits = offset + header.bytes() <= self.geometry.segment_bytes;
+        let fits = self.geometry.fits(self.buffer.len() as u64, offset, header.bytes());
         (header.epoch >= self.tail.epoch && since_opening && fits).then_some(header)
     }
 
@@ -411,7 +422,7 @@ impl Scanner<'_> {
 
         for next in &self.segments[index + 1..] {
             let mut buffer = Vec::new();
-            let lost = load(next, self.geometry.segment_bytes, &mut buffer)?;
+            let lost = load(next, &self.geometry, &mut buffer)?;
             if !lost.is_empty() || proves_durable(&buffer, &self.geometry, next.number, 0, end) {
                 return Ok(true);
             }
@@ -506,11 +517,11 @@ fn previous_ends(segment: &Present, geometry: &Geometry) -> io::Result<[Option<u
 /// and checking.
 fn load(
     segment: &Present,
-    segment_bytes: u64,
+    geometry: &Geometry,
     buffer: &mut Vec<u8>,
 ) -> io::Result<Vec<Range<u64>>> {
-    buffer.resize(segment_bytes as usize, 0);
     let area = segment.area.as_ref();
+    buffer.resize(geometry.extent(area.bytes()) as usize, 0);
     if !read_or_zero(area, 0, buffer)? {
         return Ok(Vec::new());
     }

@@ -149,16 +149,22 @@ impl SegmentAllocator {
         watermark.write(end).map_err(|error| Failure::of_write(&error))
     }
 
-    /// Creates segment `number`. The file, its header and its number in the superblock are durable
-    /// when this returns.
+    /// Creates segment `number`, with room for at least `bytes`. The file, its header and its
+    /// number in the superblock are durable when this returns.
     pub(crate) fn create(
         &self,
         number: u64,
         previous_end: u64,
+        bytes: u64,
         zero_fill: ZeroFill,
     ) -> io::Result<Arc<dyn Area>> {
         let area = loop {
-            match self.try_create(number, previous_end, zero_fill) {
+            let created = if bytes > self.geometry.segment_bytes {
+                self.try_create_extended(number, previous_end, bytes)
+            } else {
+                self.try_create(number, previous_end, zero_fill)
+            };
+            match created {
                 // Pending removals free space for another attempt.
                 Err(error) if is_shortage(&error) && self.remove_pending().is_some() => {}
                 created => break created?,
@@ -192,11 +198,7 @@ impl SegmentAllocator {
 
         // The spare stays in the list until it is renamed, so that a retry after an error finds it.
         let spare = spares.ready.last().ok_or_else(|| io::Error::other("no spare segment"))?;
-        let header = SegmentHeader { number, previous_end, recycled: spare.recycled };
-        let header = header.encode(&self.geometry);
-        spare.area.write(0, &header)?;
-        spare.area.persist(0, header.len() as u64)?;
-        self.medium.rename(&spare.name, &segment_name(number))?;
+        self.install(spare, number, previous_end)?;
         let area = Arc::clone(&spare.area);
         spares.ready.pop();
 
@@ -207,6 +209,32 @@ impl SegmentAllocator {
             self.request_spare();
         }
         Ok(area)
+    }
+
+    /// An extended segment needs a new file. Its one record overwrites it, so zeros would not pay.
+    fn try_create_extended(
+        &self,
+        number: u64,
+        previous_end: u64,
+        bytes: u64,
+    ) -> io::Result<Arc<dyn Area>> {
+        let bytes = bytes.next_multiple_of(self.geometry.segment_bytes);
+        let spare = self.new_spare(&mut self.spares(), bytes)?;
+        if let Err(error) = self.install(&spare, number, previous_end) {
+            // Free the space. The first error is the one to report.
+            let _ = self.medium.remove(&spare.name);
+            return Err(error);
+        }
+        Ok(spare.area)
+    }
+
+    /// Turns the file of `spare` into segment `number`.
+    fn install(&self, spare: &Spare, number: u64, previous_end: u64) -> io::Result<()> {
+        let header = SegmentHeader { number, previous_end, recycled: spare.recycled };
+        let header = header.encode(&self.geometry);
+        spare.area.write(0, &header)?;
+        spare.area.persist(0, header.len() as u64)?;
+        self.medium.rename(&spare.name, &segment_name(number))
     }
 
     /// Runs one step of preparing the next segment; returns whether more steps are needed.
@@ -232,19 +260,22 @@ impl SegmentAllocator {
 
     fn begin_filling(&self, spares: &mut Spares) -> io::Result<()> {
         if spares.filling.is_none() {
-            let name = spare_name(spares.next_number);
-            // The log has written nothing to this file, so any error is temporary: nothing is lost,
-            // and a later attempt begins anew.
-            let created = self.medium.create(&name, self.geometry.segment_bytes);
-            let area = created.map_err(|error| match is_shortage(&error) {
-                true => error,
-                false => io::Error::new(io::ErrorKind::StorageFull, error),
-            })?;
-            spares.next_number += 1;
-            let spare = Spare { name, area, recycled: false };
+            let spare = self.new_spare(spares, self.geometry.segment_bytes)?;
             spares.filling = Some(Filling { spare, filled_bytes: 0 });
         }
         Ok(())
+    }
+
+    fn new_spare(&self, spares: &mut Spares, bytes: u64) -> io::Result<Spare> {
+        let name = spare_name(spares.next_number);
+        // The log has written nothing to this file, so any error is temporary: nothing is lost, and
+        // a later attempt begins anew.
+        let area = self.medium.create(&name, bytes).map_err(|error| match is_shortage(&error) {
+            true => error,
+            false => io::Error::new(io::ErrorKind::StorageFull, error),
+        })?;
+        spares.next_number += 1;
+        Ok(Spare { name, area, recycled: false })
     }
 
     /// Returns whether more steps are needed.

@@ -164,3 +164,22 @@ fn an_earlier_repair_does_not_excuse_a_lost_end() {
     let (_, recovered) = open(&crashed).unwrap();
     assert!(recovered.end_lost && !recovered.damaged.is_empty(), "{recovered:?}");
 }
+
+#[test]
+fn an_extended_segment_that_is_cut_short_is_damage_also_without_the_watermark() {
+    for length in [SEGMENT, 2 * SEGMENT + 8, 3 * SEGMENT] {
+        let medium = Disk::new(DIRECT);
+        let (mut log, _) = open(&medium).unwrap();
+        append(&mut log, 1, 1, 3 * SEGMENT as usize);
+        log.flush().unwrap();
+
+        let crashed = medium.unacknowledged();
+        crashed.area(crashed.segment_names().last().unwrap()).shorten(length as _);
+        let (mut log, recovered) = open(&crashed).unwrap();
+        assert!(recovered.end_lost, "{recovered:?}");
+        append(&mut log, 1, 2, 2 * SEGMENT as usize);
+        log.flush().unwrap();
+        let (log, _) = open(&crashed.copy()).unwrap();
+        assert_eq!(read_all(&log, 1), [entry(1, 2, 2 * SEGMENT as usize)]);
+    }
+}

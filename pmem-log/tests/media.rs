@@ -2,7 +2,7 @@
 //! system.
 
 use crate::support::*;
-use quorate_consensus::{Incarnation, NodeId, Slot};
+use quorate_consensus::{Entry, Incarnation, NodeId, Slot, Value};
 use quorate_ffi::cache;
 use quorate_pmem_log::{
     Boot, Durability, End, Fault, Log, LogError, LogOptions, Lsn, MappedMedium, Medium, MediumKind,
@@ -179,24 +179,37 @@ fn segments_roll_over_and_reopen() {
 }
 
 #[test]
-fn values_above_the_size_limit_are_rejected() {
+fn values_larger_than_a_segment_are_stored_and_trimmed() {
+    let segment = SEGMENT as usize;
+    // Around the sizes at which a record needs one, two and three segments, with either alignment.
+    let edges =
+        [128, 4160].into_iter().flat_map(|headers| [segment - headers, 2 * segment - headers]);
+    let lengths = edges.flat_map(|edge| [edge + 1, edge, 7]).chain([9 * segment]);
+    let entries: Vec<_> = lengths.zip(1..).map(|(bytes, slot)| entry(slot, 1, bytes)).collect();
     for place in Place::all() {
         let (mut log, _) = place.open();
-        let limit = log.value_bytes_max();
-        for slot in 1..=4 {
-            let large = entry(slot, 1, limit + 1);
-            let refused = log.append(&Record::Entry(large), Slot::ZERO).unwrap_err();
-            assert!(matches!(refused, LogError::TooLarge { .. }), "{refused}");
-            let bytes = if slot % 2 == 0 { 1 } else { limit };
-            log.append(&Record::Entry(entry(slot, 1, bytes)), Slot::ZERO).unwrap();
+        let above = Record::Entry(Entry { value: oversized(&log), ..entry(1, 1, 0) });
+        assert!(matches!(log.append(&above, Slot::ZERO), Err(LogError::TooLarge { .. })));
+        for (count, entry) in (1..).zip(&entries) {
+            log.append(&Record::Entry(entry.clone()), Slot::ZERO).unwrap();
+            assert_eq!(read_all(&log, 1), entries[..count], "before the flush");
+            if count % 2 == 1 {
+                log.close().unwrap();
+                let recovered;
+                (log, recovered) = place.open();
+                assert_eq!((recovered.end, recovered.damaged), (End::Clean, vec![]));
+            }
         }
+        assert_eq!(read_all(&log, 1), entries);
 
-        log.wait_durable(log.appended()).unwrap();
-        drop(log);
-        let (log, _) = place.open();
-        let lengths: Vec<_> = read_all(&log, 1).iter().map(|e| e.value.bytes.len()).collect();
-        assert_eq!(lengths, [limit, 1, limit, 1]);
+        let last = Slot(entries.len() as u64);
+        log.trim(last).unwrap();
+        assert_eq!((log.first_slot(), log.disk_bytes()), (last, 10 * SEGMENT));
     }
+}
+
+fn oversized(log: &Log) -> Value {
+    Value { bytes: vec![0; log.value_bytes_max() + 1].into(), ..Value::noop() }
 }
 
 #[test]

@@ -55,7 +55,8 @@ impl Log {
     /// The total size of the segments, without spares.
     #[must_use]
     pub fn disk_bytes(&self) -> u64 {
-        self.segments.len() as u64 * self.geometry.segment_bytes
+        let first = self.segments.front().map_or(0, |first| first.number);
+        (self.next_number() - first) * self.geometry.segment_bytes
     }
 
     /// The approximate size of the records above the first slot, up to the second one.
@@ -98,7 +99,7 @@ impl Log {
         Some(grouped.staged.len() + grouped.thread.unfinished().map_or(0, |group| group.len()))
     }
 
-    /// The size of the largest value that fits a segment.
+    /// The size of the largest value: at least 64 MiB, whatever the size of a segment.
     #[must_use]
     pub fn value_bytes_max(&self) -> usize {
         usize::try_from(self.geometry.payload_bytes_max()).unwrap_or(usize::MAX)

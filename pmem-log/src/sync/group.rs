@@ -41,6 +41,13 @@ pub(crate) struct Piece {
     to: usize,
 }
 
+impl Piece {
+    /// The offset in the segment behind it.
+    pub(crate) fn end(&self) -> u64 {
+        self.offset + (self.to - self.from) as u64
+    }
+}
+
 impl Group {
     pub(crate) fn is_empty(&self) -> bool {
         self.pieces.is_empty()

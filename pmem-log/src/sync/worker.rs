@@ -2,7 +2,7 @@
 
 use crate::medium::Area;
 use crate::segments::{SegmentAllocator, ZeroFill};
-use crate::sync::group::{Failure, Group, Outcome};
+use crate::sync::group::{Failure, Group, Outcome, Piece};
 use crate::sync::mailbox::{Mailbox, Task};
 use crate::sync::pending::Retired;
 use std::sync::{Arc, PoisonError};
@@ -201,8 +201,9 @@ impl Worker {
     ) -> Result<(), Failure> {
         for piece in &group.pieces[self.finished..] {
             if piece.segment != self.current.0 {
+                let Piece { segment, previous_end, .. } = *piece;
                 let area =
-                    self.allocator.create(piece.segment, piece.previous_end, ZeroFill::Partial);
+                    self.allocator.create(segment, previous_end, piece.end(), ZeroFill::Partial);
                 let area = area.map_err(|error| Failure::of_write(&error))?;
                 made.push((piece.segment, Arc::clone(&area)));
                 self.current = (piece.segment, area);

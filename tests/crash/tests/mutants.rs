@@ -23,7 +23,8 @@ const CALLS: [(&str, &str, usize, &[&str]); 14] = [
         2,
         &["rename a spare to segment", "rename a segment to spare"],
     ),
-    ("segments.rs", "medium.remove(", 3, &["remove a segment, trimming"]),
+    // Two of them free the space of a spare after an error: the next opening removes it otherwise.
+    ("segments.rs", "medium.remove(", 4, &["remove a segment, trimming"]),
     (
         "superblock.rs",
         ".persist(",
@@ -62,6 +63,25 @@ fn every_call_that_makes_something_durable_is_a_site_of_the_explorer() {
             let listed = listed.map_or(0, |(_, _, count, _)| *count);
             assert_eq!(found, listed, "{call} in {name}: a call without a site");
         }
+    }
+}
+
+#[test]
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_no_crash_recovers_extended_segments_to_a_wrong_log() {
+    for subject in [LogSubject::PMEM, LogSubject::FILE].map(LogSubject::with_large_entries) {
+        let (events, _) = workload(&subject, 50, 7).unwrap();
+        let budget = Budget {
+            exhaustive: 8,
+            samples: 6,
+            nest_every: 256,
+            process_crash_every: 16,
+            depth: 1,
+            ..Budget::default()
+        };
+        let statistics = explore(&subject, subject.crash_model(), budget, None, &events, 1);
+        let statistics = statistics.unwrap_or_else(|violation| panic!("{violation}"));
+        assert!(statistics.points > 50, "{statistics:?}");
     }
 }
 

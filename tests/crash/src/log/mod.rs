@@ -22,6 +22,7 @@ use run::Run;
 pub struct LogSubject {
     profile: Profile,
     segment_bytes: u64,
+    has_large_entries: bool,
 }
 
 impl LogSubject {
@@ -35,6 +36,7 @@ impl LogSubject {
             zero_fill: false,
         },
         segment_bytes: 16 << 10,
+        has_large_entries: false,
     };
 
     /// File with pages, synced by the writing thread.
@@ -46,6 +48,7 @@ impl LogSubject {
             zero_fill: false,
         },
         segment_bytes: 48 << 10,
+        has_large_entries: false,
     };
 
     /// Disk with sectors and group commit.
@@ -57,7 +60,14 @@ impl LogSubject {
             zero_fill: true,
         },
         segment_bytes: 48 << 10,
+        has_large_entries: false,
     };
+
+    /// The same with the smallest segments, and a workload in which many entries exceed them.
+    #[must_use]
+    pub fn with_large_entries(self) -> Self {
+        Self { segment_bytes: 16 << 10, has_large_entries: true, ..self }
+    }
 
     /// Crash model of this medium.
     #[must_use]

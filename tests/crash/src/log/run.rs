@@ -304,6 +304,10 @@ impl Work<'_> {
 
     /// Draws the size of an entry: small ones are more frequent.
     fn bytes(&mut self) -> usize {
+        if self.run.subject.has_large_entries && self.random.one_in(5) {
+            let segment_bytes = self.run.subject.segment_bytes;
+            return (segment_bytes + self.random.below(segment_bytes * 3 / 2)) as usize;
+        }
         let bound = [1, 16, 100, 100, 400, 400, 1000, 4000][self.random.below(8) as usize];
         self.random.below(bound) as usize
     }
