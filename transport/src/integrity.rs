@@ -1,7 +1,7 @@
 //! Checksums and mixing functions shared by rings, rows and frames.
 
 use quorate_consensus::{Incarnation, prng};
-use quorate_ffi::crc::crc32c_append;
+pub(crate) use quorate_ffi::crc::crc32c_append;
 
 pub use quorate_consensus::prng::Prng as Randomness;
 pub use quorate_ffi::crc::crc32c;

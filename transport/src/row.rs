@@ -4,7 +4,7 @@
 //! Each line is little endian: one half of the sender's wall clock (u32), a CRC-32C of the
 //! incarnation and the rest of the line (u32), and seven words: the sequence, and six fields of the
 //! row. The first line contains the low half of the clock, promised ballot, accepted ballot,
-//! accepted slot, consumed position, heartbeat and flags. The second contains the high half, commit
+//! accepted slot, ring credit, heartbeat and flags. The second contains the high half, commit
 //! slot, applied slot, ping, pong, the granted and the requested lease (two u32), and the storage
 //! incarnation.
 //!
@@ -55,8 +55,7 @@ impl RowWriter {
         self.sequence = 0;
     }
 
-    /// Posts a row, and the position up to which the peer's ring was consumed. Replaces the last
-    /// row.
+    /// Posts a row, and the credit for the peer's ring. Replaces the last row.
     ///
     /// # Errors
     /// [`PostError`]: nothing was posted. The next row contains the same information or newer.
@@ -65,7 +64,7 @@ impl RowWriter {
         transport: &mut dyn Transport,
         peer: NodeId,
         row: &Row,
-        consumed: u64,
+        credit: u64,
     ) -> Result<OpNumber, PostError> {
         if self.buggify.has(Point::RefusedRow) {
             return Err(PostError::Full(peer));
@@ -76,7 +75,7 @@ impl RowWriter {
             row.promised.pack(),
             row.accepted_ballot.pack(),
             row.accepted_slot.0,
-            consumed,
+            credit,
             row.heartbeat,
             row.flags.0,
         ];
@@ -145,7 +144,7 @@ impl RowReader {
         transport.load(self.region, 8) > self.sequence
     }
 
-    /// Returns the row and the ring position that the peer consumed, if the row is valid and new.
+    /// Returns the row and the credit for the ring at the peer, if the row is valid and new.
     #[inline]
     pub fn poll(&mut self, transport: &dyn Transport) -> Option<(Row, u64)> {
         if self.is_ready(transport) { self.read(transport) } else { None }

@@ -158,9 +158,46 @@ fn a_record_larger_than_half_of_the_ring_fits_from_every_offset() {
 }
 
 #[test]
-fn a_value_larger_than_the_ring_is_rejected() {
+fn values_larger_than_the_ring_pass_in_fragments() {
+    for tear_bytes in [None, Some(8), Some(64)] {
+        let mut rig = Rig::new(2048);
+        rig.network.set_landing(FOLLOWER, Landing { tear_bytes, ..Landing::default() });
+        let lengths = [2048 - 64 - 12 - 7, 5, 2048, 2049, 50_000, 0, 2560, 700];
+        let values: Vec<Value> = lengths.into_iter().zip(0..).map(|(n, i)| value(n, i)).collect();
+        assert_eq!(rig.pass(&values), values);
+    }
+}
+
+#[test]
+fn the_fragments_of_an_abandoned_value_are_dropped() {
+    for next in [value(10, 2), value(6000, 3)] {
+        let mut rig = Rig::new(2048);
+        assert_eq!(rig.ship(&[value(6000, 1)]).unwrap().count, 0);
+        rig.next_slot += 1;
+        assert_eq!(rig.pass(std::slice::from_ref(&next)), [next]);
+    }
+}
+
+#[test]
+fn a_fragmented_value_is_verified_by_the_checksum_of_its_proposer() {
     let mut rig = Rig::new(2048);
-    let error = rig.ship(&[value(2048 - 64 - 12 - 7, 1)]).unwrap_err();
+    let mut bad = value(3000, 1);
+    bad.checksum ^= 1;
+    while rig.next_slot == 1 {
+        rig.ship(std::slice::from_ref(&bad)).unwrap();
+        rig.turn();
+        assert!(!rig.take());
+        assert!(rig.writer.set_consumed(rig.reader.consumed()));
+    }
+    let error = rig.reader.poll(&rig.follower, MISMATCH_TIMEOUT, &mut rig.accept).unwrap_err();
+    assert!(matches!(error, RingError::Corrupt { .. }), "{error}");
+}
+
+#[test]
+fn a_value_larger_than_a_message_is_rejected() {
+    let mut rig = Rig::new(2048);
+    let bytes = vec![0; quorate_transport::codec::MESSAGE_BYTES_MAX + 1].into();
+    let error = rig.ship(&[Value { bytes, ..value(0, 1) }]).unwrap_err();
     assert!(matches!(error, ShipError::TooLarge { .. }), "{error}");
     assert_eq!(rig.ship(&[]), Err(ShipError::Empty));
 }
@@ -177,8 +214,11 @@ fn room_is_the_size_of_the_largest_value_that_fits() {
         }
 
         let room = rig.writer.room();
-        let tight = rig.ship(&[value(room + 64, i)]);
-        assert!(matches!(tight, Err(ShipError::NoCredit { .. } | ShipError::TooLarge { .. })));
+        // A value that no credit could hold is shipped in fragments instead.
+        if room + 64 <= 2048 - 64 - 12 - 8 {
+            let tight = rig.ship(&[value(room + 64, i)]);
+            assert!(matches!(tight, Err(ShipError::NoCredit { .. })));
+        }
         rig.turn();
         if i % 2 == 0 {
             while rig.take() {}

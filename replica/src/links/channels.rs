@@ -2,7 +2,7 @@
 
 use super::LinkOptions;
 use quorate_consensus::{Ballot, Incarnation, Nanos, NodeId, Row, RowFlags, Slot};
-use quorate_transport::ring::{RingReader, RingWriter};
+use quorate_transport::ring::{RingReader, RingWriter, is_ring_length};
 use quorate_transport::row::{ROW_BYTES, RowReader, RowWriter};
 use quorate_transport::{OpNumber, RegionError, RegionId, Signaling, Transport};
 use std::collections::VecDeque;
@@ -68,7 +68,10 @@ pub(super) struct Channels {
     pub(super) ring_reader: RingReader,
     pub(super) row_writer: RowWriter,
     pub(super) row_reader: RowReader,
-    /// Ring position in the last row that was sent to the peer.
+    /// The length of this replica's ring at the peer: its first credit in this epoch. No record is
+    /// sent before.
+    pub(super) peer_ring_bytes: Option<u64>,
+    /// Credit in the last row that was sent to the peer.
     credit_sent: u64,
     /// The newest ping in a row to the peer.
     ping_sent: u64,
@@ -135,6 +138,7 @@ impl Channels {
             ring_reader: RingReader::new(RegionId::inbox(peer), ring_bytes),
             row_writer: RowWriter::new(local).with_buggify(buggify.clone()),
             row_reader: RowReader::new(peer),
+            peer_ring_bytes: None,
             credit_sent: 0,
             ping_sent: 0,
             stall: None,
@@ -152,7 +156,8 @@ impl Channels {
         self.ring_reader.reset(incarnation);
         self.row_writer.reset(incarnation);
         self.row_reader.reset(incarnation);
-        self.credit_sent = 0;
+        self.peer_ring_bytes = None;
+        self.credit_sent = self.ring_reader.credit();
         self.stall = None;
         self.shipped.clear();
         self.ring_written = true;
@@ -195,22 +200,28 @@ impl Channels {
         self.identification_due || self.is_unidentified() || self.data_up && data_pending
     }
 
-    /// A row was sent, with the position up to which the peer's ring was read.
-    pub(super) fn on_row_sent(&mut self, row: &Row, consumed: u64) {
-        self.credit_sent = consumed;
+    /// A row was sent, with this credit for the peer.
+    pub(super) fn on_row_sent(&mut self, row: &Row, credit: u64) {
+        self.credit_sent = credit;
         self.ping_sent = row.ping;
     }
 
-    /// A row of the peer contains the position up to which it has read its ring. Returns whether
+    /// A row of the peer contains the position up to which its ring may be written. Returns whether
     /// records were lost: the peer answered several pings that were sent after them and read
     /// nothing.
     ///
     /// A channel delivers every write or fails, and writes of earlier epochs are invalid. But a
     /// late write of an earlier epoch may overwrite a record before the peer reads it. The reader
     /// takes the place for an empty one and would wait forever.
-    pub(super) fn on_credit(&mut self, now: Nanos, row: &Row, consumed: u64) -> bool {
+    pub(super) fn on_credit(&mut self, now: Nanos, row: &Row, credit: u64) -> bool {
+        if self.peer_ring_bytes.is_none() && is_ring_length(credit as usize) {
+            self.peer_ring_bytes = Some(credit);
+            self.ring_writer.set_ring_length(credit as usize);
+        }
+        let Some(ring_bytes) = self.peer_ring_bytes else { return false };
+
         let unread_before = self.ring_writer.in_flight();
-        self.ring_writer.set_consumed(consumed);
+        self.ring_writer.set_consumed(credit.saturating_sub(ring_bytes));
         let unread = self.ring_writer.in_flight();
         let progressed = unread != unread_before;
         if unread == 0 || progressed || row.flags.has(RowFlags::FULL) {
@@ -230,7 +241,7 @@ impl Channels {
     /// Whether the peer needs a new ring position soon: a quarter of the ring is read and not
     /// reported.
     pub(super) fn is_credit_due(&self, ring_bytes: usize) -> bool {
-        self.ring_reader.consumed() - self.credit_sent >= ring_bytes as u64 / 4
+        self.ring_reader.credit() - self.credit_sent >= ring_bytes as u64 / 4
     }
 }
 
@@ -244,6 +255,7 @@ mod tests {
     use quorate_transport::{Channel, Event};
 
     const PEER: NodeId = NodeId(2);
+    const RING_BYTES: u64 = 4096;
 
     /// Channels with one unread record, and the ring position after it.
     fn with_unread_record() -> (MemoryTransport, Channels, u64) {
@@ -265,6 +277,7 @@ mod tests {
             }
         }
 
+        channels.on_credit(Nanos(0), &Row::default(), RING_BYTES);
         let ballot = Ballot { round: 1, node: NodeId(1) };
         let slot = Slot(1);
         let values = [Value::noop()];
@@ -287,7 +300,7 @@ mod tests {
             channels.on_row_sent(&Row { ping, ..Row::default() }, 0);
             let now = Nanos::from_millis(ping * 100);
             let row = Row { pong: pong(ping), flags: RowFlags(flags), ..Row::default() };
-            channels.on_credit(now, &row, consumed)
+            channels.on_credit(now, &row, consumed + RING_BYTES)
         })
     }
 

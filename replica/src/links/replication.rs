@@ -80,11 +80,11 @@ impl Links {
         channels.row_written = false;
 
         let peer = channels.peer;
-        let Some((row, consumed)) = channels.row_reader.poll(self.transport.as_ref()) else {
+        let Some((row, credit)) = channels.row_reader.poll(self.transport.as_ref()) else {
             return false;
         };
         channels.clock_ms = Some(row.clock_ms).filter(|clock_ms| *clock_ms > 0);
-        let records_lost = channels.on_credit(now, &row, consumed);
+        let records_lost = channels.on_credit(now, &row, credit);
         core.on_row(now, peer, row);
         self.serve_fences(core, now);
 
@@ -108,7 +108,9 @@ impl Links {
                 match shipped {
                     Ok(last) => {
                         busy = true;
-                        core.shipped(peer, last);
+                        if let Some(last) = last {
+                            core.shipped(peer, last);
+                        }
                     }
                     // No credit, a full queue or a broken channel: the core offers the record
                     // again.
@@ -137,24 +139,30 @@ impl Links {
         }
     }
 
-    /// Sends the next record to a follower, if there is one, and returns its last slot.
-    fn ship_record(&mut self, core: &mut Paxos, at: usize) -> Option<Result<Slot, ShipError>> {
+    /// Sends the next record to a follower, if there is one, and returns the last slot that it
+    /// completes. A fragment may complete none, and then counts neither as sent nor as a vote.
+    fn ship_record(
+        &mut self,
+        core: &mut Paxos,
+        at: usize,
+    ) -> Option<Result<Option<Slot>, ShipError>> {
         let limit = self.options.record_bytes_max;
         let transport = self.transport.as_mut();
         let channels = &mut self.channels[at];
         let peer = channels.peer;
 
+        channels.peer_ring_bytes?;
         let shipment = core.next_shipment(peer, limit)?;
         let Shipment { ballot, first, commit_slot, .. } = shipment;
         let writer = &mut channels.ring_writer;
         let values = shipment.values();
         let shipped = writer.ship(transport, peer, ballot, first, commit_slot, values);
         Some(shipped.map(|shipped| {
-            let last = Slot(first.0 + shipped.count as u64 - 1);
+            let last = Slot(first.0 + shipped.count.checked_sub(1)? as u64);
             if self.options.passive {
                 channels.note_shipped(shipped.op, ballot, last);
             }
-            last
+            Some(last)
         }))
     }
 
@@ -199,12 +207,12 @@ impl Links {
             return;
         }
         let peer = channels.peer;
-        let consumed = channels.ring_reader.consumed();
+        let credit = channels.ring_reader.credit();
         let mut row = Row { clock_ms: clock.wall_ms, ..core.row(peer) };
         row.flags.0 |= flags.0;
         let transport = self.transport.as_mut();
-        if channels.row_writer.publish(transport, peer, &row, consumed).is_ok() {
-            channels.on_row_sent(&row, consumed);
+        if channels.row_writer.publish(transport, peer, &row, credit).is_ok() {
+            channels.on_row_sent(&row, credit);
             core.row_published(peer);
         }
     }

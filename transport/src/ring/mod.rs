@@ -2,7 +2,9 @@
 //!
 //! The leader owns a ring in each follower ([`crate::RegionId::inbox`]) and appends records with
 //! one-sided writes. The follower polls the ring and validates each record. It returns space by
-//! publishing, in its row, the absolute position up to which it has copied everything.
+//! publishing a *credit* in its row: the absolute position up to which it has copied everything,
+//! plus the length of its ring. The first credit of an epoch therefore tells the writer that
+//! length, and replicas need not agree on it.
 //!
 //! # Record format
 //! Little endian. A record starts at a multiple of [`ALIGNMENT`].
@@ -15,8 +17,10 @@
 //! | 16 | ballot, packed, u64 |
 //! | 24 | slot of the first value, u64 |
 //! | 32 | the leader's `commit_slot`, u64 |
-//! | 40 | count of values, u32; 44: zero |
-//! | 48 | absolute position of the record, u64; 56: zero |
+//! | 40 | count of values, u32 |
+//! | 44 | in a fragment, the bytes of the value before it; otherwise zero, u32 |
+//! | 48 | absolute position of the record, u64 |
+//! | 56 | in a fragment, the length of the whole value; otherwise zero, u32 |
 //! | 60 | CRC-32C of incarnation, bytes 0..60 and the table, u32 |
 //! | 64 | table: for each value kind u8, three zeros, length u32, CRC-32C u32 |
 //! | … | payloads, then zeros up to a multiple of 8 |
@@ -24,6 +28,13 @@
 //!
 //! A pad record is a header with its own magic number. Its length is the number of bytes to skip,
 //! up to the end of the ring. No record extends beyond that end.
+//!
+//! # Fragments
+//! A value that does not fit the ring travels in consecutive *fragments*: records with one part of
+//! it each. The checksum in the table of a fragment covers the value up to the end of that part, so
+//! the last one is the proposer's. The reader returns the value when it is complete. The writer may
+//! abandon a value, since its leadership may end: any record that does not continue the value makes
+//! the reader drop its parts.
 //!
 //! # Validation
 //! Space is not zeroed before it is reused. Bytes of an earlier lap have an earlier sequence, and
@@ -49,6 +60,9 @@ pub const RECORD_VALUES_MAX: usize = 4096;
 /// process the first megabyte while the second one is in flight.
 pub const RECORD_BYTES_SOFT_MAX: usize = 1 << 20;
 
+/// The largest value. Catch-up and elections carry a value in one message.
+const VALUE_BYTES_MAX: usize = crate::codec::MESSAGE_BYTES_MAX;
+
 const RECORD_MAGIC: u32 = u32::from_le_bytes(*b"QR\x01A");
 const PAD_MAGIC: u32 = u32::from_le_bytes(*b"QR\x01P");
 const HEADER_BYTES: usize = 64;
@@ -66,12 +80,16 @@ const fn record_bytes(count: usize, payload: usize) -> usize {
     (trailer_at(count, payload) + TRAILER_BYTES).next_multiple_of(ALIGNMENT)
 }
 
-/// Panics unless a ring of this length can hold a pad and a small record.
+/// Whether a ring may have this length: a multiple of 64 from 1 KiB, which holds a pad and a small
+/// record, to less than 4 GiB.
+#[must_use]
+pub const fn is_ring_length(length: usize) -> bool {
+    length >= 16 * ALIGNMENT && length.is_multiple_of(ALIGNMENT) && length <= u32::MAX as usize
+}
+
 fn check_ring_length(ring_length: usize) {
     assert!(
-        ring_length >= 16 * ALIGNMENT
-            && ring_length.is_multiple_of(ALIGNMENT)
-            && ring_length <= u32::MAX as usize,
+        is_ring_length(ring_length),
         "a ring has 1 KiB to 4 GiB, a multiple of {ALIGNMENT} bytes; got {ring_length}"
     );
 }

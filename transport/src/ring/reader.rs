@@ -1,10 +1,10 @@
 //! The reading end of a ring, at the follower.
 
 use super::{
-    HEADER_BYTES, PAD_MAGIC, RECORD_MAGIC, RECORD_VALUES_MAX, TABLE_ENTRY_BYTES, check_ring_length,
-    record_bytes, trailer_at,
+    HEADER_BYTES, PAD_MAGIC, RECORD_MAGIC, RECORD_VALUES_MAX, TABLE_ENTRY_BYTES, VALUE_BYTES_MAX,
+    check_ring_length, record_bytes, trailer_at,
 };
-use crate::integrity::{crc32c, mix, seeded_crc, word32, word64};
+use crate::integrity::{crc32c, crc32c_append, mix, seeded_crc, word32, word64};
 use crate::{RegionId, Transport};
 use bytes::BytesMut;
 use quorate_consensus::{Accept, Ballot, Incarnation, Nanos, Payload, Slot, Value, ValueKind};
@@ -35,6 +35,8 @@ pub struct RingReader {
     mismatch_since: Option<Nanos>,
     table: Vec<u8>,
     arena: BytesMut,
+    /// The parts of an incomplete value, and their CRC-32C.
+    fragments: (BytesMut, u32),
 }
 
 /// The writer violated the format. The caller must reset the link.
@@ -63,8 +65,8 @@ pub enum RingError {
 enum Step {
     /// There is no complete record.
     Nothing,
-    /// A pad was skipped.
-    Pad,
+    /// A pad was skipped, or a fragment was kept that does not complete its value.
+    Continue,
     /// A record was read.
     Record,
 }
@@ -87,6 +89,7 @@ impl RingReader {
             mismatch_since: None,
             table: Vec::new(),
             arena: BytesMut::new(),
+            fragments: Default::default(),
         }
     }
 
@@ -97,12 +100,19 @@ impl RingReader {
         self.offset = 0;
         self.sequence = 1;
         self.mismatch_since = None;
+        self.fragments = Default::default();
     }
 
-    /// The absolute position up to which everything was copied: the writer's credit.
+    /// The absolute position up to which everything was copied.
     #[must_use]
     pub const fn consumed(&self) -> u64 {
         self.position
+    }
+
+    /// The absolute position up to which the writer may write.
+    #[must_use]
+    pub const fn credit(&self) -> u64 {
+        self.position + self.ring_length as u64
     }
 
     /// Whether the last poll found a record with a valid trailer and an invalid checksum. The
@@ -133,14 +143,12 @@ impl RingReader {
         now: Nanos,
         into: &mut Accept,
     ) -> Result<bool, RingError> {
-        // There is at most one pad before a record.
-        for _ in 0..2 {
-            if !self.is_ready(transport) {
-                break;
-            }
+        // A writer that ignores its credit must not keep this thread here.
+        let credit = self.credit();
+        while self.position < credit && self.is_ready(transport) {
             match self.step(transport, now, into)? {
                 Step::Nothing => return Ok(false),
-                Step::Pad => {}
+                Step::Continue => {}
                 Step::Record => return Ok(true),
             }
         }
@@ -175,7 +183,7 @@ impl RingReader {
             return Step::Nothing;
         }
         self.advance(to_end);
-        Step::Pad
+        Step::Continue
     }
 
     fn take_record(
@@ -212,7 +220,16 @@ impl RingReader {
 
         self.check_table(payload)?;
         into.values.clear();
-        if !self.copy_values(transport, table_at + self.table.len(), &mut into.values) {
+        let payload_at = table_at + self.table.len();
+        let is_valid = if word32(header, 56) == 0 {
+            if !self.fragments.0.is_empty() {
+                self.fragments = Default::default();
+            }
+            self.copy_values(transport, payload_at, &mut into.values)
+        } else {
+            self.copy_fragment(transport, header, payload_at, &mut into.values)?
+        };
+        if !is_valid {
             return self.mismatch(now);
         }
 
@@ -220,16 +237,52 @@ impl RingReader {
         into.first = Slot(word64(header, 24));
         into.commit_slot = Slot(word64(header, 32));
         self.advance(record_bytes(count, payload));
-        Ok(Step::Record)
+        Ok(if into.values.is_empty() { Step::Continue } else { Step::Record })
+    }
+
+    /// Adds the part at `offset` to the incomplete value, and moves that to `values` if it was the
+    /// last one. Returns `false` if the checksum does not match.
+    #[cold]
+    fn copy_fragment(
+        &mut self,
+        transport: &dyn Transport,
+        header: &[u8; HEADER_BYTES],
+        offset: usize,
+        values: &mut Vec<Value>,
+    ) -> Result<bool, RingError> {
+        let [length, before, total] = [4, 44, 56].map(|at| word32(header, at) as usize);
+        let is_next = before == 0 || before == self.fragments.0.len();
+        let is_single = self.table.len() == TABLE_ENTRY_BYTES;
+        if !is_next || !is_single || before + length > total || total > VALUE_BYTES_MAX {
+            return Err(self.malformed("it is a fragment that does not continue a value"));
+        }
+        if before == 0 {
+            self.fragments = (BytesMut::with_capacity(total), 0);
+        }
+
+        let (bytes, checksum_before) = &mut self.fragments;
+        transport.append_out(self.region, offset, length, bytes);
+        let checksum = crc32c_append(*checksum_before, &bytes[before..]);
+        if checksum != word32(&self.table, 8) {
+            bytes.truncate(before);
+            return Ok(false);
+        }
+        *checksum_before = checksum;
+
+        if bytes.len() == total {
+            let kind = ValueKind::from_u8(self.table[0]).expect("the table was checked");
+            values.push(Value { kind, checksum, bytes: std::mem::take(bytes).freeze().into() });
+        }
+        Ok(true)
+    }
+
+    fn malformed(&self, what: &'static str) -> RingError {
+        RingError::Malformed { sequence: self.sequence, position: self.position, what }
     }
 
     /// Checks the table, whose checksum is valid. Errors are those of the writer.
     fn check_table(&self, payload: usize) -> Result<(), RingError> {
-        let malformed = |what| {
-            let sequence = self.sequence;
-            let position = self.position;
-            Err(RingError::Malformed { sequence, position, what })
-        };
+        let malformed = |what| Err(self.malformed(what));
 
         if self.table.is_empty() {
             return malformed("it carries no value");

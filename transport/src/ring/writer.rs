@@ -2,9 +2,9 @@
 
 use super::{
     HEADER_BYTES, PAD_MAGIC, RECORD_BYTES_SOFT_MAX, RECORD_MAGIC, RECORD_VALUES_MAX,
-    TABLE_ENTRY_BYTES, TRAILER_BYTES, check_ring_length, record_bytes, trailer_at,
+    TABLE_ENTRY_BYTES, TRAILER_BYTES, VALUE_BYTES_MAX, check_ring_length, record_bytes, trailer_at,
 };
-use crate::integrity::{mix, seeded_crc};
+use crate::integrity::{crc32c_append, mix, seeded_crc};
 use crate::{OpNumber, PostError, RegionId, Signaling, Transport};
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_consensus::buggify::Point;
@@ -39,7 +39,19 @@ pub struct RingWriter {
     arena: BytesMut,
     /// The pieces of the current record. Empty between calls, to reuse the storage.
     pieces: Vec<Bytes>,
+    /// The value that the last record has left incomplete.
+    fragmented: Option<Fragmented>,
     buggify: Buggify,
+}
+
+/// A value of which a part was sent. A ballot proposes one value for a slot.
+#[derive(Clone, Copy, Debug)]
+struct Fragmented {
+    ballot: Ballot,
+    slot: Slot,
+    sent: usize,
+    /// The CRC-32C of the bytes that were sent.
+    checksum: u32,
 }
 
 /// The result of [`RingWriter::ship`].
@@ -47,7 +59,7 @@ pub struct RingWriter {
 pub struct Shipped {
     /// The number of the write, for [`crate::Event::Completed`].
     pub op: OpNumber,
-    /// The number of values in the record, at least one.
+    /// The number of values that the record completes: 0 for a fragment other than the last.
     pub count: usize,
 }
 
@@ -62,13 +74,11 @@ pub enum ShipError {
         /// The free space.
         free: usize,
     },
-    /// The value is larger than the ring.
-    #[error("a value of {length} bytes does not fit a ring of {ring_length}")]
+    /// The value is larger than any replica admits.
+    #[error("a value of {length} bytes is above the limit of {VALUE_BYTES_MAX}")]
     TooLarge {
         /// The size of the value.
         length: usize,
-        /// The size of the ring.
-        ring_length: usize,
     },
     /// There was no value.
     #[error("a record carries at least one value")]
@@ -125,6 +135,7 @@ impl RingWriter {
             short: Box::new([0; INLINE_BYTES_MAX]),
             arena: BytesMut::new(),
             pieces: Vec::new(),
+            fragmented: None,
             buggify: Buggify::default(),
         }
     }
@@ -148,9 +159,20 @@ impl RingWriter {
         self.offset = 0;
         self.consumed = 0;
         self.sequence = 1;
+        self.fragmented = None;
     }
 
-    /// The largest value that can be shipped now; 0 if the ring is full.
+    /// Changes the length of the ring to the one that the reader has announced in this epoch.
+    ///
+    /// # Panics
+    /// After the first record of the epoch, or as [`RingWriter::new`].
+    pub fn set_ring_length(&mut self, ring_length: usize) {
+        check_ring_length(ring_length);
+        assert_eq!(self.tail, 0, "the length of a ring is set before its first record");
+        self.ring_length = ring_length;
+    }
+
+    /// The largest value that can be shipped now in one record; 0 if the ring is full.
     #[must_use]
     pub fn room(&self) -> usize {
         let free = self.free();
@@ -177,7 +199,8 @@ impl RingWriter {
     }
 
     /// Ships the longest run from the start of `values` that fits one record and the credit. The
-    /// caller repeats the call with the rest.
+    /// caller repeats the call with the rest. If the first value is larger than the ring, each call
+    /// ships one fragment of it.
     ///
     /// The payloads keep the checksums that the proposer computed. A short record is written in one
     /// piece. Long payloads are not copied.
@@ -195,9 +218,14 @@ impl RingWriter {
     ) -> Result<Shipped, ShipError> {
         let values = values.into_iter();
         let mut rest = values.clone();
-        let length = rest.next().ok_or(ShipError::Empty)?.bytes.len();
+        let value = rest.next().ok_or(ShipError::Empty)?;
+        let length = value.bytes.len();
         if self.buggify.has(Point::NoCredit) {
             return Err(ShipError::NoCredit { needed: record_bytes(1, length), free: self.free() });
+        }
+
+        if record_bytes(1, length) > self.ring_length {
+            return self.ship_fragment(transport, peer, ballot, first, commit, value);
         }
 
         let budget = self.make_room(transport, peer, length)?;
@@ -219,7 +247,45 @@ impl RingWriter {
             self.write_long(transport, peer, &header, size, values)
         }?;
         self.advance(record_bytes(size.count, size.payload));
+        self.fragmented = None;
         Ok(Shipped { op, count: size.count })
+    }
+
+    /// Ships the next part of `value`. A part takes a quarter of the ring, so that several are in
+    /// flight while the reader copies one.
+    #[cold]
+    fn ship_fragment(
+        &mut self,
+        transport: &mut dyn Transport,
+        peer: NodeId,
+        ballot: Ballot,
+        slot: Slot,
+        commit: Slot,
+        value: &Value,
+    ) -> Result<Shipped, ShipError> {
+        let length = value.bytes.len();
+        if length > VALUE_BYTES_MAX {
+            return Err(ShipError::TooLarge { length });
+        }
+        let before = self.fragmented.filter(|it| (it.ballot, it.slot) == (ballot, slot));
+        let before = before.unwrap_or(Fragmented { ballot, slot, sent: 0, checksum: 0 });
+        let sent = length.min(before.sent + self.ring_length / 4);
+        let size = Size { count: 1, payload: sent - before.sent };
+        self.make_room(transport, peer, size.payload)?;
+
+        let is_last = sent == length;
+        let bytes = Bytes::from(value.bytes.clone()).slice(before.sent..sent);
+        let checksum =
+            if is_last { value.checksum } else { crc32c_append(before.checksum, &bytes) };
+        let part = Value { kind: value.kind, checksum, bytes: bytes.into() };
+
+        let fields = [ballot.pack(), slot.0, commit.0, (before.sent as u64) << 32 | 1];
+        let mut header = self.header(RECORD_MAGIC, size.payload, fields);
+        header[56..60].copy_from_slice(&(length as u32).to_le_bytes());
+        let op = self.write_long(transport, peer, &header, size, std::iter::once(&part))?;
+        self.advance(record_bytes(1, size.payload));
+        self.fragmented = (!is_last).then_some(Fragmented { sent, checksum, ..before });
+        Ok(Shipped { op, count: usize::from(is_last) })
     }
 
     /// Assembles a record in one buffer, which the transport copies.
@@ -300,11 +366,6 @@ impl RingWriter {
         peer: NodeId,
         length: usize,
     ) -> Result<usize, ShipError> {
-        let ring_length = self.ring_length;
-        if length > ring_length || record_bytes(1, length) > ring_length {
-            return Err(ShipError::TooLarge { length, ring_length });
-        }
-
         let needed = record_bytes(1, length);
         let to_end = self.to_end();
         if needed > to_end {
