@@ -246,6 +246,50 @@ impl ResetTime {
     }
 }
 
+/// The cluster's limit on the size of a submission, and the command that sets it (rule S14). A
+/// group of [`CONTROL_SESSION`] contains it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct CommandLimit {
+    /// The command replaces a limit with a lower number only. 0 while the cluster has no limit.
+    pub number: u64,
+    /// The limit.
+    pub bytes: u32,
+}
+
+impl CommandLimit {
+    const TAG: u8 = 6;
+
+    /// The limit of a new cluster, from the options of its leader. It replaces no other one.
+    #[must_use]
+    pub const fn initial(bytes: u32) -> Self {
+        Self { number: 1, bytes }
+    }
+
+    /// The number of a change that follows this limit. It also replaces an initial limit that is
+    /// still on its way.
+    #[must_use]
+    pub fn next_number(self) -> u64 {
+        self.number.max(1).saturating_add(1)
+    }
+
+    /// A group with this command only.
+    #[must_use]
+    pub fn to_group(self) -> Bytes {
+        let mut command = BytesMut::new();
+        command.put_slice(&[13, Self::TAG]);
+        command.put_u64_le(self.number);
+        command.put_u32_le(self.bytes);
+        control_group(&command)
+    }
+
+    /// Decodes the content of an item. None for any other bytes.
+    #[must_use]
+    pub fn decode(item: &[u8]) -> Option<Self> {
+        let mut fields = item.strip_prefix(&[Self::TAG]).filter(|fields| fields.len() == 12)?;
+        Some(Self { number: fields.get_u64_le(), bytes: fields.get_u32_le() })
+    }
+}
+
 /// A group of [`CONTROL_SESSION`] with one item.
 fn control_group(item: &[u8]) -> Bytes {
     let header = GroupHeader {

@@ -39,15 +39,15 @@ pub struct Settings {
     pub protocol: u16,
     /// Leader lease duration: a follower that acknowledged a heartbeat promises no other ballot for
     /// this long, so that the leader serves reads without a quorum round trip. 0 disables leases.
-    /// At least three heartbeat intervals, at most the minimum election timeout, and equal on all
-    /// replicas. A replica also waits this long after a restart: before lowering the value, stop
-    /// the whole cluster for the old duration.
+    /// At least three heartbeat intervals, and at most the minimum election timeout. A follower
+    /// grants no longer lease than its own. A replica also waits this long after a restart: before
+    /// lowering the value, stop the whole cluster for the old duration.
     pub lease: Nanos,
     /// Maximum rate error of any replica's clock, in parts per million. Only leases depend on it.
     pub clock_drift_ppm: u32,
     /// Heartbeats without activity after which the leader and its followers quiesce; 0 disables it.
-    /// Equal on all replicas. Meant for processes with many state machines: the crash of a
-    /// quiescent leader is detected only when its connection breaks or a request arrives.
+    /// One replica with 0 keeps all awake. Meant for processes with many state machines: the crash
+    /// of a quiescent leader is detected only when its connection breaks or a request arrives.
     pub quiesce_after_heartbeats: u32,
     /// Maximum number of slots in flight: proposed, and not known to be chosen.
     pub window_slots_max: u64,

@@ -270,7 +270,7 @@ impl Builder {
         self
     }
 
-    /// Size of a log segment. 64 MiB by default.
+    /// Size of a log segment. 64 MiB by default. A larger command gets a file of its own.
     #[must_use]
     pub fn segment_bytes(mut self, bytes: u64) -> Self {
         self.segment_bytes = Some(bytes);

@@ -333,6 +333,23 @@ fn client_port_with_tls_demands_a_certificate_of_its_authority() {
 }
 
 #[test]
+fn a_connected_client_follows_changes_of_the_limit() {
+    let replica = cluster(1);
+    let client = Client::connect(addresses(&replica)).unwrap();
+    let propose = |length| client.propose(&vec![b'0'; length]).wait();
+    propose(2_000).unwrap();
+
+    replica[0].handle().set_command_bytes_max(1_000).wait().unwrap();
+    let outcome = propose(2_000);
+    assert!(matches!(outcome, Err(Failure::Rejected(Reason::TooLarge { .. }))), "{outcome:?}");
+    propose(10).unwrap();
+
+    // The client sends nothing by which it could learn of this.
+    replica[0].handle().set_command_bytes_max(3_000).wait().unwrap();
+    quorate_rig::until("the higher limit", || propose(2_000).is_ok());
+}
+
+#[test]
 fn oversized_requests_before_the_first_connection_do_not_block_the_client() {
     let replica = cluster(1);
     let limit = replica[0].handle().command_bytes_max();

@@ -52,7 +52,7 @@ pub use offline::recovery::{RecoverError, RecoveredCluster, Recovery};
 pub use offline::replay::{Replay, ReplayError, Replayed};
 pub use offline::restore::{RestoreError, RestoredBackup, check_backup, import, restore};
 pub use offline::skip::Skip;
-pub use options::{LeaderEligibility, NodeOptions, REQUESTS_MAX, SPIN};
+pub use options::{COMMAND_BYTES_LIMIT, LeaderEligibility, NodeOptions, REQUESTS_MAX, SPIN};
 pub use random::random;
 pub use state::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile};
 pub use state::durable::{pack_files, unpack_files};

@@ -3,6 +3,7 @@
 use quorate_consensus::{Address, Incarnation, Nanos, NodeId, Settings, Slot};
 use quorate_pmem_log::Durability;
 use quorate_transport::codec::MESSAGE_BYTES_MAX;
+use quorate_transport::ring::is_ring_length;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,12 +16,11 @@ pub const SPIN: Duration = Duration::from_micros(100);
 const CLOCK_DRIFT_PPM_MAX: u32 = 500_000;
 /// Default of `command_bytes_max`: a value of 8 MiB with keys and framing.
 const COMMAND_BYTES_MAX: usize = (8 << 20) + (256 << 10);
-/// Room that the ring needs beyond the largest command.
-const RING_OVERHEAD_BYTES: usize = 4096;
-/// Room that a log segment needs beyond the largest command, for the headers of its batch.
-const BATCH_OVERHEAD_BYTES: usize = 1024;
-/// Largest command that fits a message between replicas.
-const FORWARDED_COMMAND_BYTES_MAX: usize = MESSAGE_BYTES_MAX - BATCH_OVERHEAD_BYTES;
+/// Upper bound of `batch_bytes_max`. The headers of many groups come on top of it.
+const BATCH_BYTES_LIMIT: usize = MESSAGE_BYTES_MAX / 2;
+/// Upper bound of `command_bytes_max`: with the headers of its batch, a command fits one message
+/// between replicas. Every replica carries and stores it, whatever its own options are (rule S14).
+pub const COMMAND_BYTES_LIMIT: usize = MESSAGE_BYTES_MAX - 1024;
 
 /// Options of one replica. [`NodeOptions::new`] and [`Settings::new`] state the defaults.
 #[derive(Clone, Debug)]
@@ -41,14 +41,15 @@ pub struct NodeOptions {
     /// Time limit for requests. The error states whether the request may have taken effect. Under
     /// an overload, a request that has waited for half of it fails with [`crate::Reason::Busy`].
     pub request_timeout: Duration,
-    /// Maximum size of a submission.
+    /// Maximum size of a submission in a **new** cluster, below 32 MiB. The value of its first
+    /// leader counts for all replicas; [`crate::Handle::set_command_bytes_max`] changes it later.
     pub command_bytes_max: usize,
     /// Maximum number of queued requests. Further ones fail with [`crate::Reason::Busy`].
     pub requests_max: usize,
-    /// Size at which a batch is complete; a single larger submission is a batch of its own.
+    /// Size at which a batch is complete, at most 16 MiB. A larger submission is a batch by itself.
     pub batch_bytes_max: usize,
-    /// Size of the receive ring for each peer, a multiple of 64. Must hold the largest command;
-    /// twice that is better. Equal on all replicas.
+    /// Size of the receive ring for each peer, a multiple of 64. A larger value travels in
+    /// fragments. Replicas may have different sizes.
     pub ring_bytes: usize,
     /// Take a checkpoint after this many log bytes; 0 disables this trigger. A small state is
     /// written earlier, and a large one after as many log bytes as it has. A log in memory is
@@ -224,20 +225,21 @@ impl NodeOptions {
         self.check_identity()?;
         self.check_timers()?;
 
-        if self.command_bytes_max > FORWARDED_COMMAND_BYTES_MAX {
-            return Err(format!(
-                "command_bytes_max is {}: followers forward a command to the leader in one \
-                 message, so it must be at most {FORWARDED_COMMAND_BYTES_MAX}",
-                self.command_bytes_max
-            ));
+        for (name, bytes, limit) in [
+            ("command_bytes_max", self.command_bytes_max, COMMAND_BYTES_LIMIT),
+            ("batch_bytes_max", self.batch_bytes_max, BATCH_BYTES_LIMIT),
+        ] {
+            if bytes > limit {
+                return Err(format!(
+                    "{name} is {bytes}: replicas exchange a batch in one message, so it must be at \
+                     most {limit}"
+                ));
+            }
         }
-        let ring_bytes_min = self.command_bytes_max + RING_OVERHEAD_BYTES;
-        if !self.ring_bytes.is_multiple_of(64) || self.ring_bytes < ring_bytes_min {
+        if !is_ring_length(self.ring_bytes) {
             return Err(format!(
-                "ring_bytes is {}: it must be a multiple of 64 and hold the largest command, at \
-                 least {}",
-                self.ring_bytes,
-                ring_bytes_min.next_multiple_of(64)
+                "ring_bytes is {}: it must be a multiple of 64, from 1 KiB to below 4 GiB",
+                self.ring_bytes
             ));
         }
         let window_is_empty =
@@ -283,24 +285,12 @@ impl NodeOptions {
     }
 
     /// Checks the options against the log of the replica.
-    pub(crate) fn check_log(
-        &self,
-        durability: Durability,
-        value_bytes_max: usize,
-    ) -> Result<(), String> {
+    pub(crate) fn check_log(&self, durability: Durability) -> Result<(), String> {
         // Rule B6.
         if self.passive && durability != Durability::Volatile {
             return Err(format!(
                 "passive followers vote with their memory alone, and this log survives \
                  {durability}: keep the log in memory, or remove `passive`"
-            ));
-        }
-        if self.command_bytes_max + BATCH_OVERHEAD_BYTES > value_bytes_max {
-            return Err(format!(
-                "the largest command ({} bytes) does not fit a log segment, which holds values of \
-                 up to {value_bytes_max} bytes: increase segment_bytes, or lower \
-                 command_bytes_max",
-                self.command_bytes_max
             ));
         }
         Ok(())

@@ -15,3 +15,4 @@ mod recovery;
 mod replies;
 mod stranger;
 mod time;
+mod unequal;

@@ -11,6 +11,7 @@ use clap::ValueEnum;
 use quorate::{Address, MediumKind, Nanos, NodeId, NodeOptions, PROTOCOL_NEWEST, Settings};
 use quorate_consensus::PROTOCOL_FIRST;
 use serde::{Deserialize, Serialize};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -184,7 +185,7 @@ pub struct ClientConfig {
     pub on_follower: OnFollower,
     /// Maximum number of connections.
     pub connections_max: usize,
-    /// Maximum size of a value.
+    /// Maximum size of a value in a new cluster.
     pub value_bytes_max: usize,
     /// Threads of the front end; 0 for one per core, at most 4.
     pub threads: usize,
@@ -285,8 +286,6 @@ pub struct LimitConfig {
     pub window_bytes_max: Option<usize>,
     /// Payload bytes kept in memory for lagging followers.
     pub cache_bytes_max: Option<usize>,
-    /// Size of the receive ring for each peer.
-    pub ring_bytes: Option<usize>,
     /// Maximum size of the data of a new cluster; 0 for no limit.
     pub memory_max: Option<u64>,
     /// Slow writes while a replica needs long to catch up, so that it can finish.
@@ -370,7 +369,6 @@ impl TimerConfig {
 impl LimitConfig {
     fn apply(&self, options: &mut NodeOptions) {
         replace(&mut options.batch_bytes_max, self.batch_bytes_max);
-        replace(&mut options.ring_bytes, self.ring_bytes);
         replace(&mut options.slow_writes_for_catch_up, self.slow_writes_for_catch_up);
         replace(&mut options.consensus.window_bytes_max, self.window_bytes_max);
         replace(&mut options.consensus.cache_bytes_max, self.cache_bytes_max);
@@ -421,10 +419,13 @@ pub enum ConfigError {
 }
 
 /// Size of a command without its value: key, options, framing.
-const COMMAND_OVERHEAD_BYTES: usize = 256 << 10;
-/// Upper limit of `client.value_bytes_max`: with its overhead, a command fits one message between
-/// replicas.
-const VALUE_BYTES_LIMIT: usize = 31 << 20;
+pub(crate) const COMMAND_OVERHEAD_BYTES: usize = 256 << 10;
+/// The possible limits on a value. With the lowest one a client can still log in and raise it. With
+/// the highest one, a command and its overhead fit one message between replicas.
+pub(crate) const VALUE_BYTES_RANGE: RangeInclusive<usize> = 1024..=31 << 20;
+/// The size of a ring is that of two commands, within these bounds. Rings are locked memory with
+/// RDMA, and a value that does not fit travels in fragments.
+const RING_BYTES_RANGE: RangeInclusive<usize> = 4 << 20..=16 << 20;
 
 impl Config {
     /// The members in a file, for a command that connects to them.
@@ -522,14 +523,15 @@ impl Config {
                     .into(),
             );
         }
-        if self.client.value_bytes_max > VALUE_BYTES_LIMIT {
+        if !VALUE_BYTES_RANGE.contains(&self.client.value_bytes_max) {
+            let (min, max) = VALUE_BYTES_RANGE.into_inner();
             return contradiction(format!(
-                "client.value_bytes_max is {}: use {VALUE_BYTES_LIMIT} or less, which a follower \
-                 can forward to the leader",
+                "client.value_bytes_max is {}: use {min} to {max}, which a follower can forward to \
+                 the leader",
                 self.client.value_bytes_max
             ));
         }
-        if let Err(text) = check_segment(self.replica.segment_bytes, self.client.value_bytes_max) {
+        if let Err(text) = check_segment(self.replica.segment_bytes) {
             return contradiction(format!("replica.segment_bytes: {text}"));
         }
         self.node_options().check().map_err(ConfigError::Contradiction)
@@ -555,6 +557,8 @@ impl Config {
         replace(&mut options.consensus.priority, self.replica.priority);
 
         options.command_bytes_max = self.client.value_bytes_max + COMMAND_OVERHEAD_BYTES;
+        let (min, max) = RING_BYTES_RANGE.into_inner();
+        options.ring_bytes = (2 * options.command_bytes_max).next_multiple_of(64).clamp(min, max);
         let protocol_max = self.replica.protocol_max.unwrap_or(PROTOCOL_NEWEST);
         options.consensus.protocol = protocol_max.clamp(PROTOCOL_FIRST, PROTOCOL_NEWEST);
         options.spin = Duration::from_micros(self.replica.spin_us);
@@ -591,17 +595,11 @@ pub fn check_transport(transport: TransportKind) -> Result<(), String> {
 }
 
 /// Checks a size of segments for any medium. The log does so only when it is opened.
-fn check_segment(bytes: u64, value_bytes_max: usize) -> Result<(), String> {
-    const BLOCK_BYTES: u64 = 4096;
-    // The header of a segment takes a block, and those of the record and the batch less than one.
-    let min = (value_bytes_max + COMMAND_OVERHEAD_BYTES) as u64 + 2 * BLOCK_BYTES;
-    if (min..=1 << 30).contains(&bytes) && bytes.is_multiple_of(BLOCK_BYTES) {
+fn check_segment(bytes: u64) -> Result<(), String> {
+    if (16 << 10..=1 << 30).contains(&bytes) && bytes.is_multiple_of(4096) {
         return Ok(());
     }
-    Err(format!(
-        "{bytes} is not possible with this client.value_bytes_max: use a multiple of {BLOCK_BYTES} \
-         from {min} to 1 GiB"
-    ))
+    Err(format!("{bytes} is not possible: use a multiple of 4096 from 16 KiB to 1 GiB"))
 }
 
 /// Checks that the mode of the followers matches the transport and the durability.
@@ -641,6 +639,10 @@ const REMOVED_KEYS: &[(&str, &str)] = &[
         "join",
         "a replica with an empty directory always joins, and only `quorate init` creates a \
     cluster. Delete the line",
+    ),
+    (
+        "ring_bytes",
+        "rings follow from client.value_bytes_max, and carry values of any size. Delete the line",
     ),
 ];
 

@@ -14,6 +14,7 @@ mod process_disk;
 mod process_event_loop;
 mod process_init;
 mod process_kill;
+mod process_limits;
 mod process_linearizability;
 mod process_log_command;
 mod process_members;

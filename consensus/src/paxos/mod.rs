@@ -152,6 +152,9 @@ impl Paxos {
         peer.row_is_current = true;
         peer.note_vote();
         peer.last_contact = Some(self.state.now);
+        if row.heartbeat > before.heartbeat && !self.timers.quiescence.active {
+            peer.on_heartbeat();
+        }
 
         self.timers.election.observe_round(row.promised.round);
         self.election().revoke_pre_vote(from, row.promised);

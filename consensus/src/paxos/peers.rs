@@ -26,6 +26,8 @@ pub(super) struct Peer {
     pub(super) awaited_slot: Slot,
     /// Whether the peer has not received our newest heartbeat.
     pub(super) heartbeat_due: bool,
+    /// Its heartbeats since our last row for it.
+    pub(super) unanswered_heartbeats: u8,
     /// Its newest read-index ping. Our row answers it.
     pub(super) ping_seen: u64,
     /// The lease granted with that answer, in microseconds.
@@ -54,6 +56,7 @@ impl Peer {
             commit_due: false,
             awaited_slot: Slot::ZERO,
             heartbeat_due: true,
+            unanswered_heartbeats: 0,
             ping_seen: 0,
             lease_granted: 0,
             heartbeat_rate: HeartbeatRate::default(),
@@ -81,6 +84,14 @@ impl Peer {
     pub(super) fn on_link_down(&mut self) {
         self.linked = false;
         self.written = Default::default();
+    }
+
+    /// A new heartbeat of the peer arrived. Every second one gets a row, unless it had one anyway
+    /// (rule E14). Its election timeout is at least three of its heartbeats, so it stays in contact
+    /// with a replica whose timers are slower than its own.
+    pub(super) fn on_heartbeat(&mut self) {
+        self.unanswered_heartbeats = self.unanswered_heartbeats.saturating_add(1);
+        self.row_due |= self.unanswered_heartbeats >= 2;
     }
 
     /// Keeps the vote in a new row. After a restart rows show less than the log contains.

@@ -111,6 +111,7 @@ impl Paxos {
             peer.row_due = false;
             peer.commit_due = false;
             peer.heartbeat_due = false;
+            peer.unanswered_heartbeats = 0;
         }
     }
 }

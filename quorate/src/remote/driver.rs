@@ -228,6 +228,7 @@ impl Driver {
         self.stream.set_limit(limit);
         self.release(before);
 
+        // The reply to a query in flight is then ignored, as that to one that has timed out.
         for (_, query) in self.queries.extract_if(.., |_, query| query.items.len() > limit) {
             let length = query.items.len();
             self.bytes.fetch_sub(length, Ordering::Relaxed);
@@ -413,6 +414,10 @@ impl Driver {
                 Ok(Some(ReplicaMessage::Outcome { id, leader, outcome })) => {
                     self.leader = leader;
                     (id, outcome)
+                }
+                Ok(Some(ReplicaMessage::Welcome { command_bytes_max, .. })) => {
+                    self.set_limit(command_bytes_max as usize);
+                    continue;
                 }
                 Ok(Some(_)) | Err(_) => {
                     return Some(Disconnect::Next(Reason::Malformed));

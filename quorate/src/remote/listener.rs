@@ -354,21 +354,43 @@ async fn serve(mut greeting: Greeting, port: Arc<Port>, spawner: Spawner) -> io:
     };
     let Greeting { stream, incoming, .. } = greeting;
     let (reader, writer) = tokio::io::split(stream);
-    let welcome = ReplicaMessage::Welcome {
-        version: VERSION,
-        node: handle.status().node,
-        leader: handle.leader(),
-        command_bytes_max: handle.command_bytes_max() as u32,
-        streams: port.streams,
-    };
+    let mut notifications = handle.subscribe();
 
     // The places of `IN_FLIGHT_MAX` bound this queue.
     let (sender, queue) = unbounded_channel();
     let answers = Arc::new(Answers { port, handle, bytes: AtomicUsize::new(0) });
-    let _ = sender.send(Arc::clone(&answers).count(&welcome, None));
+    let mut limit = welcome(&answers, &sender);
+    let serve_requests = async move {
+        let requests = read(reader, incoming, Arc::clone(&answers), sender.clone(), spawner);
+        tokio::pin!(requests);
+        loop {
+            tokio::select! {
+                end = &mut requests => return end,
+                // The client rejects what is above the limit, so it has to learn of a new one.
+                Some(_) = notifications.recv() => {
+                    if answers.handle.command_bytes_max() != limit {
+                        limit = welcome(&answers, &sender);
+                    }
+                }
+            }
+        }
+    };
     // A client that has stopped sending still gets its replies.
-    tokio::try_join!(read(reader, incoming, answers, sender, spawner), write(writer, queue))
-        .map(drop)
+    tokio::try_join!(serve_requests, write(writer, queue)).map(drop)
+}
+
+/// Sends a welcome, and returns the limit on commands in it.
+fn welcome(answers: &Arc<Answers>, sender: &UnboundedSender<Answer>) -> usize {
+    let limit = answers.handle.command_bytes_max();
+    let welcome = ReplicaMessage::Welcome {
+        version: VERSION,
+        node: answers.handle.status().node,
+        leader: answers.handle.leader(),
+        command_bytes_max: limit as u32,
+        streams: answers.port.streams,
+    };
+    let _ = sender.send(Arc::clone(answers).count(&welcome, None));
+    limit
 }
 
 /// Submits the requests of a connection, until its end.
@@ -418,9 +440,11 @@ async fn read(
 async fn next_request(
     reader: &mut (impl AsyncRead + Unpin),
     incoming: &mut BytesMut,
-    Answers { port, handle, .. }: &Answers,
+    Answers { port, .. }: &Answers,
 ) -> io::Result<Option<ClientMessage>> {
-    let bytes_max = handle.command_bytes_max() + FRAME_OVERHEAD_BYTES;
+    // A request may have crossed a lower limit. It then gets a rejection, which the client can
+    // pass on; after a broken connection its outcome would be unknown.
+    let bytes_max = quorate_replica::COMMAND_BYTES_LIMIT + FRAME_OVERHEAD_BYTES;
     loop {
         if let Some(request) = take_client_message(incoming, bytes_max)? {
             return Ok(Some(request));

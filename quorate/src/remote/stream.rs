@@ -72,8 +72,8 @@ pub(crate) struct Stream {
     flights: BTreeMap<u64, Flight>,
     /// Limit of `flights`. It restarts low when commands were deferred.
     groups_max: usize,
-    /// Limit of the commands in a group.
-    group_bytes: usize,
+    /// The bytes of commands that the replica accepts in a group.
+    limit: usize,
     /// After a rejection: send nothing until this time, and until nothing is in flight.
     pause: Option<Instant>,
     /// When the session was opened, or the last group was sent.
@@ -92,7 +92,7 @@ impl Stream {
             sent: 0,
             flights: BTreeMap::new(),
             groups_max: GROUPS_MAX,
-            group_bytes: GROUP_BYTES,
+            limit: usize::MAX,
             pause: None,
             active_at: now,
         }
@@ -132,7 +132,7 @@ impl Stream {
     /// The replica accepts `limit` bytes of commands in a group. Rejects longer commands that were
     /// submitted before this was known: with a number they would block the session.
     pub(crate) fn set_limit(&mut self, limit: usize) {
-        self.group_bytes = GROUP_BYTES.min(limit);
+        self.limit = limit;
         self.submissions.retain_mut(|submission| {
             let length = submission.commands.len();
             if length <= limit || submission.first.is_some() {
@@ -163,6 +163,18 @@ impl Stream {
             self.replace_session();
         }
 
+        // The limit was lowered after this command got its number, and an earlier attempt may have
+        // been executed. No replica takes it now, and the commands behind it cannot pass it.
+        if self.phase == Phase::Open
+            && let Some(next) = self.submissions.get(self.sent)
+            && next.commands.len() > self.limit
+        {
+            self.close_if_blocked(next.first?);
+            if self.phase == Phase::Open {
+                return None;
+            }
+        }
+
         let group = match self.phase {
             Phase::Open if self.flights.len() >= self.groups_max => return None,
             Phase::Open if self.sent == self.submissions.len() => return None,
@@ -190,8 +202,8 @@ impl Stream {
         let first = self.submissions[from].first.unwrap_or(self.next);
         for submission in self.submissions.range_mut(from..) {
             let more = length + submission.commands.len();
-            let full =
-                more > self.group_bytes || (count + submission.count) as usize > GROUP_COMMANDS;
+            let full = more > GROUP_BYTES.min(self.limit)
+                || (count + submission.count) as usize > GROUP_COMMANDS;
             // A group has consecutive numbers, and a command in between may have its reply already.
             let is_next = submission.first.unwrap_or(self.next) == first + u64::from(count);
             if count > 0 && (full || !is_next) {
@@ -462,6 +474,25 @@ mod tests {
         assert!(stream.next_group(2, now).is_none(), "and waits until it is open");
         assert_eq!(stream.on_outcome(1, Ok(GroupOutcome::Applied(Bytes::new())), now), None);
         stream
+    }
+
+    #[test]
+    fn an_uncertain_command_above_a_new_limit_does_not_block_the_session_for_ever() {
+        let now = Instant::now();
+        let mut stream = opened(now);
+        let _long = submit(&mut stream, "a long command", now);
+        stream.next_group(2, now).unwrap();
+        stream.on_connection_lost();
+        stream.set_limit(5);
+        let _short = submit(&mut stream, "a", now + IDLE);
+        assert_eq!(stream.next_group(3, now), None, "the replica would reject it");
+
+        stream.expire(now, &Reason::TimedOut);
+        for id in [3, 4] {
+            assert_eq!(numbers(&stream.next_group(id, now).unwrap()).2, CONTROL_SESSION);
+            stream.on_outcome(id, Ok(GroupOutcome::Applied(Bytes::new())), now);
+        }
+        assert!(stream.next_group(5, now).unwrap().ends_with(b"\x01a"));
     }
 
     fn numbers(group: &Bytes) -> (u64, u32, u64) {

@@ -5,6 +5,7 @@ use crate::state::durable::{Durable, empty_view};
 use crate::state::omissions::Omissions;
 use crate::state::state_machine::{CheckpointView, StateMachine};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use quorate_consensus::batch::CommandLimit;
 use quorate_consensus::session::SessionTable;
 use quorate_consensus::{Ballot, Configurations, Slot};
 use quorate_pmem_log::CheckpointId;
@@ -74,6 +75,7 @@ impl Preamble {
             set_back_ms: 0,
             session_times,
             entered: 0,
+            limit: CommandLimit::default(),
             configurations,
             contents,
         };
@@ -150,6 +152,7 @@ pub(crate) struct Head {
     pub(crate) session_times: (u64, u64),
     /// The last cluster that took over this state from another one; 0 if none did.
     pub(crate) entered: u64,
+    pub(crate) limit: CommandLimit,
     /// The membership as of the slot.
     pub(crate) configurations: Configurations,
     pub(crate) contents: Contents,
@@ -178,15 +181,17 @@ impl Head {
             self.session_times.0,
             self.session_times.1,
             self.entered,
+            self.limit.number,
         ] {
             out.put_u64_le(word);
         }
+        out.put_u32_le(self.limit.bytes);
         out.put_slice(&self.configurations.encode());
         out
     }
 
     fn decode(mut bytes: Bytes, contents: Contents) -> Option<Self> {
-        if bytes.len() < 64 {
+        if bytes.len() < 76 {
             return None;
         }
         let id = CheckpointId {
@@ -198,8 +203,18 @@ impl Head {
         let set_back_ms = bytes.get_u64_le();
         let session_times = (bytes.get_u64_le(), bytes.get_u64_le());
         let entered = bytes.get_u64_le();
+        let limit = CommandLimit { number: bytes.get_u64_le(), bytes: bytes.get_u32_le() };
         let configurations = Configurations::decode(&bytes)?;
-        Some(Self { id, time_ms, set_back_ms, session_times, entered, configurations, contents })
+        Some(Self {
+            id,
+            time_ms,
+            set_back_ms,
+            session_times,
+            entered,
+            limit,
+            configurations,
+            contents,
+        })
     }
 }
 
@@ -330,6 +345,7 @@ mod tests {
             set_back_ms: 7,
             session_times: (78, 0),
             entered: 90,
+            limit: CommandLimit { number: 3, bytes: 1000 },
             contents: Contents::View,
             configurations: {
                 let voter = |node| Member { node: NodeId(node), incarnation: Incarnation(9) };

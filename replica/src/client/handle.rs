@@ -101,7 +101,7 @@ impl Handle {
     /// Runs queries on the current thread, if this replica holds a lease.
     fn read_under_lease(&self, clock: Option<Clock>, count: u32, queries: &[u8]) -> Option<Bytes> {
         let shared = &self.shared;
-        if queries.len() > shared.command_bytes_max || shared.stopping.load(Ordering::Acquire) {
+        if queries.len() > shared.command_bytes_max() || shared.stopping.load(Ordering::Acquire) {
             return None;
         }
         let lease_reads = &shared.lease_reads;
@@ -235,10 +235,12 @@ impl Handle {
         Some(NodeId(self.shared.leader.load(Ordering::Relaxed))).filter(|node| node.0 != 0)
     }
 
-    /// Maximum size of a submission.
+    /// Maximum size of a submission: the cluster's limit, as far as this replica has applied the
+    /// log. [`Handle::set_command_bytes_max`] changes it.
+    #[inline]
     #[must_use]
     pub fn command_bytes_max(&self) -> usize {
-        self.shared.command_bytes_max
+        self.shared.command_bytes_max()
     }
 
     /// The status of the replica, at most about 50 ms old.

@@ -5,6 +5,7 @@ use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::{Pending, ReplySender};
 use crate::client::request::Request;
 use crate::node::Goal;
+use crate::options::COMMAND_BYTES_LIMIT;
 use crate::status::CheckpointTaken;
 use bytes::{Buf, Bytes};
 use quorate_consensus::{Configuration, NodeId, Slot};
@@ -118,6 +119,24 @@ impl Handle {
     fn pursue(&self, goal: Goal) -> Pending<Configuration> {
         let (reply, receiver) = oneshot::channel();
         self.shared.submit(Request::Members { goal, reply });
+        Pending::receiving(receiver)
+    }
+
+    /// Sets the maximum size of a submission for the whole cluster, to at most 32 MiB less 1 KiB.
+    /// Resolves when the limit is in force at this replica; the others follow as they apply the
+    /// log. It is part of the replicated state, and so of checkpoints and backups.
+    ///
+    /// This needs a quorum and nothing else: every replica carries and stores commands of any
+    /// permitted size. Larger commands that were admitted before a lower limit still take effect.
+    /// A second call at this replica meanwhile fails with [`Reason::Busy`].
+    #[must_use]
+    pub fn set_command_bytes_max(&self, bytes: usize) -> Pending<()> {
+        if bytes > COMMAND_BYTES_LIMIT {
+            let reason = Reason::TooLarge { length: bytes, limit: COMMAND_BYTES_LIMIT };
+            return Pending::known(Err(Failure::Rejected(reason)));
+        }
+        let (reply, receiver) = oneshot::channel();
+        self.shared.submit(Request::Limit { bytes, reply });
         Pending::receiving(receiver)
     }
 

@@ -15,7 +15,7 @@ use crate::status::Problem;
 use crate::status::{SharedStatus, Status};
 use crate::threads::Parking;
 use bytes::Bytes;
-use quorate_consensus::batch::{GROUP_HEADER_BYTES, take_item};
+use quorate_consensus::batch::{CommandLimit, GROUP_HEADER_BYTES, take_item};
 use quorate_consensus::{Ballot, Change, Configuration, NodeId, RoleName, Slot};
 use quorate_transport::Wake;
 use std::sync::Arc;
@@ -79,6 +79,8 @@ pub enum Notification {
     /// The state machine was restored from a checkpoint at this slot. Data that the application
     /// derived from earlier states may be outdated.
     Restored(Slot),
+    /// [`crate::Handle::command_bytes_max`] has changed to this value.
+    CommandBytesMax(usize),
 }
 
 /// A client's request to the replica's thread.
@@ -96,6 +98,7 @@ pub(crate) enum Request {
     Blocks { slot: Slot, first: u64, reply: ReplySender },
     Transfer { to: Option<NodeId>, reply: ReplySender<NodeId> },
     Members { goal: Goal, reply: ReplySender<Configuration> },
+    Limit { bytes: usize, reply: ReplySender<()> },
     Change { change: Change, reply: ReplySender<Slot> },
 }
 
@@ -114,6 +117,7 @@ impl Request {
             | Self::ResetTime { .. }
             | Self::Transfer { .. }
             | Self::Members { .. }
+            | Self::Limit { .. }
             | Self::Change { .. } => 0,
         }
     }
@@ -140,6 +144,7 @@ impl Request {
             | Self::ResetTime { .. }
             | Self::Transfer { .. }
             | Self::Members { .. }
+            | Self::Limit { .. }
             | Self::Change { .. } => true,
         }
     }
@@ -155,7 +160,9 @@ impl Request {
             Self::ReadLog { reply, .. } => drop(reply.send(Err(failure))),
             Self::Checkpoint { reply } => drop(reply.send(Err(failure))),
             Self::Init(init) => init.reply(Err(failure)),
-            Self::Rebuild { reply } | Self::ResetTime { reply } => drop(reply.send(Err(failure))),
+            Self::Rebuild { reply } | Self::ResetTime { reply } | Self::Limit { reply, .. } => {
+                drop(reply.send(Err(failure)))
+            }
             Self::Transfer { reply, .. } => drop(reply.send(Err(failure))),
             Self::Members { reply, .. } => drop(reply.send(Err(failure))),
             Self::Change { reply, .. } => drop(reply.send(Err(failure))),
@@ -199,7 +206,8 @@ pub(crate) struct Shared {
     pub(crate) status: SharedStatus,
     pub(crate) lease_reads: LeaseReads,
     pub(crate) waker: Arc<dyn Wake>,
-    pub(crate) command_bytes_max: usize,
+    /// The cluster's limit as of the applied slot; until there is one, that of the options.
+    command_bytes_max: AtomicUsize,
 }
 
 impl std::fmt::Debug for Shared {
@@ -238,14 +246,34 @@ impl Shared {
             status: SharedStatus::new(status),
             lease_reads,
             waker,
-            command_bytes_max: options.command_bytes_max,
+            command_bytes_max: AtomicUsize::new(options.command_bytes_max),
         })
+    }
+
+    #[inline]
+    pub(crate) fn command_bytes_max(&self) -> usize {
+        self.command_bytes_max.load(Ordering::Relaxed)
+    }
+
+    /// Makes the limit in the replicated state that of the clients.
+    #[inline]
+    pub(crate) fn publish_limit(&self, limit: CommandLimit) {
+        let bytes = limit.bytes as usize;
+        if limit.number > 0 && bytes != self.command_bytes_max() {
+            let before = self.command_bytes_max.swap(bytes, Ordering::Relaxed);
+            tracing::info!(
+                bytes,
+                before,
+                "this replica takes over the cluster's limit on commands"
+            );
+            self.notify(Notification::CommandBytesMax(bytes));
+        }
     }
 
     /// Queues a request and wakes the replica's thread, or replies with an error.
     pub(crate) fn submit(&self, request: Request) {
         let length = request.length();
-        let limit = self.command_bytes_max;
+        let limit = self.command_bytes_max();
         if length > limit {
             return request.fail(Failure::Rejected(Reason::TooLarge { length, limit }));
         }

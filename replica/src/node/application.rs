@@ -17,7 +17,7 @@ use crate::state::durable::{Durable, Snapshot};
 use crate::state::replicated_state::{AppliedCommands, Outcomes, Position, ReplicatedState};
 use crate::state::state_machine::{self, CheckpointView, StateMachine, catch};
 use crate::status::Problem;
-use quorate_consensus::batch::{GroupHeader, SessionCommand, take_item};
+use quorate_consensus::batch::{CommandLimit, GroupHeader, SessionCommand, take_item};
 use quorate_consensus::session::SessionTable;
 use quorate_consensus::{Entry, Nanos, Paxos, ReplyPayload, Settings, Slot, Value};
 use std::collections::VecDeque;
@@ -81,6 +81,7 @@ pub(super) struct Summary {
     pub(super) digest: u64,
     /// The last cluster that took over the state from another one.
     pub(super) entered: u64,
+    pub(super) limit: CommandLimit,
     /// The time stamp that reaches [`StateMachine::next_deadline_ms`].
     pub(super) deadline_ms: Option<u64>,
 }
@@ -99,9 +100,9 @@ impl Summary {
     }
 
     pub(super) fn of(state: &ReplicatedState<dyn StateMachine>) -> Self {
-        let ReplicatedState { time_ms, set_back_ms, digest, entered, .. } = *state;
+        let ReplicatedState { time_ms, set_back_ms, digest, entered, limit, .. } = *state;
         let deadline_ms = state.machine.next_deadline_ms().map(|ms| ms.saturating_add(set_back_ms));
-        Self { time_ms, set_back_ms, digest, entered, deadline_ms }
+        Self { time_ms, set_back_ms, digest, entered, limit, deadline_ms }
     }
 }
 

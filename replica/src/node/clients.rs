@@ -1,5 +1,6 @@
 //! Commands and requests of clients that wait for an outcome.
 
+use super::command_limit::LimitRequest;
 use super::epoch::Epochs;
 use super::log_reads::LogReads;
 use super::members::MembersRequest;
@@ -21,6 +22,8 @@ pub(crate) struct Clients {
     pub(crate) log_reads: LogReads,
     /// The membership change that a caller waits for.
     pub(crate) members: Option<MembersRequest>,
+    /// The change of the limit on commands that a caller waits for.
+    pub(crate) limit: Option<LimitRequest>,
     /// Reply to the leadership transfer in progress.
     pub(crate) transfer: Option<ReplySender<NodeId>>,
 }
@@ -35,6 +38,7 @@ impl Clients {
             reads: Reads::default(),
             log_reads: LogReads::default(),
             members: None,
+            limit: None,
             transfer: None,
         }
     }
@@ -49,6 +53,7 @@ impl Clients {
             && self.reads.are_idle()
             && self.log_reads.is_empty()
             && self.members.is_none()
+            && self.limit.is_none()
     }
 
     /// Whether requests wait because earlier ones fill a window.

@@ -5,7 +5,6 @@ use crate::client::local_client::{LocalOutcome, Proposal};
 use crate::client::operations::Init;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::request::{REQUEST_BYTES_MAX, Request, Shared};
-use crate::options::NodeOptions;
 use bytes::Bytes;
 use quorate_consensus::Nanos;
 use std::collections::VecDeque;
@@ -45,7 +44,8 @@ impl Proposals {
         env: &Environment,
         mut reject: impl FnMut(u64, Reason),
     ) {
-        let NodeOptions { command_bytes_max: limit, requests_max, .. } = env.options;
+        let limit = env.shared.command_bytes_max();
+        let requests_max = env.options.requests_max;
         while let Some(proposal) = new.pop_front() {
             let length = proposal.commands.len();
             if length > limit {

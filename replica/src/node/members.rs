@@ -15,7 +15,7 @@ use quorate_consensus::{
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
 /// Time between two repetitions.
-const REPEAT_INTERVAL: Nanos = Nanos::from_millis(100);
+pub(super) const REPEAT_INTERVAL: Nanos = Nanos::from_millis(100);
 
 /// What a caller wants. With both, one voter replaces the other in one change.
 #[derive(Clone, Debug)]
@@ -112,7 +112,7 @@ impl Goal {
 }
 
 /// The outcome of a linearizable read without queries.
-type Barrier = Receiver<Result<Bytes, Failure>>;
+pub(super) type Barrier = Receiver<Result<Bytes, Failure>>;
 
 /// The request of a caller at this replica. There is at most one.
 pub(crate) struct MembersRequest {

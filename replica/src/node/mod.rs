@@ -12,6 +12,7 @@ mod application;
 mod bootstrap;
 mod checkpoints;
 mod clients;
+mod command_limit;
 mod divergence;
 mod environment;
 mod epoch;
@@ -431,6 +432,8 @@ impl Node {
         if let Some(request) = clients.members.take() {
             request.fail(Reason::Stopped);
         }
+        // A dropped reply is an unknown outcome.
+        clients.limit = None;
         if let Phase::Bootstrapping(bootstrap) = &mut self.phase {
             bootstrap.fail_acts(&Reason::Stopped);
         }

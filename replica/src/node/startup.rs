@@ -58,7 +58,7 @@ impl Parts {
         mut machine: Box<dyn StateMachine>,
     ) -> Result<Self, NodeError> {
         options.check().map_err(NodeError::Options)?;
-        options.check_log(log.durability(), log.value_bytes_max()).map_err(NodeError::Options)?;
+        options.check_log(log.durability()).map_err(NodeError::Options)?;
         if options.dedicated_core.is_some() {
             log.prefault();
         }
@@ -349,7 +349,9 @@ impl Running<'_> {
             storage.ahead = Some(Ahead::new(MembershipSnapshot { slot, configurations }, ballot));
             tracing::info!(%slot, "the state machine continues from its storage");
             storage.on_committed(slot, 0);
+            let limit = stored.head.limit;
             application.change(|state| state.resume(stored));
+            self.parts.env.shared.publish_limit(limit);
             self.comparer().on_state_replaced(Sample { slot, digest });
         }
         if let Some(slot) = uninstalled {

@@ -90,6 +90,7 @@ impl Running<'_> {
         self.parts.was_member |= self.core.configurations().latest().names(self.core.node());
         self.follow_leadership();
         self.admission().pursue_members();
+        self.admission().pursue_limit();
         self.trimmer().preserve_space();
         self.checkpointer().consider_checkpoint();
         self.trimmer().trim_volatile_log();

@@ -8,8 +8,8 @@ use crate::state::replies::{DueCommands, PREPARED, Replies, next_items};
 use crate::state::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};
 use bytes::Bytes;
 use quorate_consensus::batch::{
-    CONTROL_SESSION, Group, GroupHeader, NewCluster, ResetTime, SessionCommand, take_group,
-    take_item,
+    CONTROL_SESSION, CommandLimit, Group, GroupHeader, NewCluster, ResetTime, SessionCommand,
+    take_group, take_item,
 };
 use quorate_consensus::session::{Admission, SessionTable};
 use quorate_consensus::{
@@ -34,6 +34,8 @@ pub(crate) struct ReplicatedState<M: StateMachine + ?Sized> {
     pub(crate) digest: u64,
     /// The last cluster that took over this state from another one; 0 if none did.
     pub(crate) entered: u64,
+    /// What replicas admit from their clients. Committed values are applied whatever their size.
+    pub(crate) limit: CommandLimit,
     /// The last configuration that was applied, and its slot. The core cannot supply it: after a
     /// restart that knows the configuration at the commit slot only, or not even that (rule C11).
     configuration: Option<(Slot, Configuration)>,
@@ -132,6 +134,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             set_back_ms: 0,
             digest: 0,
             entered: 0,
+            limit: CommandLimit::default(),
             configuration: None,
             position: Position::default(),
             replies: Replies::default(),
@@ -145,6 +148,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         self.set_back_ms = head.set_back_ms;
         self.digest = head.id.digest;
         self.entered = head.entered;
+        self.limit = head.limit;
         self.sessions = sessions;
         self.omissions = omissions;
         self.resume_configurations(&head.configurations);
@@ -181,6 +185,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             set_back_ms: self.set_back_ms,
             session_times: self.sessions.times(),
             entered: self.entered,
+            limit: self.limit,
             configurations: self.configurations(record),
             contents,
         };
@@ -306,6 +311,10 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             {
                 self.machine.set_time_back(set_back_ms - self.set_back_ms);
                 self.set_back_ms = set_back_ms;
+            } else if let Some(limit) = CommandLimit::decode(item)
+                && limit.number > self.limit.number
+            {
+                self.limit = limit;
             }
         }
     }
@@ -419,6 +428,22 @@ mod tests {
             state.apply(Slot(slot), value, &mut calls);
         }
         assert_eq!(calls.0, ["applied", "no session", "applied"]);
+    }
+
+    // Rule S14.
+    #[test]
+    fn a_delayed_copy_or_an_initial_limit_does_not_undo_a_change_of_the_limit() {
+        let mut state = ReplicatedState::new(Box::new(Counter::default()));
+        let first = CommandLimit { number: state.limit.next_number(), bytes: 200 };
+        let second = CommandLimit { number: first.next_number(), bytes: 300 };
+        let commands = [first, CommandLimit::initial(100), second, first];
+        let limits = commands.map(|command| {
+            let bytes = [&[0; 8], &command.to_group()[..]].concat();
+            let value = Value { kind: ValueKind::Commands, checksum: 0, bytes: bytes.into() };
+            state.apply(Slot(1), &value, &mut Calls::default());
+            state.limit.bytes
+        });
+        assert_eq!(limits, [200, 200, 300, 300]);
     }
 
     // Rules S1, S2.

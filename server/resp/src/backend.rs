@@ -2,6 +2,7 @@
 
 use crate::commands::cluster_protocol::ClusterProtocol;
 use crate::pubsub::Broker;
+use crate::settings::SizeLimits;
 use bytes::Bytes;
 use quorate::PROTOCOL_NEWEST;
 use quorate_replica::Commands;
@@ -129,6 +130,20 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// The text of an error reply.
     fn init(&self, _grace: Grace) -> impl Future<Output = Result<String, String>> + Send {
         async { Err("ERR there is no cluster to create without replication".into()) }
+    }
+
+    /// The limits that are in force. Each batch asks for them, so this must be cheap.
+    fn size_limits(&self) -> SizeLimits {
+        SizeLimits::default()
+    }
+
+    /// Changes the maximum length of an argument at all replicas (`CONFIG SET
+    /// proto-max-bulk-len`).
+    ///
+    /// # Errors
+    /// The text of an error reply.
+    fn set_max_bulk_bytes(&self, _bytes: u64) -> impl Future<Output = Result<(), String>> + Send {
+        async { Err("ERR the limit is fixed without replication".into()) }
     }
 
     /// The backend's sections of `INFO`: `# Section` and `key:value` lines, each ended by `\r\n`.

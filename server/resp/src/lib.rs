@@ -44,6 +44,6 @@ pub use connection::listener::{Duplex, StreamListener, serve};
 pub use connection::local_writes::propose_items;
 pub use quorate_replica::Commands;
 pub use session::Session;
-pub use settings::{Settings, Tls};
+pub use settings::{Settings, SizeLimits, Tls};
 pub use statistics::Statistics;
 pub use wire::errors::ErrorText;

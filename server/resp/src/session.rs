@@ -72,10 +72,15 @@ struct Login {
     failures: u8,
 }
 
-/// Whether a subcommand of `QUORATE` replies after its batch. No transaction can contain such a
-/// reply.
-fn replies_later(args: Args<'_>) -> bool {
-    is(args.at(1), "members") || is(args.at(1), "init") || is(args.at(1), "backup")
+/// Whether a command replies after its batch. No transaction can contain such a reply.
+fn replies_later(local: Local, args: Args<'_>) -> bool {
+    match local {
+        Local::Quorate => {
+            is(args.at(1), "members") || is(args.at(1), "init") || is(args.at(1), "backup")
+        }
+        Local::Config => crate::commands::config::sets_max_bulk_bytes(args),
+        _ => false,
+    }
 }
 
 /// The state of one connection.
@@ -106,7 +111,7 @@ pub struct Session {
     pub(crate) closing: bool,
     /// A long reply, sent after those of the current batch. The connection closes after it.
     pub(crate) stream: Option<mpsc::Receiver<Bytes>>,
-    /// The `QUORATE` command that is executed after the current batch.
+    /// The command that is executed after the current batch.
     pub(crate) deferred: Option<crate::commands::quorate_command::Deferred>,
     /// Present while there are subscriptions.
     pub(crate) subscriber: Option<Subscriber>,
@@ -377,6 +382,11 @@ impl Session {
         }
     }
 
+    /// A batch is one submission to the replica, so it stays well below the limit of one.
+    fn max_batch_bytes(&self, backend: &impl Backend) -> usize {
+        self.settings.max_batch_bytes.min(backend.size_limits().max_command_bytes / 2)
+    }
+
     fn user_name(&self) -> &str {
         self.login.user.as_deref().map_or("", User::name)
     }
@@ -493,7 +503,7 @@ impl Session {
         }
 
         let length = large.as_ref().map_or(batch.commands.len() - start, |large| large.len());
-        let limit = self.settings.max_command_bytes;
+        let limit = backend.size_limits().max_command_bytes;
         if length > limit {
             batch.commands.truncate(start);
             let text = format!("ERR command of {length} bytes exceeds the limit of {limit} bytes");
@@ -501,7 +511,7 @@ impl Session {
         }
 
         // `exec` has checked the batch before it took the transaction from the session.
-        let is_full = start > 0 && start + length > self.settings.max_batch_bytes;
+        let is_full = start > 0 && start + length > self.max_batch_bytes(backend);
         let is_excluded = batch.excludes(command.is_write(), command.is_scan());
         if (is_full || is_excluded) && queue.is_none() {
             batch.commands.truncate(start);
@@ -593,7 +603,7 @@ impl Session {
         let keys = args.from(1);
         let bytes = self.watches.bytes() + keys.total_bytes() + WATCH_OVERHEAD_BYTES * keys.len();
         if self.watches.count() + keys.len() > MAX_WATCHED_KEYS
-            || bytes > self.settings.max_command_bytes
+            || bytes > backend.size_limits().max_command_bytes
         {
             return self.answer(batch, |w| w.error("ERR too many watched keys"));
         }
@@ -619,7 +629,7 @@ impl Session {
         let has_local = transaction.has_local();
         let bytes =
             transaction.commands.bytes() + self.watches.bytes() + TRANSACTION_OVERHEAD_BYTES;
-        let is_full = batch.commands.len() + bytes > self.settings.max_batch_bytes;
+        let is_full = batch.commands.len() + bytes > self.max_batch_bytes(backend);
         let is_excluded = batch.excludes(transaction.writes, !transaction.writes);
         if batch.has_commands() && (is_full || has_local || is_excluded) {
             return Flow::Defer;
@@ -659,7 +669,7 @@ impl Session {
         let Some(transaction) = &mut self.transaction else {
             return Flow::Continue;
         };
-        let limit = self.settings.max_command_bytes;
+        let limit = backend.size_limits().max_command_bytes;
         if !transaction.count_request(args, limit) {
             let text = format!(
                 "ERR transaction exceeds the limit of {limit} bytes, or has too many commands"
@@ -684,7 +694,7 @@ impl Session {
         let mut buffer = Vec::new();
         let queued = match spec.handler {
             Handler::Control(_) => return Ok(()),
-            Handler::Local(Local::Quorate) if replies_later(args) => {
+            Handler::Local(local) if replies_later(local, args) => {
                 return Err("ERR Command not allowed inside a transaction".into());
             }
             Handler::Local(local) => Queued::Local(local, OwnedArgs::new(args)),

@@ -12,12 +12,6 @@ use std::time::Duration;
 pub struct Settings {
     /// Maximum number of open connections. Further ones get an error and are closed.
     pub max_clients: usize,
-    /// Maximum length of an argument (`proto-max-bulk-len` in Redis).
-    pub max_bulk_bytes: usize,
-    /// Maximum length of a request, including its framing.
-    pub max_request_bytes: usize,
-    /// Maximum length of an encoded command. A transaction is one command.
-    pub max_command_bytes: usize,
     /// Maximum number of requests per batch.
     pub max_batch_commands: usize,
     /// Maximum bytes of encoded commands per batch. A longer command forms its own batch.
@@ -42,9 +36,6 @@ impl Default for Settings {
     fn default() -> Settings {
         Settings {
             max_clients: 10_000,
-            max_bulk_bytes: 8 << 20,
-            max_request_bytes: 16 << 20,
-            max_command_bytes: 8 << 20,
             max_batch_commands: 1_024,
             max_batch_bytes: 1 << 20,
             write_timeout: Duration::from_secs(30),
@@ -58,7 +49,24 @@ impl Default for Settings {
     }
 }
 
-impl Settings {
+/// Limits on sizes, which the cluster may change at any time: see [`crate::Backend::size_limits`].
+#[derive(Clone, Copy, Debug)]
+pub struct SizeLimits {
+    /// Maximum length of an argument (`proto-max-bulk-len` in Redis).
+    pub max_bulk_bytes: usize,
+    /// Maximum length of a request, including its framing.
+    pub max_request_bytes: usize,
+    /// Maximum length of an encoded command. A transaction is one command.
+    pub max_command_bytes: usize,
+}
+
+impl Default for SizeLimits {
+    fn default() -> Self {
+        Self { max_bulk_bytes: 8 << 20, max_request_bytes: 16 << 20, max_command_bytes: 8 << 20 }
+    }
+}
+
+impl SizeLimits {
     pub(crate) fn parser_limits(&self) -> ParserLimits {
         ParserLimits {
             max_bulk_bytes: self.max_bulk_bytes,

@@ -37,6 +37,9 @@ fn removed_key_is_rejected_with_what_to_do() {
     let text = MINIMAL.replace("directory", "witness = true\ndirectory");
     let message = Config::parse(&text).unwrap_err();
     assert!(message.contains("the key `witness` was removed: every voter"), "{message}");
+
+    let message = Config::parse(&format!("{MINIMAL}\n[limits]\nring_bytes = 1")).unwrap_err();
+    assert!(message.contains("the key `ring_bytes` was removed: rings follow"), "{message}");
 }
 
 #[test]
@@ -65,11 +68,11 @@ fn inconsistent_values_are_rejected() {
     assert!(Config::parse(&text).unwrap_err().contains("redirect"));
     let text = format!("{MINIMAL}\n[rdma]\nstall_ms = 49\n");
     assert!(of(&text).contains("rdma.stall_ms is 49"));
-    for bytes in [(8 << 20) + (260 << 10), (16 << 20) + 64, 2_u64 << 30] {
+    for bytes in [12 << 10, (16 << 20) + 64, 2_u64 << 30] {
         let text = MINIMAL.replace("[replica]", &format!("[replica]\nsegment_bytes = {bytes}"));
-        assert!(of(&text).contains("a multiple of 4096 from 8658944"), "{bytes}");
+        assert!(of(&text).contains("a multiple of 4096 from 16 KiB"), "{bytes}");
     }
-    let limits = "[limits]\nring_bytes = 67108864\n[client]\nvalue_bytes_max =";
+    let limits = "[client]\nvalue_bytes_max =";
     assert_eq!(
         Config::parse(&format!("{MINIMAL}\n{limits} 32505856")).unwrap().check().ok(),
         Some(())
@@ -79,7 +82,7 @@ fn inconsistent_values_are_rejected() {
     let of_client = |keys: &str| of(&format!("{MINIMAL}\n[client]\n{keys}"));
     assert!(of_client("tls_certificate = \"a\"").contains("client.tls_key"));
     assert!(of_client("tls_ca = \"a\"").contains("requires client.tls_certificate"));
-    assert!(of(&format!("{MINIMAL}\n{limits} 32505857")).contains("use 32505856 or less"));
+    assert!(of(&format!("{MINIMAL}\n{limits} 32505857")).contains("use 1024 to 32505856"));
     let text = MINIMAL.replace("directory =", "followers = \"lazy\"\ndirectory =");
     let message = Config::parse(&text).unwrap_err();
     assert!(message.contains("expected `active` or `passive`"), "{message}");

@@ -2,7 +2,7 @@
 
 use crate::admin::code;
 use crate::advice;
-use crate::config::OnFollower;
+use crate::config::{COMMAND_OVERHEAD_BYTES, OnFollower, VALUE_BYTES_RANGE};
 use crate::node::disk::only_add_data;
 use crate::node::health::Health;
 use quorate::{
@@ -12,7 +12,9 @@ use quorate::{
 use quorate_consensus::LATE_SLOTS;
 use quorate_replica::{Commands, INIT_GRACE};
 use quorate_resp::pubsub::{Broker, POSITION_QUERY};
-use quorate_resp::{Backend, ClusterProtocol, Freshness, Grace, Memory, SubmitError, Topology};
+use quorate_resp::{
+    Backend, ClusterProtocol, Freshness, Grace, Memory, SizeLimits, SubmitError, Topology,
+};
 use std::fmt::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,6 +28,9 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long `QUORATE INIT` waits besides its grace period. It is short, so that the request does
 /// not outlast an interrupted `quorate init`, which repeats it.
 const INIT_PATIENCE: Duration = Duration::from_secs(1);
+
+/// The part of the replica's limit on a submission that the front end leaves unused.
+const FRAMING_BYTES: usize = 64 << 10;
 
 /// How often a new replica is asked for its state before the first command.
 const STATUS_POLLS_MAX: usize = 20;
@@ -358,6 +363,29 @@ impl Backend for ReplicaBackend {
                 Err(format!("{} {reason}", if may_pass { code::TRY_AGAIN } else { code::ERROR }))
             }
         }
+    }
+
+    #[inline]
+    fn size_limits(&self) -> SizeLimits {
+        let command_bytes = self.handle.command_bytes_max();
+        let value_bytes = command_bytes.saturating_sub(COMMAND_OVERHEAD_BYTES);
+        // A backup from the library may have a lower limit, which a client must be able to raise.
+        let value_bytes = value_bytes.max(*VALUE_BYTES_RANGE.start());
+        SizeLimits {
+            max_bulk_bytes: value_bytes,
+            max_request_bytes: 2 * value_bytes,
+            max_command_bytes: command_bytes.saturating_sub(FRAMING_BYTES),
+        }
+    }
+
+    async fn set_max_bulk_bytes(&self, bytes: u64) -> Result<(), String> {
+        let Some(bytes) = usize::try_from(bytes).ok().filter(|it| VALUE_BYTES_RANGE.contains(it))
+        else {
+            let (min, max) = VALUE_BYTES_RANGE.into_inner();
+            return Err(format!("ERR CONFIG SET failed - proto-max-bulk-len takes {min} to {max}"));
+        };
+        let outcome = self.handle.set_command_bytes_max(bytes + COMMAND_OVERHEAD_BYTES).await;
+        outcome.map_err(|failure| Self::submit_error(failure).to_string())
     }
 
     fn info(&self) -> String {

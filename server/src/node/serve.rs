@@ -436,16 +436,10 @@ fn front_end_settings(config: &Config, event_loop: &Arc<EventLoop>) -> Result<re
     };
     let tls = certificates(client_certificate_files(config))?
         .map(|certificates| resp::Tls { certificates, is_required: config.client.tls_only });
-    let value_bytes = config.client.value_bytes_max;
-    let options = config.node_options();
-    let command_bytes = options.command_bytes_max;
     let idle_timeout = Duration::from_secs(config.client.idle_timeout_s);
     Ok(resp::Settings {
         max_clients: connections_max(config.client.connections_max, descriptors_for_clients()),
-        max_bulk_bytes: value_bytes,
-        max_request_bytes: value_bytes * 2,
-        max_command_bytes: command_bytes - (64 << 10),
-        max_batch_bytes: options.batch_bytes_max.min(command_bytes / 2),
+        max_batch_bytes: config.node_options().batch_bytes_max,
         idle_timeout: Some(idle_timeout).filter(|timeout| !timeout.is_zero()),
         users,
         allows_scripts: config.client.scripts,

@@ -128,9 +128,7 @@ impl<'a> Cluster<'a> {
              [timers]\n\
              heartbeat_ms = 100\n\
              election_timeout_min_ms = 1000\n\
-             election_timeout_max_ms = 2000\n\
-             [limits]\n\
-             ring_bytes = 4194304\n"
+             election_timeout_max_ms = 2000\n"
         );
         if *transport == "rdma" {
             text += "[rdma]\nstall_ms = 4000\n";

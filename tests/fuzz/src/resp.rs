@@ -87,6 +87,11 @@ impl Single {
 }
 
 impl Backend for Single {
+    fn size_limits(&self) -> quorate_resp::SizeLimits {
+        let ParserLimits { max_bulk_bytes, max_request_bytes } = LIMITS;
+        quorate_resp::SizeLimits { max_bulk_bytes, max_request_bytes, max_command_bytes: 4096 }
+    }
+
     async fn write(&self, count: usize, commands: Commands) -> Result<Bytes, SubmitError> {
         self.run((count, &commands), |store, command, out| {
             let now = store.time_ms() + 1;
@@ -159,9 +164,6 @@ pub fn resp_session(data: &[u8]) {
 
 async fn run_connection(bytes: &[u8], piece_bytes: usize) -> Vec<u8> {
     let settings = Settings {
-        max_bulk_bytes: LIMITS.max_bulk_bytes,
-        max_request_bytes: LIMITS.max_request_bytes,
-        max_command_bytes: 4096,
         max_batch_commands: 16,
         max_batch_bytes: 2048,
         write_timeout: Duration::from_secs(30),

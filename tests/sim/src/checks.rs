@@ -272,7 +272,10 @@ pub(crate) fn open(
         directory: PathBuf::new(),
         medium: shape.profile.kind,
         node: NodeId(node as u16 + 1),
-        segment_bytes: shape.segment_bytes,
+        segment_bytes: match shape.is_unequal {
+            true => crate::limits::draw_segment_bytes(fresh.0),
+            false => shape.segment_bytes,
+        },
     };
     Log::open_stepped(medium, &options, fresh, steps)
 }

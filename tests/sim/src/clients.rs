@@ -105,6 +105,7 @@ pub(crate) struct Clients {
     /// Clients with their own sessions.
     pub(crate) sessions: Sessions,
     pub(crate) epochs: Epochs,
+    pub(crate) limits: crate::limits::LimitChanges,
     /// The last random request, if it is for the front end of its replica and not for the handle.
     pub(crate) local_proposal: Option<Proposal>,
     /// Number of requests so far.
@@ -197,8 +198,11 @@ impl Clients {
         }
 
         self.requests += 1;
+        if shape.is_unequal {
+            self.limits.step(handle, shape, random);
+        }
         if random.chance(5_000) {
-            return self.send_invalid(client, handle, shape, random);
+            return self.send_invalid(client, handle, random);
         }
 
         if let Some(requests) = &self.application_requests
@@ -226,7 +230,15 @@ impl Clients {
             }
         } else {
             let count = if random.chance(150_000) { random.between(2, 4) } else { 1 };
-            let commands: Vec<_> = (0..count).map(|_| self.draw(shape, random, count)).collect();
+            let mut commands: Vec<_> =
+                (0..count).map(|_| self.draw(shape, random, count)).collect();
+            if let [Command { act: Act::Set(value), .. }] = &mut commands[..]
+                && shape.is_unequal
+                && random.chance(300_000)
+            {
+                let length = random.below(handle.command_bytes_max() as u64) as usize;
+                value.resize(length.max(value.len()), b'.');
+            }
             let pending = match (&commands[..], self.epochs.held.get(&self.all[client].node)) {
                 ([command], Some(leadership)) if mix(self.tick).is_multiple_of(3) => {
                     self.epochs.fenced.insert(command.number, leadership.ballot());
@@ -248,9 +260,9 @@ impl Clients {
         pending
     }
 
-    fn send_invalid(&mut self, client: usize, handle: &Handle, shape: &Shape, random: &mut Random) {
+    fn send_invalid(&mut self, client: usize, handle: &Handle, random: &mut Random) {
         let pending = match random.below(3) {
-            0 => self.propose(handle, 1, Bytes::from(vec![0; shape.command_bytes_max + 1])),
+            0 => self.propose(handle, 1, Bytes::from(vec![0; handle.command_bytes_max() + 1])),
             1 => self.propose(handle, 3, Bytes::from_static(&[200, 1, 2])),
             _ => self.propose(handle, 0, Bytes::new()),
         };

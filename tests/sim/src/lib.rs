@@ -45,6 +45,7 @@ mod faults;
 mod focus;
 mod front_end;
 mod init;
+mod limits;
 mod machine;
 mod medium;
 mod members;

@@ -103,6 +103,8 @@ pub(crate) fn draw(seed: u64, shape: &mut Shape) {
     shape.request_timeout = REQUEST_TIMEOUT;
     shape.command_bytes_max = value_bytes + 64;
     shape.batch_bytes_max = 4 << 10;
+    // The check of the throughput is computed from these sizes.
+    shape.is_unequal = false;
     shape.ring_bytes = 256 << 10;
     shape.window_slots_max = 1024;
     shape.window_bytes_max = 1 << 20;

@@ -260,6 +260,9 @@ pub(crate) fn options(
     options.checkpoints_kept = shape.checkpoints_kept;
     options.log_tail_bytes = shape.log_tail_bytes;
 
+    if shape.is_unequal {
+        crate::limits::vary_options(&mut options, shape, seed);
+    }
     options.consensus.buggify = buggify.clone();
     options
 }

@@ -433,6 +433,13 @@ fn converge(world: &mut World, bound: u64, fresh: &[usize], written: &mut [Optio
             Some(_) => restart_failed_logs(world),
         }
     }
+
+    let members = world.core.iter().filter(|node| is_member(world, **node));
+    let processes = members.filter_map(|node| world.replicas[*node].process.as_ref());
+    let limits: Vec<usize> = processes.map(|it| it.handle.command_bytes_max()).collect();
+    if let Err(why) = world.clients.limits.check(&limits) {
+        world.fail(why);
+    }
 }
 
 /// Whether the leader stays for some election timeouts. A change of leader fails the run, unless a

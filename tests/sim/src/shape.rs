@@ -27,6 +27,11 @@ pub(crate) struct Shape {
     pub(crate) with_store: bool,
     /// Whether the replicas are used as a storage service uses them: see `service.rs`.
     pub(crate) is_service: bool,
+    /// Whether the settings of the replicas differ, and the limit on commands changes: see
+    /// `limits.rs`.
+    pub(crate) is_unequal: bool,
+    /// Whether the latency of the network permits timers of a few milliseconds.
+    pub(crate) has_fast_network: bool,
     /// Passive followers, as a bit set.
     pub(crate) passive: u64,
     /// Membership changes, if there are any.
@@ -160,6 +165,9 @@ const STORE_STREAM: u64 = 720;
 
 /// Random stream for storage services, chosen like [`MEMBERS_STREAM`].
 const SERVICE_STREAM: u64 = 131_463;
+
+/// Random stream for replicas whose settings differ, chosen like [`MEMBERS_STREAM`].
+const UNEQUAL_STREAM: u64 = 458_043;
 
 impl Shape {
     /// Draws the shape of `seed`.
@@ -346,6 +354,8 @@ impl Shape {
             slow_tasks_seed: tasks.word(),
             with_store: Random::split(seed, STORE_STREAM).chance(100_000),
             is_service: Random::split(seed, SERVICE_STREAM).chance(200_000),
+            is_unequal: Random::split(seed, UNEQUAL_STREAM).chance(200_000),
+            has_fast_network: !slow,
             passive: 0,
             members: None,
             sessions: None,

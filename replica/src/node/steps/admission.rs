@@ -13,11 +13,12 @@ use crate::links::Links;
 use crate::node::application::Application;
 use crate::node::checkpoints::Checkpoints;
 use crate::node::clients::Clients;
+use crate::node::command_limit::LimitRequest;
 use crate::node::divergence::Divergence;
 use crate::node::environment::Environment;
 use crate::node::inbox::Inbox;
 use crate::node::log::ReplicaLog;
-use crate::node::members::{Goal, MembersRequest};
+use crate::node::members::{Barrier, Goal, MembersRequest};
 use crate::node::reads::Read;
 use crate::node::report::Metrics;
 use crate::node::scrub::Scrub;
@@ -159,6 +160,7 @@ impl Admission<'_> {
                 | Request::ResetTime { .. }
                 | Request::Transfer { .. }
                 | Request::Members { .. }
+                | Request::Limit { .. }
                 | Request::Change { .. } => true,
             };
             has_room || has_failed
@@ -238,6 +240,14 @@ impl Admission<'_> {
             }
             Request::Transfer { to, reply } => self.transfer_leadership(to, reply),
             Request::Members { goal, reply } => self.begin_members(goal, reply, arrived_at),
+            Request::Limit { .. } if self.clients.limit.is_some() => {
+                self.reject(request, Reason::Busy);
+            }
+            Request::Limit { bytes, reply } => {
+                let barrier = self.begin_barrier(arrived_at);
+                let deadline = arrived_at + nanos(self.env.options.request_timeout);
+                self.clients.limit = Some(LimitRequest::new(bytes, barrier, reply, deadline));
+            }
             Request::Change { change, reply } => {
                 let outcome = self.change_members(change).inspect_err(|error| {
                     tracing::warn!(%error, "membership change rejected");
@@ -329,10 +339,31 @@ impl Admission<'_> {
         if self.clients.members.is_some() {
             return self.reject(Request::Members { goal, reply }, Reason::Busy);
         }
+        let barrier = self.begin_barrier(arrived_at);
+        self.clients.members = Some(MembersRequest::new(goal, reply, barrier));
+    }
+
+    fn begin_barrier(&mut self, arrived_at: Nanos) -> Barrier {
         let (passed, barrier) = oneshot::channel();
         let read = Read { count: 0, queries: Bytes::new(), reply: passed, arrived_at };
         self.read(Consistency::Linearizable, read);
-        self.clients.members = Some(MembersRequest::new(goal, reply, barrier));
+        barrier
+    }
+
+    /// Completes the change of the limit that a caller waits for, or sends it to the leader.
+    pub(crate) fn pursue_limit(&mut self) {
+        let now = self.env.now();
+        let applied = self.application.summary.limit;
+        self.clients.limit = self.clients.limit.take().and_then(|it| it.check(applied, now));
+
+        let due = self.clients.limit.as_mut().and_then(|it| it.begin_repetition(now));
+        let Some(groups) = due.map(|command| command.to_group()) else { return };
+        self.core.wake_up(now);
+        if self.core.is_leader() {
+            self.on_forward(self.core.node(), groups);
+        } else if let Some(target) = self.core.request_target() {
+            self.links.post(target, &Message::Forward { groups });
+        }
     }
 
     /// Completes the membership change that a caller waits for, or asks for its next step.

@@ -447,6 +447,7 @@ impl Checkpointer<'_> {
 
         self.checkpoints.restoring = false;
         self.application.change(|state| state.resume(restored));
+        self.env.shared.publish_limit(head.limit);
         self.env.shared.applied.store(slot.0, Ordering::Release);
         if let Some(storage) = &mut self.checkpoints.storage {
             storage.ahead = None;

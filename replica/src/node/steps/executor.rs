@@ -100,7 +100,7 @@ impl Executor<'_> {
             *value = batch;
         }
         let slot = self.core.applied_slot().next();
-        Some(Work::Resolve { slot, bytes_max: self.env.options.command_bytes_max })
+        Some(Work::Resolve { slot, bytes_max: self.env.shared.command_bytes_max() })
     }
 
     /// The barrier of a leader follows all slots that were chosen before its start. If it does not
@@ -377,6 +377,7 @@ impl Executor<'_> {
     pub(crate) fn note_applied(&mut self, slot: Slot) {
         self.env.shared.applied.store(slot.0, Ordering::Release);
         let summary = &self.application.summary;
+        self.env.shared.publish_limit(summary.limit);
         self.env.shared.lease_reads.on_applied(
             slot,
             summary.time_ms,

@@ -13,7 +13,7 @@ use crate::node::report::Metrics;
 use crate::node::throttle::Throttle;
 use crate::state::replicated_time::ReplicatedTime;
 use crate::state::resolution::count_unresolved;
-use quorate_consensus::batch::NewCluster;
+use quorate_consensus::batch::{CommandLimit, NewCluster};
 use quorate_consensus::buggify::Point;
 use quorate_consensus::{Ballot, BootstrapRecord, Message, Nanos, NodeId, Paxos, Value};
 use std::sync::atomic::Ordering;
@@ -115,6 +115,11 @@ impl Proposer<'_> {
             } else {
                 self.outbox.next_batch(self.clients, &mut self.inbox.forwarded, time_ms, bytes_max)
             };
+            // Every batch sets the first limit until one is applied: any of them may be lost.
+            if self.application.summary.limit.number == 0 {
+                let limit = CommandLimit::initial(self.env.options.command_bytes_max as u32);
+                batch = batch.preceded_by(&limit.to_group());
+            }
             if let Some(command) = self.new_cluster_command() {
                 batch = batch.preceded_by(&command.to_group());
             }

@@ -402,7 +402,7 @@ pub(crate) fn renamenx(args: Args<'_>) -> Parsed<'_> {
     Ok(Command::Rename { from: args.at(1), to: args.at(2), only_if_absent: true })
 }
 
-/// `CONFIG SET maxmemory`. All other settings belong to one replica.
+/// `CONFIG SET maxmemory`. It is part of the state of the store.
 pub(crate) fn config_set(args: Args<'_>) -> Parsed<'_> {
     if args.len() != 4 {
         return Err(super::config::UNSUPPORTED.into());
@@ -413,7 +413,7 @@ pub(crate) fn config_set(args: Args<'_>) -> Parsed<'_> {
 }
 
 /// An amount of memory with an optional unit, as in Redis: `kb` is 1024 bytes, `k` is 1000.
-fn memory_bytes(text: &[u8]) -> Option<u64> {
+pub(super) fn memory_bytes(text: &[u8]) -> Option<u64> {
     let digits = text.iter().take_while(|byte| byte.is_ascii_digit()).count();
     let (number, unit) = text.split_at(digits);
     let units = [("", 0, 0), ("b", 0, 0), ("k", 3, 0), ("kb", 0, 10), ("m", 6, 0), ("mb", 0, 20)];

@@ -1,5 +1,6 @@
-//! `CONFIG`: the Redis settings that tools read, and those that one replica can change.
+//! `CONFIG`: the Redis settings that tools read, and those that can be changed.
 
+use super::quorate_command::Deferred;
 use crate::backend::Backend;
 use crate::pubsub::Notifications;
 use crate::session::Session;
@@ -9,11 +10,17 @@ use crate::wire::keyword::is;
 use crate::wire::writer::Writer;
 use quorate_store::{Args, DATABASES, glob, parse_integer};
 
-pub(crate) const UNSUPPORTED: &str = "ERR CONFIG SET supports maxmemory by itself, notify-keyspace-events, slowlog-log-slower-than \
-     and slowlog-max-len: the other settings are read from the configuration when the server starts";
+pub(crate) const UNSUPPORTED: &str = "ERR CONFIG SET supports maxmemory or proto-max-bulk-len by itself, notify-keyspace-events, \
+     slowlog-log-slower-than and slowlog-max-len: the other settings are read from the \
+     configuration when the server starts";
+
+/// Whether these arguments of `CONFIG` change the cluster's limit on values.
+pub(crate) fn sets_max_bulk_bytes(args: Args<'_>) -> bool {
+    args.len() == 4 && is(args.at(1), "set") && is(args.at(2), "proto-max-bulk-len")
+}
 
 pub(super) fn run(
-    session: &Session,
+    session: &mut Session,
     args: Args<'_>,
     backend: &impl Backend,
     writer: &mut Writer<'_>,
@@ -24,6 +31,13 @@ pub(super) fn run(
     if is(args.at(1), "resetstat") {
         session.statistics.reset(backend.expired_keys());
         return writer.ok();
+    }
+    if sets_max_bulk_bytes(args) {
+        match super::arguments::memory_bytes(args.at(3)) {
+            Some(bytes) => session.deferred = Some(Deferred::MaxBulkBytes(bytes)),
+            None => writer.error("ERR CONFIG SET failed - argument must be a memory value"),
+        }
+        return;
     }
     match set(session, args.from(2), backend) {
         Ok(()) => writer.ok(),
@@ -77,7 +91,7 @@ fn get(session: &Session, patterns: Args<'_>, backend: &impl Backend, writer: &m
         ("maxmemory", backend.memory().max.to_string()),
         ("maxmemory-policy", "noeviction".to_owned()),
         ("notify-keyspace-events", backend.broker().notifications().to_string()),
-        ("proto-max-bulk-len", settings.max_bulk_bytes.to_string()),
+        ("proto-max-bulk-len", backend.size_limits().max_bulk_bytes.to_string()),
         ("save", String::new()),
         ("slowlog-log-slower-than", threshold_us.to_string()),
         ("slowlog-max-len", len_max.to_string()),

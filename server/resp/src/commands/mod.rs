@@ -4,7 +4,7 @@
 pub(crate) mod arguments;
 mod client;
 pub(crate) mod cluster_protocol;
-mod config;
+pub(crate) mod config;
 pub(crate) mod info;
 pub(crate) mod local;
 pub(crate) mod quorate_command;

@@ -8,10 +8,12 @@ use bytes::BytesMut;
 use quorate_store::{Args, parse_integer};
 use std::sync::atomic::Ordering;
 
-/// A subcommand that waits for the replica, and is therefore the last request of its batch.
+/// A command that waits for the replica, and is therefore the last request of its batch.
 #[derive(Debug)]
 pub(crate) enum Deferred {
     Members(String),
+    /// The value of `CONFIG SET proto-max-bulk-len`.
+    MaxBulkBytes(u64),
     Init(Grace),
 }
 
@@ -52,7 +54,7 @@ pub(crate) fn run<B: Backend>(
     }
 }
 
-/// Completes a [`Deferred`] subcommand.
+/// Completes a [`Deferred`] command.
 pub(crate) async fn complete<B: Backend>(session: &mut Session, backend: &B, out: &mut BytesMut) {
     let Some(deferred) = session.deferred.take() else { return };
     let mut discarded = BytesMut::new();
@@ -65,6 +67,10 @@ pub(crate) async fn complete<B: Backend>(session: &mut Session, backend: &B, out
         },
         Deferred::Init(grace) => match backend.init(grace).await {
             Ok(outcome) => return Writer::new(out, protocol).simple(&outcome),
+            Err(error) => error,
+        },
+        Deferred::MaxBulkBytes(bytes) => match backend.set_max_bulk_bytes(bytes).await {
+            Ok(()) => return Writer::new(out, protocol).ok(),
             Err(error) => error,
         },
     };

@@ -109,8 +109,8 @@ where
         let settings = Arc::clone(&session.settings);
         Connection {
             stream,
+            parser: Parser::new(backend.size_limits().parser_limits()),
             backend,
-            parser: Parser::new(settings.parser_limits()),
             account: Account::new(Arc::clone(&session.statistics.memory), session.client.id),
             settings,
             session,
@@ -174,7 +174,7 @@ where
             }
             if self.session.closing {
                 self.input = BytesMut::new();
-                close(&mut self.stream, self.settings.max_request_bytes).await;
+                close(&mut self.stream, self.backend.size_limits().max_request_bytes).await;
                 return Ok(false);
             }
             if needs_input {
@@ -221,6 +221,7 @@ where
     /// Parses the input into the batch. Returns whether the next request needs more input.
     fn fill_batch(&mut self) -> bool {
         let Connection { session, batch, parser, backend, .. } = self;
+        parser.set_limits(backend.size_limits().parser_limits());
         let mut consumed = 0;
         let needs_input = loop {
             if batch.requests >= self.settings.max_batch_commands || session.is_interrupted() {

@@ -40,8 +40,8 @@ async fn large_set_is_a_batch_of_its_own() {
     let length = Commands::LARGE_BYTES;
     let set =
         |length| format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${length}\r\n{}\r\n", "x".repeat(length));
-    let settings = Settings { max_command_bytes: length + 100, ..Settings::default() };
-    let mut c = Client::connect_with(&backend, settings, 4 * length);
+    backend.limit_commands(length + 100);
+    let mut c = Client::connect_with(&backend, Settings::default(), 4 * length);
 
     c.send(format!("{}APPEND k y\r\n", set(length)).as_bytes()).await;
     c.expect(&format!("+OK\r\n:{}\r\n", length + 1)).await;
@@ -288,8 +288,9 @@ async fn large_value_is_accepted_up_to_the_limit() {
 
 #[tokio::test]
 async fn transaction_that_exceeds_the_limit_is_aborted() {
-    let settings = Settings { max_command_bytes: 1_000, ..Settings::default() };
-    let mut c = Client::connect_with(&Single::new(1), settings, 1 << 20);
+    let backend = Single::new(1);
+    backend.limit_commands(1_000);
+    let mut c = Client::connect_with(&backend, Settings::default(), 1 << 20);
     let set = format!("SET k {}\r\n", "x".repeat(600));
     c.send(format!("MULTI\r\n{set}{set}PING\r\nEXEC\r\n").as_bytes()).await;
     let rejected = "-ERR transaction exceeds the limit of 1000 bytes, or has too many commands\r\n";

@@ -58,6 +58,7 @@ struct Inner {
     /// The error of the next calls.
     failure: Mutex<Option<SubmitError>>,
     cluster_protocol: Mutex<ClusterProtocol>,
+    max_command_bytes: AtomicUsize,
 }
 
 impl Single {
@@ -83,6 +84,7 @@ impl Single {
             replies_max: AtomicUsize::new(usize::MAX),
             failure: Mutex::new(None),
             cluster_protocol: Mutex::new(ClusterProtocol { active: 1, supported: Vec::new() }),
+            max_command_bytes: AtomicUsize::new(SizeLimits::default().max_command_bytes),
         }))
     }
 
@@ -97,6 +99,10 @@ impl Single {
 
     fn limit_replies(&self, replies_max: usize) {
         self.0.replies_max.store(replies_max, Ordering::SeqCst);
+    }
+
+    fn limit_commands(&self, bytes: usize) {
+        self.0.max_command_bytes.store(bytes, Ordering::SeqCst);
     }
 
     fn fail_with(&self, failure: Option<SubmitError>) {
@@ -146,6 +152,11 @@ impl Single {
 }
 
 impl Backend for Single {
+    fn size_limits(&self) -> SizeLimits {
+        let max_command_bytes = self.0.max_command_bytes.load(Ordering::SeqCst);
+        SizeLimits { max_command_bytes, ..SizeLimits::default() }
+    }
+
     async fn write(&self, count: usize, commands: Commands) -> Result<Bytes, SubmitError> {
         self.0.writes.fetch_add(1, Ordering::SeqCst);
         self.run(count, &commands, |store, now, command, out| {

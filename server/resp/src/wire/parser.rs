@@ -99,6 +99,12 @@ impl Parser {
         }
     }
 
+    /// Changes the limits for the arguments whose headers are not parsed yet.
+    pub fn set_limits(&mut self, limits: ParserLimits) {
+        let max_request_bytes = limits.max_request_bytes.min(MAX_ADDRESSABLE_BYTES);
+        self.limits = ParserLimits { max_request_bytes, ..limits };
+    }
+
     /// Parses the request that starts at `buffer[0]` and returns its length. [`Parser::args`]
     /// returns its arguments; an empty request has none. The next call must start behind the
     /// request.

@@ -1,0 +1,59 @@
+//! Replicas whose configuration files differ, and changes of the limit on values (rule S14).
+
+use crate::process::Cluster;
+use crate::process::client::{Client, Outcome, Reply};
+
+const MIB: usize = 1 << 20;
+
+fn limit(cluster: &Cluster, node: u16) -> Reply {
+    match Client::new(&cluster.address(node)).insist("CONFIG GET proto-max-bulk-len") {
+        Reply::Array(Some(mut pair)) => pair.remove(1),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn wait_for_limit(cluster: &Cluster, bytes: usize) {
+    let expected = Reply::Bulk(Some(bytes.to_string().into()));
+    cluster.wait("the limit at all replicas", || {
+        (1..=3).all(|node| limit(cluster, node) == expected).then_some(())
+    });
+}
+
+#[test]
+fn limit_is_changed_by_one_command_and_no_file_can_stop_commits() {
+    // The rings of replica 1 have 4 MiB, and those of the others more.
+    let mut cluster = Cluster::prepare("limits-unequal", "file", |config| {
+        let node = usize::from(config.replica.node);
+        config.client.value_bytes_max = node * MIB;
+        config.replica.segment_bytes = (node * MIB / 4) as u64;
+        config.limits.window_bytes_max = Some(node * 1000);
+    });
+    cluster.start_all();
+    let follower = cluster.follower(&[]);
+    let mut client = Client::new(&cluster.address(follower));
+    assert_eq!(client.insist("STRLEN long"), Reply::Integer(0));
+
+    for wrong in ["1", "32mb", "many"] {
+        let reply = client.reply(&format!("CONFIG SET proto-max-bulk-len {wrong}"));
+        assert!(matches!(&reply, Reply::Error(text) if text.contains("CONFIG SET failed")));
+    }
+    // The open connection takes the new limit, too.
+    assert!(client.words("CONFIG SET proto-max-bulk-len 7mb").is_ok());
+    wait_for_limit(&cluster, 7 * MIB);
+    let outcome = client.call(&[b"SET", b"long", &vec![b'v'; 7 * MIB]]);
+    assert!(outcome.is_ok(), "{outcome:?}");
+
+    // The long value is near the end of each log when the limit falls, and when all restart.
+    assert!(client.words("CONFIG SET proto-max-bulk-len 4kb").is_ok());
+    cluster.kill_all();
+    cluster.start_all();
+    wait_for_limit(&cluster, 4096);
+    for node in 1..=3 {
+        let mut client = Client::new(&cluster.address(node));
+        assert_eq!(client.insist("STRLEN long"), Reply::Integer(7 * MIB as i64));
+        assert!(client.call(&[b"SET", b"short", &[b'v'; 4096]]).is_ok());
+        let above = client.call(&[b"SET", b"short", &[b'v'; 4097]]);
+        assert!(matches!(above, Outcome::Reply(Reply::Error(_)) | Outcome::Unknown(_)));
+    }
+    cluster.converged();
+}

@@ -1,0 +1,100 @@
+//! Replicas whose settings differ, and changes of the cluster's limit on commands (rule S14).
+//!
+//! Each start of a replica draws its own sizes, as after a change of its configuration file. The
+//! limit rises far above the smallest rings and segments, and falls while larger values are in the
+//! logs. The usual checks demand that commits continue, and that the states are equal.
+
+use crate::random::Random;
+use crate::shape::{MS, Shape};
+use quorate_consensus::Nanos;
+use quorate_replica::{Failure, Handle, NodeOptions, Pending};
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+
+/// The highest limit: more than two of the smallest segments.
+const COMMAND_BYTES_MAX: usize = 40 << 10;
+
+/// No limit is below that of the shape, for which most commands are drawn.
+fn draw_limit(shape: &Shape, random: &mut Random) -> usize {
+    random.pick(&[0, 5_000, COMMAND_BYTES_MAX, COMMAND_BYTES_MAX]).max(shape.command_bytes_max)
+}
+
+/// Replaces the settings of the shape by those of one start of one replica.
+pub(crate) fn vary_options(options: &mut NodeOptions, shape: &Shape, seed: u64) {
+    let random = &mut Random::split(seed, 1);
+    options.command_bytes_max = draw_limit(shape, random);
+    options.batch_bytes_max = random.pick(&[64, 2048, COMMAND_BYTES_MAX]);
+    options.ring_bytes = random.pick(&[2048, 6400, 128 << 10]);
+    options.checkpoints_kept = options.checkpoints_kept.max(random.pick(&[1, 2]));
+    options.log_tail_bytes = random.pick(&[0, 64 << 10]);
+
+    let settings = &mut options.consensus;
+    settings.window_slots_max = random.pick(&[1, 16, 1024]);
+    settings.window_bytes_max = random.pick(&[512, 8 << 10, 1 << 20]);
+    settings.cache_bytes_max = random.pick(&[0, 16 << 10, 1 << 20]);
+
+    // The heartbeats of the others are then further apart than the election timeout of this one.
+    // The bounds of the checks follow the shape, so no replica may be slower than that.
+    if shape.has_fast_network && shape.heartbeat == 25 * MS && random.chance(300_000) {
+        settings.heartbeat_interval = Nanos(shape.heartbeat / 8);
+        settings.election_timeout_min = Nanos(shape.election_min / 8);
+        settings.election_timeout_max = Nanos(shape.election_max / 8);
+        settings.lease = Nanos(shape.lease / 8);
+    }
+}
+
+/// The segment size of a new log.
+pub(crate) fn draw_segment_bytes(seed: u64) -> u64 {
+    Random::split(seed, 2).pick(&[16 << 10, 16 << 10, 32 << 10, 256 << 10])
+}
+
+/// An operator who changes the limit, one change at a time.
+#[derive(Debug, Default)]
+pub(crate) struct LimitChanges {
+    in_flight: Option<(usize, Pending<()>)>,
+    /// The last change that was acknowledged.
+    acknowledged: Option<usize>,
+    /// Changes that may take effect at any time.
+    unknown: Vec<usize>,
+}
+
+impl LimitChanges {
+    /// Sometimes begins a change at the replica of `handle`.
+    pub(crate) fn step(&mut self, handle: &Handle, shape: &Shape, random: &mut Random) {
+        self.poll();
+        if self.in_flight.is_none() && random.chance(30_000) {
+            // The last digits identify the change.
+            let bytes = draw_limit(shape, random) + random.below(100) as usize;
+            self.in_flight = Some((bytes, handle.set_command_bytes_max(bytes)));
+        }
+    }
+
+    fn poll(&mut self) {
+        let Some((bytes, pending)) = &mut self.in_flight else { return };
+        match Pin::new(pending).poll(&mut Context::from_waker(Waker::noop())) {
+            Poll::Pending => return,
+            Poll::Ready(Ok(())) => self.acknowledged = Some(*bytes),
+            Poll::Ready(Err(Failure::Rejected(_))) => {}
+            Poll::Ready(Err(Failure::Unknown(_))) => self.unknown.push(*bytes),
+        }
+        self.in_flight = None;
+    }
+
+    /// Checks the limits of replicas that have applied the same slots, at least one command among
+    /// them.
+    pub(crate) fn check(&mut self, limits: &[usize]) -> Result<(), String> {
+        self.poll();
+        let Some(limit) = limits.first() else { return Ok(()) };
+        if limits.iter().any(|other| other != limit) {
+            return Err(format!("S14: the replicas have the limits {limits:?}"));
+        }
+        let is_open = self.unknown.contains(limit)
+            || self.in_flight.as_ref().is_some_and(|(bytes, _)| bytes == limit);
+        match self.acknowledged {
+            Some(bytes) if bytes != *limit && !is_open => {
+                Err(format!("S14: the limit was set to {bytes}, and is {limit}"))
+            }
+            _ => Ok(()),
+        }
+    }
+}
