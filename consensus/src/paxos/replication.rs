@@ -339,14 +339,19 @@ impl Replication<'_> {
 
 impl State {
     /// Whether [`Paxos::propose`](super::Paxos::propose) accepts a value now. If this replica leads
-    /// and does not, its window is full or it transfers leadership: try again after the next
-    /// commit.
+    /// and does not, its barrier is not chosen yet, its window is full or it transfers leadership:
+    /// try again after the next commit.
+    ///
+    /// Slots survive a change of the leader one by one. If a value could follow a barrier that is
+    /// still open, a later leader could keep that value and overwrite the barrier, and nothing in
+    /// the log would show where the leadership changed (rules P6, S11).
     #[must_use]
     pub fn can_propose(&self) -> bool {
         self.role.leader().is_some_and(|leader| {
             let in_flight = leader.next_slot.0 - self.commit_slot.0 - 1;
             let is_closing = leader.transfer.is_some_and(|transfer| transfer.closing);
             !is_closing
+                && leader.barrier <= self.commit_slot
                 && in_flight < self.settings.window_slots_max
                 && leader.bytes_in_flight < self.settings.window_bytes_max
         })

@@ -5,8 +5,9 @@
 //! It is not enough that a former leader does not forward such a command. The command may be on its
 //! disk, and a later leader may adopt it, even after a leader in between has executed others
 //! (rule P3). So the replicated state must refuse it. The commands of an epoch belong to a session
-//! that the next barrier closes. When the command that opens the session is applied, everything
-//! earlier is, too.
+//! that the next barrier closes. No later leader proposes a command before its barrier is chosen
+//! (rule P6), so the log has a barrier before each of their commands. When the command that opens
+//! the session is applied, everything earlier is, too.
 
 use crate::client::leadership::EpochState;
 use crate::client::local_session::LocalSession;

@@ -62,7 +62,7 @@ pub(crate) struct ReplicatedTime {
 impl ReplicatedTime {
     /// Whether to adjust the time. Once per millisecond, the unit of time stamps, is enough.
     pub(crate) fn is_due(&self, now: Nanos) -> bool {
-        !self.has_majority() || now.since(self.adjusted_at) >= Nanos::MILLISECOND
+        self.majority.is_none() || now.since(self.adjusted_at) >= Nanos::MILLISECOND
     }
 
     /// Takes over how far the applied resets have set time back. After a new one, the next
@@ -118,11 +118,6 @@ impl ReplicatedTime {
 
     pub(crate) fn offset(&self) -> i128 {
         self.offset
-    }
-
-    /// Whether the wall clocks of a majority are known.
-    pub(crate) fn has_majority(&self) -> bool {
-        self.majority.is_some()
     }
 
     /// How far replicated time is ahead of the wall clocks of a majority, in milliseconds.

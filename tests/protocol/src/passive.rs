@@ -330,10 +330,16 @@ pub fn completed_writes_count_after_confirmation_only() {
     let barrier = three.ship(A, B);
     assert_eq!(three.written(A, B, &barrier), Slot::ZERO, "B has promised nothing");
     three.read(B, A, &barrier);
+    // The vote of C chooses the barrier, which must precede commands. C is not passive.
+    three.core(C).on_ring_closed(A);
+    three.row(C, A);
+    let barrier = three.ship(A, C);
+    three.read(C, A, &barrier);
+    three.row(C, A);
     // The write counts after the confirming row.
     three.propose(A, "one");
     let one = three.ship(A, B);
-    assert_eq!(three.written(A, B, &one), Slot::ZERO);
+    assert_eq!(three.written(A, B, &one), barrier.last());
     three.row(B, A);
     assert_eq!(three.core(A).commit_slot(), one.last());
     // C leads in between without B, and then A again. B reads nothing, and its channel remains up.

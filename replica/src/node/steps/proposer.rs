@@ -188,14 +188,14 @@ impl Proposer<'_> {
             || self.clients.proxy.is_due()
     }
 
-    /// Whether there is something to propose, and the window has room.
+    /// Whether there is something to propose, and the window has room. The core takes nothing
+    /// before the barrier is chosen, and the votes for that have brought the clocks of a majority
+    /// (rule T4).
     fn is_batch_due(&self) -> bool {
         let has_commands = self.has_other_commands() || self.clients.epochs.is_due();
         (has_commands && self.throttle.is_open() || self.tick_is_due())
             && self.core.can_propose()
             && !self.outbox.is_collecting(self.core)
-            // With the first committed entry, a quorum has sent its clocks.
-            && (self.time.has_majority() || self.core.has_committed_barrier())
             && self.has_quorum_the_backup()
             && !self.env.buggify(Point::SmallWindow)
     }
