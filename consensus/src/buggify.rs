@@ -83,6 +83,9 @@ impl Point {
 #[derive(Clone, Debug, Default)]
 pub struct Buggify {
     injector: Option<Arc<Injector>>,
+    /// Replaces the budget of replies (rule S7), which simulated commands would never spend. It is
+    /// no [`Point`], since it must be the same at all replicas and at all times.
+    pub reply_budget: Option<usize>,
 }
 
 impl Buggify {
@@ -91,7 +94,7 @@ impl Buggify {
     #[must_use]
     pub fn new(seed: u64, rates: [u64; Point::ALL.len()]) -> Self {
         let injector = Injector { state: AtomicU64::new(seed), rates, ..Injector::default() };
-        Self { injector: Some(Arc::new(injector)) }
+        Self { injector: Some(Arc::new(injector)), reply_budget: None }
     }
 
     /// Whether to inject the fault of `point` this time.

@@ -37,9 +37,6 @@ pub const SESSIONS_MAX: usize = 4096;
 /// Maximum number of closed sessions in the table. They prevent a delayed copy of the opening
 /// command from opening the session again. The least recently used are dropped first.
 pub const CLOSED_MAX: usize = 16_384;
-/// Size of the replies that a session has not acknowledged, from which on its commands are
-/// deferred.
-pub const SESSION_BYTES_MAX: usize = 16 << 20;
 /// Size of all replies in the table between two slots. Beyond it the session with the most loses
 /// them: its retries find that the commands were applied, but not their replies.
 pub const TABLE_BYTES_MAX: usize = 64 << 20;
@@ -90,6 +87,9 @@ struct Session {
     outcomes: VecDeque<Outcomes>,
     /// The sum of [`Outcomes::bytes`].
     bytes: usize,
+    /// The slot of its last group, and `bytes` at its first group in that slot. It has no meaning
+    /// in later slots, so a checkpoint does not contain it.
+    backlog: (Slot, usize),
 }
 
 /// The sessions of the cluster.
@@ -126,12 +126,19 @@ impl SessionTable {
         self.len() == 0
     }
 
-    /// A table that contains only this session, as it is now.
+    /// A table that contains only those of these sessions that are open, as they are now.
     #[must_use]
-    pub fn only(&self, session: u64) -> Self {
-        let found = self.sessions.get_key_value(&session);
-        let sessions = found.map(|(number, session)| (*number, session.clone())).into_iter();
-        Self { sessions: sessions.collect(), ..Self::default() }
+    pub fn only(&self, numbers: impl IntoIterator<Item = u64>) -> Self {
+        let mut table = Self::restored(self.times());
+        for number in numbers {
+            if let Some(session) = self.get(number)
+                && !table.sessions.contains_key(&number)
+            {
+                table.bytes += session.bytes;
+                table.sessions.insert(number, session.clone());
+            }
+        }
+        table
     }
 
     fn get(&self, number: u64) -> Option<&Session> {
@@ -178,14 +185,16 @@ impl SessionTable {
         self.bytes
     }
 
-    /// How many bytes of replies `session` may add before its commands are deferred (rule S7).
+    /// The size of the replies that `session` had not acknowledged at its first group in the slot
+    /// that is being applied. The replies of that slot do not count, so that a leader knows before
+    /// it executes a batch which sessions are deferred (rules S7, S13).
     #[inline]
     #[must_use]
-    pub fn room(&self, session: u64) -> usize {
-        self.get(session).map_or(0, |session| SESSION_BYTES_MAX.saturating_sub(session.bytes))
+    pub fn backlog(&self, session: u64) -> usize {
+        self.get(session).map_or(0, |session| session.backlog.1)
     }
 
-    /// Drops replies until the table is within [`TABLE_BYTES_MAX`]. Called before each batch, so
+    /// Drops replies until the table is within [`TABLE_BYTES_MAX`]. Called before each slot, so
     /// that the replies of a batch remain until they are delivered.
     pub fn shrink(&mut self) {
         while self.bytes > TABLE_BYTES_MAX
@@ -265,6 +274,7 @@ impl SessionTable {
             idle_ms,
             outcomes: VecDeque::new(),
             bytes: 0,
+            backlog: (Slot::ZERO, 0),
         };
         if let Some(at) = session.expires_ms() {
             self.expires_ms = if self.expires_ms == 0 { at } else { self.expires_ms.min(at) };
@@ -288,7 +298,11 @@ impl SessionTable {
         session.last_used = slot;
         session.last_used_ms = now_ms;
         let next_sequence = session.next_sequence;
-        self.bytes -= session.drop_below(group.acknowledged_below);
+        let acknowledged_bytes = session.drop_below(group.acknowledged_below);
+        if session.backlog.0 != slot {
+            session.backlog = (slot, session.bytes);
+        }
+        self.bytes -= acknowledged_bytes;
 
         // Saturates: such a sequence number is invalid, and is reported as a gap.
         let end = group.first_sequence.saturating_add(u64::from(group.count));

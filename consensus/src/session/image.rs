@@ -68,6 +68,7 @@ impl SessionTable {
             idle_ms: bytes.get_u64_le(),
             outcomes: VecDeque::new(),
             bytes: 0,
+            backlog: (Slot::ZERO, 0),
         };
         let in_order = self.sessions.last_key_value().is_none_or(|(last, _)| *last < number);
         if number == 0 || !in_order {

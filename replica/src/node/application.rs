@@ -18,6 +18,7 @@ use crate::state::replicated_state::{AppliedCommands, Outcomes, Position, Replic
 use crate::state::state_machine::{self, CheckpointView, StateMachine, catch};
 use crate::status::Problem;
 use quorate_consensus::batch::{CommandLimit, GroupHeader, SessionCommand, take_item};
+use quorate_consensus::buggify::Buggify;
 use quorate_consensus::session::SessionTable;
 use quorate_consensus::{Entry, Nanos, Paxos, ReplyPayload, Settings, Slot, Value};
 use std::collections::VecDeque;
@@ -193,7 +194,7 @@ impl Outcomes for Vec<Outcome> {
             if let Outcome::Recorded(session, kept @ None)
             | Outcome::Deferred(GroupHeader { session, .. }, _, kept @ None) = outcome
             {
-                *kept = Some(Box::new(sessions.only(*session)));
+                *kept = Some(Box::new(sessions.only([*session])));
             }
         }
     }
@@ -292,12 +293,13 @@ impl Machine {
 }
 
 impl Application {
-    pub(crate) fn new(mut machine: Box<dyn StateMachine>) -> Self {
+    pub(crate) fn new(mut machine: Box<dyn StateMachine>, buggify: &Buggify) -> Self {
         let is_durable = machine.as_durable().is_some();
         let describe = machine.describe();
         let is_privileged = machine.privileged();
         let is_unresolved = machine.unresolved();
-        let state = ReplicatedState::new(machine);
+        let mut state = ReplicatedState::new(machine);
+        state.budget = buggify.reply_budget.unwrap_or(state.budget);
         Self {
             summary: Summary::of(&state),
             position: state.position.clone(),

@@ -54,9 +54,10 @@ pub(super) struct Batch {
 pub(super) enum Held {
     /// It waits until all earlier slots are applied.
     Waiting(Value),
-    /// A task has it.
-    Resolving,
-    Resolved(Value),
+    /// A task has a copy of it.
+    Resolving(Value),
+    /// `resolved` may be proposed for `slot`, and for no other one.
+    Resolved { original: Value, resolved: Value, slot: Slot },
 }
 
 impl Batch {

@@ -88,9 +88,9 @@ impl Parts {
         let epochs = Epochs::new(session, request_timeout, shared.epoch.clone());
         Ok(Self {
             log: ReplicaLog::new(log, recovered, &options),
+            application: Application::new(machine, &options.consensus.buggify),
             env: Environment { options, shared, clock: Clock::default(), clock_offset: None },
             links,
-            application: Application::new(machine),
             time: ReplicatedTime::default(),
             checkpoints,
             scrub: Scrub::default(),

@@ -277,7 +277,7 @@ impl Running<'_> {
         inbox.len() == 0
             && self.parts.clients.log_reads.is_empty()
             && !self.parts.has_commands()
-            && !matches!(self.parts.outbox.held, Some(super::outbox::Held::Resolved(_)))
+            && !matches!(self.parts.outbox.held, Some(super::outbox::Held::Resolved { .. }))
             && !self.has_task()
             && !self.core.has_rare_effects()
             && !self.core.has_due_rows()

@@ -4,7 +4,7 @@
 
 use crate::checkpoint::{Contents, Head, Preamble};
 use crate::state::omissions::Omissions;
-use crate::state::replies::{DueCommands, PREPARED, Replies, next_items};
+use crate::state::replies::{DueCommands, PREPARED, REPLY_BUDGET_BYTES, Replies, next_items};
 use crate::state::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};
 use bytes::Bytes;
 use quorate_consensus::batch::{
@@ -41,13 +41,12 @@ pub(crate) struct ReplicatedState<M: StateMachine + ?Sized> {
     configuration: Option<(Slot, Configuration)>,
     /// The command that is being applied.
     pub(crate) position: Position,
-    replies: Replies,
+    pub(super) replies: Replies,
+    /// [`REPLY_BUDGET_BYTES`], except in a simulation.
+    pub(crate) budget: usize,
     /// Bytes of replies that the value that is being applied may still add.
     room: usize,
 }
-
-/// Size of the replies to one value from which on its further commands are deferred.
-const VALUE_REPLY_BYTES_MAX: usize = 16 << 20;
 
 /// Position of a command in a value, as the distance of its item from the end. Other threads may
 /// read it.
@@ -111,6 +110,8 @@ pub(crate) trait Outcomes {
     fn on_session_command(&mut self, _command: SessionCommand) {}
 }
 
+impl Outcomes for () {}
+
 /// Commands of one group that were applied for the first time.
 pub(crate) struct AppliedCommands<'a> {
     pub(crate) session: u64,
@@ -138,6 +139,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             configuration: None,
             position: Position::default(),
             replies: Replies::default(),
+            budget: REPLY_BUDGET_BYTES,
             room: 0,
         }
     }
@@ -189,7 +191,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             configurations: self.configurations(record),
             contents,
         };
-        // The next batch does the same first, so the restored state behaves like this one.
+        // The next slot does the same first, so the restored state behaves like this one.
         let mut sessions = self.sessions.clone();
         sessions.shrink();
         Preamble { head, sessions, omissions: self.omissions.clone() }
@@ -208,6 +210,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
     pub(crate) fn apply(&mut self, slot: Slot, value: &Value, outcomes: &mut impl Outcomes) {
         self.extend_digest(slot.0 << 32 | u64::from(value.checksum));
         self.position.set(0);
+        self.sessions.shrink();
         let (ValueKind::Commands, Some((stamp, mut bytes))) =
             (value.kind, value.bytes.split_first_chunk())
         else {
@@ -218,7 +221,6 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             return;
         };
 
-        self.sessions.shrink();
         let stamp = u64::from_le_bytes(*stamp);
         if stamp > self.time_ms {
             self.time_ms = stamp;
@@ -226,7 +228,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             self.machine.advance(self.machine_time_ms(stamp));
         }
 
-        self.room = VALUE_REPLY_BYTES_MAX;
+        self.room = self.budget;
         let mut commands_before = 0;
         while let Some(group) = take_group(&mut bytes) {
             if group.header.session == CONTROL_SESSION {
@@ -266,16 +268,17 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         let header = &group.header;
         let session = header.session;
         let first = header.first_sequence + u64::from(duplicates);
-        let room = self.room.min(self.sessions.room(session));
+        let is_deferred = self.room == 0 || self.sessions.backlog(session) >= self.budget;
         let place = |index: u32| (slot, commands_before.wrapping_add(index));
-        self.omissions.note(place(duplicates), room > 0);
-        if room == 0 {
+        self.omissions.note(place(duplicates), !is_deferred);
+        if is_deferred {
             return outcomes.on_deferred(header, first);
         }
 
         let time_ms = self.machine_time_ms(self.time_ms);
         let context = Context { slot, time_ms, reply_bytes_max: REPLY_BYTES_MAX };
         let position = |rest: usize| self.position.set(bytes_after + rest);
+        let room = if header.is_one_request { self.budget } else { self.room };
         let due = DueCommands { group, duplicates, value, room };
         let (replies, end) = self.replies.apply(&mut *self.machine, &context, due, position);
         if end < header.count {

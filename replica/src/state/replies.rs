@@ -11,15 +11,22 @@
 //!   gets fewer replies than it has sent commands, and can send the others again.
 //! * If other requests have, it is *deferred*: it keeps its sequence number, and its session sends
 //!   it again. The caller notices only the delay.
+//!
+//! # Why a request has the budget of a batch
+//!
+//! A request that spends its budget has then spent that of its batch, too. So the replies of a
+//! batch can only *end* it: no command is left out while a later one is applied. A leader that
+//! executes the batch ahead, without knowing the replies, relies on that (rule S13).
 
 use crate::arena;
 use crate::state::state_machine::{Context, StateMachine};
 use bytes::{Bytes, BytesMut};
-use quorate_consensus::batch::{Group, GroupHeader, put_item, take_item};
+use quorate_consensus::batch::{Group, put_item, take_item};
 use quorate_consensus::{Payload, ReplyPayload, Value};
 
-/// Size of the replies to a request from which on its further commands are skipped.
-pub(crate) const REQUEST_REPLY_BYTES_MAX: usize = 16 << 20;
+/// Size of the replies to a request, or to a batch, from which on its further commands are left
+/// out. A session with as many unacknowledged replies waits for a later batch.
+pub(crate) const REPLY_BUDGET_BYTES: usize = 16 << 20;
 /// The same for the queries of a read. It is lower, since to repeat them costs no log.
 pub(crate) const READ_BYTES_MAX: usize = 2 << 20;
 
@@ -40,7 +47,7 @@ pub(crate) struct DueCommands<'a> {
     pub(crate) duplicates: u32,
     /// The value that contains the group.
     pub(crate) value: &'a Payload,
-    /// Size of the replies from which on further requests are deferred; above 0.
+    /// Size of the replies from which on no further command starts; above 0.
     pub(crate) room: usize,
 }
 
@@ -89,14 +96,13 @@ impl Replies {
         DueCommands { group, duplicates, value, room }: DueCommands<'_>,
         position: impl Fn(usize),
     ) -> (ReplyPayload, u32) {
-        let GroupHeader { count, is_one_request, .. } = group.header;
+        let count = group.header.count;
         self.reserve(16 * count as usize);
         let shared_bytes_min = Value::LARGE_BYTES.max(value.len() - value.len() / 8);
-        let bytes_max = if is_one_request { REQUEST_REPLY_BYTES_MAX } else { room };
 
         let mut commands = group.commands;
         let mut index = 0;
-        while index < count && self.items.len() < bytes_max {
+        while index < count && self.items.len() < room {
             if count > 1 && (index as usize).is_multiple_of(PREPARED) {
                 machine.prepare(next_items(commands, &mut [&[]; PREPARED]));
             }

@@ -3,17 +3,27 @@
 //! The leader holds back a batch with such a command until it has applied all earlier slots. Its
 //! state is then the one that every replica will have before that batch. The state machine replaces
 //! the commands by their effects, and the leader proposes the batch.
+//!
+//! # Why the leader applies the batch to a stand-in first
+//!
+//! An effect is right only behind exactly the commands that it was computed behind. But a batch
+//! also has duplicates, gaps, and groups of sessions that are closed, expire or are deferred. To
+//! predict those here would take a second copy of the rules for sessions. Instead
+//! [`ReplicatedState::apply`] itself runs the batch, on a copy of the sessions and with a state
+//! machine that only notes which commands reach it.
+//!
+//! The real run differs from this dry run in one input, the replies, and those can only end a batch
+//! early (see `replies.rs`). So every replica applies the commands that were passed to the state
+//! machine, in that order, up to some point, and nothing before or between them.
 
-use super::replicated_state::ReplicatedState;
+use super::replicated_state::{Position, ReplicatedState};
 use super::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};
 use bytes::{BufMut, BytesMut};
 use quorate_consensus::batch::{
-    BATCH_HEADER_BYTES, CONTROL_SESSION, Group, GroupHeader, SessionCommand, put_item, take_group,
-    take_item,
+    BATCH_HEADER_BYTES, CONTROL_SESSION, Group, GroupHeader, put_item, take_group, take_item,
 };
 use quorate_consensus::{Slot, Value, ValueKind};
 use quorate_transport::integrity::crc32c;
-use std::collections::BTreeMap;
 use std::iter::from_fn;
 
 /// By how much the length prefix of a replaced command can grow.
@@ -35,35 +45,65 @@ pub(crate) fn count_unresolved(batch: &Value, is_unresolved: fn(&[u8]) -> bool) 
     of_clients.flat_map(|group| items(&group)).filter(|command| is_unresolved(command)).count()
 }
 
+/// The state machine of a dry run.
+struct Recorder {
+    position: Position,
+    /// The [`Position`] of each command that it has got.
+    due: Vec<usize>,
+    /// Something else than a command has changed the state. [`StateMachine::resolve`] could not
+    /// know that, so it does not get the commands that follow.
+    is_interrupted: bool,
+}
+
+impl StateMachine for Recorder {
+    fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {
+        if !self.is_interrupted {
+            self.due.push(self.position.get());
+        }
+    }
+
+    fn enter_new_cluster(&mut self, _: u64) {
+        self.is_interrupted = true;
+    }
+
+    fn set_time_back(&mut self, _: u64) {
+        self.is_interrupted = true;
+    }
+
+    fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+}
+
 impl<M: StateMachine + ?Sized> ReplicatedState<M> {
     /// The batch for `slot` with the replacements of the state machine. It grows to at most
     /// `bytes_max`. All earlier slots must be applied.
     pub(crate) fn resolve(&mut self, slot: Slot, batch: &Value, bytes_max: usize) -> Value {
-        let (Some(is_unresolved), Some(stamp)) =
-            (self.machine.unresolved(), batch.bytes.first_chunk())
+        let (Some(is_unresolved), Some((stamp, mut rest))) =
+            (self.machine.unresolved(), batch.bytes.split_at_checked(BATCH_HEADER_BYTES))
         else {
             return batch.clone();
         };
-        let skipped = self.skipped_commands(batch);
-        let due = groups(batch).zip(&skipped).flat_map(|(group, count)| items(&group).skip(*count));
-        let commands: Vec<&[u8]> = due.collect();
+        let (due, time_ms) = self.dry_run(slot, batch);
+        let command_at = |from_end: &usize| take_item(&mut &rest[rest.len() - from_end..]);
+        let commands: Vec<&[u8]> = due.iter().filter_map(command_at).collect();
 
-        let time_ms = self.machine_time_ms(u64::from_le_bytes(*stamp));
         let context = Context { slot, time_ms, reply_bytes_max: REPLY_BYTES_MAX };
         let used = batch.bytes.len() + PREFIX_BYTES * count_unresolved(batch, is_unresolved);
-        let room = bytes_max.saturating_sub(used);
-        let mut replacements = self.machine.resolve(&context, &commands, room).into_iter();
+        let replacements = self.machine.resolve(&context, &commands, bytes_max.saturating_sub(used));
+        let mut replacements = due.into_iter().zip(replacements).peekable();
 
-        let mut bytes = BytesMut::from(&stamp[..]);
+        // The other commands stay in the batch: their senders learn from the log what to repeat.
+        let mut bytes = BytesMut::from(stamp);
         let mut replaced = BytesMut::new();
-        for (group, skipped) in groups(batch).zip(skipped) {
+        while let Some(Group { header, mut commands }) = take_group(&mut rest) {
             replaced.clear();
-            for (index, command) in items(&group).enumerate() {
-                let replacement =
-                    (index >= skipped).then(|| replacements.next()).flatten().flatten();
+            let mut position = commands.len() + rest.len();
+            while let Some(command) = take_item(&mut commands) {
+                let replacement = replacements.next_if(|(due, _)| *due == position);
+                let replacement = replacement.and_then(|(_, replacement)| replacement);
                 put_item(&mut replaced, replacement.as_deref().unwrap_or(command));
+                position = commands.len() + rest.len();
             }
-            GroupHeader { length: replaced.len() as u32, ..group.header }.encode(&mut bytes);
+            GroupHeader { length: replaced.len() as u32, ..header }.encode(&mut bytes);
             bytes.put_slice(&replaced);
         }
         if bytes.len() > bytes_max.max(batch.bytes.len()) {
@@ -73,30 +113,159 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         Value { kind: ValueKind::Commands, checksum: crc32c(&bytes), bytes: bytes.freeze().into() }
     }
 
-    /// For each group, how many of its first commands will not reach the state machine: they are
-    /// duplicates, follow a gap, or have no session.
-    fn skipped_commands(&self, batch: &Value) -> Vec<usize> {
-        // The next sequence number of the sessions of this batch. `None` for a new session.
-        let mut expected: BTreeMap<u64, Option<u64>> = BTreeMap::new();
-        let skipped = |group: Group<'_>| {
-            let GroupHeader { session, first_sequence, count, .. } = group.header;
-            if session == CONTROL_SESSION {
-                for command in items(&group).filter_map(SessionCommand::decode) {
-                    if let SessionCommand::Open { session, .. } = command {
-                        expected.entry(session).or_insert(self.sessions.next_sequence(session));
-                    }
+    /// Returns the [`Position`] of each command of `batch` that would reach the state machine if no
+    /// reply were long, and the replicated time at which it would.
+    fn dry_run(&mut self, slot: Slot, batch: &Value) -> (Vec<usize>, u64) {
+        let position = Position::default();
+        let recorder =
+            Recorder { position: position.clone(), due: Vec::new(), is_interrupted: false };
+        let mut copy = ReplicatedState::new(Box::new(recorder));
+        copy.position = position;
+        copy.time_ms = self.time_ms;
+        copy.set_back_ms = self.set_back_ms;
+        copy.entered = self.entered;
+        copy.budget = self.budget;
+
+        // The table may have thousands of sessions. They affect each other only when it shrinks,
+        // which the next slot would do first anyway, and when one is opened.
+        self.sessions.shrink();
+        let named = || groups(batch).map(|group| group.header.session);
+        copy.sessions = if named().any(|session| session == CONTROL_SESSION) {
+            self.sessions.clone()
+        } else {
+            self.sessions.only(named())
+        };
+
+        // The copy borrows the buffers for replies, which are large.
+        copy.replies = std::mem::take(&mut self.replies);
+        copy.apply(slot, batch, &mut ());
+        self.replies = copy.replies;
+        (copy.machine.due, self.machine_time_ms(copy.time_ms))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+    use quorate_consensus::batch::{NewCluster, ResetTime, SessionCommand};
+    use quorate_consensus::prng;
+
+    /// A command is its number and the length of its reply. Its replacement has one more byte.
+    #[derive(Default)]
+    struct Lists {
+        passed: Vec<Vec<u8>>,
+        applied: Vec<Vec<u8>>,
+    }
+
+    impl StateMachine for Lists {
+        fn apply(&mut self, _: &Context, command: &[u8], reply: &mut BytesMut) {
+            self.applied.push(command.to_vec());
+            reply.put_bytes(0, command[1].into());
+        }
+
+        fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+        fn unresolved(&self) -> Option<fn(&[u8]) -> bool> {
+            Some(|_| true)
+        }
+
+        fn resolve(&mut self, _: &Context, commands: &[&[u8]], _: usize) -> Vec<Option<Bytes>> {
+            self.passed = commands.iter().map(|command| [command, &b"!"[..]].concat()).collect();
+            self.passed.iter().map(|replacement| Some(replacement.clone().into())).collect()
+        }
+    }
+
+    fn resolve_and_apply(state: &mut ReplicatedState<Lists>, slot: u64, batch: BytesMut) -> Lists {
+        let batch = Value { kind: ValueKind::Commands, checksum: 0, bytes: batch.freeze().into() };
+        let resolved = state.resolve(Slot(slot), &batch, usize::MAX);
+        state.apply(Slot(slot), &resolved, &mut ());
+        std::mem::take(&mut *state.machine)
+    }
+
+    // Rule S13.
+    #[test]
+    fn commands_behind_another_change_of_the_state_are_not_resolved() {
+        let changes =
+            [NewCluster { cluster: 1 }.to_group(), ResetTime { set_back_ms: 1 }.to_group()];
+        for change in changes {
+            let mut state = ReplicatedState::new(Box::new(Lists::default()));
+            let open = SessionCommand::Open { session: 7, owner: 0, idle_ms: 0 };
+            state.sessions.control(Slot(1), open);
+
+            // The change has an effect only the first time.
+            for (slot, resolved) in [(2, 1), (3, 2)] {
+                let mut bytes = BytesMut::new();
+                bytes.put_u64_le(slot);
+                for first_sequence in [2 * slot - 3, 2 * slot - 2] {
+                    let header = GroupHeader {
+                        session: 7,
+                        first_sequence,
+                        acknowledged_below: 0,
+                        count: 1,
+                        length: 3,
+                        is_one_request: false,
+                    };
+                    header.encode(&mut bytes);
+                    put_item(&mut bytes, &[0, 0]);
+                    bytes.put_slice(&change);
                 }
-                return usize::MAX;
+                let Lists { passed, applied } = resolve_and_apply(&mut state, slot, bytes);
+                assert_eq!((passed.len(), applied.len()), (resolved, 2));
+                assert!(applied.starts_with(&passed));
+            }
+        }
+    }
+
+    // Rule S13: with duplicates, gaps, long replies, and sessions that open, close and expire.
+    #[test]
+    fn the_applied_commands_are_the_first_ones_that_were_resolved() {
+        let mut state = ReplicatedState::new(Box::new(Lists::default()));
+        state.budget = 400;
+        let mut draws = 0;
+        let mut below = |end: u64| {
+            draws += prng::INCREMENT >> 20;
+            prng::mix(draws) % end
+        };
+
+        let (mut complete, mut ended_early) = (0, 0);
+        for slot in 1..3_000 {
+            let mut bytes = BytesMut::new();
+            bytes.put_u64_le(slot);
+            for number in 0..10 {
+                let session = 1 + slot / 10 + below(3);
+                if below(20) == 0 {
+                    let owner = below(3) as u16;
+                    let open = SessionCommand::Open { session, owner, idle_ms: below(6) };
+                    let close = SessionCommand::Close { session };
+                    bytes.put(if below(10) == 0 { close } else { open }.to_group());
+                }
+                let next = state.sessions.next_sequence(session).unwrap_or(1);
+                let count = 1 + below(3) as u32;
+                let header = GroupHeader {
+                    session,
+                    first_sequence: (next + below(5)).saturating_sub(2).max(1),
+                    acknowledged_below: if below(3) == 0 { next } else { 0 },
+                    count,
+                    length: 3 * count,
+                    is_one_request: below(4) == 0,
+                };
+                header.encode(&mut bytes);
+                for index in 0..count as u8 {
+                    put_item(&mut bytes, &[3 * number + index, below(250) as u8]);
+                }
             }
 
-            let next = match expected.get(&session) {
-                Some(next) => Some(next.unwrap_or(first_sequence)),
-                None => self.sessions.next_sequence(session),
-            };
-            let Some(next) = next.filter(|next| first_sequence <= *next) else { return usize::MAX };
-            expected.insert(session, Some(next.max(first_sequence.saturating_add(count.into()))));
-            (next - first_sequence) as usize
-        };
-        groups(batch).map(skipped).collect()
+            let Lists { passed, applied } = resolve_and_apply(&mut state, slot, bytes);
+            assert!(passed.starts_with(&applied), "slot {slot}: {passed:?}, {applied:?}");
+            if applied.len() < passed.len() {
+                let reply_bytes = applied.iter().map(|command| 2 + usize::from(command[1]));
+                assert!(reply_bytes.sum::<usize>() >= state.budget, "slot {slot} ends too early");
+                ended_early += 1;
+            } else if !applied.is_empty() {
+                complete += 1;
+            }
+        }
+        assert!(complete > 100 && ended_early > 100, "{complete} and {ended_early}");
     }
 }

@@ -88,9 +88,14 @@ pub trait StateMachine: Send + 'static {
     /// replacement of each command, or `None`; it may end early. All replacements together may be
     /// `room` bytes longer than their commands.
     ///
-    /// Some of the commands may not be applied after all, for example behind too many replies. A
-    /// replacement that depends on earlier commands must detect that, by counting applied commands.
-    /// A command may also reach `apply` without being replaced.
+    /// If the batch is committed, every replica applies exactly these commands, in this order, to
+    /// this state, in the slot and at the time of `context`. Long replies may end the batch early;
+    /// its other commands are then passed here again with a later one. So a replacement always
+    /// meets the state that the commands before it have left, and need not check that.
+    ///
+    /// A command may also reach `apply` without being replaced: all of them do if the replacements
+    /// exceed `room`, and so do those behind [`StateMachine::enter_new_cluster`] or
+    /// [`StateMachine::set_time_back`] in the same batch, which are not passed here.
     fn resolve(
         &mut self,
         _context: &Context,

@@ -212,9 +212,9 @@ pub enum Command<'a> {
 
     /// `EVAL` and its relatives. The leader replaces it by [`Command::Effects`].
     Eval(Script<'a>),
-    /// The writes and the reply of a script. They apply only if this is the command with that
-    /// sequence number, at that time.
-    Effects { sequence: u64, time_ms: u64, writes: Items<'a>, reply: &'a [u8] },
+    /// The writes and the reply of a script, and the digest of what the writes have replied at the
+    /// leader.
+    Effects { digest: u64, writes: Items<'a>, reply: &'a [u8] },
     /// Remembers a script that has compiled. The reply is `sha`.
     ScriptLoad { sha: &'a [u8], source: &'a [u8] },
     /// `SCRIPT FLUSH`.
@@ -462,9 +462,8 @@ impl<'a> Command<'a> {
                 put_varint(out, key_count);
                 arguments.encode(out);
             }
-            Command::Effects { sequence, time_ms, writes, reply } => {
-                put_varint(out, sequence);
-                put_varint(out, time_ms);
+            Command::Effects { digest, writes, reply } => {
+                put_varint(out, digest);
                 writes.encode(out);
                 put_bytes(out, reply);
             }
@@ -631,8 +630,7 @@ fn take_command<'a>(input: &mut &'a [u8]) -> Option<Command<'a>> {
             arguments: Items::take(input)?,
         }),
         Code::Effects => Command::Effects {
-            sequence: take_varint(input)?,
-            time_ms: take_varint(input)?,
+            digest: take_varint(input)?,
             writes: Items::take(input)?,
             reply: take_bytes(input)?,
         },

@@ -7,6 +7,14 @@
 //! Each command of a script has the work of a whole request: a queue moves all due jobs in one
 //! script, and could never catch up with less. The interpreter limits the total by the clock, which
 //! also bounds the time to apply the effects. Only the memory that they add has a common budget.
+//!
+//! # Why effects carry a digest
+//!
+//! Replicas find a difference between their states by the replies that they compute (rule D1). The
+//! reply to a script is not computed: it is in the log. So the effects also have a digest of what
+//! the writes replied at the leader. A replica at which they reply something else answers with an
+//! error instead. Its reply then differs from the leader's, and the majority decides which of the
+//! two has diverged. If that is the leader, the clients of the others do not get its wrong reply.
 
 use crate::budget::{Budget, TOO_MUCH_WORK, WORK_MAX, exceeded_limit};
 use crate::code::Code;
@@ -17,17 +25,20 @@ use crate::reply::{Token, take_reply};
 use crate::store::{Store, put_error};
 use crate::transaction::TRANSACTION_REJECTED;
 use bytes::{Bytes, BytesMut};
+use siphasher::sip::SipHasher13;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+use std::hash::Hasher;
 
 /// Size of all known scripts beyond which some are forgotten. Clients react to `NOSCRIPT`.
 const SCRIPTS_BYTES_MAX: usize = 32 << 20;
 /// Most memory that a script adds, also beyond the limit of the store: as much as a transaction.
 const ADDED_BYTES_MAX: u64 = 40_000_000;
-/// The reply to a script that the log contains without its effects, or behind other commands than
-/// the leader had expected.
+/// The reply to a script that the log contains without its effects.
 pub const NOT_RESOLVED: &str = "TRYAGAIN the script was not executed: try again";
 const RESERVED_REPLY: &str = "ERR the script returned an error that is reserved for the server";
+const OTHER_STATE: &str = "ERR the writes of the script were executed, but with other results \
+                           than at the leader: the state of a replica differs, see its status";
 const ADDS_TOO_MUCH: &str = "ERR the script adds or copies more than 40 MB; nothing was executed";
 const TOO_LARGE: &str = "ERR the writes and the reply of the script exceed the limit of a command";
 
@@ -78,6 +89,8 @@ pub struct Workspace<'a> {
     /// By how much the writes have grown the data, and what they have copied.
     added_bytes: u64,
     writes: PackedItems,
+    /// Takes the replies to `writes`.
+    hasher: SipHasher13,
     /// Whether a full store rejects further data. As in Redis, only the first write checks that.
     checks_memory: bool,
     /// The limit of the writes and the reply.
@@ -133,6 +146,7 @@ impl Workspace<'_> {
             let memory_bytes = self.store.memory_bytes();
             self.added_bytes += self.store.copied_bytes(command) as u64;
             self.store.write_effect(command, budget, reply);
+            self.hasher.write(&reply[start..]);
             self.checks_memory &= self.store.modifications == modifications;
 
             self.added_bytes += self.store.memory_bytes().saturating_sub(memory_bytes) as u64;
@@ -309,14 +323,13 @@ impl Store {
         interpreter: &mut dyn Interpreter,
     ) -> Result<Bytes, Option<Bytes>> {
         let (database, command) = Command::decode_addressed(command).map_err(|_| None)?;
-        let (sequence, time_ms) = (self.sequence + 1, self.time_ms);
-        let encode = |writes: &PackedItems, reply: &[u8]| {
+        let encode = |writes: &PackedItems, hasher: &SipHasher13, reply: &[u8]| {
             let mut out = BytesMut::with_capacity(writes.bytes() + reply.len() + SLACK_BYTES);
-            Command::Effects { sequence, time_ms, writes: writes.items(), reply }.encode(&mut out);
+            Command::Effects { digest: hasher.finish(), writes: writes.items(), reply }.encode(&mut out);
             out.freeze()
         };
 
-        self.sequence = sequence;
+        self.sequence += 1;
         self.select(database);
         let mut budget = Budget::new(max_reply_bytes);
         let writes = PackedItems::default();
@@ -325,6 +338,7 @@ impl Store {
             reply_bytes: max_reply_bytes,
             added_bytes: 0,
             writes,
+            hasher: SipHasher13::new(),
             checks_memory: true,
             bytes_max,
         };
@@ -334,7 +348,7 @@ impl Store {
                 // The front end would run the script again.
                 return Err(RESERVED_REPLY.into());
             }
-            let effects = encode(&workspace.writes, &reply);
+            let effects = encode(&workspace.writes, &workspace.hasher, &reply);
             if effects.len() <= bytes_max { Ok(effects) } else { Err(TOO_LARGE.into()) }
         });
         self.selected = 0;
@@ -342,33 +356,33 @@ impl Store {
         ran.map_err(|reason| {
             reply.clear();
             put_error(&mut reply, &reason);
-            Some(encode(&PackedItems::default(), &reply))
+            Some(encode(&PackedItems::default(), &SipHasher13::new(), &reply))
         })
     }
 
-    /// Applies [`Command::Effects`].
+    /// Applies [`Command::Effects`]. The store is in the state that the script saw (rule S13).
     pub(crate) fn apply_effects(
         &mut self,
-        (sequence, time_ms): (u64, u64),
-        (writes, mut result): (Items<'_>, &[u8]),
+        digest: u64,
+        writes: Items<'_>,
+        mut result: &[u8],
         reply_bytes: usize,
         reply: &mut BytesMut,
     ) {
-        // The leader has executed every command of the batch that can be applied. So an equal count
-        // means that none was left out, and that this state is the one that the script saw.
-        let is_current = (sequence, time_ms) == (self.sequence, self.time_ms);
-        let Some(result) = take_reply(&mut result).filter(|_| is_current) else {
+        let Some(result) = take_reply(&mut result) else {
             return put_error(reply, NOT_RESOLVED);
         };
 
         // The script had no more work left for any write than there is here.
         let start = reply.len();
         let mut work = 0;
+        let mut hasher = SipHasher13::new();
         for (database, write) in writes.iter().map(split_database) {
             let Some(write) = Command::decode_inner(write) else { continue };
             self.select(database);
             let mut budget = Budget::new(reply_bytes);
             self.write_effect(&write, &mut budget, reply);
+            hasher.write(&reply[start..]);
             reply.truncate(start);
 
             // Values that the script builds and replaces must not pile up until its end.
@@ -378,7 +392,13 @@ impl Store {
                 self.free_discarded();
             }
         }
-        reply.extend_from_slice(result);
+
+        if hasher.finish() == digest {
+            reply.extend_from_slice(result);
+        } else {
+            // With the own digest, two replicas that differ in two ways do not seem to agree.
+            put_error(reply, &format!("{OTHER_STATE} (digest {:016x})", hasher.finish()));
+        }
     }
 
     /// Executes a write of a script, unless the work is spent.

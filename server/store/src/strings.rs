@@ -110,13 +110,8 @@ impl Store {
             Command::Transaction { commands, .. } if commands.iter().any(is_script) => {
                 put_error(reply, NOT_RESOLVED);
             }
-            Command::Effects { sequence, time_ms, writes, reply: result } => {
-                self.apply_effects(
-                    (sequence, time_ms),
-                    (writes, result),
-                    budget.reply_bytes,
-                    reply,
-                );
+            Command::Effects { digest, writes, reply: result } => {
+                self.apply_effects(digest, writes, result, budget.reply_bytes, reply);
             }
             Command::ScriptLoad { sha, source } => {
                 self.load_script(sha, source);

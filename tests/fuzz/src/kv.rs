@@ -176,7 +176,7 @@ fn commands() -> Vec<Vec<u8>> {
             key_count: 1,
             arguments: items,
         }),
-        Command::Effects { sequence: 1, time_ms: 1_700_000_000_007, writes: items, reply: b"\0" },
+        Command::Effects { digest: 1, writes: items, reply: b"\0" },
         Command::ScriptLoad { sha: key, source: other },
         Command::ScriptExists { shas: items },
         Command::ScriptFlush,

@@ -9,7 +9,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use quorate_replica::{CheckpointView, Context, StateMachine};
 use quorate_store::{
     Aborted, Command, Condition, DiskLimit, ExpireOptions, Expiry, FrozenView, Interpreter, Limits,
-    NOT_RESOLVED, OPERATIONS, PackedItems, Script, SetForm, Store, TtlForm, Workspace,
+    OPERATIONS, PackedItems, Script, SetForm, Store, TtlForm, Workspace,
 };
 use std::io::{self, Read};
 
@@ -256,11 +256,7 @@ impl StateMachine for Machine {
         if let Ok(Command::Effects { writes, .. }) = Command::decode(command)
             && !writes.is_empty()
         {
-            let is_current = reply[start..] == versions;
-            assert!(
-                is_current || reply.ends_with(NOT_RESOLVED.as_bytes()),
-                "a script saw another state"
-            );
+            assert!(reply[start..] == versions, "S13: a script saw another state");
         }
     }
 

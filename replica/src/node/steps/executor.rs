@@ -96,8 +96,9 @@ impl Executor<'_> {
         if !self.outbox.is_resolution_due(self.core) {
             return None;
         }
-        if let Some(Held::Waiting(batch)) = self.outbox.held.replace(Held::Resolving) {
-            *value = batch;
+        if let Some(Held::Waiting(batch)) = self.outbox.held.take() {
+            *value = batch.clone();
+            self.outbox.held = Some(Held::Resolving(batch));
         }
         let slot = self.core.applied_slot().next();
         Some(Work::Resolve { slot, bytes_max: self.env.shared.command_bytes_max() })
@@ -170,11 +171,12 @@ impl Executor<'_> {
                     storage.on_committed(self.core.applied_slot(), bytes);
                 }
             }
-            Work::Resolve { .. } => {
-                let batch = std::mem::replace(&mut machine.value, Value::noop());
+            Work::Resolve { slot, .. } => {
+                let resolved = std::mem::replace(&mut machine.value, Value::noop());
                 // A change of the leader has dropped it otherwise.
-                if let Some(held @ Held::Resolving) = &mut self.outbox.held {
-                    *held = Held::Resolved(batch);
+                if let Some(Held::Resolving(original)) = &self.outbox.held {
+                    let original = original.clone();
+                    self.outbox.held = Some(Held::Resolved { original, resolved, slot });
                 }
             }
             Work::Read { bytes_left, .. } => {

@@ -166,9 +166,18 @@ impl Proposer<'_> {
     /// Proposes the held batch, if the state machine has resolved it (rule S13).
     #[cold]
     fn propose_resolved(&mut self) {
-        let is_due = |held: &mut Held| matches!(held, Held::Resolved(_)) && self.core.can_propose();
-        if let Some(Held::Resolved(batch)) = self.outbox.held.take_if(is_due) {
-            self.propose(batch, self.env.now(), self.env.now());
+        let is_due =
+            |held: &mut Held| matches!(held, Held::Resolved { .. }) && self.core.can_propose();
+        let Some(Held::Resolved { original, resolved, slot }) = self.outbox.held.take_if(is_due)
+        else {
+            return;
+        };
+        if self.core.last_slot().next() == slot {
+            self.propose(resolved, self.env.now(), self.env.now());
+        } else {
+            // A configuration has taken the slot. Until that is chosen, a later leader could put
+            // something else before the batch.
+            self.outbox.held = Some(Held::Waiting(original));
         }
     }
 

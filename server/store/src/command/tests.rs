@@ -63,7 +63,7 @@ fn every_command_survives_the_round_trip_and_is_implemented() {
             key_count: 1,
             arguments: items,
         }),
-        Command::Effects { sequence: 1, time_ms: 2, writes: items, reply: b"\0" },
+        Command::Effects { digest: 1, writes: items, reply: b"\0" },
         Command::ScriptLoad { sha: key, source: b"v" },
         Command::ScriptFlush,
         Command::ScriptExists { shas: items },

@@ -95,9 +95,9 @@ fn script() -> Command<'static> {
     Command::Eval(script)
 }
 
-// Rule S13.
+// Rules S13, D1.
 #[test]
-fn effects_of_a_script_apply_only_behind_the_commands_that_it_saw() {
+fn the_reply_to_a_script_shows_whether_its_writes_met_the_state_of_the_leader() {
     let first = encode(&set("n", "5", Expiry::None));
     let script = encode(&script());
 
@@ -116,7 +116,9 @@ fn effects_of_a_script_apply_only_behind_the_commands_that_it_saw() {
         (show(&reply), query(&store, 7, &get("n")))
     };
     assert_eq!(last_reply(&[&first, effects]), ("6".into(), "\"6\"".into()));
-    assert_eq!(last_reply(&[effects]), (format!("-{NOT_RESOLVED}"), "nil".into()));
+    let [one, other] = ["7", "8"].map(|n| last_reply(&[&encode(&set("n", n, Expiry::None)), effects]));
+    assert!(one.0.starts_with("-ERR the writes of the script were executed"), "{one:?}");
+    assert_ne!(one.0, other.0);
     assert_eq!(last_reply(&[&script]), (format!("-{NOT_RESOLVED}"), "nil".into()));
 }
 
