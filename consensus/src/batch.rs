@@ -290,6 +290,27 @@ impl CommandLimit {
     }
 }
 
+/// The command after whose slot every replica computes the digest of its state (rule D4). It
+/// belongs to [`CONTROL_SESSION`], and changes nothing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct CompareStates;
+
+impl CompareStates {
+    const TAG: u8 = 7;
+
+    /// A group with this command only.
+    #[must_use]
+    pub fn to_group(self) -> Bytes {
+        control_group(&[1, Self::TAG])
+    }
+
+    /// Decodes the content of an item. None for any other bytes.
+    #[must_use]
+    pub fn decode(item: &[u8]) -> Option<Self> {
+        (item == [Self::TAG]).then_some(Self)
+    }
+}
+
 /// A group of [`CONTROL_SESSION`] with one item.
 fn control_group(item: &[u8]) -> Bytes {
     let header = GroupHeader {

@@ -362,6 +362,10 @@ pub enum Message {
         confirmed_slot: Slot,
         /// The digest after that slot.
         confirmed_digest: u64,
+        /// The newest slot after which the sender has read its whole state (rule D4); 0 for none.
+        state_slot: Slot,
+        /// The digest of that state.
+        state_digest: u64,
     },
     /// Client commands on their way to the leader.
     Forward {

@@ -96,6 +96,12 @@ pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'stat
     /// version 1.
     const VERSION: u32 = 1;
 
+    /// Whether the replicas compare their whole states at checkpoints: see
+    /// [`StateMachine::checkpoint_format`]. If equal states of one [`VERSION`](Self::VERSION) can
+    /// serialize to different bytes, as with a `HashMap`, this takes healthy replicas out of
+    /// service.
+    const COMPARES_STATES: bool = false;
+
     /// Applies a committed command.
     fn apply(&mut self, context: &Context, command: Self::Command) -> Self::Reply;
 
@@ -324,6 +330,10 @@ impl<M: TypedStateMachine> StateMachine for Typed<M> {
 
     fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
         Some(Box::new(View::Cloned(self.machine.clone(), self.active)))
+    }
+
+    fn checkpoint_format(&self) -> Option<u32> {
+        M::COMPARES_STATES.then_some(M::VERSION)
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {

@@ -8,6 +8,7 @@ mod checkpoint;
 mod cluster;
 mod commit_notice;
 mod disk;
+mod divergence;
 mod large_values;
 mod new_leader;
 mod passive;

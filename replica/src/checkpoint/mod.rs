@@ -30,8 +30,9 @@ mod worker;
 
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
+use crate::state::digests::Sample;
 use crate::state::durable::Snapshot;
-use crate::state::state_machine::StateMachine;
+use crate::state::state_machine::{CheckpointView, StateMachine};
 use crate::status::CheckpointTaken;
 use bytes::Bytes;
 use quorate_consensus::{Message, Nanos, NodeId, Slot};
@@ -72,6 +73,9 @@ const REMOVAL_SPEEDUP: u64 = 64;
 pub(crate) enum Job {
     /// Write a checkpoint. With `replaces_log` the log up to its slot becomes unusable.
     Take { id: CheckpointId, source: Source, replaces_log: bool, now: Nanos },
+    /// Compute the digest of the state after `slot`. This ends the previous such job: the replicas
+    /// compare their newest digests only, and each view keeps an old state in memory.
+    Digest { slot: Slot, format: u32, view: Box<dyn CheckpointView> },
     /// Write blocks that a peer sent. When the checkpoint is complete, the log up to its slot
     /// becomes unusable. With `replaces_own` the other checkpoints are not used again either.
     /// `count` is the number of blocks in the whole image at that peer.
@@ -106,6 +110,8 @@ pub(crate) enum Job {
 pub(crate) enum Done {
     /// A checkpoint was taken, or failed.
     Taken(Result<Checkpoint, CheckpointError>),
+    /// The digest of a state was computed.
+    Digested(Sample),
     /// Blocks were written. The result contains the checkpoint if it is complete, else `next` is
     /// the next block.
     Written { id: CheckpointId, next: u64, result: Result<Option<Checkpoint>, CheckpointError> },
@@ -154,8 +160,8 @@ struct Queue {
     done: VecDeque<Done>,
     /// Reads for peers and backups without a sent reply.
     reads: usize,
-    /// A checkpoint is being taken: there is work without a job.
-    taking: bool,
+    /// A view is being read, for a checkpoint or a digest: there is work without a job.
+    has_view: bool,
     summary: Summary,
     /// Bandwidth limit in bytes per second, if the worker has a thread; 0 for no limit.
     drive: Option<u64>,
@@ -170,7 +176,7 @@ impl Queue {
     /// Whether the thread has work.
     fn is_due(&self) -> bool {
         let maintenance = self.maintenance.as_ref().is_some_and(Maintenance::is_due);
-        !self.jobs.is_empty() || self.taking || maintenance
+        !self.jobs.is_empty() || self.has_view || maintenance
     }
 }
 
@@ -230,7 +236,7 @@ impl CheckpointSteps {
     #[must_use]
     pub fn is_due(&self) -> bool {
         let queue = self.shared.queue();
-        !queue.jobs.is_empty() || queue.taking
+        !queue.jobs.is_empty() || queue.has_view
     }
 
     /// Does one piece of work: writes or reads some blocks, or restores a state machine. Returns
@@ -335,6 +341,9 @@ impl CheckpointSteps {
                 return false;
             }
             queue.reads += 1;
+        }
+        if matches!(job, Job::Digest { .. }) {
+            queue.jobs.retain(|queued| !matches!(queued, Job::Digest { .. }));
         }
         queue.jobs.push_back(job);
         self.run_if_due(&mut queue);

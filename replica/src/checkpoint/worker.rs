@@ -4,8 +4,10 @@ use super::image::{IMAGE_PIECE_BYTES, read_head, read_preamble};
 use super::snapshot::OpenSnapshot;
 use super::{Contents, Done, Job, Preamble, Purpose, READER_TIMEOUT, Shared, Source};
 use crate::client::outcome::{Failure, Reason};
+use crate::state::digests::Sample;
 use crate::state::durable::Snapshot;
-use crate::state::state_machine::StateMachine;
+use crate::state::state_digests::state_digest;
+use crate::state::state_machine::{CheckpointView, StateMachine};
 use crate::status::CheckpointTaken;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::{Ballot, Message, Nanos, NodeId, Slot};
@@ -30,6 +32,15 @@ struct Taking {
     log_from: Slot,
 }
 
+/// A state whose digest is being computed.
+struct Digesting {
+    slot: Slot,
+    format: u32,
+    view: Box<dyn CheckpointView>,
+    /// Of the pieces so far.
+    checksum: u32,
+}
+
 /// The checkpoint that a peer or a backup read last. It is not removed for a while.
 struct Pin {
     /// `None` for a backup.
@@ -44,13 +55,14 @@ pub(super) struct Worker {
     snapshot: Option<OpenSnapshot>,
     shared: Arc<Shared>,
     taking: Option<Taking>,
+    digesting: Option<Digesting>,
     receiving: Option<CheckpointReceiver>,
     /// At most one per reader.
     pins: Vec<Pin>,
     /// The newest time in a job.
     now: Nanos,
     piece: BytesMut,
-    /// Jobs and pieces of the checkpoint in progress alternate.
+    /// Jobs and pieces of a view alternate.
     job_was_last: bool,
 }
 
@@ -68,6 +80,7 @@ impl Worker {
             snapshot: None,
             shared,
             taking: None,
+            digesting: None,
             receiving: None,
             pins: Vec::new(),
             now: Nanos(0),
@@ -80,15 +93,42 @@ impl Worker {
 
     /// Does one piece of work. Returns the number of bytes moved.
     pub(super) fn step(&mut self) -> u64 {
-        let continue_taking = self.taking.is_some() && self.job_was_last;
-        let job = if continue_taking { None } else { self.shared.queue().jobs.pop_front() };
+        let is_piece_next = self.has_view() && self.job_was_last;
+        let job = if is_piece_next { None } else { self.shared.queue().jobs.pop_front() };
         self.job_was_last = job.is_some();
         let moved = match job {
             Some(job) => self.run(job),
+            // The digest goes first: no bandwidth limit delays it, so its view is soon released.
+            None if self.digesting.is_some() => {
+                self.digest_piece();
+                0
+            }
             None => self.write_piece(),
         };
         self.publish_summary();
         moved
+    }
+
+    fn has_view(&self) -> bool {
+        self.taking.is_some() || self.digesting.is_some()
+    }
+
+    /// Adds the next piece of a view to its digest.
+    fn digest_piece(&mut self) {
+        let Some(mut digesting) = self.digesting.take() else { return };
+        self.piece.clear();
+        let more = match catch(|| Ok(digesting.view.next_piece(&mut self.piece))) {
+            Ok(more) => more,
+            Err(error) => return tracing::error!(%error, "the state cannot be compared"),
+        };
+
+        digesting.checksum = crc32c::crc32c_append(digesting.checksum, &self.piece);
+        if more {
+            self.digesting = Some(digesting);
+        } else {
+            let digest = state_digest(digesting.format, digesting.checksum);
+            self.report(Done::Digested(Sample { slot: digesting.slot, digest }));
+        }
     }
 
     fn run(&mut self, job: Job) -> u64 {
@@ -110,6 +150,10 @@ impl Worker {
                 if let Err(error) = self.store.remove_older(&pinned) {
                     tracing::debug!(%error, "an old checkpoint cannot be removed; retrying later");
                 }
+                0
+            }
+            Job::Digest { slot, format, view } => {
+                self.digesting = Some(Digesting { slot, format, view, checksum: 0 });
                 0
             }
             Job::ScrubLog(piece) => {
@@ -517,6 +561,8 @@ impl Worker {
         if self.snapshot.is_some() {
             self.close_snapshot();
         }
+        // The view would keep the old state in memory, and its digest is not that of the new one.
+        self.digesting = None;
         let mut result = Ok(None);
         while let Some(checkpoint) = self.store.installed().last().copied()
             && checkpoint.id.slot >= at_least
@@ -580,7 +626,7 @@ impl Worker {
     fn publish_summary(&self) {
         let receiving = self.receiving.as_ref().map(|receiver| (receiver.id(), receiver.next()));
         let mut queue = self.shared.queue();
-        queue.taking = self.taking.is_some();
+        queue.has_view = self.has_view();
 
         let summary = &mut queue.summary;
         summary.installed.clear();

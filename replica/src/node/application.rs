@@ -44,6 +44,8 @@ pub(crate) struct Application {
     pub(super) is_privileged: fn(&[u8]) -> bool,
     /// Recognizes commands that the leader resolves.
     pub(super) is_unresolved: Option<fn(&[u8]) -> bool>,
+    /// See [`StateMachine::checkpoint_format`].
+    pub(super) checkpoint_format: Option<u32>,
     /// Committed entries of the log that are applied next.
     pub(super) replay: VecDeque<Entry>,
     /// Payload bytes that this turn may still apply.
@@ -68,6 +70,8 @@ pub(super) struct Machine {
     pub(super) value: Value,
     pub(super) outcomes: Vec<Outcome>,
     pub(super) reads: VecDeque<Read>,
+    /// The state after the applied value, if that starts a comparison (rule D4).
+    pub(super) compared: Option<Box<dyn CheckpointView>>,
     is_durable: bool,
 }
 
@@ -231,14 +235,20 @@ impl Task {
 
     /// Runs the state machine. A panic of the state machine ends the task, not the thread.
     pub fn run(&mut self) {
-        let Machine { state, value, outcomes, reads, is_durable } = &mut *self.machine;
+        let Machine { state, value, outcomes, reads, compared, is_durable } = &mut *self.machine;
         let storage_error = |state: &mut ReplicatedState<dyn StateMachine>| match is_durable {
             true => state.machine.as_durable()?.error().map(ToString::to_string),
             false => None,
         };
         let work = || {
             match &mut self.work {
-                Work::Apply(slot) => state.apply(*slot, value, outcomes),
+                Work::Apply(slot) => {
+                    state.apply(*slot, value, outcomes);
+                    if state.is_compared {
+                        // A panic here costs only this comparison, as it would a checkpoint.
+                        *compared = catch(|| state.machine.checkpoint()).ok().flatten();
+                    }
+                }
                 Work::Resolve { slot, bytes_max } => {
                     *value = state.resolve(*slot, value, *bytes_max)
                 }
@@ -298,6 +308,7 @@ impl Application {
         let describe = machine.describe();
         let is_privileged = machine.privileged();
         let is_unresolved = machine.unresolved();
+        let checkpoint_format = machine.checkpoint_format();
         let mut state = ReplicatedState::new(machine);
         state.budget = buggify.reply_budget.unwrap_or(state.budget);
         Self {
@@ -308,6 +319,7 @@ impl Application {
                 value: Value::noop(),
                 outcomes: Vec::new(),
                 reads: VecDeque::new(),
+                compared: None,
                 is_durable,
             })),
             task: None,
@@ -315,6 +327,7 @@ impl Application {
             describe,
             is_privileged,
             is_unresolved,
+            checkpoint_format,
             replay: VecDeque::new(),
             bytes_left: 0,
             read_bytes_left: 0,

@@ -27,8 +27,17 @@ impl Running<'_> {
             _ if !self.parts.links.is_identified(from) => {
                 tracing::debug!(peer = %from, "message of an unidentified peer ignored");
             }
-            Message::Digest { slot, digest, confirmed_slot, confirmed_digest } => {
+            Message::Digest {
+                slot,
+                digest,
+                confirmed_slot,
+                confirmed_digest,
+                state_slot,
+                state_digest,
+            } => {
                 let confirmed = Sample { slot: confirmed_slot, digest: confirmed_digest };
+                let state = Sample { slot: state_slot, digest: state_digest };
+                self.parts.divergence.digests.states.on_sample(from, state, self.parts.env.now());
                 self.comparer().on_digests(from, Sample { slot, digest }, confirmed);
             }
             // Rule D3: the peer asks another replica after a timeout.

@@ -100,6 +100,7 @@ impl Running<'_> {
         self.trimmer().record_log_start();
         self.scrubber().continue_scrub();
         self.comparer().exchange_digests();
+        self.proposer().request_comparison();
         self.parts.links.reset_unidentified(now);
     }
 

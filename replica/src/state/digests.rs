@@ -6,13 +6,14 @@
 //! receiver has diverged. If it differs only from the sender's newest digest, one of the two
 //! replicas is wrong, but the comparison does not show which.
 
+use super::state_digests::StateDigests;
 use quorate_consensus::{Configuration, Message, Nanos, NodeId, Slot};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Minimum time between two messages to the peers.
 const SEND_INTERVAL: Nanos = Nanos::from_millis(100);
 /// Time for a majority to settle a difference, before it is reported as unsettled.
-const SETTLE_TIMEOUT: Nanos = Nanos::from_millis(1_000);
+pub(super) const SETTLE_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 /// Digests that are kept below the confirmed slot, and in all. The messages of a peer concern slots
 /// that are up to two intervals old.
 const HISTORY_MIN: usize = 1 << 10;
@@ -57,25 +58,33 @@ pub(crate) struct Digests {
     /// The lowest slot of a sample that waits.
     awaited: Option<Slot>,
     /// The slots in the last message, and its time.
-    sent: (Slot, Slot),
+    sent: [Slot; 3],
     sent_at: Nanos,
     /// A slot at which a majority has another digest.
     diverged_at: Option<Slot>,
+    /// The digests of whole states, which travel in the same messages.
+    pub(crate) states: StateDigests,
 }
 
 impl Digests {
-    /// Starts again, after the state was restored from a checkpoint.
-    pub(crate) fn starting_at(Sample { slot, digest }: Sample) -> Self {
-        Self { history: VecDeque::from([digest]), last: slot, ..Self::default() }
+    /// Starts again, after the state was restored from a checkpoint. Only a rebuild ends a
+    /// divergence: the checkpoint may be one of this replica otherwise.
+    pub(crate) fn on_state_replaced(&mut self, Sample { slot, digest }: Sample, is_rebuilt: bool) {
+        let Self { diverged_at, states, .. } = std::mem::take(self);
+        self.history.push_back(digest);
+        self.last = slot;
+        self.diverged_at = diverged_at.filter(|_| !is_rebuilt);
+        self.states = states;
+        self.states.on_state_replaced(is_rebuilt);
     }
 
     pub(crate) fn diverged_at(&self) -> Option<Slot> {
-        self.diverged_at
+        self.diverged_at.or(self.states.diverged_at())
     }
 
     /// The state counts as diverged until a majority shares it at `slot` or above.
-    pub(crate) fn suspect(&mut self, slot: Option<Slot>) {
-        self.diverged_at = slot;
+    pub(crate) fn suspect(&mut self, slot: Slot) {
+        self.diverged_at = Some(slot);
     }
 
     /// The next slot was applied.
@@ -148,10 +157,10 @@ impl Digests {
         }
         self.peers.retain(|node, _| members.names(*node));
         self.confirm(own, members);
-        if self.is_idle() {
+        if self.sent == self.current_slots() {
             return None;
         }
-        self.sent = (self.last, self.confirmed.slot);
+        self.sent = self.current_slots();
         self.sent_at = now;
         self.message()
     }
@@ -163,6 +172,8 @@ impl Digests {
             digest: *self.history.back()?,
             confirmed_slot: self.confirmed.slot,
             confirmed_digest: self.confirmed.digest,
+            state_slot: self.states.own().slot,
+            state_digest: self.states.own().digest,
         })
     }
 
@@ -190,19 +201,24 @@ impl Digests {
         }
     }
 
-    /// Whether the peers have received the current samples.
+    fn current_slots(&self) -> [Slot; 3] {
+        [self.last, self.confirmed.slot, self.states.own().slot]
+    }
+
+    /// Whether the peers have received the current samples, and no request is to come.
     pub(crate) fn is_idle(&self) -> bool {
-        self.sent == (self.last, self.confirmed.slot)
+        self.sent == self.current_slots() && self.states.is_idle()
     }
 
     /// A peer that has differed for a while, at a slot for which no majority sides with this
     /// replica.
     pub(crate) fn unsettled(&self, now: Nanos) -> Option<(NodeId, Slot)> {
-        self.peers.iter().find_map(|(node, peer)| {
+        let by_replies = self.peers.iter().find_map(|(node, peer)| {
             let (slot, since) = peer.differs?;
             (slot > self.confirmed.slot && now.since(since) >= SETTLE_TIMEOUT)
                 .then_some((*node, slot))
-        })
+        });
+        by_replies.or_else(|| self.states.unsettled(now))
     }
 }
 
@@ -239,8 +255,9 @@ mod tests {
                     own.push(Sample { slot: Slot(slot), digest: digest(node, slot) }, now);
                 }
                 let message = own.poll_message(NodeId(node), &members, now);
-                let Some(Message::Digest { slot, digest, confirmed_slot, confirmed_digest }) =
-                    message
+                let Some(Message::Digest {
+                    slot, digest, confirmed_slot, confirmed_digest, ..
+                }) = message
                 else {
                     continue;
                 };

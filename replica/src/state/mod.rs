@@ -7,4 +7,5 @@ pub(crate) mod replicated_state;
 pub(crate) mod replicated_time;
 pub(crate) mod replies;
 pub(crate) mod resolution;
+pub(crate) mod state_digests;
 pub(crate) mod state_machine;

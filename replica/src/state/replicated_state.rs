@@ -8,7 +8,7 @@ use crate::state::replies::{DueCommands, PREPARED, REPLY_BUDGET_BYTES, Replies, 
 use crate::state::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};
 use bytes::Bytes;
 use quorate_consensus::batch::{
-    CONTROL_SESSION, CommandLimit, Group, GroupHeader, NewCluster, ResetTime, SessionCommand,
+    CONTROL_SESSION, CommandLimit, CompareStates, Group, GroupHeader, NewCluster, ResetTime, SessionCommand,
     take_group, take_item,
 };
 use quorate_consensus::session::{Admission, SessionTable};
@@ -39,6 +39,8 @@ pub(crate) struct ReplicatedState<M: StateMachine + ?Sized> {
     /// The last configuration that was applied, and its slot. The core cannot supply it: after a
     /// restart that knows the configuration at the commit slot only, or not even that (rule C11).
     configuration: Option<(Slot, Configuration)>,
+    /// Whether the value that was applied last contains [`CompareStates`].
+    pub(crate) is_compared: bool,
     /// The command that is being applied.
     pub(crate) position: Position,
     pub(super) replies: Replies,
@@ -137,6 +139,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             entered: 0,
             limit: CommandLimit::default(),
             configuration: None,
+            is_compared: false,
             position: Position::default(),
             replies: Replies::default(),
             budget: REPLY_BUDGET_BYTES,
@@ -210,6 +213,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
     pub(crate) fn apply(&mut self, slot: Slot, value: &Value, outcomes: &mut impl Outcomes) {
         self.extend_digest(slot.0 << 32 | u64::from(value.checksum));
         self.position.set(0);
+        self.is_compared = false;
         self.sessions.shrink();
         let (ValueKind::Commands, Some((stamp, mut bytes))) =
             (value.kind, value.bytes.split_first_chunk())
@@ -304,6 +308,8 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             if let Some(command) = SessionCommand::decode(item) {
                 self.sessions.control(slot, command);
                 outcomes.on_session_command(command);
+            } else if CompareStates::decode(item).is_some() {
+                self.is_compared = true;
             } else if let Some(NewCluster { cluster }) = NewCluster::decode(item)
                 && cluster != self.entered
             {

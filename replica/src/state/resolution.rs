@@ -88,7 +88,8 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
 
         let context = Context { slot, time_ms, reply_bytes_max: REPLY_BYTES_MAX };
         let used = batch.bytes.len() + PREFIX_BYTES * count_unresolved(batch, is_unresolved);
-        let replacements = self.machine.resolve(&context, &commands, bytes_max.saturating_sub(used));
+        let replacements =
+            self.machine.resolve(&context, &commands, bytes_max.saturating_sub(used));
         let mut replacements = due.into_iter().zip(replacements).peekable();
 
         // The other commands stay in the batch: their senders learn from the log what to repeat.

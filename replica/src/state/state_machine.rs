@@ -147,6 +147,17 @@ pub trait StateMachine: Send + 'static {
         None
     }
 
+    /// Lets the replicas compare their whole states at each checkpoint of the leader, and at each
+    /// requested one. Without this, a difference shows only when a reply depends on it.
+    ///
+    /// `Some` is a promise: **equal states give equal bytes of a view**, at every replica that
+    /// returns the same number, also after a `restore`. A replica whose bytes differ from those of
+    /// a majority stops serving. So change the number with the encoding, and return `None` if that
+    /// depends on anything else, such as the order of a `HashMap`.
+    fn checkpoint_format(&self) -> Option<u32> {
+        None
+    }
+
     /// Replaces the whole state by that of a checkpoint. The stream ends after the last piece of
     /// the view; its integrity is already verified. Called on another thread, while no other method
     /// is called. It may drop the old state first: after an error only another `restore` follows.

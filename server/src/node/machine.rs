@@ -255,6 +255,10 @@ impl StateMachine for KvMachine {
         Some(Box::new(KvView(view)))
     }
 
+    fn checkpoint_format(&self) -> Option<u32> {
+        Some(quorate_store::IMAGE_FORMAT)
+    }
+
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
         // The old store goes first: two of them would double the memory. No query runs until a
         // restore has succeeded.

@@ -25,6 +25,11 @@ use std::sync::Arc;
 /// The first bytes of an image, with the version of the format.
 pub(crate) const MAGIC: &[u8; 8] = b"QKVIMG04";
 
+/// Equal states give equal images in all programs with this number, and replicas compare them. So
+/// any change of the bytes needs another version in `MAGIC`, even one that an older program can
+/// read: the first upgraded replica would count as diverged otherwise.
+pub const IMAGE_FORMAT: u32 = u32::from_be_bytes([MAGIC[4], MAGIC[5], MAGIC[6], MAGIC[7]]);
+
 /// A frame ends when its entries have this length.
 const FRAME_BYTES: usize = 4096;
 /// A piece of the image ends when it has this length.

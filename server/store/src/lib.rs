@@ -42,7 +42,7 @@ mod transaction;
 mod tree;
 
 pub use budget::{Limits, WORK_MAX, estimated_work};
-pub use checkpoint::{FrozenStore, FrozenView};
+pub use checkpoint::{FrozenStore, FrozenView, IMAGE_FORMAT};
 pub use collection::{Collection, Kind};
 pub use command::{Command, Condition, ExpireOptions, Expiry, Malformed, SetForm, TtlForm};
 pub use database::{DATABASES, Database, Item};

@@ -325,7 +325,8 @@ impl Store {
         let (database, command) = Command::decode_addressed(command).map_err(|_| None)?;
         let encode = |writes: &PackedItems, hasher: &SipHasher13, reply: &[u8]| {
             let mut out = BytesMut::with_capacity(writes.bytes() + reply.len() + SLACK_BYTES);
-            Command::Effects { digest: hasher.finish(), writes: writes.items(), reply }.encode(&mut out);
+            Command::Effects { digest: hasher.finish(), writes: writes.items(), reply }
+                .encode(&mut out);
             out.freeze()
         };
 

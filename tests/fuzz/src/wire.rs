@@ -121,7 +121,14 @@ fn messages() -> Vec<Message> {
         },
         Message::CopyRequest { slot },
         Message::VoteSeen { incarnation: Incarnation(99), ballot, slot },
-        Message::Digest { slot, digest: 5, confirmed_slot: Slot(3), confirmed_digest: 6 },
+        Message::Digest {
+            slot,
+            digest: 5,
+            confirmed_slot: Slot(3),
+            confirmed_digest: 6,
+            state_slot: Slot(2),
+            state_digest: 7,
+        },
         Message::Init { cluster: 77 },
         Message::BootstrapRecord { document: Bytes::from_static(b"document") },
         Message::SnapshotRequest {

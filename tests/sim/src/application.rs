@@ -184,6 +184,10 @@ impl Instance {
         self.machine.checkpoint()
     }
 
+    pub(crate) fn checkpoint_format(&self) -> Option<u32> {
+        self.machine.checkpoint_format()
+    }
+
     pub(crate) fn restore(&mut self, slot: u64, mut image: &[u8], ledger: &Mutex<Ledger>) {
         let saved = image;
         let restored = attempt(|| {

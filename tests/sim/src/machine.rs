@@ -411,6 +411,10 @@ impl StateMachine for SimMachine {
         Some(Box::new(SimView { own: prefixed, application }))
     }
 
+    fn checkpoint_format(&self) -> Option<u32> {
+        self.application.as_ref().map_or(Some(0), Instance::checkpoint_format)
+    }
+
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
         let mut bytes = Vec::new();
         image.read_to_end(&mut bytes)?;

@@ -293,6 +293,10 @@ impl StateMachine for Machine {
         Some(Box::new(View(self.0.freeze().into_view())))
     }
 
+    fn checkpoint_format(&self) -> Option<u32> {
+        Some(quorate_store::IMAGE_FORMAT)
+    }
+
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
         self.0 = Store::restore_from(LIMITS, image).map_err(io::Error::other)?;
         Ok(())

@@ -184,6 +184,8 @@ impl Cursor {
                 digest: self.u64()?,
                 confirmed_slot: self.slot()?,
                 confirmed_digest: self.u64()?,
+                state_slot: self.slot()?,
+                state_digest: self.u64()?,
             },
             kind::FRESH => {
                 Message::Fresh { incarnation: Incarnation(self.u64()?), origin: self.origin()? }

@@ -62,7 +62,8 @@ pub fn encoded_len(message: &Message) -> usize {
         Message::ReadIndex { .. } | Message::CopyRequest { .. } | Message::Init { .. } => 8,
         Message::Copies { .. } => 4,
         Message::VoteSeen { .. } => 24,
-        Message::Digest { .. } | Message::Fresh { .. } => 32,
+        Message::Fresh { .. } => 32,
+        Message::Digest { .. } => 48,
         Message::ReadIndexReply { .. } => 25,
         Message::BootstrapRecord { document } => document.len(),
         Message::Goodbye { reason, .. } => 2 + reason.len(),
@@ -163,8 +164,17 @@ fn put_fixed(message: &Message, into: &mut BytesMut) {
         Message::VoteSeen { incarnation, ballot, slot } => {
             put(into, *ballot, &[slot.0, incarnation.0]);
         }
-        Message::Digest { slot, digest, confirmed_slot, confirmed_digest } => {
-            for word in [slot.0, *digest, confirmed_slot.0, *confirmed_digest] {
+        Message::Digest {
+            slot,
+            digest,
+            confirmed_slot,
+            confirmed_digest,
+            state_slot,
+            state_digest,
+        } => {
+            for word in
+                [slot.0, *digest, confirmed_slot.0, *confirmed_digest, state_slot.0, *state_digest]
+            {
                 into.put_u64_le(word);
             }
         }

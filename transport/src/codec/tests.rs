@@ -135,9 +135,16 @@ fn messages() -> impl Strategy<Value = Message> {
         (any::<u64>(), ballots(), slots()).prop_map(|(word, ballot, slot)| {
             Message::VoteSeen { incarnation: Incarnation(word), ballot, slot }
         }),
-        (slots(), any::<u64>(), slots(), any::<u64>()).prop_map(
-            |(slot, digest, confirmed_slot, confirmed_digest)| {
-                Message::Digest { slot, digest, confirmed_slot, confirmed_digest }
+        (slots(), any::<u64>(), slots(), any::<u64>(), slots(), any::<u64>()).prop_map(
+            |(slot, digest, confirmed_slot, confirmed_digest, state_slot, state_digest)| {
+                Message::Digest {
+                    slot,
+                    digest,
+                    confirmed_slot,
+                    confirmed_digest,
+                    state_slot,
+                    state_digest,
+                }
             }
         ),
     ];

@@ -102,6 +102,9 @@ const FULL_LOG_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 
 impl Checkpointer<'_> {
     pub(crate) fn request_checkpoint(&mut self, reply: ReplySender<CheckpointTaken>) {
+        if self.application.checkpoint_format.is_some() {
+            self.divergence.digests.states.want();
+        }
         match &mut self.checkpoints.storage {
             Some(storage) => storage.requests.push(reply),
             None => self.checkpoints.requests.push(reply),
@@ -295,6 +298,11 @@ impl Checkpointer<'_> {
         let waiting = Some(Waiting { barrier: self.core.checkpoint_barrier(), id, source });
         let checkpoints = &mut self.checkpoints;
         let requests = std::mem::take(&mut checkpoints.requests);
+        // Rule D4. A request has asked for the comparison already.
+        let is_comparable = self.application.checkpoint_format.is_some();
+        if is_comparable && self.core.is_leader() && requests.is_empty() {
+            self.divergence.digests.states.on_checkpoint(slot);
+        }
         checkpoints.taking = Some(Taking { requests, membership: None, waiting });
         checkpoints.started_at = self.env.now();
         checkpoints.replay_time.on_checkpoint_begun();
@@ -332,6 +340,9 @@ impl Checkpointer<'_> {
             busy = true;
             match done {
                 Done::Taken(taken) => self.on_taken(taken),
+                Done::Digested(sample) => {
+                    self.divergence.digests.states.on_computed(sample, self.env.now());
+                }
                 Done::Written { id, next, result } => self.fetcher().on_written(id, next, result),
                 Done::ScrubbedLog(result) => self.scrubber().on_log_scrubbed(result),
                 Done::ScrubbedCheckpoint { next, is_damaged } => {

@@ -9,7 +9,7 @@ use crate::node::clients::Clients;
 use crate::node::divergence::{Agreement, Divergence};
 use crate::node::environment::Environment;
 use crate::node::log::ReplicaLog;
-use crate::state::digests::{Digests, Sample};
+use crate::state::digests::Sample;
 use quorate_consensus::{Ballot, Incarnation, NodeId, Paxos, Slot};
 
 /// Compares the state and the votes of this replica with what its peers have seen.
@@ -44,16 +44,21 @@ impl Comparer<'_> {
     }
 
     /// A replica that had diverged before its start serves again when a majority has confirmed
-    /// everything that it had applied.
+    /// everything that it had applied, and its state.
     pub(crate) fn restore_divergence(&mut self) {
         if self.log.recovered.diverged {
             let slot = self.log.recovered.last_slot.max(self.checkpoints.newest_slot());
-            self.divergence.digests.suspect(Some(slot));
+            self.divergence.digests.suspect(slot);
+            if self.application.checkpoint_format.is_some() {
+                self.divergence.digests.states.suspect(slot);
+            }
             self.stop_if_diverged();
         }
     }
 
     fn stop_if_diverged(&mut self) {
+        let members = self.core.configurations().latest();
+        self.divergence.digests.states.compare(self.core.node(), members);
         match (self.divergence.agreement, self.divergence.digests.diverged_at()) {
             (Agreement::Trusted, Some(slot)) => {
                 tracing::error!(%slot, "the state differs from that of a majority; not serving");
@@ -95,14 +100,11 @@ impl Comparer<'_> {
 
     /// The state was restored from a checkpoint with this digest.
     pub(crate) fn on_state_replaced(&mut self, sample: Sample) {
-        let diverged_at =
-            std::mem::replace(&mut self.divergence.digests, Digests::starting_at(sample))
-                .diverged_at();
-        if self.divergence.agreement == Agreement::Rebuilding {
+        let is_rebuilt = self.divergence.agreement == Agreement::Rebuilding;
+        self.divergence.digests.on_state_replaced(sample, is_rebuilt);
+        if is_rebuilt {
             tracing::info!(slot = %sample.slot, "the state is rebuilt; this replica serves again");
             self.set_agreement(Agreement::Trusted);
-        } else {
-            self.divergence.digests.suspect(diverged_at);
         }
     }
 

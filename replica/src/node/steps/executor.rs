@@ -3,7 +3,7 @@
 //! Selects the next work for the state machine: committed values, from memory or from the log, and
 //! reads whose slot has been applied.
 
-use crate::checkpoint::{Contents, StoredPosition};
+use crate::checkpoint::{Contents, Job, StoredPosition};
 use crate::node::application::{Application, Outcome, Running, Task};
 use crate::node::application::{Fault, Frozen, Machine, Work};
 use crate::node::checkpoints::Checkpoints;
@@ -201,6 +201,12 @@ impl Executor<'_> {
                     self.deliver(outcome, &machine.state.sessions);
                 }
                 self.clients.proxy.measure(self.env.now());
+                if let Some(view) = machine.compared.take()
+                    && let Some(format) = self.application.checkpoint_format
+                {
+                    self.divergence.digests.states.on_begun(slot);
+                    self.checkpoints.steps.submit(Job::Digest { slot, format, view });
+                }
             }
         }
         self.application.machine = Some(machine);

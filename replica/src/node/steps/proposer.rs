@@ -13,7 +13,7 @@ use crate::node::report::Metrics;
 use crate::node::throttle::Throttle;
 use crate::state::replicated_time::ReplicatedTime;
 use crate::state::resolution::count_unresolved;
-use quorate_consensus::batch::{CommandLimit, NewCluster};
+use quorate_consensus::batch::{CommandLimit, CompareStates, NewCluster};
 use quorate_consensus::buggify::Point;
 use quorate_consensus::{Ballot, BootstrapRecord, Message, Nanos, NodeId, Paxos, Value};
 use std::sync::atomic::Ordering;
@@ -66,6 +66,24 @@ impl Proposer<'_> {
             self.propose_batches();
         } else if let Some(target) = target {
             self.forward(target);
+        }
+    }
+
+    /// Sends the command that makes all replicas compare their states, if it is due (rule D4).
+    pub(crate) fn request_comparison(&mut self) {
+        let states = &mut self.divergence.digests.states;
+        if !states.is_request_due(self.env.now()) {
+            return;
+        }
+        let groups = CompareStates.to_group();
+        if self.core.is_leader() && self.inbox.forwarded.has_room(groups.len()) {
+            self.inbox.forwarded.push(groups, 0);
+            states.on_requested(self.env.now());
+        } else if let Some(target) = self.core.request_target()
+            && !self.core.is_leader()
+            && self.links.send(target, &Message::Forward { groups }).is_ok()
+        {
+            states.on_requested(self.env.now());
         }
     }
 

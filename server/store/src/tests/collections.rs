@@ -116,7 +116,8 @@ fn the_reply_to_a_script_shows_whether_its_writes_met_the_state_of_the_leader() 
         (show(&reply), query(&store, 7, &get("n")))
     };
     assert_eq!(last_reply(&[&first, effects]), ("6".into(), "\"6\"".into()));
-    let [one, other] = ["7", "8"].map(|n| last_reply(&[&encode(&set("n", n, Expiry::None)), effects]));
+    let [one, other] =
+        ["7", "8"].map(|n| last_reply(&[&encode(&set("n", n, Expiry::None)), effects]));
     assert!(one.0.starts_with("-ERR the writes of the script were executed"), "{one:?}");
     assert_ne!(one.0, other.0);
     assert_eq!(last_reply(&[&script]), (format!("-{NOT_RESOLVED}"), "nil".into()));
@@ -307,4 +308,51 @@ fn script_without_room_postpones_only_those_of_its_client() {
     }
     assert!(replaced.iter().map(Option::is_some).eq([true, false, false, false, true]));
     assert_eq!(query(&store, 0, &get("n")), "\"2\"");
+}
+
+// Rule D4. A difference between these images would take a healthy replica out of service.
+#[test]
+fn equal_states_have_equal_images_whatever_was_restored_or_undone() {
+    let grow = ["hset h% # v", "rpush l% #", "sadd s% #", "zadd z% # m#", "rpush k# v"];
+    let shrink = ["hdel h% #", "lpop l% 2", "spop s% 2", "zpopmin z% 2", "lpop k#"];
+    // Collections and the table grow and shrink. The smallest collections are packed at times.
+    let commands_of = |round: usize| -> Vec<Vec<u8>> {
+        let mut commands = Vec::new();
+        for number in round % 4 * 400..(round % 4 + 1) * 400 {
+            for template in if round % 8 < 4 { grow } else { shrink } {
+                let text = template.replace('%', &number.trailing_zeros().to_string());
+                let text = text.replace('#', &number.to_string());
+                commands.push(with_operation(&text, |command| encode(command).to_vec()));
+            }
+        }
+        commands.push(encode(&set(&format!("t{round}"), "v", Expiry::In(2))).to_vec());
+        commands
+    };
+
+    let [mut follower, mut leader, mut restarted] = [(); 3].map(|()| Store::default());
+    let script = encode(&script());
+    for round in 0..10 {
+        let now_ms = round as u64 + 1;
+        // The leader also executes a batch that is then lost.
+        for ahead in [round + 4, round] {
+            let commands = commands_of(ahead);
+            let batch: Vec<&[u8]> =
+                commands.iter().map(Vec::as_slice).chain([&script[..]]).collect();
+            leader.resolve((1_000, now_ms), &batch, 1_000, &mut Increment);
+        }
+        restarted = Store::restore(Limits::default(), &image(&restarted.freeze())).expect("own");
+
+        let [expected, undone, restored] =
+            [&mut follower, &mut leader, &mut restarted].map(|store| {
+                for command in commands_of(round) {
+                    store.apply(now_ms, &command, &mut BytesMut::new());
+                }
+                image(&store.freeze())
+            });
+        assert!(undone == expected && restored == expected, "round {round}");
+    }
+
+    // If this fails, the bytes have changed: raise the version in `MAGIC`, and note both here.
+    let checksum = crc::Crc::<u32>::new(&crc::CRC_32_ISCSI).checksum(&image(&follower.freeze()));
+    assert_eq!((&IMAGE_FORMAT.to_be_bytes(), checksum), (b"MG04", 245_167_429));
 }

@@ -1,0 +1,140 @@
+//! A state that differs although every reply is equal.
+
+use bytes::{BufMut, BytesMut};
+use quorate_consensus::NodeId;
+use quorate_pmem_log::{MediumKind, open_medium};
+use quorate_replica::{CheckpointView, Context, Failure, Reason, Runner, StateMachine};
+use quorate_rig::{Start, until};
+use quorate_support_network::MemoryNetwork;
+use std::io::{self, Read};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
+use std::time::Duration;
+
+/// One byte that no command touches, and that the test can change.
+#[derive(Clone, Default)]
+struct Byte(Arc<AtomicU8>);
+
+struct View(u8);
+
+impl CheckpointView for View {
+    fn next_piece(&mut self, out: &mut BytesMut) -> bool {
+        out.put_u8(self.0);
+        false
+    }
+}
+
+impl StateMachine for Byte {
+    fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+    fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+
+    fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
+        Some(Box::new(View(self.0.load(Ordering::Relaxed))))
+    }
+
+    fn checkpoint_format(&self) -> Option<u32> {
+        Some(1)
+    }
+
+    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+        let mut byte = [0];
+        image.read_exact(&mut byte)?;
+        self.0.store(byte[0], Ordering::Relaxed);
+        Ok(())
+    }
+}
+
+struct Cluster {
+    network: MemoryNetwork,
+    home: tempfile::TempDir,
+    checkpoint_slots: u64,
+}
+
+impl Cluster {
+    fn new(checkpoint_slots: u64) -> Self {
+        let home = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+        Self { network: MemoryNetwork::new(1), home, checkpoint_slots }
+    }
+
+    fn start(&self, node: u16) -> (Runner, Byte) {
+        let mut start = Start::at_random(NodeId(node));
+        let directory = self.home.path().join(node.to_string());
+        start.medium = open_medium(MediumKind::Emulated, &directory).unwrap();
+        start.segment_bytes = 64 << 10;
+        start.options.command_bytes_max = 8 << 10;
+        start.options.batch_bytes_max = 8 << 10;
+        start.options.checkpoint_slots = self.checkpoint_slots;
+        let byte = Byte::default();
+        let node = start.node_in(&self.network, byte.clone());
+        (Runner::start(node, Duration::ZERO).unwrap(), byte)
+    }
+}
+
+fn write(runner: &Runner) {
+    until("a write", || runner.handle().propose(b"x").wait().is_ok());
+}
+
+fn is_diverged(runner: &Runner) -> bool {
+    runner.handle().status().diverged
+}
+
+// Rule D4.
+#[test]
+fn a_silent_difference_is_found_at_a_regular_checkpoint() {
+    for odd in 0..3 {
+        let cluster = Cluster::new(10);
+        let replicas = [1, 2, 3].map(|node| cluster.start(node));
+        replicas.iter().for_each(|(runner, _)| write(runner));
+        replicas[odd].1.0.store(1, Ordering::Relaxed);
+
+        until("the difference is found", || {
+            (0..10).for_each(|_| write(&replicas[(odd + 1) % 3].0));
+            is_diverged(&replicas[odd].0)
+        });
+        assert_eq!(replicas.iter().filter(|(runner, _)| is_diverged(runner)).count(), 1);
+    }
+}
+
+// Rules D2 to D4.
+#[test]
+fn a_difference_in_a_requested_checkpoint_outlasts_a_restart_until_a_rebuild() {
+    let cluster = Cluster::new(0);
+    let [(first, _), (second, _), (third, byte)] = [1, 2, 3].map(|node| cluster.start(node));
+    write(&third);
+    byte.0.store(1, Ordering::Relaxed);
+    third.handle().checkpoint().wait().unwrap();
+    until("the difference is found", || is_diverged(&third));
+
+    // The replica restores the wrong byte, and agrees with its peers on every reply.
+    drop(third);
+    let (third, byte) = cluster.start(3);
+    until("the restore", || byte.0.load(Ordering::Relaxed) == 1);
+    // Digests are sent ten times per second, so this takes several rounds of them.
+    let since = std::time::Instant::now();
+    until("the replica has followed for a while", || {
+        write(&first);
+        assert_eq!(third.handle().propose(b"x").wait(), Err(Failure::Rejected(Reason::Diverged)));
+        since.elapsed() > Duration::from_millis(600)
+    });
+
+    third.handle().rebuild().wait().unwrap();
+    write(&third);
+    assert_eq!(byte.0.load(Ordering::Relaxed), 0);
+    assert!(!is_diverged(&first) && !is_diverged(&second));
+}
+
+// Rules D2, D4.
+#[test]
+fn a_restart_that_ends_the_difference_brings_the_replica_back() {
+    let cluster = Cluster::new(0);
+    let [(first, _), _second, (third, byte)] = [1, 2, 3].map(|node| cluster.start(node));
+    write(&third);
+    write(&first);
+    byte.0.store(1, Ordering::Relaxed);
+    first.handle().checkpoint().wait().unwrap();
+    until("the difference is found", || is_diverged(&third));
+
+    drop(third);
+    write(&cluster.start(3).0);
+}
