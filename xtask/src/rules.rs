@@ -5,13 +5,14 @@
 //! Faults: a rule without code; a rule that refers to a missing file or symbol; a rule without a
 //! test; a citation of a missing rule. A test cites a rule by `Rule R7` or `Rules R7, R9` in a
 //! script or in a line of the test. The specification's table of checks after every event counts as
-//! a citation too. Further faults: a rule that the proof neither has nor excuses, and a guard of
-//! the proof that names no rule.
+//! a citation too. Further faults: a rule that the proof neither has nor excuses, a guard of
+//! the proof that names no rule, and a safety rule above the log that no mutation breaks.
 
 use crate::contracts;
+use crate::mutations::broken_rules;
 use crate::report::Report;
 use crate::workspace::{Source, sources};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The pages with the rules.
 const SPEC: &str = "docs/spec/";
@@ -19,6 +20,10 @@ const SPEC: &str = "docs/spec/";
 /// The proved models, and the page that lists the rules which they lack.
 const MODELS: [&str; 2] = ["tests/proof/model.py", "tests/proof/clusters.py"];
 const PROOF_PAGE: &str = "docs/proof.md";
+
+/// The groups of rules that the proof does not reach. Only the simulator checks them, so each needs
+/// a mutation which shows that a random run would notice.
+const SIMULATED_GROUPS: [char; 2] = ['S', 'K'];
 
 /// Files that may cite rules. Elsewhere the same letters number clauses of the transport contract
 /// or rows of the fault catalogue.
@@ -50,6 +55,7 @@ pub(crate) fn run() -> Result<Report, String> {
 
     let rules = rules_of(&sources);
     check_proof(&sources, &rules, &mut report);
+    check_mutations(&rules, &broken_rules()?, &mut report);
     let known = rules.iter().map(|rule| rule.name.as_str()).collect();
     let count = contracts::check(&sources, &known, &mut report);
     report.checked(count);
@@ -132,6 +138,19 @@ fn check_proof(sources: &[Source], rules: &[Rule], report: &mut Report) {
             report.fault(format!(
                 "{place}: {name} has no guard in tests/proof, and is not in {PROOF_PAGE}"
             ));
+        }
+    }
+}
+
+fn check_mutations(rules: &[Rule], broken: &BTreeMap<String, bool>, report: &mut Report) {
+    for name in broken.keys().filter(|name| rules.iter().all(|rule| rule.name != **name)) {
+        report.fault(format!("tests/mutations: rule {name} is not in {SPEC}"));
+    }
+    for Rule { name, place, text } in rules {
+        // With a colon, the mark introduces a remark in a safety rule.
+        let is_safety = !text.contains("*Progress.*");
+        if name.starts_with(SIMULATED_GROUPS) && is_safety && broken.get(name) != Some(&true) {
+            report.fault(format!("{place}: {name} has no mutation that the simulator finds"));
         }
     }
 }
@@ -300,6 +319,17 @@ mod tests {
             "# Rule A1",
             "refers to b.rs, which does not exist",
         );
+    }
+
+    #[test]
+    fn a_safety_rule_above_the_log_needs_a_mutation_for_the_simulator() {
+        let text = "- **S1 A.**\n- **S2 B.**\n- **K1 C.**\n- **K2 D.** *Progress.*\n- **A1 E.**\n";
+        let rules = rules_of(&[Source { path: "docs/spec/a.md".into(), text: text.into() }]);
+        let broken = [("S1", true), ("S2", false), ("S9", true)];
+        let mut report = Report::new("rules", "rules");
+        check_mutations(&rules, &broken.map(|(name, it)| (name.into(), it)).into(), &mut report);
+        let named: Vec<String> = report.faults().iter().flat_map(|fault| names(fault)).collect();
+        assert_eq!(named, ["S9", "S2", "K1"]);
     }
 
     #[test]

@@ -8,8 +8,8 @@ use crate::state::replies::{DueCommands, PREPARED, REPLY_BUDGET_BYTES, Replies, 
 use crate::state::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};
 use bytes::Bytes;
 use quorate_consensus::batch::{
-    CONTROL_SESSION, CommandLimit, CompareStates, Group, GroupHeader, NewCluster, ResetTime, SessionCommand,
-    take_group, take_item,
+    CONTROL_SESSION, CommandLimit, CompareStates, Group, GroupHeader, NewCluster, ResetTime,
+    SessionCommand, take_group, take_item,
 };
 use quorate_consensus::session::{Admission, SessionTable};
 use quorate_consensus::{

@@ -186,6 +186,9 @@ impl Checks {
             return Err(format!("I9: an intact disk is reported as damaged: {damage:?}"));
         }
 
+        if sent > Ballot::ZERO && recovered.identity.bootstrap_record.is_none() {
+            return Err(format!("N3: promise {sent} was sent without a durable bootstrap record"));
+        }
         if recovered.promised < sent.max(vote.0) {
             return Err(format!(
                 "I3: the disk has promise {}, but promise {sent} and vote {} were sent",
@@ -224,8 +227,13 @@ impl Checks {
 
         let mut entries = Vec::new();
         let mut next = recovered.first_slot;
-        if covered > Slot::ZERO {
+        // Rules K4, K9: the entries below a checkpoint that are still used count as chosen.
+        if recovered.intact_through < covered {
             next = covered.next();
+        } else if covered > Slot::ZERO {
+            // A slot that was written again can outlast the trimming of the slots after it.
+            next = next.max(log.first_slot_through(covered));
+            next = next.max(store.log_from()).max(recovered.valid_from).min(covered.next());
         }
         loop {
             let before = entries.len();
@@ -240,7 +248,8 @@ impl Checks {
             return Err(format!("I9: slot {next} is missing below a vote for {}", vote.1));
         }
 
-        let certain = entries.iter().take_while(|entry| entry.slot <= recovered.commit_slot);
+        let chosen_through = recovered.commit_slot.max(covered);
+        let certain = entries.iter().take_while(|entry| entry.slot <= chosen_through);
         for entry in certain {
             let sum = *self.chosen.entry(entry.slot.0).or_insert(entry.value.checksum);
             if sum != entry.value.checksum {

@@ -83,6 +83,8 @@ pub(crate) struct Clients {
     known_slots: Vec<(u64, u64)>,
     pub(crate) all: Vec<Client>,
     names: u32,
+    /// See [`Shape::reply_budget`].
+    pub(crate) reply_budget: Option<usize>,
     /// Number of the last command.
     numbers: u32,
     tick: u64,
@@ -131,11 +133,16 @@ fn encode(commands: &[Command]) -> Bytes {
     items.freeze()
 }
 
+pub(crate) fn count_items(mut items: &[u8]) -> usize {
+    std::iter::from_fn(|| take_item(&mut items)).count()
+}
+
 impl Clients {
     /// Creates the clients of `shape`.
     #[must_use]
     pub(crate) fn new(shape: &Shape, trace: bool) -> Self {
         let mut clients = Self { trace_lines: trace.then(Vec::new), ..Self::default() };
+        clients.reply_budget = shape.reply_budget;
         for node in 0..shape.nodes {
             for _ in 0..shape.clients {
                 clients.add(node);
@@ -456,7 +463,12 @@ impl Clients {
                     self.rejected.extend(commands.iter().map(|command| command.number));
                 }
             }
-            (Ok(replies), Request::Writes(commands)) => {
+            (Ok(replies), Request::Writes(mut commands)) => {
+                // Rule S7: the commands behind a spent budget must never take effect.
+                if self.reply_budget.is_some_and(|budget| replies.len() >= budget) {
+                    let skipped = commands.split_off(count_items(&replies).min(commands.len()));
+                    self.rejected.extend(skipped.iter().map(|command| command.number));
+                }
                 self.log(|| format!("client {name}: writes acknowledged"));
                 self.on_written(name, call, commands, &replies, ledger);
             }

@@ -3,8 +3,9 @@
 //! A focus makes a defect in its subject more likely to show. It adds no defect: a correct replica
 //! passes these runs.
 
-use crate::plan::STORM;
+use crate::plan::{CRASH_ALL, FAIL_ON_COMMIT, STORM};
 use crate::shape::{MS, MembersShape, Shape};
+use quorate_pmem_log::{MediumKind, Profile};
 
 /// Subjects that a run must exercise. The seed selects the rest.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -34,6 +35,15 @@ pub struct Focus {
     /// One partition of up to a minute over TCP, and no other fault. Service must return soon after
     /// it.
     pub(crate) partitions: bool,
+    /// Scripts of the store in large batches, between commands that are repeated or deferred.
+    pub(crate) scripts: bool,
+    /// An isolated leader has many fenced commands on its disk. It returns just after its successor
+    /// has committed a barrier and failed, so that a third leader adopts them.
+    epochs: bool,
+    /// State machines on disks of their own, which crashes leave ahead of their logs.
+    storage: bool,
+    /// Logs in memory that are trimmed without checkpoints, beyond what isolated replicas have.
+    volatile: bool,
 }
 
 /// When the partition begins: after the bootstrap.
@@ -41,7 +51,7 @@ pub(crate) const PARTITION_AT: u64 = 2_000 * MS;
 
 /// Subject names on the command line.
 type Subject = (&'static str, fn(&mut Focus) -> &mut bool);
-const SUBJECTS: [Subject; 11] = [
+const SUBJECTS: [Subject; 15] = [
     ("members", |focus| &mut focus.members),
     ("sessions", |focus| &mut focus.sessions),
     ("leases", |focus| &mut focus.leases),
@@ -53,6 +63,10 @@ const SUBJECTS: [Subject; 11] = [
     ("bridges", |focus| &mut focus.bridges),
     ("stale-leaders", |focus| &mut focus.stale_leaders),
     ("partitions", |focus| &mut focus.partitions),
+    ("scripts", |focus| &mut focus.scripts),
+    ("epochs", |focus| &mut focus.epochs),
+    ("storage", |focus| &mut focus.storage),
+    ("volatile", |focus| &mut focus.volatile),
 ];
 
 impl std::str::FromStr for Focus {
@@ -116,6 +130,46 @@ impl Focus {
         }
         if self.damaged_checkpoints || self.absences {
             shape.victims = (0..shape.nodes).collect();
+        }
+        if self.scripts {
+            shape.with_store = true;
+            // A durable state machine resolves nothing.
+            shape.is_service = false;
+            shape.clients = 4;
+            shape.think_mean = MS;
+            (shape.command_bytes_max, shape.batch_bytes_max) = (2048, 8192);
+            shape.ring_bytes = 128 << 10;
+        }
+        if self.epochs {
+            shape.is_service = true;
+            shape.kinds = vec![FAIL_ON_COMMIT];
+            shape.faults = 2;
+            // Each client has one request in flight. They must last until the faults begin.
+            shape.clients = 8;
+            shape.think_mean = 60 * MS;
+            shape.reads_ppm = 0;
+            shape.requests_max = 1_200;
+            (shape.window_slots_max, shape.window_bytes_max) = (1024, 1 << 20);
+        }
+        if self.storage {
+            shape.is_service = true;
+            shape.kinds.push(CRASH_ALL);
+        }
+        if self.volatile {
+            let kind = MediumKind::Memory;
+            shape.profile = Profile { kind, alignment: 8, sync_thread: false, zero_fill: false };
+            shape.kinds = vec![STORM];
+            shape.faults = shape.faults.max(4);
+            // The commands must fill several segments, and no cache may keep them.
+            shape.checkpoints_kept = 1;
+            shape.log_tail_bytes = 0;
+            shape.cache_bytes_max = 1;
+            shape.segment_bytes = 32 << 10;
+            shape.command_bytes_max = 2048;
+            shape.ring_bytes = 128 << 10;
+            shape.reads_ppm = 100_000;
+            shape.think_mean = 10 * MS;
+            shape.requests_max = 1_200;
         }
         if self.partitions {
             Self::quieten(shape);

@@ -111,6 +111,10 @@ pub(crate) const KINDS: usize = 34;
 
 /// The kind with successive leader failures.
 pub(crate) const STORM: usize = 22;
+/// The kind in which all processes crash at once.
+pub(crate) const CRASH_ALL: usize = 3;
+/// A kind with [`Fault::FailOnCommit`].
+pub(crate) const FAIL_ON_COMMIT: usize = 23;
 
 /// Draws the faults of a run in which a quorum of disks loses durable data.
 #[must_use]
@@ -332,7 +336,7 @@ fn draw_kind(
             let operations = if random.chance(400_000) { AT_A_NAME } else { count };
             add(Fault::CrashWithin { node, operations });
         }
-        3 => add(Fault::CrashAll { survival: survival(random) }),
+        CRASH_ALL => add(Fault::CrashAll { survival: survival(random) }),
         4 => {
             if let Some(node) = victim {
                 add(Fault::Wipe { node });
@@ -386,7 +390,7 @@ fn draw_kind(
             add(Fault::Clock { node, milliseconds });
         }
         STORM if nodes > 1 => draw_storm(random, shape, at, items),
-        23 | 24 if nodes > 2 => draw_fail_on_commit(random, shape, at, items),
+        FAIL_ON_COMMIT | 24 if nodes > 2 => draw_fail_on_commit(random, shape, at, items),
         25 if nodes > 1 => {
             let kind = random.between(1, u64::from(MESSAGE_KINDS)) as u8;
             add(Fault::Refuse { node, kind });

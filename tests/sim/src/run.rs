@@ -642,6 +642,13 @@ fn check_the_end(world: &mut World) {
     world.clients.end_sessions(&lock(&ledger));
     world.after_clients(Vec::new());
 
+    // No fault changes a state, and the ledger has compared the commands.
+    let mut processes = world.replicas.iter().filter_map(|replica| replica.process.as_ref());
+    if processes.any(|process| process.node.status().diverged) {
+        return world
+            .fail("D2: a replica counts as diverged, although all states are equal".into());
+    }
+
     let violation = {
         let ledger = lock(&world.ledger);
         let clients = &world.clients;

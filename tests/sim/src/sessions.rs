@@ -1,8 +1,9 @@
 //! Clients with their own sessions. Each sends numbered groups of commands to any replica, and
 //! resends a group without an answer to another one under the same numbers, even much later.
 //! Sessions may expire in the meantime, and some clients close theirs with a group in flight.
+//! The beginning of a session may arrive once more after its end, as over a slow connection.
 
-use crate::clients::Clients;
+use crate::clients::{Clients, count_items};
 use crate::machine::{Command, Ledger};
 use crate::random::Random;
 use crate::shape::{MS, SessionsShape, Shape};
@@ -47,6 +48,10 @@ struct Session {
     late: Vec<(Attempt, Option<Bytes>)>,
     /// Whether the client closed the session with the group in flight.
     closed: bool,
+    /// Its first group, once that was sent.
+    beginning: Option<Bytes>,
+    /// The previous session of this client and its first group, if that was applied.
+    previous: Option<(u64, Bytes)>,
     /// Client ID in the history.
     name: u32,
 }
@@ -78,6 +83,8 @@ impl Clients {
                 attempt: None,
                 late: Vec::new(),
                 closed: false,
+                beginning: None,
+                previous: None,
                 name,
             });
         }
@@ -114,6 +121,13 @@ impl Clients {
             return random.between(sessions.idle_ms, 2 * sessions.idle_ms) * MS;
         }
 
+        // Rule S10: these late copies must neither open the session nor be applied again.
+        if let Some((session, group)) = self.sessions.all[index].previous.take() {
+            let open = SessionCommand::Open { session, owner: 0, idle_ms: sessions.idle_ms };
+            drop(handle.propose_group(open.to_group()));
+            drop(handle.propose_group(group));
+        }
+
         let session = &self.sessions.all[index];
         if !session.open {
             let command = SessionCommand::Open {
@@ -139,12 +153,20 @@ impl Clients {
         }
 
         let cuts = random.chance(sessions.cuts_ppm);
-        self.send_group(index, handle, cuts);
+        // Replies that are not acknowledged defer the group, and its retry may follow in one batch.
+        if self.reply_budget.is_some() && random.chance(300_000) {
+            self.send_group(index, handle, 0);
+            self.abandon(index);
+        }
+        self.send_group(index, handle, self.sessions.all[index].next);
+        if cuts {
+            self.close(index, handle);
+        }
         patience
     }
 
     /// Sends the current group to a replica.
-    fn send_group(&mut self, index: usize, handle: &Handle, cuts: bool) {
+    fn send_group(&mut self, index: usize, handle: &Handle, acknowledged_below: u64) {
         let session = &mut self.sessions.all[index];
         let Some(group) = &mut session.group else { return };
         let mut items = BytesMut::new();
@@ -155,7 +177,7 @@ impl Clients {
         let header = GroupHeader {
             session: session.number,
             first_sequence: group.first,
-            acknowledged_below: group.first,
+            acknowledged_below,
             count: group.commands.len() as u32,
             length: items.len() as u32,
             is_one_request: false,
@@ -164,19 +186,24 @@ impl Clients {
         header.encode(&mut bytes);
         bytes.extend_from_slice(&items);
 
-        let pending = handle.propose_group(bytes.freeze());
+        let bytes = bytes.freeze();
+        session.beginning.get_or_insert_with(|| bytes.clone());
+        let pending = handle.propose_group(bytes);
         let number = session.number;
         let first = group.first;
         session.attempt = Some(Attempt { pending, of: Some((number, first)) });
-
-        if cuts && !session.closed {
-            session.closed = true;
-            self.sessions.cut.0 += 1;
-            // The outcome of the close command does not matter.
-            drop(handle.propose_group(SessionCommand::Close { session: number }.to_group()));
-        }
-
         self.log(|| format!("session {number:x} sends group {first}"));
+    }
+
+    fn close(&mut self, index: usize, handle: &Handle) {
+        let session = &mut self.sessions.all[index];
+        if !session.closed {
+            session.closed = true;
+            // The outcome of the close command does not matter.
+            let close = SessionCommand::Close { session: session.number };
+            drop(handle.propose_group(close.to_group()));
+            self.sessions.cut.0 += 1;
+        }
     }
 
     /// Abandons the last attempt, which may still take effect.
@@ -224,9 +251,15 @@ impl Clients {
             Ok(GroupOutcome::Forgotten { .. }) => {
                 self.fail(format!("session {number:x}: an outcome was forgotten too early"));
             }
-            // All earlier groups were answered, so a gap means that the session was created again.
-            Ok(GroupOutcome::Gap { .. }) | Ok(GroupOutcome::NoSession) => self.on_lost(index),
-            Err(Failure::Unknown(_)) => {
+            Ok(GroupOutcome::NoSession) => self.on_lost(index),
+            // All earlier groups were answered, so the only gap is a deferral of this one.
+            Ok(GroupOutcome::Gap { expected })
+                if self.reply_budget.is_none() || expected != self.sessions.all[index].next =>
+            {
+                self.fail(format!("S1: session {number:x} has gone back to command {expected}"));
+            }
+            // A copy of a deferred group may follow (rule S9).
+            Ok(GroupOutcome::Gap { .. }) | Err(Failure::Unknown(_)) => {
                 if let Some(group) = &mut self.sessions.all[index].group {
                     group.unknown_attempts += 1;
                 }
@@ -243,7 +276,9 @@ impl Clients {
                 return true;
             };
             if let (Ok(GroupOutcome::Applied(items)), Some(before)) = (&outcome, &answered)
-                && items != before
+                // One of them may lack the replies to commands that were deferred.
+                && !items.starts_with(before)
+                && !before.starts_with(items)
             {
                 differ = late.of;
             }
@@ -256,7 +291,14 @@ impl Clients {
 
     fn on_applied(&mut self, index: usize, items: &Bytes, ledger: &Ledger) {
         let session = &mut self.sessions.all[index];
-        let Some(group) = session.group.take() else { return };
+        let Some(mut group) = session.group.take() else { return };
+        let count = count_items(items);
+        if self.reply_budget.is_some() && (1..group.commands.len()).contains(&count) {
+            // The others were deferred, and a copy of the whole group may still apply them.
+            let commands = group.commands.split_off(count);
+            let first = group.first + count as u64;
+            session.group = Some(Group { first, commands, call: group.call, unknown_attempts: 1 });
+        }
         session.next += group.commands.len() as u64;
         let of = Some((session.number, group.first));
         for (late, answered) in &mut session.late {
@@ -269,7 +311,7 @@ impl Clients {
             self.sessions.retried.1 += 1;
         }
         self.on_written(name, group.call, group.commands, items, ledger);
-        if self.sessions.all[index].closed {
+        if self.sessions.all[index].closed && self.sessions.all[index].group.is_none() {
             self.reopen(index);
         }
     }
@@ -297,6 +339,8 @@ impl Clients {
         self.sessions.opened += 1;
         let number = session_number(self.sessions.opened);
         let session = &mut self.sessions.all[index];
+        let beginning = session.beginning.take().filter(|_| session.next > 1);
+        session.previous = beginning.map(|group| (session.number, group));
         session.number = number;
         (session.open, session.closed, session.next) = (false, false, 1);
     }

@@ -32,6 +32,8 @@ pub(crate) struct Shape {
     pub(crate) is_unequal: bool,
     /// Whether the latency of the network permits timers of a few milliseconds.
     pub(crate) has_fast_network: bool,
+    /// A budget of replies so small that commands are skipped and deferred all the time (rule S7).
+    pub(crate) reply_budget: Option<usize>,
     /// Passive followers, as a bit set.
     pub(crate) passive: u64,
     /// Membership changes, if there are any.
@@ -169,6 +171,9 @@ const SERVICE_STREAM: u64 = 131_463;
 /// Random stream for replicas whose settings differ, chosen like [`MEMBERS_STREAM`].
 const UNEQUAL_STREAM: u64 = 458_043;
 
+/// Random stream for the budget of replies.
+const BUDGET_STREAM: u64 = 7_007;
+
 impl Shape {
     /// Draws the shape of `seed`.
     #[must_use]
@@ -192,6 +197,7 @@ impl Shape {
         shape.initial_members = shape.nodes;
         shape.draw_members(&mut Random::split(seed, MEMBERS_STREAM), focus.members);
         shape.draw_sessions(&mut Random::split(seed, SESSIONS_STREAM), focus.sessions);
+        shape.draw_reply_budget(&mut Random::split(seed, BUDGET_STREAM), focus.scripts);
         shape
     }
 
@@ -227,6 +233,14 @@ impl Shape {
         let mut shape = Self::draw_initial_members(seed);
         overload::draw(seed, &mut shape);
         shape
+    }
+
+    /// A session counts 128 bytes for each group besides the replies. So the smaller budgets defer
+    /// it behind a single group, and the largest behind a few.
+    fn draw_reply_budget(&mut self, random: &mut Random, always: bool) {
+        if random.chance(150_000) || always {
+            self.reply_budget = Some(random.pick(&[8, 100, 400]));
+        }
     }
 
     fn draw_sessions(&mut self, random: &mut Random, always: bool) {
@@ -356,6 +370,7 @@ impl Shape {
             is_service: Random::split(seed, SERVICE_STREAM).chance(200_000),
             is_unequal: Random::split(seed, UNEQUAL_STREAM).chance(200_000),
             has_fast_network: !slow,
+            reply_budget: None,
             passive: 0,
             members: None,
             sessions: None,

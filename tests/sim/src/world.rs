@@ -153,6 +153,7 @@ impl World {
             shape,
         };
 
+        world.buggify.reply_budget = world.shape.reply_budget;
         for node in 0..world.shape.initial_members {
             let at = world.random.below(20 * MS);
             world.schedule(at, WorldEvent::Restart(node));

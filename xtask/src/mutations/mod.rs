@@ -42,6 +42,9 @@ struct Mutation {
     name: String,
     /// What the defect is, in one sentence.
     about: String,
+    /// The rules of `docs/spec` that it breaks.
+    #[serde(default)]
+    rules: Vec<String>,
     /// The suites that must detect it, each with its options.
     found_by: Vec<String>,
     edit: Vec<Edit>,
@@ -62,7 +65,7 @@ pub(crate) fn check() -> Result<Report, String> {
     let catalogue = catalogue()?;
     report.checked(catalogue.len());
     let mut names = BTreeSet::new();
-    for Mutation { name, about, found_by, edit } in &catalogue {
+    for Mutation { name, about, found_by, edit, .. } in &catalogue {
         if !names.insert(name) {
             report.fault(format!("{name}: another mutation has this name"));
         }
@@ -77,6 +80,20 @@ pub(crate) fn check() -> Result<Report, String> {
         faults.into_iter().for_each(|fault| report.fault(fault));
     }
     Ok(report)
+}
+
+/// The rules that mutations break, each with whether a random run of the simulator must find one of
+/// these mutations.
+pub(crate) fn broken_rules() -> Result<BTreeMap<String, bool>, String> {
+    let mut broken = BTreeMap::new();
+    for Mutation { rules, found_by, .. } in catalogue()? {
+        let mut suites = found_by.iter().filter_map(|command| running::suite(command));
+        let is_simulated = suites.any(|(suite, _)| suite == "sim");
+        for rule in rules {
+            *broken.entry(rule).or_default() |= is_simulated;
+        }
+    }
+    Ok(broken)
 }
 
 /// All mutations.

@@ -344,7 +344,13 @@ mod tests {
     #[test]
     fn a_selection_takes_each_mutation_once() {
         let edit = Vec::new();
-        let one = Mutation { name: "A".into(), about: String::new(), found_by: Vec::new(), edit };
+        let one = Mutation {
+            name: "A".into(),
+            about: String::new(),
+            rules: Vec::new(),
+            found_by: Vec::new(),
+            edit,
+        };
         let all = [one.clone(), Mutation { name: "AB".into(), ..one }];
         let names = |selection| {
             let mut names: Vec<_> =
