@@ -89,7 +89,7 @@ pub use configuration::{Address, Configuration, ConfigurationError, Configuratio
 pub use message::{Accept, Message, Row, RowFlags, Run};
 pub use paxos::{
     Change, Gap, LATE_SLOTS, Lag, LogRead, Notice, Paxos, ReadReady, ReconfigurationError, Repair,
-    Restored, Shipment, State, TransferError,
+    Restored, Shipment, State, TransferError, chosen_by_finalization,
 };
 pub use payload::{Payload, ReplyPayload};
 pub use protocol_version::{PROTOCOL_FIRST, PROTOCOL_NEWEST};

@@ -1,6 +1,7 @@
 //! [`LogReader`]: reads the recovered contents of a log without changing it.
 
 use crate::api::{MediumKind, Recovered};
+use crate::boot::Boot;
 use crate::checkpoint::CheckpointStore;
 use crate::error::{LogError, OpenError};
 use crate::medium::{Medium, open_read_only};
@@ -32,8 +33,23 @@ impl LogReader {
     /// If the directory is not a log, cannot be read, or is in use by a replica.
     pub fn open(directory: &Path) -> Result<Self, OpenError> {
         let medium = open_read_only(directory)?;
-        let contents = recovery::read_contents(&medium)?;
+        let contents = recovery::read_contents(&medium, Boot::current)?;
         Ok(Self { medium, contents })
+    }
+
+    /// Opens the log on `medium`, for simulators.
+    ///
+    /// # Errors
+    /// If the medium has no log, or cannot be read.
+    pub fn open_on(medium: Arc<dyn Medium>) -> Result<Self, OpenError> {
+        let contents = recovery::read_contents(&medium, || Ok(medium.boot()))?;
+        Ok(Self { medium, contents })
+    }
+
+    /// As [`crate::Log::first_damaged_above`].
+    #[must_use]
+    pub fn first_damaged_above(&self, slot: Slot) -> Option<Slot> {
+        self.contents.index.first_damaged(slot.next())
     }
 
     /// The state that a replica would recover.

@@ -24,7 +24,14 @@ impl NewLog {
     /// # Errors
     /// If the directory is in use or not empty, or as [`crate::Log::open`].
     pub fn create(options: LogOptions) -> Result<Self, OpenError> {
-        let medium = open_medium(options.medium, &options.directory)?;
+        Self::create_on(open_medium(options.medium, &options.directory)?, options)
+    }
+
+    /// Creates the log on `medium`, for simulators.
+    ///
+    /// # Errors
+    /// If the medium is not empty.
+    pub fn create_on(medium: Arc<dyn Medium>, options: LogOptions) -> Result<Self, OpenError> {
         let names = medium.names().map_err(|source| OpenError::Io {
             action: "list",
             path: options.directory.clone(),

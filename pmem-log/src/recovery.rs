@@ -93,8 +93,12 @@ pub(crate) struct Contents {
     pub(crate) recovered: Recovered,
 }
 
-/// Reads the contents of a log. The medium is not changed.
-pub(crate) fn read_contents(medium: &Arc<dyn Medium>) -> Result<Contents, OpenError> {
+/// Reads the contents of a log. The medium is not changed. `boot` is asked for the current boot of
+/// the machine only if the log does not survive a reboot.
+pub(crate) fn read_contents(
+    medium: &Arc<dyn Medium>,
+    boot: impl FnOnce() -> Result<Boot, OpenError>,
+) -> Result<Contents, OpenError> {
     let names = medium.names().map_err(|source| io_error(medium, "list", "", source))?;
     if !names.iter().any(|name| name == superblock::NAME) {
         let found = names.first().map_or("no superblock", String::as_str).to_owned();
@@ -109,7 +113,7 @@ pub(crate) fn read_contents(medium: &Arc<dyn Medium>) -> Result<Contents, OpenEr
     let mut recovered = found.recovered(&superblock);
     let kind = superblock.kind;
     if kind.durability() < Durability::PowerFailure {
-        recovered.lost_by_reboot = superblock.boot != Boot::current()?;
+        recovered.lost_by_reboot = superblock.boot != boot()?;
     }
 
     let segments = present

@@ -50,7 +50,9 @@ pub use clock::Clock;
 pub use node::{Node, NodeError, Task, Turn};
 pub use offline::recovery::{RecoverError, RecoveredCluster, Recovery};
 pub use offline::replay::{Replay, ReplayError, Replayed};
-pub use offline::restore::{RestoreError, RestoredBackup, check_backup, import, restore};
+pub use offline::restore::{
+    RestoreError, RestoredBackup, check_backup, import, restore, restore_into,
+};
 pub use offline::skip::Skip;
 pub use options::{COMMAND_BYTES_LIMIT, LeaderEligibility, NodeOptions, REQUESTS_MAX, SPIN};
 pub use random::random;

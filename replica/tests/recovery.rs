@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use quorate_consensus::{
-    Ballot, BootstrapRecord, Configuration, Entry, Incarnation, Member, NodeId, Slot, Value,
-    ValueKind,
+    Ballot, BootstrapRecord, Configuration, Entry, Incarnation, LostCluster, Member, NodeId, Slot,
+    Value, ValueKind,
 };
 use quorate_pmem_log::{
     CheckpointId, CheckpointStore, Log, LogOptions, LogReader, MediumKind, Record, open_medium,
@@ -211,4 +211,70 @@ fn a_damaged_log_is_rejected() {
     damage(&one, b"something");
     let message = error(Recovery::plan(&one, &[]));
     assert!(message.contains("its log lost something"), "{message}");
+}
+
+/// Entries of one ballot, from slot 1 on.
+fn entries_of(values: impl IntoIterator<Item = Value>) -> Vec<Entry> {
+    let entry = |(slot, value)| Entry { slot: Slot(slot), ballot: ballot(1, 1), value };
+    (1..).zip(values).map(entry).collect()
+}
+
+// Rules C3, N7.
+#[test]
+fn an_accepted_change_counts_for_the_refusal_and_for_the_promise() {
+    let plan = |count, survivors: &[u16], change: &Configuration| {
+        let home = tempfile::tempdir().unwrap();
+        let entries = entries_of([value("a"), change.to_value()]);
+        let write = |node: &u16| write_entries(home.path(), *node, count, 1, &entries);
+        let directories: Vec<PathBuf> = survivors.iter().map(write).collect();
+        Recovery::plan(&directories[0], &directories[1..])
+    };
+    let change_to = |count| Configuration { id: 2, finalized: false, ..voters(count) };
+
+    // Two of three cannot elect a leader once they have accepted a change to four or five.
+    let of_four = plan(3, &[1, 2], &change_to(4)).unwrap();
+    assert_eq!((of_four.configuration().id, of_four.missing()), (2, &[NodeId(3), NodeId(4)][..]));
+    assert!(!of_four.may_lose());
+    assert!(plan(3, &[1, 2], &change_to(5)).unwrap().may_lose());
+    assert!(plan(2, &[1], &change_to(3)).unwrap().may_lose(), "2 and 3 may have continued");
+    assert!(matches!(plan(3, &[1, 2], &change_to(2)), Err(RecoverError::HasQuorum)));
+}
+
+// Rule C7.
+#[test]
+fn the_members_before_a_finalized_change_are_not_needed() {
+    let home = tempfile::tempdir().unwrap();
+    let change = Configuration { id: 2, finalized: false, ..voters(1) };
+    let finalized = Configuration { finalized: true, change_slot: Slot(2), ..change.clone() };
+    let entries = entries_of([value("a"), change.to_value(), finalized.to_value()]);
+    let directory = write_entries(home.path(), 1, 3, 1, &entries);
+    assert!(matches!(Recovery::plan(&directory, &[]), Err(RecoverError::HasQuorum)));
+}
+
+// Rule N7.
+#[test]
+fn an_interrupted_recovery_is_repeated_with_the_same_survivors() {
+    let home = tempfile::tempdir().unwrap();
+    let slots = [(1, ballot(1, 1), "a"), (2, ballot(1, 1), "only at two")];
+    let one = write(home.path(), 1, 4, 1, &slots[..1]);
+    let two = write(home.path(), 2, 4, 1, &slots);
+
+    // The first step of a recovery, and no other.
+    let options = LogOptions {
+        directory: one.clone(),
+        medium: MediumKind::Emulated,
+        node: NodeId(1),
+        segment_bytes: 64 << 10,
+    };
+    let (mut log, _) = Log::open(&options, Incarnation(0), Arc::new(|| {})).unwrap();
+    let lost = LostCluster { cluster: LOST, certain: Slot(1), last: Slot(2), ..Default::default() };
+    let recovered_from = Some(lost);
+    let record =
+        BootstrapRecord { cluster: 78, configuration: voters(1), recovered_from, origin: None };
+    log.replace_bootstrap_record(record.encode()).unwrap();
+    log.close().unwrap();
+
+    let plan = Recovery::plan(&one, &[two]).unwrap();
+    assert_eq!((plan.cluster(), plan.last()), (LOST, Slot(2)));
+    assert_eq!(plan.carry_out(79).unwrap().through, Slot(3));
 }

@@ -92,13 +92,9 @@ fn new_cluster_starts_from_two_of_five_replicas_and_rejects_the_old_one() {
     let printed = ran(&["recover", "--config", &file, "--accept-loss", "0123456789abcdef"], 2);
     assert!(printed.contains("nothing was changed"), "{printed}");
     // Recovery is rejected when the directories are a quorum.
-    let third = directory(&cluster, 3);
     let fourth = old.to_string_lossy().into_owned();
     let printed = ran(&["recover", "--config", &file, "--merge", &second, "--merge", &fourth], 2);
-    assert!(
-        printed.contains("enough for a majority") && printed.contains(&*third.to_string_lossy()),
-        "{printed}"
-    );
+    assert!(printed.contains("enough for a majority"), "{printed}");
     let lost = format!("{:016x}", before.cluster.expect("it has an ID"));
     let confirmed = ["recover", "--config", &file, "--merge", &second, "--accept-loss", &lost];
     let printed = ran(&confirmed, 0);

@@ -69,7 +69,7 @@ pub use read_index::ReadReady;
 pub use reconfiguration::{Change, ReconfigurationError};
 pub use replication::{Lag, Shipment};
 
-pub use state::{Repair, Restored, State};
+pub use state::{Repair, Restored, State, chosen_by_finalization};
 
 use catch_up::CatchUp;
 use peers::Peer;

@@ -236,7 +236,8 @@ impl Membership {
 /// ballot, or had learned that they are chosen. The slots up to the one that the entry names
 /// therefore hold the chosen values. Equal content would not identify that slot: an operator may
 /// repeat a change, and a later leader may put the copy that was not chosen below the entry.
-pub(super) fn chosen_by_finalization<'a>(entries: impl Iterator<Item = (Slot, &'a Value)>) -> Slot {
+#[must_use]
+pub fn chosen_by_finalization<'a>(entries: impl Iterator<Item = (Slot, &'a Value)>) -> Slot {
     let configurations = entries.filter(|(_, value)| value.kind == ValueKind::Configuration);
     let named = configurations.filter_map(|(slot, value)| {
         Some(Configuration::decode(&value.bytes)?.change_slot.min(slot))

@@ -38,6 +38,9 @@ pub enum NodeError {
          and restore it again"
     )]
     Backup,
+    /// A recovery from quorum loss has changed the directory, and was not completed.
+    #[error("the recovery of this data directory from a quorum loss was interrupted: repeat it")]
+    InterruptedRecovery,
     /// The position of a durable state machine is unreadable.
     #[error(
         "the state machine cannot read its position: {0}. Repair its storage. If a peer has the \

@@ -24,6 +24,7 @@ use crate::client::outcome::Reason;
 use crate::client::request::Shared;
 use crate::clock::Clock;
 use crate::links::{LinkOptions, Links};
+use crate::offline::recovery::interrupted_recovery;
 use crate::offline::restore::NO_CLUSTER;
 use crate::options::{NodeOptions, nanos};
 use crate::state::digests::Sample;
@@ -132,6 +133,12 @@ impl Parts {
         settings.incarnation = self.log.recovered.identity.incarnation;
 
         let (restored, members_from) = self.restored(&record)?;
+        // Rule N7: the log may still lack what other survivors had acknowledged.
+        let identity = &self.log.recovered.identity;
+        let interrupted = interrupted_recovery(&record, identity, restored.commit_slot);
+        if restored.state_intact && interrupted.is_some() {
+            return Err(NodeError::InterruptedRecovery);
+        }
         // Rule V3: messages and entries of a newer protocol version are unreadable.
         let active = restored.configurations.latest().protocol;
         let supported = settings.protocol;

@@ -8,12 +8,13 @@ use crate::checkpoint::read_head;
 use bytes::Bytes;
 use quorate_consensus::{
     Ballot, BootstrapRecord, Configuration, Configurations, Entry, Incarnation, LostCluster,
-    Member, NodeId, Origin, Slot, Value, ValueKind,
+    Member, NodeId, Origin, Slot, Value, ValueKind, chosen_by_finalization,
 };
 use quorate_pmem_log::{
     CheckpointStore, Identity, Log, LogError, LogOptions, LogReader, MediumKind, OpenError, Record,
+    Recovered,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -46,6 +47,9 @@ pub enum RecoverError {
         /// The cause.
         source: io::Error,
     },
+    /// The survivors are a majority of every configuration that may still decide a slot.
+    #[error("the replicas named are enough for a majority: start them, nothing is lost")]
+    HasQuorum,
     /// The directory cannot be used for this recovery.
     #[error("{}: {what}", directory.display())]
     Unfit {
@@ -61,11 +65,15 @@ struct Survivor {
     directory: PathBuf,
     log: LogReader,
     cluster: u64,
+    /// What an earlier recovery of this directory had planned, if it was interrupted.
+    interrupted: Option<LostCluster>,
     origin: Option<Origin>,
     /// Every slot up to this one is known to be chosen.
     certain: Slot,
     /// First usable slot of the log.
     log_from: Slot,
+    /// Last slot of the log that is one of `cluster`.
+    last: Slot,
     /// The membership as of `certain`.
     configurations: Configurations,
     /// Whether no slot is missing between the newest checkpoint and `certain`.
@@ -73,7 +81,7 @@ struct Survivor {
 }
 
 impl Survivor {
-    fn open(directory: &Path) -> Result<Self, RecoverError> {
+    fn open(directory: &Path, log: LogReader) -> Result<Self, RecoverError> {
         let unfit = |what: &str| RecoverError::Unfit {
             directory: directory.to_owned(),
             what: what.to_owned(),
@@ -81,14 +89,7 @@ impl Survivor {
         let unreadable =
             |source| RecoverError::Checkpoints { directory: directory.to_owned(), source };
 
-        let log = LogReader::open(directory)?;
         let recovered = log.recovered();
-        if recovered.lost_by_reboot || recovered.end_lost || !recovered.damaged.is_empty() {
-            return Err(unfit(
-                "its log lost something that it had acknowledged, so its replica could not vote. \
-                 Use another directory, or export its data by a replay",
-            ));
-        }
         let document = recovered.identity.bootstrap_record.as_ref();
         let document = document.ok_or_else(|| unfit("it has never been part of a cluster"))?;
         let record = BootstrapRecord::decode(document)
@@ -101,21 +102,51 @@ impl Survivor {
             Some((slot, _)) if slot == beginning => (slot, first),
             found => found.unwrap_or((Slot::ZERO, first)),
         };
-        let log_from = store.log_from().max(recovered.valid_from);
+
+        // As at a start, damage that a checkpoint covers loses nothing, but the entries there are
+        // not used.
+        let is_damaged = recovered.end_lost || log.first_damaged_above(covered).is_some();
+        if is_damaged || recovered.lost_by_reboot {
+            return Err(unfit(
+                "its log lost something that it had acknowledged, so its replica could not vote. \
+                 Use another directory, or export its data by a replay",
+            ));
+        }
+        let mut log_from = store.log_from().max(recovered.valid_from);
+        if recovered.intact_through < covered {
+            log_from = log_from.max(covered.next());
+        }
+
         // A snapshot that has replaced the log covered chosen slots, even if it is damaged now.
         let replaced = store.log_from().previous();
+        let certain = recovered.commit_slot.max(covered).max(replaced).max(beginning);
+        let interrupted = interrupted_recovery(&record, &recovered.identity, certain);
         let mut survivor = Self {
             directory: directory.to_owned(),
-            cluster: record.cluster,
+            cluster: interrupted.map_or(record.cluster, |lost| lost.cluster),
+            interrupted,
             origin: record.origin,
-            certain: recovered.commit_slot.max(covered).max(replaced).max(beginning),
+            certain,
             log_from,
+            last: interrupted.map_or(recovered.last_slot, |lost| lost.last),
             configurations,
             complete: false,
             log,
         };
+        if interrupted.is_none() {
+            survivor.certain = certain.max(survivor.chosen_by_finalization()?);
+        }
         survivor.read_membership(covered)?;
         Ok(survivor)
+    }
+
+    /// The highest slot that an open entry proves to be chosen, as it would at a start (rule C7).
+    fn chosen_by_finalization(&self) -> Result<Slot, RecoverError> {
+        let mut chosen = Slot::ZERO;
+        self.each(self.certain.next(), self.last, &mut |entry| {
+            chosen = chosen.max(chosen_by_finalization([(entry.slot, &entry.value)].into_iter()));
+        })?;
+        Ok(chosen)
     }
 
     /// Adds the configurations between the slots `covered` and `certain`.
@@ -157,14 +188,25 @@ impl Survivor {
         Ok(())
     }
 
-    /// Whether this disk has a vote in `configuration`.
-    fn votes_in(&self, configuration: &Configuration) -> bool {
-        configuration.votes(self.identity().node, self.identity().incarnation)
+    /// The voter that this disk is, where a configuration names it.
+    fn member(&self) -> Member {
+        Member { node: self.identity().node, incarnation: self.identity().incarnation }
     }
 
     fn unfit(&self, what: impl Into<String>) -> RecoverError {
         RecoverError::Unfit { directory: self.directory.clone(), what: what.into() }
     }
+}
+
+/// The plan of the recovery that wrote `record` into the intact log of `identity`, if it was
+/// interrupted. Its last step commits the slot after those that it keeps.
+pub(crate) fn interrupted_recovery(
+    record: &BootstrapRecord,
+    identity: &Identity,
+    commit_slot: Slot,
+) -> Option<LostCluster> {
+    let is_recovered_here = record.configuration.votes(identity.node, identity.incarnation);
+    record.recovered_from.filter(|lost| is_recovered_here && commit_slot <= lost.last)
 }
 
 /// Adds `entry` to `configurations` if it is one.
@@ -190,12 +232,11 @@ pub struct Recovery {
     first: Survivor,
     /// All survivors, `first` included.
     here: Vec<NodeId>,
-    /// Survivors with a vote.
-    voting: Vec<NodeId>,
-    /// Voters without a directory here.
+    /// Voters of the open configurations without a directory here.
     missing: Vec<NodeId>,
-    /// The newest certain configuration.
+    /// The first open configuration of which the survivors are no quorum.
     configuration: Configuration,
+    may_lose: bool,
     /// The highest commit slot of all survivors.
     certain: Slot,
     /// Values for the slots above `first.certain`.
@@ -230,54 +271,65 @@ impl Recovery {
     /// Plans to recover `directory`, with the help of copies of other survivors.
     ///
     /// # Errors
-    /// [`RecoverError`], also if the survivors are a majority, so that no recovery is needed.
+    /// [`RecoverError`], also if the survivors can serve by themselves.
     pub fn plan(directory: &Path, others: &[PathBuf]) -> Result<Self, RecoverError> {
-        let first = Survivor::open(directory)?;
-        let others = others.iter().map(|other| Survivor::open(other));
+        Self::plan_with(directory, others, LogReader::open)
+    }
+
+    /// As [`Recovery::plan`], for logs on any medium, as those of the simulator.
+    ///
+    /// # Errors
+    /// [`RecoverError`].
+    #[doc(hidden)]
+    pub fn plan_with(
+        directory: &Path,
+        others: &[PathBuf],
+        open: impl Fn(&Path) -> Result<LogReader, OpenError>,
+    ) -> Result<Self, RecoverError> {
+        let first = Survivor::open(directory, open(directory)?)?;
+        let others = others.iter().map(|other| Survivor::open(other, open(other)?));
         let others = others.collect::<Result<Vec<_>, _>>()?;
         let here = check_survivors(&first, &others)?;
-
         let all = || std::iter::once(&first).chain(&others);
         let newest = all().max_by_key(|survivor| survivor.certain).unwrap_or(&first);
-        // This configuration decides the first open slot. A survivor with a gap may have missed it
-        // (rule C11), so only its later entries count.
-        let complete = all().filter(|survivor| survivor.complete);
-        let base = complete.max_by_key(|survivor| survivor.certain).unwrap_or(&first);
-        let mut known = base.configurations.clone();
-        newest.each(base.certain.next(), newest.certain, &mut |entry| note(&mut known, &entry))?;
-        let configuration = known.latest().clone();
-        let voting = all().filter(|survivor| survivor.votes_in(&configuration));
-        let voting: Vec<NodeId> = voting.map(|survivor| survivor.identity().node).collect();
-        if configuration.is_quorum(|member| voting.contains(&member.node)) {
-            return Err(first.unfit(
-                "the replicas named are enough for a majority: start them, nothing is lost",
-            ));
-        }
-        let voters = configuration.voters.iter().map(|member| member.node);
-        let missing = voters.filter(|node| !voting.contains(node)).collect();
-
         let entries = surviving_entries(&first, &others, newest)?;
-        let holes = entries.iter().filter(|entry| entry.is_none()).count() as u64;
-        let open = entries.iter().skip((newest.certain.0 - first.certain.0) as usize);
-        let ballot_min = open.map(|entry| Some(entry.as_ref()?.ballot)).min().flatten();
-        let values = entries.into_iter().map(|it| it.map_or_else(Value::noop, |it| it.value));
-        let values: Vec<Value> = values.collect();
 
-        let configurations = values.iter().filter(|value| value.kind == ValueKind::Configuration);
-        let ids = configurations.filter_map(|value| Some(Configuration::decode(&value.bytes)?.id));
-        let newest_id = ids.chain([configuration.id]).max().unwrap_or(0);
+        // The survivors reason as a candidate that has their promises does (rule C3). A change that
+        // one of them has accepted may be chosen, and then its members decide the later slots.
+        let mut known = first.configurations.clone();
+        entries.iter().flatten().for_each(|entry| note(&mut known, entry));
+        let open = newest.certain.next();
+        let survives = |member| all().any(|survivor| survivor.member() == member);
+        // An interrupted recovery has given its entries a ballot that no longer shows which of two
+        // values may be chosen. It must be completed, but promises nothing.
+        let is_repeated = all().any(|survivor| survivor.interrupted.is_some());
+        let without_quorum = known.deciding(open).find(|it| !it.is_quorum(survives));
+        let configuration = without_quorum.or(is_repeated.then(|| known.latest()));
+        let configuration = configuration.ok_or(RecoverError::HasQuorum)?.clone();
+        let may_lose =
+            is_repeated || known.deciding(open).any(|it| it.is_quorum(|member| !survives(member)));
+
+        let voters = known.deciding(open).flat_map(|configuration| &configuration.voters);
+        let missing: BTreeSet<NodeId> =
+            voters.filter(|voter| !survives(**voter)).map(|voter| voter.node).collect();
+        let holes = entries.iter().filter(|entry| entry.is_none()).count() as u64;
+        let uncertain = entries.iter().skip((newest.certain.0 - first.certain.0) as usize);
+        let ballots = uncertain.map(|entry| entry.as_ref().map_or(Ballot::ZERO, |it| it.ballot));
+        let earlier = all().filter_map(|survivor| Some(survivor.interrupted?.ballot_min));
+        let ballot_min = ballots.chain(earlier).min();
+        let values = entries.into_iter().map(|it| it.map_or_else(Value::noop, |it| it.value));
         let promised = all().map(|survivor| survivor.log.recovered().promised).max();
         Ok(Self {
             here,
-            voting,
-            missing,
+            missing: missing.into_iter().collect(),
             configuration,
+            may_lose,
             certain: newest.certain,
-            values,
+            values: values.collect(),
             holes,
             ballot_min: ballot_min.unwrap_or(Ballot::ZERO),
             promised: promised.unwrap_or(Ballot::ZERO),
-            newest_id,
+            newest_id: known.iter().map(|(_, configuration)| configuration.id).max().unwrap_or(0),
             first,
         })
     }
@@ -294,7 +346,7 @@ impl Recovery {
         self.first.cluster
     }
 
-    /// The configuration that lost its quorum.
+    /// The configuration that lost its quorum. During a membership change it may be the new one.
     #[must_use]
     pub fn configuration(&self) -> &Configuration {
         &self.configuration
@@ -331,20 +383,33 @@ impl Recovery {
         self.holes
     }
 
-    /// Whether acknowledged writes may be lost: the missing replicas are enough to choose a value
-    /// without any survivor.
+    /// Whether acknowledged writes may be lost: in a configuration that decides an open slot, the
+    /// missing replicas are enough to choose a value without any survivor.
     #[must_use]
     pub fn may_lose(&self) -> bool {
-        self.configuration.is_quorum(|member| !self.voting.contains(&member.node))
+        self.may_lose
     }
 
     /// Turns the first directory into a cluster of one replica. `cluster` is its ID: random, and
-    /// not 0. Durable when this returns. If it fails midway, the directory belongs to the new
-    /// cluster but its replica cannot lead: recover it again.
+    /// not 0. Durable when this returns. If it fails midway, the replica does not start: recover
+    /// it again, with the same survivors.
     ///
     /// # Errors
     /// [`RecoverError`].
     pub fn carry_out(self, cluster: u64) -> Result<RecoveredCluster, RecoverError> {
+        self.carry_out_with(cluster, open_log)
+    }
+
+    /// As [`Recovery::carry_out`], for a log on any medium, as that of the simulator.
+    ///
+    /// # Errors
+    /// [`RecoverError`].
+    #[doc(hidden)]
+    pub fn carry_out_with(
+        self,
+        cluster: u64,
+        open: impl FnOnce(&LogOptions) -> Result<(Log, Recovered), OpenError>,
+    ) -> Result<RecoveredCluster, RecoverError> {
         let through = self.last().next();
         let lost = LostCluster {
             cluster: self.cluster(),
@@ -360,14 +425,14 @@ impl Recovery {
         let Identity { node, incarnation, .. } = identity.clone();
         drop(reader);
 
-        let mut writer = Writer::open(&directory, kind, node)?;
+        let mut writer = Writer::open(&directory, kind, node, open)?;
         if writer.found != (identity, last_slot) {
             let what = "the directory has changed since the plan was made: run this again".into();
             return Err(RecoverError::Unfit { directory, what });
         }
 
-        // Rule N7: the new cluster ID comes first. Without the steps below, the replica cannot
-        // lead.
+        // Rule N7: the new cluster ID comes first. Without the steps below, the replica does not
+        // start.
         let voters = vec![Member { node, incarnation }];
         let record = BootstrapRecord {
             cluster,
@@ -431,8 +496,7 @@ fn surviving_entries(
     let start = first.certain.next();
     let mut entries: BTreeMap<Slot, Entry> = BTreeMap::new();
     for survivor in std::iter::once(first).chain(others) {
-        let last = survivor.log.recovered().last_slot;
-        survivor.each(start, last, &mut |entry| {
+        survivor.each(start, survivor.last, &mut |entry| {
             let known = entries.get(&entry.slot);
             if known.is_none_or(|known| known.ballot < entry.ballot) {
                 entries.insert(entry.slot, entry);
@@ -458,6 +522,11 @@ fn surviving_entries(
     Ok((start.0..=last.0).map(|slot| entries.remove(&Slot(slot))).collect())
 }
 
+/// Opens an existing log, which keeps its incarnation.
+pub(crate) fn open_log(options: &LogOptions) -> Result<(Log, Recovered), OpenError> {
+    Log::open(options, Incarnation(0), Arc::new(|| {}))
+}
+
 /// The log of a stopped replica, open for writing.
 pub(crate) struct Writer {
     directory: PathBuf,
@@ -471,12 +540,12 @@ impl Writer {
         directory: &Path,
         medium: MediumKind,
         node: NodeId,
+        open: impl FnOnce(&LogOptions) -> Result<(Log, Recovered), OpenError>,
     ) -> Result<Self, RecoverError> {
         let directory = directory.to_owned();
         let options =
             LogOptions { directory: directory.clone(), medium, node, segment_bytes: SEGMENT_BYTES };
-        // An existing log keeps its incarnation.
-        let (log, recovered) = Log::open(&options, Incarnation(0), Arc::new(|| {}))?;
+        let (log, recovered) = open(&options)?;
         Ok(Self { directory, log, found: (recovered.identity, recovered.last_slot) })
     }
 

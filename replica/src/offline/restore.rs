@@ -76,8 +76,20 @@ pub fn restore(
     members: &[LogOptions],
     random: impl Fn() -> u64,
 ) -> Result<RestoredBackup, RestoreError> {
-    let image = BlockStream::new(backup).map_err(RestoreError::Backup)?;
-    restore_image(image, members, random)
+    restore_into(backup, members.iter().cloned().map(NewLog::create), random)
+}
+
+/// As [`restore`], into logs on any medium, for the simulator.
+///
+/// # Errors
+/// [`RestoreError`].
+#[doc(hidden)]
+pub fn restore_into(
+    backup: impl Read,
+    members: impl Iterator<Item = Result<NewLog, OpenError>>,
+    random: impl Fn() -> u64,
+) -> Result<RestoredBackup, RestoreError> {
+    restore_image(BlockStream::new(backup).map_err(RestoreError::Backup)?, members, random)
 }
 
 /// As [`restore`], for a state from another source than a cluster. `digest` identifies the state:
@@ -96,6 +108,7 @@ pub fn import(
     let configurations = Configurations::new(Configuration::of_voters(1, vec![voter]));
     let id = CheckpointId { slot: Slot(1), digest, cluster: NO_CLUSTER };
     let source = Source::new(Preamble::empty(id, configurations), view);
+    let members = members.iter().cloned().map(NewLog::create);
     restore_image(Pieces { source, piece: BytesMut::new(), has_more: true }, members, random)
 }
 
@@ -117,7 +130,7 @@ impl Read for Pieces {
 
 fn restore_image(
     image: impl Read,
-    members: &[LogOptions],
+    members: impl Iterator<Item = Result<NewLog, OpenError>>,
     random: impl Fn() -> u64,
 ) -> Result<RestoredBackup, RestoreError> {
     let mut logs = Vec::new();
@@ -145,12 +158,12 @@ pub fn check_backup(
 
 fn create(
     mut image: impl Read,
-    members: &[LogOptions],
+    members: impl Iterator<Item = Result<NewLog, OpenError>>,
     random: impl Fn() -> u64,
     logs: &mut Vec<NewLog>,
 ) -> Result<RestoredBackup, RestoreError> {
-    for options in members {
-        logs.push(NewLog::create(options.clone())?);
+    for log in members {
+        logs.push(log?);
     }
 
     let head = read_head(&mut image).map_err(RestoreError::Backup)?;

@@ -1,6 +1,6 @@
 //! Removal of the commands in one slot, on which a state machine panics at every start.
 
-use crate::offline::recovery::{RecoverError, Writer};
+use crate::offline::recovery::{RecoverError, Writer, open_log};
 use quorate_consensus::{Entry, NodeId, Slot, Value, ValueKind};
 use quorate_pmem_log::{LogReader, MediumKind, Record};
 use std::path::{Path, PathBuf};
@@ -75,7 +75,7 @@ impl Skip {
     /// # Errors
     /// [`RecoverError`].
     pub fn carry_out(self) -> Result<(), RecoverError> {
-        let mut writer = Writer::open(&self.directory, self.medium, self.node)?;
+        let mut writer = Writer::open(&self.directory, self.medium, self.node, open_log)?;
         let skipped = Entry { value: Value::noop(), ..self.entry };
         writer.append(&Record::Entry(skipped), self.commit_slot)?;
         writer.sync()?;
