@@ -8,3 +8,4 @@ mod members_missing;
 mod passive;
 mod rdma_counts;
 mod rdma_passive;
+mod recoverability;

@@ -25,31 +25,31 @@ pub struct Flips {
     pub unused: u64,
 }
 
-/// Writes `records` entries in batches and closes the log. Then flips one bit of each byte in turn
-/// and recovers the log each time.
+/// Writes `records` entries in batches. Then flips one bit of each byte in turn and recovers the log
+/// each time: after a clean stop, and after a crash of the process.
 ///
 /// # Errors
 /// The first flip after which the log returned wrong data, or lost an entry without reporting it.
 pub fn flip_every_byte(subject: &LogSubject, records: u64, jobs: usize) -> Result<Flips, String> {
-    let Written { closed: image, entries, .. } =
+    let Written { closed, crashed, entries, .. } =
         write_log(subject, records).map_err(|error| format!("{error}"))?;
-    let positions: Vec<(u32, usize)> = image
-        .areas
-        .iter()
-        .flat_map(|(area, bytes)| (0..bytes.len()).map(|offset| (*area, offset)))
-        .collect();
+    let mut positions: Vec<(&Image, u32, usize)> = Vec::new();
+    for image in [&closed, &crashed] {
+        for (area, bytes) in &image.areas {
+            positions.extend((0..bytes.len()).map(|offset| (image, *area, offset)));
+        }
+    }
 
     let sum = Mutex::new(Flips::default());
     std::thread::scope(|scope| {
         let share = |job: usize| positions.iter().skip(job).step_by(jobs);
         let threads: Vec<_> = (0..jobs)
             .map(|job| {
-                let image = &image;
                 let entries = &entries;
                 let sum = &sum;
                 scope.spawn(move || {
                     let mut flips = Flips::default();
-                    for &(area, offset) in share(job) {
+                    for &(image, area, offset) in share(job) {
                         flip(subject, image, entries, area, offset, &mut flips)?;
                     }
                     let mut sum = sum.lock().map_err(|_| "a thread panicked".to_owned())?;

@@ -3,11 +3,12 @@
 //! A random walk rarely gets beyond two unfinished leaderships. Here every leader is elected by a
 //! random group, repeats the same membership change, and ends in a crash of all replicas. So the
 //! logs become mixtures of many ballots, and each of them is read by a restart. Under the last
-//! leader, one follower loses the end of its log and repairs it.
+//! leader, one follower loses the end of its log and repairs it. After every eighth storm the
+//! cluster must serve again.
 
 use super::cluster::{Cluster, Options};
 use super::network::Channel;
-use super::walk::Walked;
+use super::walk::{Walked, recover};
 use quorate_consensus::prng::Prng;
 use quorate_consensus::trace::Trace;
 use quorate_consensus::{Change, Nanos, NodeId, Slot};
@@ -44,7 +45,13 @@ pub fn storm(seed: u64, aloud: bool, steps: Trace) -> Walked {
         storm.damage_a_follower(leader);
     }
     let chosen = storm.cluster.ledger().chosen().len() as u64;
-    Walked { wrong: storm.cluster.take_violations(), chosen, ..Walked::default() }
+    // A recovery takes longer than the storm, whose rare mixtures need many seeds.
+    let wrong = if seed.is_multiple_of(8) {
+        recover(storm.cluster)
+    } else {
+        storm.cluster.take_violations()
+    };
+    Walked { wrong, chosen, ..Walked::default() }
 }
 
 fn change(spare_votes: bool) -> Change {

@@ -9,7 +9,7 @@ use super::replica::Replica;
 use super::show;
 use quorate_consensus::prng::Prng;
 use quorate_consensus::trace::Trace;
-use quorate_consensus::{Change, Configuration, Member, Nanos, NodeId, Slot, ValueKind};
+use quorate_consensus::{Change, Configuration, Member, Nanos, NodeId, Paxos, Slot, ValueKind};
 use std::collections::BTreeMap;
 
 /// Events of one walk.
@@ -85,7 +85,8 @@ pub struct Walked {
     pub wrong: Vec<String>,
     /// Delivered control messages by kind.
     pub delivered: BTreeMap<&'static str, u64>,
-    /// Whether members were lost that an unfinished change needs, so that no recovery was expected.
+    /// Whether the intact disks are no majority of an unfinished change. `docs/guarantees.md`
+    /// promises no service then, and the simulator checks the remedy.
     pub stuck: bool,
     /// Number of chosen slots.
     pub chosen: u64,
@@ -103,10 +104,9 @@ struct Walk {
     weights: Vec<(Event, u64)>,
     proposals: u64,
     changes: u64,
-    /// Members whose disk is lost or failed. Every configuration keeps a quorum without them.
+    /// Members whose disk is lost or failed.
     lost: Vec<Member>,
-    /// Members whose log is damaged and not repaired yet. Every configuration keeps a quorum
-    /// without them.
+    /// Members whose log is damaged and not repaired yet.
     damaged: Vec<Member>,
 }
 
@@ -129,15 +129,19 @@ pub fn walk(seed: u64, aloud: bool, steps: Trace) -> Walked {
     walk.forget_repaired();
     walked.stuck = !walk.may_lose(None);
     if walked.wrong.is_empty() && !walked.stuck {
-        walk.heal();
-        walked.wrong = walk.recovers().err().into_iter().collect();
-        walked.wrong.extend(walk.cluster.take_violations());
+        walked.wrong = walk.end_faults();
     }
     walked.delivered = walk.cluster.delivered().clone();
     walked.changes = walk.changes;
     walked.configuration = walk.cluster.ledger().configuration().id;
     walked.chosen = walk.cluster.ledger().chosen().len() as u64;
     walked
+}
+
+/// Ends all faults of `cluster`, which has lost no disk, and checks that it recovers as after a
+/// walk. Returns what is wrong.
+pub(super) fn recover(cluster: Cluster) -> Vec<String> {
+    Walk::in_cluster(cluster, Chance(Prng::new(0)), Vec::new()).end_faults()
 }
 
 impl Walk {
@@ -161,7 +165,10 @@ impl Walk {
                 weights.extend(events.iter().map(|event| (*event, weight)));
             }
         }
-        let cluster = Cluster::new(&options);
+        Self::in_cluster(Cluster::new(&options), chance, weights)
+    }
+
+    fn in_cluster(cluster: Cluster, chance: Chance, weights: Vec<(Event, u64)>) -> Self {
         let lost = Vec::new();
         let damaged = Vec::new();
         Self { cluster, chance, weights, proposals: 0, changes: 0, lost, damaged }
@@ -249,11 +256,6 @@ impl Walk {
     fn change(&mut self) {
         let leaders = self.cluster.leaders();
         let Some(leader) = self.chance.one_of(&leaders) else { return };
-        self.forget_repaired();
-        if !self.damaged.is_empty() {
-            // The change could require a vote of a member under repair.
-            return;
-        }
         let mut change = Change::default();
         let voters = self.chance.below(5) + 1;
         for node in self.cluster.nodes() {
@@ -275,8 +277,8 @@ impl Walk {
         });
     }
 
-    /// Whether every relevant configuration has a quorum without `member` and without the members
-    /// that are lost already. Relevant are the last finalized configuration, and all later ones on
+    /// The one limit on faults, that of `docs/guarantees.md`: whether the failed disks are still a
+    /// minority with that of `member`, in the last finalized configuration and in all later ones on
     /// any disk.
     fn may_lose(&self, member: Option<Member>) -> bool {
         let settled = self.cluster.ledger().settled_at();
@@ -321,8 +323,7 @@ impl Walk {
                 let pauses = self.chance.below(3) == 0;
                 self.pause(node, pauses);
             }
-            _ if self.chance.below(3) > 0 || self.lost.contains(&member) => {}
-            _ if self.damaged.contains(&member) || !self.may_lose(Some(member)) => {}
+            _ if self.chance.below(3) > 0 || !self.may_lose(Some(member)) => {}
             _ if self.chance.below(2) == 0 => {
                 self.damaged.push(member);
                 self.cluster.crash(node);
@@ -330,7 +331,8 @@ impl Walk {
                 if let Some(replica) = self.cluster.replica_mut(node) {
                     let slots: Vec<Slot> = replica.disk.log.keys().copied().collect();
                     // Damage to the newest entries has the largest effect.
-                    let newest = &slots[slots.len().saturating_sub(6)..];
+                    let count = [6, 6, usize::MAX][self.chance.below(3) as usize];
+                    let newest = &slots[slots.len().saturating_sub(count)..];
                     if let Some(slot) = self.chance.one_of(newest) {
                         replica.damage(slot, exact);
                     }
@@ -345,6 +347,7 @@ impl Walk {
                     self.cluster.crash(node);
                     if let Some(replica) = self.cluster.replica_mut(node) {
                         replica.wipe();
+                        replica.log_failed = false;
                     }
                     self.cluster.restart(node, Slot::ZERO);
                 }
@@ -413,6 +416,12 @@ impl Walk {
         }
     }
 
+    /// Returns what is wrong after the faults have ended.
+    fn end_faults(&mut self) -> Vec<String> {
+        self.heal();
+        self.recovers().err().into_iter().chain(self.cluster.take_violations()).collect()
+    }
+
     fn heal(&mut self) {
         self.cluster.chat(|| "# heal".to_owned());
         for node in self.cluster.nodes() {
@@ -474,14 +483,16 @@ impl Walk {
         matches!(&self.cluster.leaders()[..], [leader] if voters.contains(leader))
     }
 
-    /// Whether all members have applied `slot`, except those with a failed disk.
+    /// Whether all members have applied `slot` and repaired their logs, except those with a failed
+    /// disk.
     fn everyone_applied(&self, slot: Slot) -> bool {
         let known = self.cluster.ledger().configuration();
         let mut nodes = self.cluster.nodes();
         nodes.retain(|node| known.names(*node));
         let mut replicas = nodes.iter().filter_map(|node| self.cluster.replica(*node));
         replicas.all(|replica| {
-            replica.log_failed || replica.core().is_some_and(|core| core.applied_slot() >= slot)
+            let is_done = |core: &Paxos| core.applied_slot() >= slot && !core.is_repairing();
+            replica.log_failed || replica.core().is_some_and(is_done)
         }) && known.finalized
     }
 
