@@ -43,6 +43,8 @@ impl Rollback {
 pub(super) struct Divergence {
     pub(super) digests: Digests,
     pub(super) agreement: Agreement,
+    /// Whether the checkpoint of a peer has arrived for the rebuild in progress.
+    pub(super) has_replacement: bool,
     pub(super) rollback: Rollback,
 }
 

@@ -100,7 +100,8 @@ impl Comparer<'_> {
 
     /// The state was restored from a checkpoint with this digest.
     pub(crate) fn on_state_replaced(&mut self, sample: Sample) {
-        let is_rebuilt = self.divergence.agreement == Agreement::Rebuilding;
+        // A rebuild may be requested while a start still restores the own, wrong checkpoint.
+        let is_rebuilt = std::mem::take(&mut self.divergence.has_replacement);
         self.divergence.digests.on_state_replaced(sample, is_rebuilt);
         if is_rebuilt {
             tracing::info!(slot = %sample.slot, "the state is rebuilt; this replica serves again");

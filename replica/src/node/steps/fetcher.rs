@@ -285,9 +285,8 @@ impl Fetcher<'_> {
 
         // The log of a peer may have sufficed meanwhile.
         let is_behind = self.core.applied_slot() < slot;
-        if (is_behind || self.divergence.agreement == Agreement::Rebuilding)
-            && !self.checkpoints.will_restore()
-        {
+        self.divergence.has_replacement = self.divergence.agreement == Agreement::Rebuilding;
+        if (is_behind || self.divergence.has_replacement) && !self.checkpoints.will_restore() {
             self.checkpoints.restore(self.application, slot);
         }
     }
