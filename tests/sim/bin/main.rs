@@ -4,7 +4,7 @@
 use clap::Parser;
 use quorate_consensus::trace::Trace;
 use quorate_sim::{
-    Coverage, CoveredBy, Focus, Outcome, Point, Row, RunKind, run_as, run_recorded, shrink,
+    Coverage, CoveredBy, Focus, Outcome, Point, Remedy, Row, RunKind, run_as, run_recorded, shrink,
 };
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -38,7 +38,7 @@ struct Arguments {
     /// Run the seeds of this file first, one per line; text after the seed is ignored
     #[arg(long)]
     regressions: Option<std::path::PathBuf>,
-    /// Destroy a quorum of disks in each run; the remaining cluster must stall and report it
+    /// Destroy a quorum of disks in each run; the operator may have to recover or restore
     #[arg(long)]
     disasters: bool,
     /// Use passive followers in each run: a completed write is a vote
@@ -175,7 +175,13 @@ fn is_covered(sum: &Sum) -> bool {
     if sum.store_commands == 0 {
         println!("MISSED: commands of the key-value store");
     }
-    rows.is_empty() && points.is_empty() && sum.store_commands > 0
+    // The others need a disaster: see `tests/seeds.rs`.
+    let mut remedies = vec![Remedy::Wait, Remedy::Replace, Remedy::Rebuild];
+    remedies.retain(|remedy| !sum.remedies.contains_key(remedy));
+    for remedy in &remedies {
+        println!("MISSED: {remedy:?}");
+    }
+    rows.is_empty() && points.is_empty() && remedies.is_empty() && sum.store_commands > 0
 }
 
 fn clock_seed() -> u64 {
@@ -278,10 +284,9 @@ struct Sum {
     stale_reads: u64,
     probes: u64,
     faults: u64,
-    stalled: u64,
+    remedies: BTreeMap<Remedy, u64>,
     changes: u64,
     transfers: u64,
-    stuck: u64,
     coverage: Coverage,
     buggify: [u64; Point::ALL.len()],
     failures: Vec<(u64, String)>,
@@ -301,10 +306,11 @@ impl Sum {
         self.stale_reads += outcome.stale_reads;
         self.probes += outcome.probes;
         self.faults += outcome.faults;
-        self.stalled += u64::from(outcome.stalled);
+        for remedy in outcome.remedies {
+            *self.remedies.entry(remedy).or_default() += 1;
+        }
         self.changes += outcome.changes;
         self.transfers += outcome.transfers;
-        self.stuck += u64::from(outcome.stuck);
         self.coverage.add(&outcome.coverage);
         for (sum, hits) in self.buggify.iter_mut().zip(outcome.buggify) {
             *sum += hits;
@@ -429,12 +435,6 @@ fn report(sum: &Sum, elapsed: Duration, cpu: f64) {
     println!("store commands      {}", sum.store_commands);
     println!("stale reads checked {}", sum.stale_reads);
     println!("disks checked       {}", sum.probes);
-
-    if sum.stuck > 0 {
-        println!("stuck changes       {} needed a disk that was lost at that moment", sum.stuck);
-    }
-    if sum.stalled > 0 {
-        println!("stalled as required {} after a disaster", sum.stalled);
-    }
+    println!("runs by remedy      {:?}", sum.remedies);
     println!("failures            {} {kinds:?}", sum.failures.len());
 }

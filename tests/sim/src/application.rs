@@ -34,7 +34,7 @@ pub trait Requests {
 }
 
 /// What a command did at the first replica that applied it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Effect {
     reply: Vec<u8>,
     /// Hash of the state after the command.
@@ -177,6 +177,16 @@ impl Instance {
         });
         if let Err(panic) = set_back {
             lock(ledger).fail(format!("`set_time_back` by {by_ms} ms: panic: {panic}"));
+        }
+    }
+
+    pub(crate) fn enter_new_cluster(&mut self, time_ms: u64, ledger: &Mutex<Ledger>) {
+        let entered = attempt(|| {
+            self.machine.enter_new_cluster(time_ms);
+            self.save_image();
+        });
+        if let Err(panic) = entered {
+            lock(ledger).fail(format!("`enter_new_cluster`: panic: {panic}"));
         }
     }
 

@@ -1,12 +1,28 @@
-//! Quorum arithmetic over the disks that are still intact. It bounds the faults that the safety
-//! phase may inject, and selects the replicas that the liveness phase heals.
+//! The fault budget: the limits of `docs/guarantees.md`, and no others.
+//!
+//! Crashes, partitions, pauses, slow and full disks, failed calls and wrong clocks have no budget.
+//! They happen at any replica and at any time. Only faults that destroy durable data have one, and
+//! each function here is one sentence of that page:
+//!
+//! | the page | here |
+//! | --- | --- |
+//! | loss, damage or replacement of a minority of the disks | [`World::may_lose`] |
+//! | a disk counts until it is repaired or its replacement votes | [`World::is_intact`] |
+//! | during a membership change, of the old voters and of the new ones | [`World::deciders`] |
+//! | damage to all logs, as long as each slot has an intact copy | [`World::do_logs_suffice`] |
+//! | not covered: a loss that looks like an unfinished write, an old copy | [`is_detectable`] |
+//!
+//! Nothing here may depend on what the code survives. A run that exceeds the budget is not excused
+//! either: it ends in the remedies of `disaster.rs`.
 
-use crate::coverage::Row;
-use crate::medium::{SimMedium, Survival};
-use crate::process::Process;
+use crate::medium::{FileDamage, SimMedium, Survival};
+use crate::process::Replica;
 use crate::random::Random;
+use crate::storage_faults::Stop;
+use crate::transport::lock;
 use crate::world::World;
-use quorate_consensus::{Ballot, Configuration, Member, NodeId, Slot};
+use quorate_consensus::{Configuration, Member, NodeId, Slot, ValueKind};
+use quorate_pmem_log::LogReader;
 
 /// Index of a member in `World::replicas`.
 #[must_use]
@@ -18,6 +34,22 @@ pub(crate) fn index_of(node: NodeId) -> usize {
 #[must_use]
 pub(crate) fn node_id(replica: usize) -> NodeId {
     NodeId(replica as u16 + 1)
+}
+
+/// Whether `has` selects a majority of the voters. Counted here, independently of the product.
+pub(crate) fn is_majority(configuration: &Configuration, has: impl Fn(Member) -> bool) -> bool {
+    2 * configuration.voters.iter().filter(|voter| has(**voter)).count()
+        > configuration.voters.len()
+}
+
+/// Whether a replica can notice `kind` after `stop`. A power failure takes the watermark back, so
+/// that an older file then looks like an unfinished write. So does any file that is lost while an
+/// older superblock has not been noticed yet: together they are an old copy of the directory.
+pub(crate) fn is_detectable(kind: FileDamage, stop: Stop, replica: &Replica) -> bool {
+    if replica.process.is_none() {
+        return kind != FileDamage::Older && !replica.lost_data;
+    }
+    kind != FileDamage::Older || stop != Stop::PowerFailure
 }
 
 impl World {
@@ -43,120 +75,109 @@ impl World {
         all
     }
 
-    /// Whether the disk of `member` is present and has lost no durable data.
+    /// Whether the disk of `member` is present, and has lost nothing or was repaired since.
     #[must_use]
-    pub(crate) fn is_whole(&self, member: Member) -> bool {
+    pub(crate) fn is_intact(&self, member: Member) -> bool {
         let replica = &self.replicas[index_of(member.node)];
-        replica.incarnation == Some(member.incarnation) && !replica.lost_data && !replica.refused
+        replica.incarnation == Some(member.incarnation) && !replica.lost_data && !replica.is_gone
     }
 
-    /// Whether the intact disks, without that of replica `lost`, form a quorum of `configuration`.
+    /// Whether `has` selects a majority in every configuration that may still decide a slot.
     #[must_use]
-    pub(crate) fn could_decide(&self, configuration: &Configuration, lost: Option<usize>) -> bool {
-        configuration
-            .is_quorum(|member| Some(index_of(member.node)) != lost && self.is_whole(member))
+    pub(crate) fn is_majority_of_all(&self, has: impl Fn(Member) -> bool) -> bool {
+        let deciders = self.deciders();
+        !deciders.is_empty() && deciders.iter().all(|known| is_majority(known, &has))
     }
 
-    /// Whether the disk of `node` may be lost without losing committed data. Always false before
-    /// the cluster is bootstrapped.
+    /// Whether the failed disks are still a minority if that of `node` fails, too.
     #[must_use]
     pub(crate) fn may_lose(&self, node: usize) -> bool {
-        let deciders = self.deciders();
-        !deciders.is_empty() && deciders.iter().all(|known| self.could_decide(known, Some(node)))
+        if self.checks.members.newest().is_none() {
+            let initial = &self.replicas[..self.shape.initial_members];
+            let failed = initial.iter().filter(|it| it.lost_data || it.index == node).count();
+            return 2 * failed < initial.len();
+        }
+        self.is_majority_of_all(|member| index_of(member.node) != node && self.is_intact(member))
     }
 
-    /// Crashes `node` and replaces its disk by an empty one. The replica then has the same node ID
-    /// and a new storage incarnation.
-    pub(crate) fn wipe(&mut self, node: usize) {
-        self.crash(node, Survival::Nothing);
-        let named = self.replicas[node].member();
-        let is_voter = |known: &Configuration| known.votes(named.node, named.incarnation);
-        if self.deciders().iter().any(is_voter) {
-            self.coverage.inject(Row::F81);
-            self.operator.await_replaced_voter(node);
-        }
-        let fresh = SimMedium::new(self.shape.profile);
-        let replica = &mut self.replicas[node];
-        replica.crash_rows = vec![Row::F58];
-        replica.older = SimMedium::new(self.shape.profile);
-        replica.medium = fresh;
-        replica.sent = (Ballot::ZERO, (Ballot::ZERO, Slot::ZERO));
-        replica.incarnation = None;
-        replica.known.clear();
-        (replica.lost_data, replica.refused, replica.damaged) = (false, false, None);
+    /// What the disks hold now, by replica.
+    pub(crate) fn inspect_disks(&self) -> Vec<Option<Disk>> {
+        self.replicas.iter().map(|replica| self.inspect(replica, &replica.medium)).collect()
     }
 
-    /// Saves the configurations in the log of a process that ended.
-    pub(crate) fn save_configurations(&mut self, node: usize, process: &Process) {
-        if self.shape.members.is_none() {
-            return;
-        }
-        let Some(core) = process.node.core() else { return };
-        let known = core.configurations().iter();
-        self.replicas[node].known =
-            known.map(|(slot, configuration)| (slot, configuration.clone())).collect();
-        self.replicas[node].known_durable = core.durable_slot();
-        let open = !core.configurations().latest().finalized
-            || core.configurations().latest_slot() > core.commit_slot();
-        if core.is_leader() && open {
-            let slot = core.configurations().latest_slot();
-            self.coverage.inject(Row::F80);
-            self.operator.await_decision(slot, Row::F80);
-        }
+    /// What `replica` holds if its disk is `medium`. `None` if it has lost more than some entries:
+    /// its superblock, the end of its log, or the state that its log continues.
+    pub(crate) fn inspect(&self, replica: &Replica, medium: &SimMedium) -> Option<Disk> {
+        let log = medium.read_log().filter(|_| !replica.is_gone)?;
+        let store = log.checkpoints().ok()?;
+        let newest = store.installed().iter().rfind(|found| store.verify(found).is_ok());
+        let covered = newest.map_or(Slot::ZERO, |newest| newest.id.slot);
+
+        let recovered = log.recovered();
+        let first = recovered.first_slot.max(recovered.valid_from).max(store.log_from());
+        let lacks_storage = self.has_durable_machines() && lock(&replica.storage).is_none();
+        let has_state = first <= covered.next() && !(lacks_storage && covered > Slot::ZERO);
+        (has_state && !recovered.end_lost).then_some(Disk { log, covered })
     }
 
-    /// Draws the replicas to heal: a quorum of every configuration that may still decide a slot,
-    /// and a random number more. `None` if a pending membership change needs a lost disk.
-    #[must_use]
-    pub(crate) fn members_core(&self, random: &mut Random) -> Option<Vec<usize>> {
-        let deciders = self.deciders();
-        let mut members: Vec<Member> =
-            deciders.iter().flat_map(|known| known.voters.clone()).collect();
-        members.sort_unstable();
-        members.dedup();
-        members.retain(|member| self.is_whole(*member));
-        random.shuffle(&mut members);
-        let enough = |members: &[Member]| {
-            deciders.iter().all(|known| known.is_quorum(|member| members.contains(&member)))
+    /// Whether each damaged slot has an intact copy somewhere, and the end of the log is intact at
+    /// a majority.
+    pub(crate) fn do_logs_suffice(&self, disks: &[Option<Disk>]) -> bool {
+        let all = || disks.iter().flatten();
+        let is_repairable = |disk: &Disk| {
+            disk.damaged_slots().all(|slot| all().any(|other| other.has_copy(slot, disk)))
         };
-        let needed = (0..=members.len()).find(|count| enough(&members[..*count]))?;
-        let size = random.between(needed as u64, members.len() as u64) as usize;
-        let mut core: Vec<usize> =
-            members[..size].iter().map(|member| index_of(member.node)).collect();
-        for learner in deciders[0].learners.iter().map(|learner| index_of(learner.node)) {
-            let takes_part = self.replicas[learner].subject().is_some();
-            if takes_part && !self.replicas[learner].lost_data && random.chance(500_000) {
-                core.push(learner);
-            }
-        }
-        core.sort_unstable();
-        core.dedup();
-        Some(core)
+        self.is_majority_of_all(|member| all().any(|disk| disk.member() == member))
+            && all().all(is_repairable)
+    }
+}
+
+/// A disk whose log has its end, and continues a state.
+pub(crate) struct Disk {
+    log: LogReader,
+    /// The slot of its newest valid checkpoint.
+    covered: Slot,
+}
+
+impl Disk {
+    fn member(&self) -> Member {
+        let identity = &self.log.recovered().identity;
+        Member { node: identity.node, incarnation: identity.incarnation }
     }
 
-    /// Members of `core` whose configurations lack another member of `core`, or may lack it after a
-    /// restart. They need new contacts at their next start.
-    #[must_use]
-    pub(crate) fn lacking_contacts(&self, core: &[usize]) -> Vec<usize> {
-        let has_all = |a: &usize| core.iter().all(|b| a == b || self.has_contact(*a, *b));
-        core.iter().copied().filter(|node| !has_all(node) || self.has_failed_log(*node)).collect()
+    pub(crate) fn damaged_slots(&self) -> impl Iterator<Item = Slot> + '_ {
+        let first = self.log.first_damaged_above(self.covered);
+        std::iter::successors(first, |slot| self.log.first_damaged_above(*slot))
     }
 
-    /// Whether replica `a` has the address of replica `b`.
-    fn has_contact(&self, a: usize, b: usize) -> bool {
-        let replica = &self.replicas[a];
-        match replica.subject() {
-            // The configurations count, not the peers: a peer may be temporary.
-            Some(subject) => {
-                let mut known = subject.core.configurations().iter();
-                known.any(|(_, known)| known.names(node_id(b)))
-            }
-            None => {
-                let mut durable =
-                    replica.known.iter().filter(|(at, _)| *at <= replica.known_durable);
-                durable.any(|(_, known)| known.names(node_id(b)))
-                    || replica.known.is_empty() && replica.known_peers(&self.shape).contains(&b)
-            }
+    /// Whether this disk has a copy of what `damaged` has lost in `slot`. An entry that is not
+    /// known to be committed is one only if it has the newest ballot, and changes no members.
+    fn has_copy(&self, slot: Slot, damaged: &Self) -> bool {
+        if slot <= self.covered {
+            return true;
         }
+        let mut entries = Vec::new();
+        let is_readable = self.log.read(slot, 0, &mut entries).is_ok();
+        let Some(entry) = entries.first().filter(|_| is_readable) else { return false };
+        slot <= self.log.recovered().commit_slot
+            || entry.ballot == damaged.log.recovered().promised
+                && entry.value.kind != ValueKind::Configuration
+    }
+}
+
+impl SimMedium {
+    /// The log on a copy of this disk, if it opens.
+    pub(crate) fn read_log(&self) -> Option<LogReader> {
+        LogReader::open_on(self.copy()).ok()
+    }
+
+    /// Whether the disk belongs to a cluster.
+    pub(crate) fn has_cluster(&self) -> bool {
+        self.read_log().is_some_and(|log| log.recovered().identity.bootstrap_record.is_some())
+    }
+
+    /// A copy of all that a process would read.
+    pub(crate) fn copy(&self) -> std::sync::Arc<Self> {
+        self.after_crash(Survival::Everything, &mut Random::new(0))
     }
 }

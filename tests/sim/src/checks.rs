@@ -12,7 +12,9 @@ use crate::members::Members;
 use crate::random::Random;
 use crate::shape::Shape;
 use crate::spy::Spy;
-use quorate_consensus::{Ballot, Incarnation, Member, NodeId, Paxos, RowFlags, Slot};
+use quorate_consensus::{
+    Ballot, BootstrapRecord, Incarnation, Member, NodeId, Paxos, RowFlags, Slot,
+};
 use quorate_pmem_log::{CheckpointStore, Log, LogOptions, Recovered, SyncSteps};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -55,6 +57,15 @@ pub(crate) struct Checks {
     leaders: BTreeMap<Ballot, u64>,
     /// Number of disk checks.
     pub(crate) probes: u64,
+    /// The replica whose state was corrupted on purpose. Its digests are compared at the end only.
+    pub(crate) corrupted: Option<usize>,
+}
+
+/// The highest promise and the newest vote that a replica has sent.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Sent {
+    pub(crate) promised: Ballot,
+    pub(crate) vote: (Ballot, Slot),
 }
 
 /// A replica under check.
@@ -73,6 +84,18 @@ pub(crate) struct Subject<'a> {
 }
 
 impl Checks {
+    /// The facts that hold in a new cluster that continues this one after the slot `kept`.
+    pub(crate) fn inherited_through(&self, kept: Slot) -> Self {
+        Self {
+            members: self.members.inherited_through(kept),
+            committed: kept.0,
+            digests: self.digests.range(..=kept.0).map(|(slot, it)| (*slot, *it)).collect(),
+            chosen: self.chosen.range(..=kept.0).map(|(slot, it)| (*slot, *it)).collect(),
+            probes: self.probes,
+            ..Self::default()
+        }
+    }
+
     /// Number of leader elections so far.
     #[must_use]
     pub(crate) fn leaderships(&self) -> u64 {
@@ -126,7 +149,7 @@ impl Checks {
             self.members.learned(core)?;
         }
 
-        if applied != seen.applied {
+        if applied != seen.applied && self.corrupted != Some(subject.node) {
             let applied = applied.max(subject.stored_slot);
             let digest = *self.digests.entry(applied.0).or_insert(subject.digest);
             if digest != subject.digest {
@@ -154,6 +177,11 @@ impl Checks {
         Ok(())
     }
 
+    /// Allows other values in the slots above `kept`, which a recovery may have replaced.
+    pub(crate) fn forget_values_above(&mut self, kept: Slot) {
+        self.chosen.retain(|slot, _| *slot <= kept.0);
+    }
+
     /// Checks a copy of the disk from which all unsynced data is removed.
     pub(crate) fn probe(
         &mut self,
@@ -161,28 +189,32 @@ impl Checks {
         shape: &Shape,
         medium: &SimMedium,
         spy: &Spy,
+        was_damaged: bool,
     ) -> Result<(), String> {
         self.probes += 1;
         let copy = medium.after_crash(Survival::Nothing, &mut Random::new(0));
         let opened = open(Arc::clone(&copy), node, shape, Incarnation(1), &SyncSteps::default());
         let (log, recovered) =
             opened.map_err(|error| format!("I9: a disk is unreadable: {error}"))?;
-        let checked = self.recovered(copy, &log, &recovered, spy.promised, spy.vote);
+        let sent = Sent { promised: spy.promised, vote: spy.vote };
+        let checked = self.recovered(copy, &log, &recovered, sent, was_damaged);
         // Drop the copy without sealing it.
         drop(log);
         checked
     }
 
-    /// Compares a recovered log with the promise and vote that its replica sent.
+    /// Compares a recovered log with the promise and vote that its replica sent. A disk that
+    /// `was_damaged` and is repaired may still report the damage, but must lack nothing.
     pub(crate) fn recovered(
         &mut self,
         copy: Arc<SimMedium>,
         log: &Log,
         recovered: &Recovered,
-        sent: Ballot,
-        vote: (Ballot, Slot),
+        sent: Sent,
+        was_damaged: bool,
     ) -> Result<(), String> {
-        if let Some(damage) = recovered.damaged.first() {
+        let Sent { promised: sent, vote } = sent;
+        if let Some(damage) = recovered.damaged.first().filter(|_| !was_damaged) {
             return Err(format!("I9: an intact disk is reported as damaged: {damage:?}"));
         }
 
@@ -200,14 +232,23 @@ impl Checks {
         // be the chosen values (rule K4).
         let store = CheckpointStore::open(copy, 2)
             .map_err(|error| format!("I9: the checkpoints are unreadable: {error}"))?;
-        if let Some(bad) = store.damaged().first() {
+        if let Some(bad) = store.damaged().first().filter(|_| !was_damaged) {
             return Err(format!("I9: the intact checkpoint at {bad} is reported as damaged"));
         }
 
-        let mut covered = Slot::ZERO;
+        // In a restored cluster, the slots of the backup are in no log.
+        let record =
+            recovered.identity.bootstrap_record.as_deref().and_then(BootstrapRecord::decode);
+        let origin = record.map_or(Slot::ZERO, |record| record.beginning().0);
+        let mut covered = origin;
         for checkpoint in store.installed() {
-            store.verify(checkpoint).map_err(|error| format!("I9: {error}"))?;
+            // Its certificate proves that the slots are chosen, also while its contents are damaged
+            // and not yet replaced. No vote for them is needed any more.
             covered = checkpoint.id.slot;
+            match store.verify(checkpoint) {
+                Err(_) if was_damaged => continue,
+                verified => verified.map_err(|error| format!("I9: {error}"))?,
+            };
             if checkpoint.id.digest == 0 {
                 // The marker of a position that was ahead of the log has no digest.
                 continue;
@@ -226,9 +267,9 @@ impl Checks {
         }
 
         let mut entries = Vec::new();
-        let mut next = recovered.first_slot;
+        let mut next = recovered.first_slot.max(origin.next());
         // Rules K4, K9: the entries below a checkpoint that are still used count as chosen.
-        if recovered.intact_through < covered {
+        if recovered.intact_through < covered || was_damaged && covered > Slot::ZERO {
             next = covered.next();
         } else if covered > Slot::ZERO {
             // A slot that was written again can outlast the trimming of the slots after it.
@@ -261,7 +302,7 @@ impl Checks {
 }
 
 /// Whether a replica has kept all its promises and votes, so that it may vote.
-fn keeps_votes(core: &Paxos) -> bool {
+pub(crate) fn keeps_votes(core: &Paxos) -> bool {
     let flags = core.row(core.node()).flags;
     !flags.has(RowFlags::STATE_LOST) && !flags.has(RowFlags::LOG_FAILED)
 }

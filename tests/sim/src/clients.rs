@@ -22,6 +22,8 @@ use std::task::{Context, Poll, Waker};
 const UNKNOWN_MAX: u32 = 5;
 /// Key used in the liveness phase.
 const FRESH_KEY: u8 = 250;
+/// The same in a cluster that has replaced another one. Its history begins without a value.
+const SUCCESSOR_KEY: u8 = 254;
 
 /// Share of the application's queries among the requests of its clients, per million.
 const APPLICATION_QUERIES_PPM: u64 = 250_000;
@@ -85,6 +87,8 @@ pub(crate) struct Clients {
     names: u32,
     /// See [`Shape::reply_budget`].
     pub(crate) reply_budget: Option<usize>,
+    /// Whether the history is that of a cluster that has replaced another one.
+    is_successor: bool,
     /// Number of the last command.
     numbers: u32,
     tick: u64,
@@ -152,6 +156,21 @@ impl Clients {
             clients.add_sessions(sessions);
         }
         clients
+    }
+
+    /// Begins the history of a new cluster. What the old one has rejected must still not happen.
+    pub(crate) fn begin_history(&mut self) {
+        self.is_successor = true;
+        self.history.clear();
+        self.acknowledged.clear();
+        self.unknown.clear();
+        self.epochs = Epochs::default();
+        self.sessions = Sessions::default();
+        self.limits = crate::limits::LimitChanges::default();
+    }
+
+    fn fresh_key(&self) -> u8 {
+        if self.is_successor { SUCCESSOR_KEY } else { FRESH_KEY }
     }
 
     /// Returns an unused client ID.
@@ -312,7 +331,7 @@ impl Clients {
     pub(crate) fn write_fresh(&mut self, client: usize, handle: &Handle) -> u32 {
         let number = self.next_number();
         let act = Act::Set(format!("fresh {number}").into_bytes());
-        self.write(client, handle, vec![Command { number, key: FRESH_KEY, act }]);
+        self.write(client, handle, vec![Command { number, key: self.fresh_key(), act }]);
         number
     }
 
@@ -326,8 +345,9 @@ impl Clients {
 
     /// Sends a linearizable read of the key of the liveness phase.
     pub(crate) fn read(&mut self, client: usize, handle: &Handle, clock: Clock) {
-        let pending = handle.query_at(clock, &[FRESH_KEY], Consistency::Linearizable);
-        self.note(client, pending, Request::Read { key: FRESH_KEY, stale: false });
+        let key = self.fresh_key();
+        let pending = handle.query_at(clock, &[key], Consistency::Linearizable);
+        self.note(client, pending, Request::Read { key, stale: false });
     }
 
     /// Draws a key. Keys with many unknown outcomes are replaced, because each such write may take

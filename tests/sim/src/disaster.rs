@@ -1,90 +1,114 @@
-//! The end of a run in which a quorum of disks lost durable data.
+//! The end of a run in which the intact disks are no majority.
 //!
-//! All faults end except the damage to the disks. If fewer replicas than a quorum can vote, the
-//! cluster must decide nothing, each replica that cannot vote must report a reason, and each client
-//! must get an answer within its timeout. If a quorum can still vote, the cluster may continue.
+//! All faults end except the loss of data. If the logs that remain suffice (`budget.rs`), service
+//! must return by itself. Otherwise it may; if it does not, the cluster must decide nothing, each
+//! voter without a vote must report a reason, and each client must get an answer within its
+//! timeout. The operator then creates a new cluster (`successor.rs`), which must serve.
 
-use crate::medium::Survival;
-use crate::run::{heal_replica, leader};
+use crate::budget::{index_of, is_majority};
+use crate::random::Random;
+use crate::run::{Remedy, await_condition, leader};
 use crate::shape::MS;
+use crate::successor::Replaced;
 use crate::world::World;
+use quorate_consensus::Member;
 
 /// Time for a previous leader to finish after the faults end.
 const GRACE_NANOS: u64 = 2_000 * MS;
 
-/// Ends the faults of network and processes, and checks the remaining cluster.
-pub(crate) fn settle(world: &mut World) {
-    let nodes = world.shape.nodes;
-    world.core = (0..nodes).collect();
-    world.clients_active = false;
-    world.with_net(|net| net.calm());
-    world.buggify.stop();
+/// Ends the faults of network and processes, and brings the service back.
+pub(crate) fn settle(world: &mut World, random: &mut Random) {
+    let all = world.replicas_in_use();
+    let is_owed = is_service_owed(world);
+    if world.checks.members.newest().is_some() && world.can_exchange_contacts(&all) {
+        world.exchange_contacts(&all);
+    }
+    world.heal(all);
 
-    for a in 0..nodes {
-        for b in a + 1..nodes {
-            world.with_net(|net| net.heal(a, b));
+    if !is_owed && is_stalled(world) {
+        match world.replace_cluster(random) {
+            Replaced::Yes => return,
+            Replaced::NotNeeded => world.heal(world.core.clone()),
         }
     }
-
-    for node in 0..nodes {
-        world.replicas[node].recovery_crashes = None;
-        heal_replica(world, node);
+    await_service(world);
+    if world.checks.members.newest().is_some() && world.violation.is_none() {
+        world.remedies.insert(Remedy::Wait);
+        world.heal_all_members(&[]);
     }
+}
 
+/// Whether the cluster must serve again without a new cluster.
+fn is_service_owed(world: &World) -> bool {
+    // Each fault of such a run was within the budget when it happened. What the disks hold now
+    // does not count, since a defect may have destroyed the rest.
+    if !world.shape.disaster && world.shape.members.is_none() {
+        return true;
+    }
+    let deciders = world.deciders();
+    let voters = deciders.iter().flat_map(|known| &known.voters);
+    let intact = voters.filter(|voter| world.is_intact(**voter));
+    let intact: Vec<usize> = intact.map(|voter| index_of(voter.node)).collect();
+    let suffices = world.is_majority_of_all(|member| world.is_intact(member))
+        || world.do_logs_suffice(&world.inspect_disks());
+    deciders.is_empty() || suffices && world.can_exchange_contacts(&intact)
+}
+
+/// Writes at every healed replica until one of them acknowledges.
+pub(crate) fn await_service(world: &mut World) {
+    let writers: Vec<usize> = world.core.clone().iter().map(|it| world.clients.add(*it)).collect();
+    let mut numbers = Vec::new();
+    await_condition(world, |world| {
+        if numbers.iter().any(|number| world.clients.acknowledged.contains(number)) {
+            return None;
+        }
+        numbers.extend(writers.iter().filter_map(|writer| world.keep_writing(*writer)));
+        Some("no write is acknowledged, although the data suffice".into())
+    });
+}
+
+/// Whether the cluster acknowledges no write. Checks what it promises for that case.
+fn is_stalled(world: &mut World) -> bool {
     world.run_until(world.now + GRACE_NANOS + 10 * world.shape.election_max);
-    if world.violation.is_some() {
-        return;
-    }
-
-    let votes =
-        |node: &usize| world.replicas[*node].subject().is_some_and(|subject| subject.core.votes());
-    let voters = (0..nodes).filter(votes).count();
-    if voters >= world.shape.quorum() {
-        return;
-    }
-
-    world.stalled = true;
     let committed = world.checks.committed;
-    let askers: Vec<usize> = (0..nodes).map(|node| world.clients.add(node)).collect();
-    for &asker in &askers {
-        let node = world.clients.all[asker].node;
-        let Some(process) = &world.replicas[node].process else { continue };
-        let handle = process.handle.clone();
-        world.clients.write_fresh(asker, &handle);
-        world.wake(node);
-    }
-
+    let Some((_, current)) = world.checks.members.newest() else { return false };
+    let current = current.clone();
+    let askers: Vec<usize> = world.core.clone().iter().map(|it| world.clients.add(*it)).collect();
+    let numbers: Vec<u32> = askers.iter().filter_map(|it| world.keep_writing(*it)).collect();
     world.run_until(world.now + world.shape.request_timeout * 2 + GRACE_NANOS);
-    if world.violation.is_some() {
-        return;
+    if numbers.iter().any(|number| world.clients.acknowledged.contains(number)) {
+        return false;
     }
 
-    if let Some((ballot, node)) = leader(world) {
-        return world.fail(format!("disaster: replica {} leads under {ballot}", node + 1));
+    if let Some(asker) = askers.iter().find(|asker| world.clients.is_busy(**asker)) {
+        let name = world.clients.all[*asker].node + 1;
+        world.fail(format!("disaster: a request at replica {name} has no answer"));
     }
-    if world.checks.committed != committed {
-        return world.fail(format!("disaster: slot {} was decided", world.checks.committed));
+    let votes = |voter: Member| {
+        let subject = world.replicas[index_of(voter.node)].subject();
+        subject.is_some_and(|it| it.member == voter && crate::checks::keeps_votes(it.core))
+    };
+    // A replica that refuses to start has reported its reason. One that has not learned of its
+    // promotion is a learner, which needs no vote.
+    let is_silent = |voter: &&Member| {
+        let Some(process) = &world.replicas[index_of(voter.node)].process else { return false };
+        let status = process.node.status();
+        let is_learner = process.node.core().is_some_and(|core| {
+            core.configurations().latest().learners.iter().any(|it| it.node == voter.node)
+        });
+        !votes(**voter) && !is_learner && status.problem.is_none()
+    };
+    let violation = if let Some(voter) = current.voters.iter().find(is_silent) {
+        Some(format!("replica {} reports no reason", voter.node))
+    } else if is_majority(&current, votes) {
+        None
+    } else if world.checks.committed != committed {
+        Some(format!("slot {} was decided", world.checks.committed))
+    } else {
+        leader(world).map(|(ballot, node)| format!("replica {} leads under {ballot}", node + 1))
+    };
+    if let Some(what) = violation {
+        world.fail(format!("disaster: {what}"));
     }
-
-    for node in 0..nodes {
-        let replica = &world.replicas[node];
-        // A replica that refuses to start has reported its reason.
-        let Some(process) = &replica.process else { continue };
-        let silent = process.node.status().problem.is_none();
-        if silent && !replica.subject().is_some_and(|subject| subject.core.votes()) {
-            return world.fail(format!("disaster: replica {} reports no reason", node + 1));
-        }
-    }
-    for &asker in &askers {
-        let node = world.clients.all[asker].node;
-        if world.clients.is_busy(asker) && world.replicas[node].process.is_some() {
-            return world
-                .fail(format!("disaster: a request at replica {} has no answer", node + 1));
-        }
-    }
-
-    // All requests are complete. Stop the processes before the final checks.
-    for node in 0..nodes {
-        world.crash(node, Survival::Everything);
-    }
+    world.violation.is_none()
 }

@@ -30,6 +30,8 @@ pub(crate) enum WorldEvent {
     CheckReturn(usize),
     /// A client with its own session acts.
     Session(usize),
+    /// The operator begins or continues a backup.
+    Backup,
     /// The operator acts.
     Operate,
     /// The operator asks a replica to create the cluster.

@@ -1,11 +1,13 @@
 //! Replicated time: it does not follow a minority of wrong clocks, a key expires soon after its
 //! deadline, and a reset ends a lead over all clocks (rules T3, T4 and T6).
 
+use crate::budget::{index_of, is_majority};
 use crate::random::Random;
 use crate::run::{is_member, leader, served};
 use crate::shape::MS;
 use crate::transport::lock;
 use crate::world::World;
+use quorate_consensus::Member;
 
 /// Clock rates that a real clock may have, per million.
 const RATES: std::ops::RangeInclusive<u64> = 999_000..=1_001_000;
@@ -39,9 +41,7 @@ impl World {
     /// Checks that replicated time is not ahead of all right clocks, if the clocks of a majority
     /// are right. They are if they were never set.
     pub(crate) fn check_time(&self) -> Result<(), String> {
-        let jumped = self.replicas.iter().filter(|replica| replica.clock_jumped).count();
-        let is_exact = self.shape.rates.iter().all(|rate| RATES.contains(rate));
-        if 2 * jumped >= self.shape.nodes || !is_exact || self.shape.members.is_some() {
+        if !self.shape.rates.iter().all(|rate| RATES.contains(rate)) {
             return Ok(());
         }
 
@@ -50,10 +50,19 @@ impl World {
             right.map(|replica| replica.clock(self.now, self.shape.rates[replica.index]).wall_ms);
         let latest = clocks.max().unwrap_or(u64::MAX);
         let time_ms = lock(&self.ledger).time_ms;
-        if time_ms > latest + TOLERANCE_MS {
+        if time_ms > latest.saturating_add(TOLERANCE_MS) && self.were_most_clocks_right() {
             return Err(format!("T4: time is {} ms ahead of all right clocks", time_ms - latest));
         }
         Ok(())
+    }
+
+    /// Whether the clocks of a majority were right in every configuration so far.
+    fn were_most_clocks_right(&self) -> bool {
+        let is_right = |voter: Member| !self.replicas[index_of(voter.node)].clock_jumped;
+        let deciders = self.deciders();
+        let former = self.former.iter().flat_map(|former| former.checks.members.all());
+        let mut all = self.checks.members.all().chain(former).chain(&deciders);
+        all.all(|configuration| is_majority(configuration, is_right))
     }
 }
 

@@ -1,16 +1,15 @@
 //! Start and end of each fault.
 
-use crate::atlas::node_id;
+use crate::budget::node_id;
 use crate::coverage::Row;
-use crate::medium::{Damage, Survival};
+use crate::medium::Survival;
 use crate::plan::{Fault, Item, Partition, Victim};
 use crate::process::Process;
-use crate::random::Random;
 use crate::service::StorageError;
 use crate::shape::MS;
 use crate::transport::lock;
 use crate::world::{World, WorldEvent};
-use quorate_consensus::{Configuration, NodeId, Slot};
+use quorate_consensus::{Configuration, NodeId};
 use quorate_pmem_log::MediumKind;
 use quorate_replica::Problem;
 
@@ -29,11 +28,7 @@ impl World {
     /// The leader with the highest ballot.
     #[must_use]
     pub(crate) fn leader(&self) -> Option<usize> {
-        let cores = self.replicas.iter().filter_map(|replica| {
-            let core = replica.process.as_ref()?.node.core()?;
-            core.is_leader().then(|| (core.ballot(), replica.index))
-        });
-        cores.max().map(|(_, index)| index)
+        crate::run::leader(self).map(|(_, index)| index)
     }
 
     /// Starts a fault.
@@ -71,42 +66,34 @@ impl World {
                 }
                 self.coverage.observe(Row::F30);
             }
-            Fault::Wipe { node } if self.shape.members.is_some() => {
-                if self.may_lose(node) && !self.replicas[node].idle {
-                    self.coverage.inject(Row::F58);
-                    self.wipe(node);
-                }
-            }
+            Fault::Wipe { node } | Fault::Damage { node, .. } | Fault::DamageFile { node, .. }
+                if !self.may_lose(node) => {}
             Fault::Wipe { node } => {
                 self.coverage.inject(Row::F58);
-                self.crash(node, Survival::Nothing);
-                self.replicas[node].crash_rows = vec![Row::F58];
-                // A vote was sent only under a leader, so a quorum has the bootstrap record.
-                self.replicas[node].lost_sent_votes |= self.replicas[node].sent.1.1 > Slot::ZERO;
-                self.replicas[node].medium = crate::medium::SimMedium::new(self.shape.profile);
-                self.remember_disk(node);
-                self.mark_data_lost(node);
-                self.replicas[node].refused = false;
+                self.wipe(node);
             }
             Fault::Damage { node, kind } => {
                 let seed = self.random.word();
                 self.damage(node, kind, seed);
             }
-            Fault::DamageAll { nodes, kind } => {
+            Fault::DamageMinority { first, kind } => {
                 // Long parts of the logs are equal, so the same seed damages the same place.
                 let seed = self.random.word();
-                let hit = nodes.iter().filter(|node| self.damage(**node, kind, seed)).count();
-                if hit == nodes.len() {
+                for node in (first..self.shape.nodes).chain(0..first) {
+                    if self.may_lose(node) && self.damage(node, kind, seed) {
+                        self.hit[index] = Some(node);
+                    }
+                }
+                if self.hit[index].is_some() {
                     self.coverage.inject(Row::F48);
-                    self.hit[index] = Some(nodes[0]);
                 }
             }
+            Fault::Disaster { harms } => self.strike(&harms),
             Fault::RememberDisk { node } => self.remember_disk(node),
             Fault::DamageFile { node, kind, stop } => self.damage_file(node, kind, stop),
             Fault::DamageEach => {
-                if self.damage_different_slots() {
+                if self.damage_all_logs() {
                     self.coverage.inject(Row::F124);
-                    self.hit[index] = Some(0);
                 }
             }
             Fault::CrashRecovering { node, operations, times } => {
@@ -245,47 +232,6 @@ impl World {
         }
     }
 
-    /// Damages a disk. Returns whether any data changed.
-    fn damage(&mut self, node: usize, kind: Damage, seed: u64) -> bool {
-        let row = match kind {
-            Damage::Flip => Row::F47,
-            Damage::LostSector => Row::F50,
-            Damage::Misdirected => Row::F51,
-            Damage::Superblock => Row::F53,
-            Damage::Checkpoint => Row::F72,
-        };
-        // Damaging the second copy of a superblock would lose the disk, and bootstrap needs all
-        // disks.
-        if kind == Damage::Superblock && self.replicas[node].subject().is_none() {
-            return false;
-        }
-        if self.shape.members.is_some() && !self.may_lose(node) {
-            return false;
-        }
-        self.crash(node, Survival::Subset);
-        let done = self.replicas[node].medium.damage(kind, &mut Random::new(seed));
-        let Some(what) = done else { return false };
-        self.coverage.inject(row);
-        self.replicas[node].crash_rows = vec![row];
-        self.mark_data_lost(node);
-        self.log(|| format!("damage at replica {}: {what}", node + 1));
-        true
-    }
-
-    /// Marks the disk of `node` as having lost durable data. In a safety run, fewer than a quorum
-    /// of disks may.
-    pub(crate) fn mark_data_lost(&mut self, node: usize) {
-        self.replicas[node].lost_data = true;
-        if self.shape.members.is_some() {
-            // `may_lose` has checked this for each configuration.
-            return;
-        }
-        let forget = self.replicas.iter().filter(|replica| replica.lost_data).count();
-        if !self.shape.disaster && forget > self.shape.nodes - self.shape.quorum() {
-            self.fail(format!("atlas: {forget} disks lost durable data"));
-        }
-    }
-
     /// Crashes or isolates the leader right after it learned that a slot is committed.
     pub(crate) fn fail_after_commit(&mut self, index: usize, node: usize) {
         let Item { until, fault: Fault::FailOnCommit { partition_at }, .. } =
@@ -415,11 +361,11 @@ impl World {
             Fault::Wipe { node } | Fault::Damage { node, .. } | Fault::DamageFile { node, .. } => {
                 self.restart(node)
             }
-            Fault::DamageEach => (0..self.shape.nodes).for_each(|node| self.restart(node)),
-            Fault::DamageAll { nodes, .. } => {
-                for node in nodes {
-                    self.restart(node);
-                }
+            Fault::DamageEach | Fault::Disaster { .. } => {
+                (0..self.shape.nodes).for_each(|node| self.restart(node));
+            }
+            Fault::DamageMinority { .. } => {
+                (0..self.shape.nodes).for_each(|node| self.restart(node));
                 if hit.is_some() && progressed {
                     self.coverage.observe(Row::F48);
                 }
@@ -537,13 +483,7 @@ impl World {
 
     /// Restarts a replica whose log failed, as an operator would.
     pub(crate) fn replace_failed_log(&mut self, node: usize) {
-        let lost_data = self.replicas[node].lost_data || self.replicas[node].needs_repair;
-        let failed = match self.replicas[node].subject() {
-            // A replica that is no member, or whose disk lost data, need not vote.
-            Some(subject) if self.shape.members.is_none() && !lost_data => !subject.core.votes(),
-            _ => self.has_failed_log(node),
-        };
-        if failed {
+        if self.has_failed_log(node) {
             if self.replicas[node].medium.control().failed().sync {
                 self.coverage.observe(Row::F45);
             }

@@ -129,7 +129,7 @@ impl Focus {
             shape.sync_mean = 50_000;
         }
         if self.damaged_checkpoints || self.absences {
-            shape.victims = (0..shape.nodes).collect();
+            shape.loses_data = true;
         }
         if self.scripts {
             shape.with_store = true;

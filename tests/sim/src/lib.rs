@@ -13,11 +13,15 @@
 //! reach equal states, and keep its leader. At the end, no acknowledged write may be missing, no
 //! rejected write may have taken effect, and the history must be linearizable.
 //!
-//! In a third of the runs an operator changes the members (`operator.rs`), and disks may be lost as
-//! far as the current configurations allow (`atlas.rs`). Each slot must be chosen by the
-//! configuration that decides it (`members.rs`), and the core is a quorum of every configuration
-//! that may still decide a slot. In 30 % of the runs some clients have their own sessions
-//! (`sessions.rs`).
+//! Faults that destroy durable data are limited by `docs/guarantees.md`, and by nothing else
+//! (`budget.rs`). Every run ends with a cluster that serves: the operator replaces lost disks and
+//! rebuilds a corrupted state (`healing.rs`), and after the loss of a majority (`disaster.rs`) it
+//! recovers the cluster or restores a backup (`backup.rs`, `successor.rs`).
+//!
+//! In a third of the runs an operator changes the members (`operator.rs`). Each slot must be chosen
+//! by the configuration that decides it (`members.rs`), and the core is a quorum of every
+//! configuration that may still decide a slot. In 30 % of the runs some clients have their own
+//! sessions (`sessions.rs`).
 //!
 //! [`run_application`] runs an application's state machine beside the simulator's own
 //! (`application.rs`). In a tenth of the runs, that is the server's key-value store
@@ -34,7 +38,8 @@
 #![forbid(unsafe_code)]
 
 mod application;
-mod atlas;
+mod backup;
+mod budget;
 mod checks;
 mod clients;
 mod coverage;
@@ -44,6 +49,7 @@ mod expiry;
 mod faults;
 mod focus;
 mod front_end;
+mod healing;
 mod init;
 mod limits;
 mod machine;
@@ -66,7 +72,9 @@ mod shrink;
 mod spy;
 mod storage_faults;
 mod store;
+mod successor;
 mod tasks;
+mod trace;
 mod transport;
 mod workers;
 mod world;
@@ -75,5 +83,5 @@ pub use application::{Application, Requests, attempt, serialize};
 pub use coverage::{Coverage, CoveredBy, Row};
 pub use focus::Focus;
 pub use quorate_consensus::buggify::Point;
-pub use run::{Outcome, RunKind, run, run_application, run_as, run_disaster, run_recorded};
+pub use run::{Outcome, Remedy, RunKind, run, run_application, run_as, run_disaster, run_recorded};
 pub use shrink::shrink;

@@ -37,6 +37,10 @@ pub(crate) const APPLICATION_KEY: u8 = 252;
 /// The key that expires. Its value is the deadline in replicated time.
 pub(crate) const LOCK_KEY: u8 = 251;
 
+/// A key that only a corrupted state has. It changes the replies to [`Act::Set`], which no client
+/// looks at: the pages allow wrong answers until the replicas have compared their digests.
+const CORRUPTION_KEY: u8 = 255;
+
 /// A numbered write of one key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Command {
@@ -170,9 +174,43 @@ pub(crate) struct Ledger {
     pub(crate) violation: Option<String>,
     /// Number of applied commands, summed over all replicas.
     pub(crate) applications: u64,
+    /// The process epoch whose state the next command corrupts.
+    pub(crate) corrupts: Option<u64>,
+    /// The last slot that the cluster has inherited from another one, or 0.
+    inherited: u64,
+    /// Whether a state machine has entered this cluster (rule N9).
+    is_entered: bool,
 }
 
 impl Ledger {
+    /// The ledger of a new cluster that continues this one after the slot `kept`.
+    pub(crate) fn inherited_through(&self, kept: u64) -> Self {
+        let mut new = Self {
+            slots: self.slots.clone(),
+            versions: self.versions.clone(),
+            effects: self.effects.clone(),
+            applied: self.applied.clone(),
+            time_ms: self.time_ms,
+            inherited: kept,
+            ..Self::default()
+        };
+        new.slots.retain(|slot, _| *slot <= kept);
+        new.versions.values_mut().for_each(|versions| versions.retain(|(slot, _)| *slot <= kept));
+        new.effects.retain(|(slot, _), _| *slot <= kept);
+        new.applied.retain(|_, slot| *slot <= kept);
+        new
+    }
+
+    /// Whether the cluster has inherited a state that no state machine has compared yet.
+    pub(crate) fn is_entry_due(&self) -> bool {
+        self.inherited > 0 && !self.is_entered
+    }
+
+    /// The last slot with a command.
+    pub(crate) fn last_slot(&self) -> u64 {
+        self.slots.last_key_value().map_or(0, |(slot, _)| *slot)
+    }
+
     pub(crate) fn fail(&mut self, what: String) {
         self.violation.get_or_insert(what);
     }
@@ -220,6 +258,14 @@ impl SimMachine {
 
     fn change(&mut self, time_ms: u64, command: &Command, reply: &mut BytesMut) {
         let mut state = lock(&self.state);
+        if lock(&self.ledger).corrupts == Some(self.epoch) {
+            lock(&self.ledger).corrupts = None;
+            state.insert(CORRUPTION_KEY, Vec::new());
+        }
+        if matches!(command.act, Act::Set(_)) && state.contains_key(&CORRUPTION_KEY) {
+            reply.put_u8(0);
+        }
+
         let held = state.get(&command.key);
         let next = match &command.act {
             Act::Set(value) => Some(value.clone()),
@@ -396,6 +442,28 @@ impl StateMachine for SimMachine {
         }
         if let Some(deadline_ms) = self.lock_deadline_ms() {
             lock(&self.state).insert(LOCK_KEY, (deadline_ms - by_ms).to_le_bytes().to_vec());
+        }
+    }
+
+    /// Checks that the state includes all that `recover` or `restore` has promised to keep.
+    fn enter_new_cluster(&mut self, time_ms: u64) {
+        if let Some(application) = &mut self.application {
+            application.enter_new_cluster(time_ms, &self.ledger);
+        }
+        let state = lock(&self.state);
+        let mut ledger = lock(&self.ledger);
+        ledger.is_entered = true;
+        let has_seen = |number: u32| {
+            self.seen.get(number as usize / 64).is_some_and(|word| word >> (number % 64) & 1 == 1)
+        };
+        let lost = ledger.commands_in(0..ledger.inherited + 1).find(|(_, it)| !has_seen(*it));
+        let differs =
+            |key: &u8| state.get(key).map(Vec::as_slice) != ledger.value_at(*key, self.slot);
+        let wrong = ledger.versions.keys().copied().filter(|key| *key != LOCK_KEY).find(differs);
+        if let Some((slot, number)) = lost {
+            ledger.fail(format!("I13: the new cluster lacks command {number} of slot {slot}"));
+        } else if let Some(key) = wrong {
+            ledger.fail(format!("I13: the new cluster has another value of {}", key_name(key)));
         }
     }
 

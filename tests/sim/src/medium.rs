@@ -258,9 +258,14 @@ impl SimMedium {
         Arc::new(Self { profile: self.profile, control: Arc::default(), areas: Mutex::new(areas) })
     }
 
-    /// Damages durable data, except that of the newest sync, where damage cannot be distinguished
-    /// from a torn tail. Returns a description.
-    pub(crate) fn damage(&self, kind: Damage, random: &mut Random) -> Option<String> {
+    /// Damages durable data, and that of the newest sync only if `is_end_known`: after a power
+    /// failure, damage there cannot be distinguished from a torn tail. Returns a description.
+    pub(crate) fn damage(
+        &self,
+        kind: Damage,
+        is_end_known: bool,
+        random: &mut Random,
+    ) -> Option<String> {
         let areas = lock(&self.areas);
         if kind == Damage::Superblock {
             let mut contents = lock(areas.get(SUPERBLOCK)?);
@@ -294,7 +299,7 @@ impl SimMedium {
         let whole = random.below(names.len() as u64) as usize;
         let name = old.get(whole).unwrap_or(newest);
         let mut contents = lock(&areas[*name]);
-        let end = if name == newest {
+        let end = if name == newest && !is_end_known {
             contents.newest_sync.start.min(contents.seen.len() as u64)
         } else {
             contents.seen.len() as u64
@@ -307,7 +312,11 @@ impl SimMedium {
             return None;
         }
 
-        let sector = random.between(first, used - 513) / 512 * 512;
+        let mut sector = random.between(first, used - 513) / 512 * 512;
+        let last = (used - 1) / 512 * 512;
+        if is_end_known && last + 512 <= end && random.chance(300_000) {
+            sector = last;
+        }
         let at = sector as usize..sector as usize + 512;
         let seen = Arc::make_mut(&mut contents.seen);
 
@@ -333,6 +342,11 @@ impl SimMedium {
     /// The kernel has written all pages back, as it does within seconds after a process ends.
     pub(crate) fn write_back(&self) {
         lock(&self.areas).values().for_each(|contents| lock(contents).unsynced.clear());
+    }
+
+    /// The contents of the superblock's file.
+    pub(crate) fn superblock(&self) -> Option<Arc<Vec<u8>>> {
+        Some(Arc::clone(&lock(lock(&self.areas).get(SUPERBLOCK)?).seen))
     }
 
     /// Damages one file, or two. `older` is an earlier state of this disk. Returns a description.

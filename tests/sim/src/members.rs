@@ -17,6 +17,24 @@ pub(crate) struct Members {
 }
 
 impl Members {
+    /// The configurations up to the slot `kept`, for a new cluster that continues the log.
+    pub(crate) fn inherited_through(&self, kept: Slot) -> Self {
+        // The bootstrap record of a recovered cluster names its one voter.
+        let chosen = self.chosen.iter().filter(|(slot, _)| (1..=kept.0).contains(slot));
+        let chosen = chosen.map(|(slot, configuration)| (*slot, configuration.clone())).collect();
+        Self { chosen, ..Self::default() }
+    }
+
+    /// Forgets all configurations: another bootstrap follows.
+    pub(crate) fn forget_bootstrap(&mut self) {
+        self.chosen.clear();
+    }
+
+    /// All chosen configurations.
+    pub(crate) fn all(&self) -> impl Iterator<Item = &Configuration> + '_ {
+        self.chosen.values()
+    }
+
     /// Records a durable vote.
     pub(crate) fn note_vote(&mut self, member: Member, (ballot, slot): (Ballot, Slot)) {
         let reached = self.voted.entry(ballot).or_default();

@@ -2,12 +2,13 @@
 //! replicas with their old state, also while faults are active.
 //!
 //! Its information is that of a real operator: the chosen configurations, the lost disks, and the
-//! replica that claims to lead. It requests nothing that needs a lost disk. It may send a request
-//! to the wrong replica, too early, or twice.
+//! replica that claims to lead. It may send a request to the wrong replica, too early, or twice,
+//! and it may ask for voters whose disks are lost: refusing that is the task of the leader.
 
-use crate::atlas::{index_of, node_id};
+use crate::budget::{index_of, node_id};
 use crate::coverage::Row;
 use crate::medium::Survival;
+use crate::process::Process;
 use crate::random::Random;
 use crate::shape::{MS, MembersShape};
 use crate::world::{World, WorldEvent};
@@ -87,6 +88,11 @@ impl Operator {
             Request::Change(_, target) => Some(&target.configuration),
             Request::Transfer(_) => None,
         }
+    }
+
+    /// Forgets the pending request, whose cluster was replaced.
+    pub(crate) fn abandon_request(&mut self) {
+        self.in_flight = None;
     }
 
     /// Counts `row` as observed when `slot` is decided.
@@ -192,11 +198,6 @@ impl World {
         let Some((step, change)) = self.draw_change(&current, shape) else { return };
 
         let configuration = self.target_of(&current, &change);
-        // The operator requests nothing that needs a lost disk.
-        if configuration.check().is_ok() && !self.could_decide(&configuration, None) {
-            return;
-        }
-
         let votes = |node: NodeId| configuration.voters.iter().any(|member| member.node == node);
         let left = current.voters.iter().copied().filter(|member| !votes(member.node));
         let dead = left.filter(|member| self.replicas[index_of(member.node)].process.is_none());
@@ -275,7 +276,7 @@ impl World {
             .voters
             .iter()
             .copied()
-            .filter(|member| !self.is_whole(*member))
+            .filter(|member| !self.is_intact(*member))
             .map(|member| member.node)
             .collect();
         let dead: Vec<NodeId> = voters
@@ -446,6 +447,25 @@ impl World {
         if let Some(node) = lost.into_iter().min() {
             self.stop(node);
             self.start_with_contacts(node, &members);
+        }
+    }
+
+    /// Saves the configurations in the log of a process that ended.
+    pub(crate) fn save_configurations(&mut self, node: usize, process: &Process) {
+        if self.shape.members.is_none() {
+            return;
+        }
+        let Some(core) = process.node.core() else { return };
+        let known = core.configurations().iter();
+        self.replicas[node].known =
+            known.map(|(slot, configuration)| (slot, configuration.clone())).collect();
+        self.replicas[node].known_durable = core.durable_slot();
+        let open = !core.configurations().latest().finalized
+            || core.configurations().latest_slot() > core.commit_slot();
+        if core.is_leader() && open {
+            let slot = core.configurations().latest_slot();
+            self.coverage.inject(Row::F80);
+            self.operator.await_decision(slot, Row::F80);
         }
     }
 

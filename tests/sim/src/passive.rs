@@ -1,7 +1,7 @@
 //! Votes of passive followers: derived from the contents of their rings and from the rows that they
 //! sent.
 
-use crate::atlas::node_id;
+use crate::budget::node_id;
 use crate::transport::lock;
 use crate::world::World;
 

@@ -6,7 +6,7 @@ use crate::medium::{AT_A_NAME, Damage, FileDamage, Survival};
 use crate::network::MESSAGE_KINDS;
 use crate::random::Random;
 use crate::shape::{MS, Shape};
-use crate::storage_faults::Stop;
+use crate::storage_faults::{Harm, Stop};
 use quorate_pmem_log::MediumKind;
 
 /// A scheduled fault.
@@ -42,9 +42,11 @@ pub(crate) enum Fault {
     CrashRecovering { node: usize, operations: u64, times: u32 },
     /// A process crashes and stays offline for the rest of the safety phase.
     Gone { node: usize },
-    /// Several processes crash, and their disks are damaged at the same place, as far as their logs
-    /// are equal.
-    DamageAll { nodes: Vec<usize>, kind: Damage },
+    /// As many disks as may fail, from `first` on, are damaged at the same place, as far as their
+    /// logs are equal.
+    DamageMinority { first: usize, kind: Damage },
+    /// Half of the voters or more lose durable data, each in one of these ways.
+    Disaster { harms: Vec<Harm> },
     /// The leader crashes right after it learned that a slot is committed, before any other replica
     /// does. The partition that began at `partition_at` then ends at once.
     FailOnCommit { partition_at: u64 },
@@ -121,21 +123,16 @@ pub(crate) const FAIL_ON_COMMIT: usize = 23;
 pub(crate) fn draw_disaster(seed: u64, shape: &Shape) -> Vec<Item> {
     let mut items = draw(seed, shape);
     let random = &mut Random::split(seed, 8);
-    let nodes = shape.nodes;
-    let mut all: Vec<usize> = (0..nodes).collect();
-    random.shuffle(&mut all);
-    // At least one disk stays intact: with empty disks only, no cluster is left to check.
-    let most = (nodes - 1).max(shape.quorum().min(nodes - 1)).max(1);
-    all.truncate(random.between(shape.quorum().min(most) as u64, most as u64) as usize);
-    let at = random.between(shape.safety_nanos / 2, shape.safety_nanos);
+    let kinds = [Damage::Flip, Damage::LostSector, Damage::Misdirected, Damage::Checkpoint];
+    let files = [FileDamage::Short, FileDamage::Missing, FileDamage::Empty, FileDamage::Exchanged];
+    let mut harms = vec![Harm::Wipe, Harm::Gone, Harm::Gone, Harm::Damage(random.pick(&kinds))];
+    harms.push(Harm::DamageFile(random.pick(&files)));
+    random.shuffle(&mut harms);
+    harms.truncate(random.pick(&[1, 1, 2, 5]));
+
+    let at = random.between(shape.safety_nanos / 3, shape.safety_nanos);
     let until = at + random.exponential(100 * MS);
-    let wipe = nodes > 1 && (shape.profile.kind == MediumKind::Memory || random.chance(400_000));
-    if wipe {
-        items.extend(all.into_iter().map(|node| Item { at, until, fault: Fault::Wipe { node } }));
-    } else {
-        let kind = random.pick(&[Damage::Flip, Damage::LostSector, Damage::Misdirected]);
-        items.push(Item { at, until, fault: Fault::DamageAll { nodes: all, kind } });
-    }
+    items.push(Item { at, until, fault: Fault::Disaster { harms } });
     items.sort_by_key(|item| item.at);
     items
 }
@@ -171,25 +168,21 @@ fn draw_state_machine_errors(random: &mut Random, shape: &Shape, items: &mut Vec
     }
 }
 
-/// Draws damage to whole files of the disks that may fail. If none may, draws damage that every
-/// replica must repair.
+/// Draws damage to all logs at once, and to whole files.
 fn draw_storage_faults(random: &mut Random, shape: &Shape, items: &mut Vec<Item>) {
     use FileDamage::{Empty, Exchanged, Missing, Older, Short};
-    if shape.victims.is_empty() {
-        if shape.members.is_none() && shape.nodes > 1 && random.chance(500_000) {
-            let at = random.between(shape.safety_nanos / 2, shape.safety_nanos);
-            items.push(Item { at, until: at + 20 * MS, fault: Fault::DamageEach });
-        }
+    if shape.nodes > 1 && random.chance(if shape.loses_data { 100_000 } else { 400_000 }) {
+        let at = random.between(shape.safety_nanos / 2, shape.safety_nanos);
+        items.push(Item { at, until: at + 20 * MS, fault: Fault::DamageEach });
+    }
+    if !shape.loses_data {
         return;
     }
     for _ in 0..random.below(3) {
-        let node = random.pick(&shape.victims);
+        let node = random.below(shape.nodes as u64) as usize;
         let at = random.between(300 * MS, shape.safety_nanos);
         let kind = random.pick(&[Short, Missing, Empty, Exchanged, Older]);
-        // A power failure also takes the watermark back: the disk as a whole is then older, which
-        // only a peer can notice (rule A11).
-        let stops = [Stop::Clean, Stop::Crash, Stop::PowerFailure];
-        let stop = random.pick(&stops[..if kind == Older { 2 } else { 3 }]);
+        let stop = random.pick(&[Stop::Clean, Stop::Crash, Stop::PowerFailure]);
         let before = at.saturating_sub(random.exponential(100 * MS));
         items.push(Item { at: before, until: at, fault: Fault::RememberDisk { node } });
         let until = at + MS + random.exponential(100 * MS);
@@ -235,8 +228,7 @@ fn draw_members(random: &mut Random, shape: &Shape, items: &mut Vec<Item>) {
         }
     }
 
-    if durable && shape.checkpoint_slots > 0 && !shape.victims.is_empty() && random.chance(300_000)
-    {
+    if durable && shape.checkpoint_slots > 0 && shape.loses_data && random.chance(300_000) {
         let at = random.between(600 * MS, shape.safety_nanos);
         let node = random.below(shape.nodes as u64) as usize;
         let fault = Fault::Damage { node, kind: Damage::Checkpoint };
@@ -320,7 +312,7 @@ fn draw_kind(
     let other =
         (node + 1 + random.below(nodes as u64 - 1 + u64::from(nodes == 1)) as usize) % nodes;
     let volatile = shape.profile.kind == MediumKind::Memory;
-    let victim = (!shape.victims.is_empty()).then(|| random.pick(&shape.victims));
+    let victim = shape.loses_data.then(|| random.below(nodes as u64) as usize);
     let mut add = |fault| items.push(Item { at, until, fault });
 
     match kind {
@@ -422,9 +414,9 @@ fn draw_kind(
                 items.push(Item { at, until: shape.safety_nanos, fault });
             }
         }
-        32 if !volatile && !shape.victims.is_empty() => {
+        32 if !volatile && shape.loses_data => {
             let kind = random.pick(&[Damage::Flip, Damage::LostSector]);
-            add(Fault::DamageAll { nodes: shape.victims.clone(), kind });
+            add(Fault::DamageMinority { first: node, kind });
         }
         33 if !volatile => {
             if let Some(node) = victim {

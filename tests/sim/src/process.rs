@@ -73,16 +73,20 @@ pub(crate) struct Replica {
     pub(crate) step_at: u64,
     /// The highest promise and the newest vote that any of its processes has sent.
     pub(crate) sent: (Ballot, (Ballot, Slot)),
-    /// Whether its disk was replaced or lost durable data.
+    /// Whether its disk has lost durable data that is not repaired yet.
     pub(crate) lost_data: bool,
-    /// Whether its log was damaged in slots that every peer holds.
-    pub(crate) needs_repair: bool,
+    /// The highest committed slot of the cluster at that loss.
+    pub(crate) committed_at_loss: u64,
+    /// Whether its disk may still show damage, which no longer matters.
+    pub(crate) was_damaged: bool,
+    /// Whether the pages allow that it does not start, as without its superblock.
+    pub(crate) may_refuse: bool,
+    /// Whether its machine is out of reach.
+    pub(crate) is_gone: bool,
+    /// Whether it belongs to a cluster that the operator has replaced.
+    pub(crate) is_former: bool,
     /// For a crash in the middle of a turn: the unsynced data that survives, and the restart time.
     pub(crate) planned_crash: Option<(crate::medium::Survival, u64)>,
-    /// Whether its disk was replaced after it had sent votes.
-    pub(crate) lost_sent_votes: bool,
-    /// Whether its current process may have lost votes. It must not vote then.
-    pub(crate) lost_votes: bool,
     /// Whether its last process had a bootstrap record.
     pub(crate) has_record: bool,
     /// If its log was damaged at the last start: the newest vote sent before. The replica may vote
@@ -132,10 +136,12 @@ impl Replica {
             sent: (Ballot::ZERO, (Ballot::ZERO, Slot::ZERO)),
             older: SimMedium::new(shape.profile),
             lost_data: false,
-            needs_repair: false,
+            committed_at_loss: 0,
+            was_damaged: false,
+            may_refuse: false,
+            is_gone: false,
+            is_former: false,
             planned_crash: None,
-            lost_sent_votes: false,
-            lost_votes: false,
             has_record: false,
             damaged: None,
             crash_rows: Vec::new(),
@@ -187,9 +193,14 @@ impl Replica {
     }
 
     /// The replica as the checks see it. `None` if no process runs, or its cluster is not
-    /// bootstrapped.
+    /// bootstrapped or was replaced.
     #[must_use]
     pub(crate) fn subject(&self) -> Option<Subject<'_>> {
+        self.subject_of_any_cluster().filter(|_| !self.is_former)
+    }
+
+    #[must_use]
+    pub(crate) fn subject_of_any_cluster(&self) -> Option<Subject<'_>> {
         let process = self.process.as_ref()?;
         let core = process.node.core()?;
         let digest = process.node.digest();

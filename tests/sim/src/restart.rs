@@ -9,13 +9,11 @@ use crate::machine::SimMachine;
 use crate::medium::Survival;
 use crate::process::{Process, options};
 use crate::random::Random;
-use crate::random::mix;
 use crate::service::{LogFollower, OnDisk};
 use crate::shape::MS;
 use crate::spy::Spy;
 use crate::tasks::Tasks;
 use crate::transport::SimTransport;
-use crate::transport::lock;
 use crate::world::{World, WorldEvent};
 use quorate_consensus::{Incarnation, Member, Slot};
 use quorate_pmem_log::MediumKind;
@@ -28,7 +26,7 @@ impl World {
     /// Starts a process at `node`, if none runs.
     pub(crate) fn restart(&mut self, node: usize) {
         let replica = &self.replicas[node];
-        if replica.process.is_some() || replica.refused || replica.idle {
+        if replica.process.is_some() || replica.refused || replica.idle || replica.is_gone {
             return;
         }
 
@@ -46,11 +44,6 @@ impl World {
         let opened = checks::open(Arc::clone(&medium), node, &self.shape, fresh, &steps);
         let (log, recovered) = match opened {
             Ok(opened) => opened,
-            Err(error) if self.replicas[node].lost_data && !medium.control().is_dead() => {
-                self.log(|| format!("replica {} refuses to start: {error}", node + 1));
-                self.replicas[node].refused = true;
-                return;
-            }
             // The disk failed again during recovery, or is full: the operator tries again.
             Err(_) if medium.control().excuses() => {
                 if medium.control().is_dead() {
@@ -65,6 +58,11 @@ impl World {
                 self.replicas[node].medium = again;
                 return self.schedule(self.now + 100 * MS, WorldEvent::Restart(node));
             }
+            Err(error) if self.replicas[node].may_refuse => {
+                self.log(|| format!("replica {} refuses to start: {error}", node + 1));
+                self.replicas[node].refused = true;
+                return;
+            }
             Err(error) => {
                 return self.fail(format!("replica {} cannot open its log: {error}", node + 1));
             }
@@ -72,10 +70,11 @@ impl World {
 
         // The process restarted before a planned crash.
         medium.control().cancel_crash();
-        if !self.replicas[node].lost_data && !self.replicas[node].needs_repair {
+        if self.is_disk_checked(node) {
             let (sent, vote) = self.replicas[node].sent;
-            let copy = medium.after_crash(Survival::Everything, &mut Random::new(0));
-            let checked = self.checks.recovered(copy, &log, &recovered, sent, vote);
+            let sent = checks::Sent { promised: sent, vote };
+            let was_damaged = self.replicas[node].was_damaged;
+            let checked = self.checks.recovered(medium.copy(), &log, &recovered, sent, was_damaged);
             if let Err(what) = checked {
                 return self.fail(format!("{what} (replica {}, restarted)", node + 1));
             }
@@ -87,12 +86,17 @@ impl World {
         self.start(node, log, recovered, steps, first, last);
     }
 
+    /// Whether the disk of `node` must hold all that its replica has sent, and only right states.
+    pub(crate) fn is_disk_checked(&self, node: usize) -> bool {
+        let replica = &self.replicas[node];
+        !replica.lost_data && !replica.is_former && self.checks.corrupted != Some(node)
+    }
+
     /// Counts the rows of the last crash as observed, if the disk returned some data.
     fn note_recovery(&mut self, node: usize, recovered: &Recovered) {
         let replica = &mut self.replicas[node];
-        replica.lost_votes = replica.lost_sent_votes || recovered.lost_by_reboot;
         // Also if the log has noticed nothing.
-        replica.damaged = (replica.lost_data || replica.needs_repair).then_some(replica.sent.1);
+        replica.damaged = replica.lost_data.then_some(replica.sent.1);
 
         let damaged = !recovered.damaged.is_empty();
         if replica.crashes >= 3 && !replica.crash_rows.is_empty() {
@@ -138,19 +142,18 @@ impl World {
         }
     }
 
-    /// Gives the state machine a disk of its own, in the runs that have one.
-    fn with_storage(&self, node: usize, machine: SimMachine, epoch: u64) -> Box<dyn StateMachine> {
+    /// Whether the state machines have disks of their own.
+    pub(crate) fn has_durable_machines(&self) -> bool {
         let has_foreign_machine = self.clients.application.is_some() && !self.shape.with_store;
         let is_volatile = self.shape.profile.kind == MediumKind::Memory;
-        if !self.shape.is_service || is_volatile || has_foreign_machine {
+        self.shape.is_service && !is_volatile && !has_foreign_machine
+    }
+
+    fn with_storage(&self, node: usize, machine: SimMachine, epoch: u64) -> Box<dyn StateMachine> {
+        if !self.has_durable_machines() {
             return Box::new(machine);
         }
-        // The state and the log can each be lost without the other.
-        let replica = &self.replicas[node];
-        if replica.lost_data && mix(self.seed ^ epoch).is_multiple_of(2) {
-            *lock(&replica.storage) = None;
-        }
-        Box::new(Durable::new(OnDisk::new(machine, replica, epoch)))
+        Box::new(Durable::new(OnDisk::new(machine, &self.replicas[node], epoch)))
     }
 
     fn start(
@@ -173,7 +176,9 @@ impl World {
 
         let epoch = self.next_epoch();
         let application = self.clients.application.clone().map(Instance::new);
-        let machine = SimMachine::new(epoch, Arc::clone(&self.ledger), application);
+        let former = self.former.as_ref().filter(|_| self.replicas[node].is_former);
+        let ledger = former.map_or(&self.ledger, |former| &former.ledger);
+        let machine = SimMachine::new(epoch, Arc::clone(ledger), application);
         let machine = self.with_storage(node, machine, epoch);
         let mut options =
             options(&self.replicas[node], &self.shape, self.random.word(), &self.buggify);
@@ -193,7 +198,7 @@ impl World {
                 self.replicas[node].medium = again;
                 return self.schedule(self.now + 100 * MS, WorldEvent::Restart(node));
             }
-            Err(error) if self.replicas[node].lost_data => {
+            Err(error) if self.replicas[node].may_refuse => {
                 self.with_net(|net| net.stop(node));
                 self.log(|| format!("replica {} refuses to start: {error}", node + 1));
                 self.replicas[node].refused = true;

@@ -1,7 +1,7 @@
 //! A run: the safety phase, the liveness phase, and the final checks.
 
 use crate::application::{Application, Requests};
-use crate::atlas::{index_of, node_id};
+use crate::budget::{index_of, node_id};
 use crate::coverage::{Coverage, Row, note_checkpoints};
 use crate::disaster;
 use crate::expiry;
@@ -20,7 +20,7 @@ use quorate_consensus::buggify::Point;
 use quorate_consensus::trace::Trace;
 use quorate_consensus::{Ballot, RowFlags};
 use quorate_linearizability::{History, Kv, Limits, Verdict, check};
-use quorate_pmem_log::MediumKind;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Longest duration of a stalled storage call.
@@ -33,6 +33,9 @@ const HEALED_NANOS: u64 = 2_000 * MS;
 
 /// Liveness phases that begin with reads before any write, per million.
 const READ_FIRST_PPM: u64 = 300_000;
+
+/// Runs in which the state of a replica is corrupted at the end, per million.
+const REBUILD_PPM: u64 = 200_000;
 
 /// Result of a run.
 #[derive(Clone, Debug, Default)]
@@ -71,21 +74,39 @@ pub struct Outcome {
     pub durable_machines: u64,
     /// Number of planned faults.
     pub faults: u64,
-    /// Whether a disaster left too few voters, and the cluster stalled and reported it.
-    pub stalled: bool,
+    /// What the operator has done to end the faults.
+    pub remedies: BTreeSet<Remedy>,
     /// Number of chosen configurations after the first one.
     pub changes: u64,
     /// Number of requested leadership transfers that completed.
     pub transfers: u64,
-    /// Whether a disk was lost at the moment in which a membership change made it indispensable.
-    /// The cluster cannot recover then.
-    pub stuck: bool,
     /// Injected and observed faults.
     pub coverage: Coverage,
     /// Number of times that each fault injection point of the product was hit.
     pub buggify: [u64; Point::ALL.len()],
     /// One line per event, if tracing was on.
     pub trace: Vec<String>,
+}
+
+/// What brings a cluster or a replica back after it has lost data.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Remedy {
+    /// Nothing but a start of all replicas, although no majority could serve by itself.
+    Wait,
+    /// A new disk gets the vote of a lost one.
+    Replace,
+    /// A corrupted state is rebuilt from a peer.
+    Rebuild,
+    /// A new cluster is recovered from survivors, and may lack acknowledged writes.
+    Recover,
+    /// The same, with the promise that none is lost.
+    RecoverWithoutLoss,
+    /// A new cluster is restored from a backup.
+    Restore,
+    /// A new cluster begins empty.
+    StartEmpty,
+    /// The new cluster keeps out replicas of the old one.
+    RefuseOldReplicas,
 }
 
 /// Kind of run.
@@ -168,8 +189,8 @@ pub fn run(seed: u64, trace: bool) -> Outcome {
     run_as(RunKind::Plain, seed, trace)
 }
 
-/// Runs `seed` with a quorum of disks destroyed. The remaining cluster must stall, report the
-/// reason and make no false decision.
+/// Runs `seed` with a quorum of disks destroyed. The cluster must make no false decision, and
+/// service must return: by itself if the data suffice, or else in a new cluster.
 #[must_use]
 pub fn run_disaster(seed: u64, trace: bool) -> Outcome {
     run_as(RunKind::Disaster, seed, trace)
@@ -210,21 +231,16 @@ fn run_world(mut world: World) -> Outcome {
     if shape.load.is_calm && world.violation.is_none() {
         overload::check(&mut world);
     }
-    if shape.disaster {
-        disaster::settle(&mut world);
-    } else {
-        settle(&mut world);
-        if world.violation.is_none() && !world.stuck {
-            wait_for_convergence(&mut world);
-        }
-        if world.violation.is_none() && !world.stuck {
-            expiry::check_lock(&mut world);
-        }
+    if world.violation.is_none() {
+        end_faults(&mut world);
     }
     if world.violation.is_none() {
-        check_the_end(&mut world);
+        expiry::check_lock(&mut world);
     }
-    if world.violation.is_none() && world.replicas.iter().all(|replica| replica.needs_repair) {
+    if world.violation.is_none() {
+        check_history(&mut world);
+    }
+    if world.violation.is_none() && world.coverage.of(Row::F124).0 > 0 {
         world.coverage.observe(Row::F124);
     }
     finish(seed, faults, world)
@@ -266,16 +282,11 @@ fn finish(seed: u64, faults: u64, mut world: World) -> Outcome {
         world.coverage.observe(Row::F90);
     }
 
-    let fenced = world.clients.epochs.check(&lock(&world.ledger));
-    let fenced_commands = fenced.unwrap_or_else(|what| {
-        world.fail(what);
-        0
-    });
     let has_stored = |replica: &&Replica| lock(&replica.storage).is_some();
 
     Outcome {
         seed,
-        fenced_commands,
+        fenced_commands: world.fenced_commands,
         followed_commands: world.followed_commands,
         durable_machines: world.replicas.iter().filter(has_stored).count() as u64,
         violation: world.violation.take(),
@@ -291,127 +302,78 @@ fn finish(seed: u64, faults: u64, mut world: World) -> Outcome {
         probes: world.checks.probes,
         application_commands: lock(&world.ledger).effects.len() as u64,
         faults,
-        stalled: world.stalled,
+        remedies: std::mem::take(&mut world.remedies),
         changes: world.checks.members.chosen_behind(0).count() as u64,
         transfers: world.operator.transfers,
-        stuck: world.stuck,
         coverage: world.coverage.clone(),
         buggify: world.buggify.hits(),
         trace: world.trace.take().map(Vec::from).unwrap_or_default(),
     }
 }
 
-/// Draws the replicas to heal: at least a quorum of those with intact disks.
-fn draw_core(world: &mut World, random: &mut Random) -> Vec<usize> {
-    let initial_members = world.shape.initial_members;
-    if world.shape.focus.partitions {
-        return (0..initial_members).collect();
-    }
-    let mut whole: Vec<usize> =
-        (0..initial_members).filter(|node| !world.replicas[*node].lost_data).collect();
-    let changes = world.shape.members.is_some() && world.checks.members.newest().is_some();
-    if changes {
-        let core = world.members_core(random);
-        // Without a durable disk, a restart with new contacts would lose the log.
-        let core = core.filter(|core| {
-            world.shape.profile.kind != MediumKind::Memory
-                || world.lacking_contacts(core).is_empty()
-        });
-        world.stuck = core.is_none();
-        whole = core.unwrap_or_default();
-        world.exchange_contacts(&whole);
-    } else {
-        random.shuffle(&mut whole);
-        let quorum = world.shape.quorum();
-        let size = random.between(quorum as u64, (whole.len() as u64).max(quorum as u64)) as usize;
-        whole.truncate(size);
-    }
-
-    let bootstrapped = |node: &usize| {
-        world.replicas[*node].subject().is_some() || world.replicas[*node].sent.0.round > 0
-    };
-    // Bootstrap needs all initial members, so that all of them are the core of a cluster that is
-    // not bootstrapped yet. A cluster whose members change is bootstrapped.
-    if !changes && !whole.iter().any(bootstrapped) {
-        let present = (0..initial_members).filter(|node| !world.replicas[*node].refused);
-        let late = whole.iter().copied().filter(|node| *node >= initial_members);
-        whole = present.chain(late).collect();
-    }
-
-    whole.sort_unstable();
-    whole
-}
-
-/// Ends the faults within the core. The other replicas remain as they are.
-fn settle(world: &mut World) {
+/// Heals a majority, which must serve while the other replicas remain broken. Then brings those
+/// back, if they have lost data.
+fn end_faults(world: &mut World) {
     let random = &mut Random::split(world.hash, 6);
-    let nodes = world.shape.nodes;
-    let whole = draw_core(world, random);
-    if world.stuck {
-        return;
-    }
-
-    world.log(|| {
-        format!(
-            "liveness phase: the core is {:?}",
-            whole.iter().map(|node| node + 1).collect::<Vec<_>>()
-        )
-    });
-
-    world.core.clone_from(&whole);
-    world.clients_active = false;
-    world.with_net(|net| net.calm());
-    world.buggify.stop();
-
-    for &a in &whole {
-        for &b in whole.iter().filter(|b| **b > a) {
-            world.with_net(|net| net.heal(a, b));
-        }
-    }
-
-    for node in 0..nodes {
-        if whole.contains(&node) {
-            heal_replica(world, node);
-        } else if random.chance(500_000) {
+    let Some(core) = world.draw_core(random) else { return disaster::settle(world, random) };
+    world.exchange_contacts(&core);
+    for node in (0..world.shape.nodes).filter(|node| !core.contains(node)) {
+        if random.chance(500_000) {
             world.crash(node, Survival::Nothing);
-            world.replicas[node].refused = true;
+            world.replicas[node].idle = true;
         }
+    }
+    world.heal(core);
+    wait_for_convergence(world);
+
+    // A rebuild needs checkpoints, which the state machine of a user may lack.
+    let has_checkpoints = world.clients.application.is_none() || world.shape.with_store;
+    let rebuilds = has_checkpoints && !world.shape.focus.partitions && random.chance(REBUILD_PPM);
+    let has_lost_data =
+        !world.deciders().iter().flat_map(|it| &it.voters).all(|it| world.is_intact(*it));
+    if world.violation.is_none() && (rebuilds || has_lost_data) {
+        world.heal_all_members(&[]);
+    }
+    if world.violation.is_none() && rebuilds {
+        world.corrupt_and_rebuild(random);
     }
 }
 
-pub(crate) fn heal_replica(world: &mut World, node: usize) {
-    let replica = &mut world.replicas[node];
-    replica.slow = 1;
-    replica.stall = 0;
-    replica.idle = false;
-    replica.planned_crash = None;
-    replica.medium.control().calm();
-    world.resume(node);
-    world.replace_failed_log(node);
-    world.repair_storage(node);
-    world.restart(node);
-    world.wake(node);
+/// Time in which service must return after the last fault.
+fn liveness_bound(world: &World) -> u64 {
+    match world.shape.focus.partitions {
+        true => HEALED_NANOS,
+        false => LIVENESS_NANOS + 60 * world.shape.election_max,
+    }
 }
 
-/// Runs the core until it has converged, and checks that it then keeps its leader.
-fn wait_for_convergence(world: &mut World) {
-    let shape = &world.shape;
-    let bound = match shape.focus.partitions {
-        true => HEALED_NANOS,
-        false => LIVENESS_NANOS + 60 * shape.election_max + 4 * shape.request_timeout,
-    };
-    if Random::split(world.hash, 9).chance(READ_FIRST_PPM) {
-        read_before_any_write(world, world.now + bound);
+/// Runs until `lacking` returns nothing, and fails the run with its text if that takes too long.
+pub(crate) fn await_condition(
+    world: &mut World,
+    mut lacking: impl FnMut(&mut World) -> Option<String>,
+) {
+    let deadline = world.now + liveness_bound(world);
+    loop {
+        world.run_until(world.now + 10 * MS);
         if world.violation.is_some() {
             return;
         }
+        match lacking(world) {
+            None => return,
+            Some(why) if world.now >= deadline => return world.fail(format!("liveness: {why}")),
+            Some(_) => restart_failed_logs(world),
+        }
     }
-    let fresh: Vec<usize> =
-        world.core.clone().into_iter().map(|node| world.clients.add(node)).collect();
-    let mut written = vec![None; fresh.len()];
+}
+
+/// Runs the core until it has converged, and checks that it then keeps its leader.
+pub(crate) fn wait_for_convergence(world: &mut World) {
+    if Random::split(world.hash, 9).chance(READ_FIRST_PPM) {
+        read_before_any_write(world, world.now + liveness_bound(world));
+    }
     // Each replica outside of the core may return once with a promise above the leader's ballot.
     for _ in 0..=world.shape.nodes {
-        converge(world, bound, &fresh, &mut written);
+        converge_once(world);
         if world.violation.is_some() || keeps_its_leader(world) {
             return;
         }
@@ -419,19 +381,16 @@ fn wait_for_convergence(world: &mut World) {
 }
 
 /// Runs the core until it has converged.
-fn converge(world: &mut World, bound: u64, fresh: &[usize], written: &mut [Option<u32>]) {
-    let deadline = world.now + bound;
-    loop {
-        world.run_until(world.now + 10 * MS);
-        if world.violation.is_some() {
-            return;
-        }
-        write_fresh(world, fresh, written);
-        match unconverged(world, written) {
-            None => break,
-            Some(why) if world.now >= deadline => return world.fail(format!("liveness: {why}")),
-            Some(_) => restart_failed_logs(world),
-        }
+pub(crate) fn converge_once(world: &mut World) {
+    let fresh: Vec<usize> =
+        world.core.clone().into_iter().map(|node| world.clients.add(node)).collect();
+    let mut written = vec![None; fresh.len()];
+    await_condition(world, |world| {
+        write_fresh(world, &fresh, &mut written);
+        unconverged(world, &written)
+    });
+    if world.violation.is_some() {
+        return;
     }
 
     let members = world.core.iter().filter(|node| is_member(world, **node));
@@ -495,9 +454,12 @@ fn promise_in_force(replica: &Replica) -> Ballot {
     if failed { Ballot::ZERO } else { subject.core.promised() }
 }
 
-/// Restarts replicas of the core whose log failed.
+/// Restarts replicas of the core whose log failed, with an empty disk if they refuse to start.
 fn restart_failed_logs(world: &mut World) {
     for node in world.core.clone() {
+        if world.replicas[node].refused {
+            world.wipe(node);
+        }
         world.replace_failed_log(node);
         world.restart(node);
     }
@@ -589,7 +551,7 @@ fn unconverged(world: &World, written: &[Option<u32>]) -> Option<String> {
     let Some((ballot, leader)) = leader(world) else { return Some("no leader".into()) };
     let served = served(world);
     let current = world.checks.members.newest().map(|(_, current)| current);
-    if let Some(current) = current.filter(|_| world.shape.members.is_some()) {
+    if let Some(current) = current {
         if !current.finalized {
             return Some("the last membership change is not finalized".into());
         }
@@ -632,7 +594,12 @@ fn unconverged(world: &World, written: &[Option<u32>]) -> Option<String> {
 }
 
 /// Final checks of the client history, including linearizability.
-fn check_the_end(world: &mut World) {
+pub(crate) fn check_history(world: &mut World) {
+    let fenced = world.clients.epochs.check(&lock(&world.ledger));
+    match fenced {
+        Ok(count) => world.fenced_commands += count,
+        Err(what) => return world.fail(what),
+    }
     for node in 0..world.shape.nodes {
         let free = world.clients.on_crash(node);
         world.after_clients(free);

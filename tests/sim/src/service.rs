@@ -164,6 +164,11 @@ impl DurableStateMachine for OnDisk {
         self.machine.set_time_back(by_ms);
         Ok(())
     }
+
+    fn enter_new_cluster(&mut self, time_ms: u64) -> io::Result<()> {
+        self.machine.enter_new_cluster(time_ms);
+        Ok(())
+    }
 }
 
 /// What the clients of a run know about epochs.

@@ -100,8 +100,8 @@ pub(crate) struct Shape {
     pub(crate) stale_ppm: u64,
     /// Limit of the requests of all clients together. It bounds the run.
     pub(crate) requests_max: u32,
-    /// Replicas whose disks may be replaced or damaged. A majority always stays intact.
-    pub(crate) victims: Vec<usize>,
+    /// Whether disks are replaced or damaged, as far as `budget.rs` allows.
+    pub(crate) loses_data: bool,
     /// Enabled fault kinds, as numbered in `plan`.
     pub(crate) kinds: Vec<usize>,
     /// Number of faults.
@@ -110,7 +110,7 @@ pub(crate) struct Shape {
     pub(crate) rates: Vec<u64>,
     /// Initial offset of each wall clock, in milliseconds.
     pub(crate) skews_ms: Vec<u64>,
-    /// Whether a quorum of disks loses durable data. Only safety is then checked.
+    /// Whether a quorum of disks loses durable data.
     pub(crate) disaster: bool,
     /// Subjects that the run exercises.
     pub(crate) focus: Focus,
@@ -280,8 +280,7 @@ impl Shape {
             self.skews_ms.push(random.exponential(500));
         }
         self.nodes += spares;
-        // The current configurations decide which disk may be lost: see `World::may_lose`.
-        self.victims = if random.chance(700_000) { (0..self.nodes).collect() } else { Vec::new() };
+        self.loses_data = random.chance(700_000);
         self.members = Some(MembersShape {
             step_mean: random.pick(&[20, 60, 60, 200]) * MS,
             voters_max: random.pick(&[3, 5, 5, 7]).max(self.initial_members),
@@ -301,7 +300,7 @@ impl Shape {
         self.lease_storms = true;
         self.lease = self.election_min;
         self.nodes = random.pick(&[3, 3, 5]);
-        self.victims = Vec::new();
+        self.loses_data = false;
 
         // Clocks run at the drift bound, in both directions.
         let drift = random.pick(&[50_000, 200_000, 400_000]);
@@ -347,10 +346,7 @@ impl Shape {
         let batch_bytes_max = random.pick(&[64, 256, 2048, 8192]);
         let smallest_ring = (batch_bytes_max.max(command_bytes_max) + 4096) * 2;
 
-        let victims_max = (nodes - 1) / 2;
-        let mut all: Vec<usize> = (0..nodes).collect();
-        random.shuffle(&mut all);
-        all.truncate(random.between(0, victims_max as u64) as usize);
+        let loses_data = random.chance(600_000);
 
         // Most runs have few kinds of faults: a single fault has little effect among many others.
         let mut kinds: Vec<usize> = (0..KINDS).collect();
@@ -404,7 +400,7 @@ impl Shape {
             reads_ppm: random.pick(&[100_000, 400_000, 700_000]),
             stale_ppm: random.pick(&[0, 200_000, 500_000]),
             requests_max: random.pick(&[100, 300, 600, 1_200]),
-            victims: all,
+            loses_data,
             kinds,
             faults: random.between(0, 24) as usize,
             rates: (0..nodes).map(|_| random.between(rates.0, rates.1)).collect(),
@@ -428,15 +424,7 @@ impl Shape {
     /// Draws the shape of a run in which a quorum of disks loses durable data.
     #[must_use]
     pub(crate) fn draw_disaster(seed: u64) -> Self {
-        let mut shape = Self::draw_initial_members(seed);
-        shape.disaster = true;
-        shape
-    }
-
-    /// Size of a majority.
-    #[must_use]
-    pub(crate) fn quorum(&self) -> usize {
-        self.nodes / 2 + 1
+        Self { disaster: true, ..Self::draw(seed) }
     }
 }
 

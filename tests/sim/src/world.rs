@@ -1,6 +1,7 @@
 //! The world of one run: time, events, and the turns of the replicas.
 
 use crate::application::attempt;
+use crate::backup::{Backup, Download};
 use crate::checks::{Checks, Subject};
 use crate::clients::{Clients, ReplicaState};
 use crate::coverage::{Coverage, Row, note_checkpoints};
@@ -13,14 +14,16 @@ use crate::overload::Burst;
 use crate::plan::Item;
 use crate::process::Replica;
 use crate::random::{Random, mix};
+use crate::run::Remedy;
 use crate::shape::{MS, Shape};
+use crate::successor::Former;
 use crate::tasks::SlowTask;
 use crate::transport::{SharedNet, lock};
 use quorate_consensus::trace::Trace;
-use quorate_consensus::{Ballot, Buggify, Member, RoleName, Slot};
+use quorate_consensus::{Ballot, Buggify, RoleName, Slot};
 use quorate_pmem_log::MediumKind;
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, VecDeque};
+use std::collections::{BTreeSet, BinaryHeap, VecDeque};
 use std::sync::{Arc, Mutex};
 
 pub(crate) use crate::event::WorldEvent;
@@ -29,8 +32,6 @@ pub(crate) use crate::event::WorldEvent;
 pub(crate) const EVENTS_MAX: u64 = 3_000_000;
 /// Mean number of turns between two disk checks.
 const PROBE_EVERY: u64 = 400;
-/// Number of trace lines kept.
-pub(crate) const TRACE_LINES: usize = 200_000;
 
 pub(crate) struct World {
     pub(crate) seed: u64,
@@ -77,16 +78,21 @@ pub(crate) struct World {
     pub(crate) written: Vec<(Written, u64)>,
     /// Votes that were in a ring before they were in a log.
     pub(crate) passive_votes: u64,
+    /// Commands that took effect under the epoch of a leader.
+    pub(crate) fenced_commands: u64,
     /// Commands that processes have read from their logs.
     pub(crate) followed_commands: u64,
     /// Current candidates, as a bit set, and whether there were two at once since the last
     /// election.
     candidates: u64,
     duel: bool,
-    /// Whether a disaster left too few voters.
-    pub(crate) stalled: bool,
-    /// Whether a membership change needs a disk that was lost at the same moment.
-    pub(crate) stuck: bool,
+    /// What the operator has done to end the faults.
+    pub(crate) remedies: BTreeSet<Remedy>,
+    /// The newest backup, and the one in progress.
+    pub(crate) backup: Option<Backup>,
+    pub(crate) download: Option<Download>,
+    /// The cluster that the operator has replaced.
+    pub(crate) former: Option<Former>,
     /// Number of empty answers to catch-up requests by processes that ended.
     pub(crate) empty_answers: u64,
     /// By fault: the replica that it hit.
@@ -120,11 +126,14 @@ impl World {
             fail_on_commit: None,
             written: Vec::new(),
             passive_votes: 0,
+            fenced_commands: 0,
             followed_commands: 0,
             candidates: 0,
             duel: false,
-            stalled: false,
-            stuck: false,
+            remedies: BTreeSet::new(),
+            backup: None,
+            download: None,
+            former: None,
             empty_answers: 0,
             committed_before: vec![0; plan.len()],
             net: Arc::new(Mutex::new(net)),
@@ -172,6 +181,9 @@ impl World {
             world.schedule(at, WorldEvent::Client(client));
         }
 
+        if world.shape.disaster || world.random.chance(100_000) && !world.shape.load.is_calm {
+            world.schedule(300 * MS, WorldEvent::Backup);
+        }
         world.schedule_burst();
         for index in 0..world.plan.len() {
             world.schedule(world.plan[index].at, WorldEvent::Begin(index));
@@ -184,63 +196,6 @@ impl World {
     pub(crate) fn schedule(&mut self, at: u64, what: WorldEvent) {
         self.order += 1;
         self.queue.push(Reverse(Scheduled { at, order: self.order, what }));
-    }
-
-    /// Adds a line to the trace.
-    pub(crate) fn log(&mut self, line: impl FnOnce() -> String) {
-        if let Some(trace) = &mut self.trace {
-            if trace.len() == TRACE_LINES {
-                trace.pop_front();
-            }
-            trace.push_back(format!("{:>12.6} ms  {}", self.now as f64 / 1e6, line()));
-        }
-    }
-
-    /// Records a violation, which ends the run.
-    pub(crate) fn fail(&mut self, what: String) {
-        if self.violation.is_none() && self.trace.is_some() {
-            self.log_states();
-        }
-        self.log(|| format!("VIOLATION: {what}"));
-        self.violation.get_or_insert(what);
-    }
-
-    fn log_states(&mut self) {
-        let channels = lock(&self.net).describe();
-        for channel in channels {
-            self.log(|| channel);
-        }
-
-        for node in 0..self.shape.nodes {
-            let replica = &self.replicas[node];
-            let Some(process) = &replica.process else {
-                self.log(|| format!("replica {} is offline", node + 1));
-                continue;
-            };
-            let status = process.node.status();
-            let links: Vec<_> = status
-                .peers
-                .iter()
-                .map(|peer| {
-                    (peer.node.0, peer.link.control_up, peer.link.data_up, peer.last_contact_ms)
-                })
-                .collect();
-            let line = format!(
-                "replica {} is {:?} of {:?} under {}, commit {}, applied {}, last {}, \
-                 votes {}, {}; {:?}; peers (control, data, last contact in ms) {links:?}",
-                status.node,
-                status.role,
-                status.leader,
-                status.ballot,
-                status.commit_slot,
-                status.applied_slot,
-                status.last_slot,
-                status.votes,
-                status.unhealthy_reason(),
-                status.checkpoints,
-            );
-            self.log(|| line);
-        }
     }
 
     /// Processes events up to `until`, or up to a violation.
@@ -287,6 +242,7 @@ impl World {
             WorldEvent::CheckReturn(index) => self.check_return(index),
             WorldEvent::Session(client) => self.session(client),
             WorldEvent::Init => self.init(),
+            WorldEvent::Backup => self.continue_backup(),
             WorldEvent::Operate => self.operate(),
             WorldEvent::CheckLeader(ballot) => self.check_leader(ballot),
         }
@@ -374,6 +330,7 @@ impl World {
 
         match skipped {
             Some(_) => self.coverage.meet(Row::FL2),
+            None if self.replicas[node].is_former => self.observe_former(node),
             None => self.observe(node),
         }
 
@@ -398,7 +355,7 @@ impl World {
         self.poll_clients(node);
         self.poll_burst();
         self.poll_operator(node);
-        if self.shape.is_service {
+        if self.shape.is_service && !self.replicas[node].is_former {
             self.poll_service(node);
         }
         if self.clients.sessions_count() > 0 {
@@ -425,6 +382,10 @@ impl World {
     fn observe(&mut self, node: usize) {
         self.settle_written();
         self.check_cluster(node);
+        // A replica that finds its directory rolled back continues as another disk (rule A11).
+        let core = self.replicas[node].subject().map(|subject| subject.core);
+        let Some(own) = core.map(|core| core.row(core.node())) else { return };
+        self.replicas[node].incarnation = Some(own.incarnation);
         let Some(subject) = self.replicas[node].subject() else { return };
         let Some(process) = &self.replicas[node].process else { return };
 
@@ -436,7 +397,6 @@ impl World {
         let state = core.commit_slot().0 << 20 ^ core.promised().pack() ^ subject.digest;
         self.hash = mix(self.hash ^ mix(state ^ self.now << 8 ^ node as u64));
 
-        let lost_votes = self.replicas[node].lost_votes && core.votes();
         // A replica has repaired its log when it holds every slot that it voted for, or when it
         // follows a leader above the ballot of its newest vote.
         let early = self.replicas[node].damaged.filter(|_| core.votes()).is_some_and(|sent| {
@@ -457,7 +417,7 @@ impl World {
         let promised = core.promised().pack();
         let commit = core.commit_slot();
         let leading = if leads { core.ballot().pack() } else { 0 };
-        let unnamed = self.shape.members.is_some() && core.votes() && !is_named(&subject);
+        let unnamed = core.votes() && !is_named(&subject);
 
         let sent = lock(&process.spy).row_promised.take();
         let hidden = sent.filter(|sent| *sent != core.promised() && !dead);
@@ -499,13 +459,14 @@ impl World {
         if early {
             self.fail(format!("amnesia: replica {} votes before it is repaired", node + 1));
         }
-        if lost_votes || unnamed {
+        if unnamed {
             self.fail(format!(
                 "amnesia: replica {} lost votes but may vote (epoch {epoch})",
                 node + 1
             ));
         }
 
+        self.note_repair(node);
         if leads && commit > was.commit() && self.fail_on_commit.is_some() && !dead {
             self.maybe_fail_after_commit(node, commit);
         }
@@ -612,8 +573,7 @@ impl World {
     fn probe(&mut self, node: usize) {
         let replica = &self.replicas[node];
         let Some(process) = &replica.process else { return };
-        if replica.lost_data
-            || replica.needs_repair
+        if !self.is_disk_checked(node)
             || replica.medium.control().is_dead()
             || self.shape.profile.kind == MediumKind::Memory
         {
@@ -621,7 +581,8 @@ impl World {
         }
         let spy = Arc::clone(&process.spy);
         let medium = Arc::clone(&replica.medium);
-        let probed = self.checks.probe(node, &self.shape, &medium, &lock(&spy));
+        let probed =
+            self.checks.probe(node, &self.shape, &medium, &lock(&spy), replica.was_damaged);
         if let Err(what) = probed {
             self.fail(format!("{what} (replica {}, its disk)", node + 1));
         }
@@ -777,9 +738,8 @@ impl World {
 /// Whether a configuration in the log of a replica names it, with its storage incarnation, as a
 /// voter.
 fn is_named(subject: &Subject<'_>) -> bool {
-    let Member { node, incarnation } = subject.member;
     let mut known = subject.core.configurations().iter();
-    known.any(|(_, configuration)| configuration.votes(node, incarnation))
+    known.any(|(_, configuration)| configuration.voters.contains(&subject.member))
 }
 
 impl std::fmt::Debug for World {

@@ -3,7 +3,7 @@
 use quorate_replica::StateMachine;
 use quorate_rig::machines::Counter;
 use quorate_sim::{
-    Application, Coverage, CoveredBy, Requests, Row, RunKind, run, run_application, run_as,
+    Application, Coverage, CoveredBy, Remedy, Requests, Row, RunKind, run, run_application, run_as,
     run_disaster, shrink,
 };
 use std::sync::Arc;
@@ -118,15 +118,19 @@ fn long_regression_seeds_pass() {
 
 #[test]
 #[ignore = "a search, or slow: `.ci/run long`"]
-fn long_loss_of_a_quorum_of_disks_stalls_the_cluster() {
-    let mut stalled = 0;
-    for seed in 1..=40 {
+fn long_service_returns_after_the_loss_of_a_majority() {
+    use Remedy::{Recover, RecoverWithoutLoss, RefuseOldReplicas, Restore, StartEmpty, Wait};
+    let mut missed =
+        vec![Wait, Recover, RecoverWithoutLoss, Restore, StartEmpty, RefuseOldReplicas];
+    for seed in 1..=200 {
         let outcome = run_disaster(seed, false);
         assert_eq!(outcome.violation, None, "seed {seed}");
-        stalled += u64::from(outcome.stalled);
+        missed.retain(|remedy| !outcome.remedies.contains(remedy));
+        if missed.is_empty() {
+            return;
+        }
     }
-    // In the others the replicas have repaired each other.
-    assert!(stalled > 10, "{stalled} of 40 disasters left too few voters");
+    panic!("no run needed {missed:?}");
 }
 
 #[test]

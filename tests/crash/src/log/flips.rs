@@ -25,8 +25,8 @@ pub struct Flips {
     pub unused: u64,
 }
 
-/// Writes `records` entries in batches. Then flips one bit of each byte in turn and recovers the log
-/// each time: after a clean stop, and after a crash of the process.
+/// Writes `records` entries in batches. Then flips one bit of each byte in turn and recovers the
+/// log each time: after a clean stop, and after a crash of the process.
 ///
 /// # Errors
 /// The first flip after which the log returned wrong data, or lost an entry without reporting it.

@@ -24,7 +24,7 @@ impl Net {
     pub(super) fn report_stranger(&mut self, a: usize, b: usize) {
         for (stranger, node) in [(a, b), (b, a)] {
             if self.has_peer(stranger, node) {
-                let peer = crate::atlas::node_id(stranger);
+                let peer = crate::budget::node_id(stranger);
                 self.notify(node, Event::Stranger { peer, address: Some(String::new()) });
             }
         }

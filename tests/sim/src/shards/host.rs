@@ -11,7 +11,7 @@ use crate::transport::{SimTransport, lock};
 use quorate::shards::links::{Multiplexer, ShardId};
 use quorate::shards::scheduler::{Control, Scheduler};
 use quorate_consensus::Incarnation;
-use quorate_pmem_log::SyncSteps;
+use quorate_pmem_log::{MediumKind, SyncSteps};
 use quorate_replica::threads::{Hosted, Replicas};
 use quorate_replica::{CheckpointSteps, Handle, Node, Task};
 use quorate_transport::{Transport, Wake};
@@ -38,7 +38,8 @@ struct Process {
 }
 
 struct Opened {
-    /// The request to create the shard, which ends when it is dropped. No disk is lost here.
+    /// The request to create the shard, which ends when it is dropped. The other hosts keep their
+    /// disks, so a repetition must change nothing.
     _init: quorate_replica::Pending<quorate_replica::Initialized>,
     handle: Handle,
     waker: Arc<dyn Wake>,
@@ -62,6 +63,11 @@ impl Host {
     pub(super) fn new(index: usize, shards: usize, shape: &Shape) -> Self {
         let replicas = (0..shards).map(|_| Replica::new(index, shape)).collect();
         Self { replicas, process: None, turn_at: u64::MAX, paused_until: 0 }
+    }
+
+    /// Replaces the disks of a host that does not run.
+    pub(super) fn wipe(&mut self, shape: &Shape) {
+        self.replicas.iter_mut().for_each(|replica| replica.medium = SimMedium::new(shape.profile));
     }
 
     pub(super) fn handle(&self, shard: usize) -> Option<&Handle> {
@@ -127,6 +133,9 @@ impl World {
         };
 
         let replica = &mut replicas[shard];
+        if self.shape.profile.kind == MediumKind::Memory {
+            replica.medium = SimMedium::new(self.shape.profile);
+        }
         let mut syncs = SyncSteps::default();
         syncs.buggify = self.buggify.clone();
         let fresh = Incarnation(self.random.word());

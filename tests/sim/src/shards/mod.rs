@@ -2,7 +2,8 @@
 //! replicas and the simulated network.
 //!
 //! In the safety phase hosts crash, pause and are partitioned, links break, shards are closed and
-//! opened again, and tasks last across turns. Each shard has its own invariants (`checks.rs`), and
+//! opened again, one host loses its disks, and tasks last across turns.
+//! Each shard has its own invariants (`checks.rs`), and
 //! its own client (`client.rs`). Then all faults end: each replica of each shard must acknowledge a
 //! write, and the replicas of a shard must reach the same slot and become quiescent.
 //!
@@ -56,13 +57,10 @@ pub(crate) fn draw_shape(seed: u64) -> Shape {
     // More requests or losses, for each of 20 shards, would make single runs last a minute.
     shape.think_mean = shape.think_mean.max(5 * MS);
     shape.net.loss_ppm = shape.net.loss_ppm.min(1_000);
-    // The multiplexer relies on contract TC1. Only replicas tolerate these violations of it.
+    // The multiplexer relies on contract TC1. Only replicas tolerate these violations of it, as
+    // `docs/guarantees.md` states.
     shape.net.duplicate_ppm = 0;
     shape.net.damage_ppm = 0;
-    // A log that a crash erases would cost its replica the vote.
-    if shape.profile.kind == MediumKind::Memory {
-        shape.profile.kind = MediumKind::Emulated;
-    }
     shape
 }
 
@@ -118,6 +116,8 @@ struct World {
     faults: u64,
     net: SharedNet,
     hosts: Vec<Host>,
+    /// The one host that may lose its logs. It is not replaced, so it stays the whole minority.
+    fragile: usize,
     shards: Vec<Shard>,
     random: Random,
     buggify: Buggify,
@@ -140,6 +140,7 @@ impl World {
             faults: 0,
             net: Arc::new(Mutex::new(net)),
             hosts: (0..HOSTS).map(|index| Host::new(index, count, &shape)).collect(),
+            fragile: random.below(HOSTS as u64) as usize,
             shards: (0..count).map(|_| Shard::default()).collect(),
             buggify: Buggify::new(random.word(), shape.buggify),
             random,
@@ -237,10 +238,19 @@ impl World {
         let host = self.random.below(HOSTS as u64) as usize;
         let peer = (host + self.random.between(1, 2) as usize) % HOSTS;
         let duration = self.random.pick(&[MS, 30 * MS, 400 * MS]);
+        let is_volatile = self.shape.profile.kind == MediumKind::Memory;
+        let is_bootstrapped = self.shards.iter().all(|shard| shard.checks.committed > 0);
+        let may_lose = host == self.fragile && is_bootstrapped;
         match self.random.below(7) {
+            // A log in memory ends with its replica.
+            0 | 4.. if is_volatile && !may_lose => {}
             0 => {
                 self.log(|| format!("host {host} crashes"));
                 self.crash(host);
+                if may_lose && self.shape.loses_data {
+                    self.log(|| format!("host {host} loses its disks"));
+                    self.hosts[host].wipe(&self.shape);
+                }
                 self.schedule_in(duration, Event::Start(host));
             }
             1 => {

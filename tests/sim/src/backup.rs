@@ -1,0 +1,122 @@
+//! The operator takes backups during the faults, with the requests that `Handle::backup` sends.
+
+use crate::shape::MS;
+use crate::transport::lock;
+use crate::world::{World, WorldEvent};
+use quorate_consensus::Slot;
+use quorate_pmem_log::{BLOCK_BYTES, BlockStream};
+use quorate_replica::{CheckpointTaken, Consistency, Failure, Handle, Pending};
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+
+/// Time between two looks at a backup in progress, and mean time between two backups.
+const POLL_NANOS: u64 = 2 * MS;
+const INTERVAL_NANOS: u64 = 500 * MS;
+
+/// A complete backup.
+#[derive(Clone)]
+pub(crate) struct Backup {
+    pub(crate) slot: Slot,
+    pub(crate) file: Vec<u8>,
+}
+
+/// A backup in progress.
+pub(crate) struct Download {
+    node: usize,
+    handle: Handle,
+    /// The highest slot of a write that was acknowledged before it began.
+    acknowledged: u64,
+    backup: Backup,
+    awaited: Awaited,
+}
+
+enum Awaited {
+    Barrier(Pending),
+    Checkpoint(Pending<CheckpointTaken>),
+    Blocks(Pending),
+}
+
+impl Download {
+    /// Takes an answer and sends the next request. Ready after the last block.
+    fn poll(&mut self) -> Poll<Result<(), Failure>> {
+        let context = &mut Context::from_waker(Waker::noop());
+        let Backup { slot, file } = &mut self.backup;
+        match &mut self.awaited {
+            Awaited::Barrier(pending) => {
+                std::task::ready!(Pin::new(pending).poll(context))?;
+                self.awaited = Awaited::Checkpoint(self.handle.checkpoint());
+                return Poll::Pending;
+            }
+            Awaited::Checkpoint(pending) => {
+                *slot = std::task::ready!(Pin::new(pending).poll(context))?.slot;
+            }
+            Awaited::Blocks(pending) => {
+                let blocks = std::task::ready!(Pin::new(pending).poll(context))?;
+                if blocks.is_empty() {
+                    return Poll::Ready(Ok(()));
+                }
+                file.extend_from_slice(&blocks);
+            }
+        }
+        let next = file.len().div_ceil(BLOCK_BYTES) as u64;
+        self.awaited = Awaited::Blocks(self.handle.checkpoint_blocks(*slot, next));
+        Poll::Pending
+    }
+
+    fn is_complete(&self) -> bool {
+        let image = BlockStream::new(&self.backup.file[..]);
+        image.and_then(|mut image| io::copy(&mut image, &mut io::sink())).is_ok()
+    }
+}
+
+impl World {
+    /// Begins a backup at a random replica, or continues it. One that fails is abandoned.
+    pub(crate) fn continue_backup(&mut self) {
+        if !self.core.is_empty() {
+            return;
+        }
+        let mut wait = self.random.exponential(INTERVAL_NANOS);
+        if let Some(mut download) = self.download.take().or_else(|| self.begin_backup()) {
+            match download.poll() {
+                Poll::Pending => {
+                    self.wake(download.node);
+                    self.download = Some(download);
+                    wait = POLL_NANOS;
+                }
+                Poll::Ready(Ok(())) if download.is_complete() => self.finish_backup(download),
+                Poll::Ready(_) => {}
+            }
+        }
+        self.schedule(self.now + wait, WorldEvent::Backup);
+    }
+
+    fn begin_backup(&mut self) -> Option<Download> {
+        let node = self.random.below(self.shape.nodes as u64) as usize;
+        let handle = self.replicas[node].process.as_ref()?.handle.clone();
+        let ledger = lock(&self.ledger);
+        let slots = self.clients.acknowledged.iter().filter_map(|it| ledger.applied.get(it));
+
+        // `Handle::barrier` is such a read, but would take the time from the real clock.
+        let clock = self.replicas[node].clock(self.now, self.shape.rates[node]);
+        let barrier = handle.query_at(clock, &[0], Consistency::Linearizable);
+        Some(Download {
+            node,
+            handle,
+            acknowledged: slots.max().copied().unwrap_or(0),
+            backup: Backup { slot: Slot::ZERO, file: Vec::new() },
+            awaited: Awaited::Barrier(barrier),
+        })
+    }
+
+    fn finish_backup(&mut self, Download { node, acknowledged, backup, .. }: Download) {
+        let slot = backup.slot;
+        self.log(|| format!("the operator has a backup of slot {slot} from replica {}", node + 1));
+        if slot.0 < acknowledged {
+            self.fail(format!(
+                "backup: of slot {slot}, but {acknowledged} was acknowledged before"
+            ));
+        }
+        self.backup = Some(backup);
+    }
+}
