@@ -247,7 +247,9 @@ impl Readiness<'_> {
     }
 
     fn slots_behind(&self, leader: &Leader, node: NodeId) -> u64 {
-        self.state.commit_slot.0.saturating_sub(leader.matched(node).0)
+        // Slots that were learned by catch-up are no votes, and an idle cluster asks for none.
+        let learned = self.state.peers.get(node).map_or(Slot::ZERO, |peer| peer.row.commit_slot);
+        self.state.commit_slot.0.saturating_sub(leader.matched(node).max(learned).0)
     }
 
     /// The newest protocol version that `node` supports, as of its last row (rule V1).

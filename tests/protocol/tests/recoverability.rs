@@ -110,3 +110,22 @@ fn service_does_not_return_without_the_data() {
     assert!(!recovers(&[Fault::Entry(LATE); 3], false));
     assert!(!recovers(&[Fault::Restart, Fault::End, Fault::Disk], false));
 }
+
+// Rule C5.
+#[test]
+fn a_new_disk_gets_its_vote_in_an_idle_cluster_with_a_long_log() {
+    // The leader no longer has the records, so that the new disk must catch up.
+    let mut cluster = Cluster::new(&Options { cache_bytes_max: 8, ..Options::new(3) });
+    cluster.run(Nanos::from_millis(300));
+    cluster.crash(NodeId(3));
+    for _ in 0..1_100 {
+        assert!(cluster.propose(NodeId(1), "a"));
+        cluster.settle();
+    }
+    cluster.replica_mut(NodeId(3)).unwrap().wipe();
+    cluster.restart(NodeId(3), Slot::ZERO);
+    cluster.run(Nanos::from_millis(1_000));
+
+    let change = Change { voters: cluster.nodes(), readmit: vec![NodeId(3)], ..Change::default() };
+    assert!(cluster.change(NodeId(1), &change));
+}
