@@ -181,6 +181,12 @@ impl State {
         self.peers.iter().map(|peer| peer.node)
     }
 
+    /// Whether `node` is a peer whose data channel was reported to be up.
+    #[must_use]
+    pub fn is_linked(&self, node: NodeId) -> bool {
+        self.peers.get(node).is_some_and(|peer| peer.linked)
+    }
+
     /// Grows when [`State::peer_nodes`] or a known address changes.
     #[must_use]
     pub fn members_version(&self) -> u64 {

@@ -29,7 +29,6 @@ impl Links {
         for peer in removed {
             self.remove_peer(core, now, peer);
         }
-        self.members = members.into_iter().map(|(node, _)| node).collect();
     }
 
     /// Opens the channels to `peer`, or changes its address. Returns whether it has channels.
@@ -55,8 +54,9 @@ impl Links {
         let was_up = self.channels_of(peer).map(|channels| channels.data_up);
         self.open_peer(peer, address);
 
-        // The core ignored the link while the peer was not a member.
-        if was_up == Some(true) && !self.members.contains(&peer) {
+        // The core ignored the link while the peer was not a member. It also forgets the link of a
+        // peer that it drops and adds again within one turn.
+        if was_up == Some(true) && !core.is_linked(peer) {
             core.on_link_up(now, peer);
         }
     }

@@ -28,8 +28,6 @@ pub(crate) struct Links {
     channels: Vec<Channels>,
     /// Version of the core's membership that the channels follow.
     membership_version: Option<u64>,
-    /// The peers of that version.
-    members: Vec<NodeId>,
     options: LinkOptions,
     /// [`Transport::hints`], which does not change.
     has_hints: bool,
@@ -76,7 +74,6 @@ impl Links {
             transport,
             channels,
             membership_version: None,
-            members: Vec::new(),
             options,
             events: Vec::new(),
             accept: Accept::default(),
