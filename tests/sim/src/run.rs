@@ -20,6 +20,7 @@ use quorate_consensus::buggify::Point;
 use quorate_consensus::trace::Trace;
 use quorate_consensus::{Ballot, RowFlags};
 use quorate_linearizability::{History, Kv, Limits, Verdict, check};
+use quorate_pmem_log::MediumKind;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -319,7 +320,11 @@ fn end_faults(world: &mut World) {
     world.exchange_contacts(&core);
     for node in (0..world.shape.nodes).filter(|node| !core.contains(node)) {
         if random.chance(500_000) {
-            world.crash(node, Survival::Nothing);
+            // A log in memory ends with its process. The core remains an intact majority.
+            match world.shape.profile.kind {
+                MediumKind::Memory => world.wipe(node),
+                _ => world.crash(node, Survival::Nothing),
+            }
             world.replicas[node].idle = true;
         }
     }
