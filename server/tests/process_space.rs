@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 const MIB: u64 = 1 << 20;
-const VALUE: [u8; 200_000] = [b'v'; 200_000];
+static VALUE: [u8; 200_000] = [b'v'; 200_000];
 
 /// A file system of a fixed size. It is unmounted when the last process has left it.
 struct Disk(PathBuf);
