@@ -34,6 +34,7 @@ fn replicas_wait_for_init_which_can_be_repeated() {
 
     let (code, printed) = init(&cluster.address(3), "60");
     assert_eq!((code, printed.contains("created cluster")), (Some(0), true), "{printed}");
+    assert!(cluster.report(3).is_some_and(|status| status.leader.is_some()), "it awaits a leader");
     assert!(Client::new(&cluster.address(1)).insist("SET key value").is_ok());
     let (code, printed) = init(&cluster.address(1), "60");
     assert_eq!((code, printed.contains("exists")), (Some(0), true), "{printed}");

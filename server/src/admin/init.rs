@@ -3,6 +3,7 @@
 use crate::admin::{self, AdminError, Poll, code};
 use crate::cli::InitArgs;
 use anyhow::{Result, bail};
+use quorate::{Problem, Status};
 pub use quorate_resp::Grace;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -47,7 +48,10 @@ pub fn run(args: &InitArgs) -> Result<ExitCode> {
     let deadline = Instant::now() + Duration::from_secs(args.timeout);
     loop {
         match attempt(&addresses)? {
-            InitReply::Created(cluster) => println!("created cluster {cluster}"),
+            InitReply::Created(cluster) => {
+                println!("created cluster {cluster}");
+                await_service(&addresses, deadline);
+            }
             InitReply::Exists(cluster) => println!("cluster {cluster} exists: nothing was changed"),
             InitReply::TryAgain(reason) if Instant::now() >= deadline => {
                 bail!("timed out (--timeout): {reason}");
@@ -58,6 +62,21 @@ pub fn run(args: &InitArgs) -> Result<ExitCode> {
             }
         }
         return Ok(ExitCode::SUCCESS);
+    }
+}
+
+/// Waits until the replicas have a leader and report no problem, so that the next command of a
+/// script finds a working cluster. The cluster exists in any case, so a timeout is no error.
+fn await_service(addresses: &[String], deadline: Instant) {
+    let serves = |status: &Status| {
+        status.leader.is_some() && status.problem.as_ref().is_none_or(Problem::is_warning)
+    };
+    while !admin::poll(addresses).iter().filter_map(Poll::reachable).all(serves) {
+        if Instant::now() >= deadline {
+            println!("it does not serve yet: `quorate status` shows why");
+            return;
+        }
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
