@@ -33,6 +33,12 @@ pub(crate) fn vary_options(options: &mut NodeOptions, shape: &Shape, seed: u64) 
     settings.window_bytes_max = random.pick(&[512, 8 << 10, 1 << 20]);
     settings.cache_bytes_max = random.pick(&[0, 16 << 10, 1 << 20]);
 
+    // Leases may differ between replicas. But by `docs/guarantees.md` a restart must not shorten
+    // one: the replica keeps its grants by waiting for its present duration.
+    if shape.lease > 0 {
+        *random = Random::split(shape.slow_tasks_seed, settings.node.0.into());
+    }
+
     // The heartbeats of the others are then further apart than the election timeout of this one.
     // The bounds of the checks follow the shape, so no replica may be slower than that.
     if shape.has_fast_network && shape.heartbeat == 25 * MS && random.chance(300_000) {
