@@ -102,7 +102,7 @@ impl RowFlags {
     /// `promised` (rule B1).
     pub const PASSIVE: u64 = 1 << 25;
     /// The sender is in contact with a leader other than itself, and passes requests on to it (rule
-    /// R15).
+    /// R14).
     pub const FOLLOWING: u64 = 1 << 26;
     /// The sender is catching up from a log or a checkpoint, and has recently made progress.
     pub const CATCHING_UP: u64 = 1 << 27;

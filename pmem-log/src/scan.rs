@@ -521,7 +521,10 @@ fn load(
     buffer: &mut Vec<u8>,
 ) -> io::Result<Vec<Range<u64>>> {
     let area = segment.area.as_ref();
-    buffer.resize(geometry.extent(area.bytes()) as usize, 0);
+    let bytes = geometry.extent(area.bytes()) as usize;
+    if buffer.len() != bytes {
+        *buffer = vec![0; bytes];
+    }
     if !read_or_zero(area, 0, buffer)? {
         return Ok(Vec::new());
     }

@@ -1,7 +1,7 @@
 //! [`Host`]: the clocks, environment variables, process ID and random bytes of one replica.
 
 use crate::Rng;
-use quorate::{BytesMut, CheckpointView, Context, StateMachine, StateReader};
+use quorate::{BytesMut, CheckpointView, Context, StateMachine};
 use quorate_interpose::{Settings, System};
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher, RandomState};
@@ -225,11 +225,6 @@ impl StateMachine for HostedMachine {
         self.inner.describe()
     }
 
-    fn reader(&self) -> Option<Arc<dyn StateReader>> {
-        let inner = self.host.enter(|| self.inner.reader())?;
-        Some(Arc::new(Hosted { inner, host: Arc::clone(&self.host) }))
-    }
-
     fn next_deadline_ms(&self) -> Option<u64> {
         self.host.enter(|| self.inner.next_deadline_ms())
     }
@@ -249,12 +244,6 @@ impl StateMachine for HostedMachine {
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
         self.host.enter(|| self.inner.restore(image))
-    }
-}
-
-impl StateReader for Hosted<Arc<dyn StateReader>> {
-    fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) -> bool {
-        self.host.enter_at(context.time_ms, || self.inner.query(context, query, reply))
     }
 }
 

@@ -1,11 +1,9 @@
-//! Defects of checkpoints and readers that need a state machine of their own.
+//! Defects of checkpoints that need a state machine of their own.
 
-use quorate::{BytesMut, CheckpointView, Context, StateMachine, StateReader, TypedStateMachine};
+use quorate::{BytesMut, CheckpointView, Context, StateMachine, TypedStateMachine};
 use quorate_test::Simulation;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 #[test]
 fn state_in_hash_order_is_found() {
@@ -28,57 +26,6 @@ fn state_in_hash_order_is_found() {
     let simulation = Simulation::typed(Votes::default, |random, _| random.u8(..5), |_, _| ());
     let violation = simulation.check(0..100).unwrap_err();
     assert!(violation.problem.contains("the states of two replicas differ"), "{violation}");
-}
-
-/// Its reader for other threads misses the newest command.
-#[derive(Default)]
-struct Outdated {
-    sum: u64,
-    shown: Arc<AtomicU64>,
-}
-
-struct Shown(Arc<AtomicU64>);
-
-impl StateReader for Shown {
-    fn query(&self, _: &Context, _: &[u8], reply: &mut BytesMut) -> bool {
-        reply.extend_from_slice(&self.0.load(Ordering::Relaxed).to_le_bytes());
-        true
-    }
-}
-
-impl StateMachine for Outdated {
-    fn apply(&mut self, _: &Context, command: &[u8], _: &mut BytesMut) {
-        self.shown.store(self.sum, Ordering::Relaxed);
-        self.sum += u64::from(command[0]);
-    }
-
-    fn query(&self, _: &Context, _: &[u8], reply: &mut BytesMut) {
-        reply.extend_from_slice(&self.sum.to_le_bytes());
-    }
-
-    fn reader(&self) -> Option<Arc<dyn StateReader>> {
-        Some(Arc::new(Shown(Arc::clone(&self.shown))))
-    }
-
-    fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
-        Some(Box::new(Whole(self.sum)))
-    }
-
-    fn restore(&mut self, image: &mut dyn std::io::Read) -> std::io::Result<()> {
-        let mut sum = [0; 8];
-        image.read_exact(&mut sum)?;
-        self.sum = u64::from_le_bytes(sum);
-        self.shown.store(self.sum, Ordering::Relaxed);
-        Ok(())
-    }
-}
-
-#[test]
-fn stale_answer_under_a_lease_is_found() {
-    let simulation =
-        Simulation::new(Outdated::default, |random, _| vec![random.u8(1..)], |_, _| vec![]);
-    let violation = simulation.check(0..100).unwrap_err();
-    assert!(violation.problem.contains("query \"\": the answer is"), "{violation}");
 }
 
 /// Forgets a part of the state in a checkpoint.

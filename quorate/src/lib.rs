@@ -135,7 +135,7 @@ pub use quorate_replica::{
     Handle, Initialized, Latencies, LeaderEligibility, Leadership, LocalClient, NodeError,
     NodeOptions, Notification, PeerStatus, Pending, Problem, Quantiles, Reason, ReceivedFiles,
     Receiving, RecoverError, RecoveredCluster, Recovery, Reply, RestoreError, RestoredBackup, Skip,
-    Snapshot, SnapshotFile, Stage, StageLatency, StateMachine, StateReader, Status, Subscription,
+    Snapshot, SnapshotFile, Stage, StageLatency, StateMachine, Status, Subscription,
 };
 #[cfg(feature = "tcp")]
 pub use quorate_transport_tcp::Secret;

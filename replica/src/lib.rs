@@ -58,9 +58,7 @@ pub use options::{COMMAND_BYTES_LIMIT, LeaderEligibility, NodeOptions, REQUESTS_
 pub use random::random;
 pub use state::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile};
 pub use state::durable::{pack_files, unpack_files};
-pub use state::state_machine::{
-    CheckpointView, Context, REPLY_BYTES_MAX, StateMachine, StateReader,
-};
+pub use state::state_machine::{CheckpointView, Context, REPLY_BYTES_MAX, StateMachine};
 pub use status::distribution::{BUCKET_BOUNDS, Buckets, Quantiles};
 pub use status::metrics;
 pub use status::stages::{Stage, StageLatency};

@@ -6,42 +6,29 @@ use quorate_pmem_log::{Boot, MappedMedium, Medium, MediumKind, open_medium};
 use quorate_replica::Problem;
 use quorate_replica::{
     Consistency, Context, Failure, Handle, LeaderEligibility, NodeOptions, Notification, Reason,
-    Runner, StateMachine, StateReader,
+    Runner, StateMachine,
 };
 use quorate_rig::{Start, until};
 use quorate_support_network::MemoryNetwork;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
 /// Appends each command to a list. A query returns the list.
 #[derive(Default)]
-struct Appender(Arc<RwLock<Vec<u8>>>);
-
-struct Reader(Arc<RwLock<Vec<u8>>>);
-
-impl StateReader for Reader {
-    fn query(&self, _: &Context, _: &[u8], reply: &mut BytesMut) -> bool {
-        reply.extend_from_slice(&self.0.read().unwrap());
-        true
-    }
-}
+struct Appender(Vec<u8>);
 
 impl StateMachine for Appender {
     fn apply(&mut self, _: &Context, command: &[u8], reply: &mut BytesMut) {
-        let mut list = self.0.write().unwrap();
+        let list = &mut self.0;
         list.extend_from_slice(command);
         list.push(b' ');
         reply.extend_from_slice(list.len().to_string().as_bytes());
     }
 
     fn query(&self, _: &Context, _: &[u8], reply: &mut BytesMut) {
-        reply.extend_from_slice(&self.0.read().unwrap());
-    }
-
-    fn reader(&self) -> Option<Arc<dyn StateReader>> {
-        Some(Arc::new(Reader(Arc::clone(&self.0))))
+        reply.extend_from_slice(&self.0);
     }
 }
 
@@ -120,7 +107,7 @@ fn a_leader_with_a_lease_serves_reads_and_is_replaced_after_a_crash() {
     assert_eq!(read(&replicas[1].handle()), "before after ");
 }
 
-// Rule R14.
+// Rule R8.
 #[test]
 fn lease_reads_include_every_acknowledged_write() {
     let network = MemoryNetwork::new(8);
@@ -146,9 +133,6 @@ fn lease_reads_include_every_acknowledged_write() {
         let seen = read(&replicas[leading].handle()).len();
         assert!(seen >= length, "write {number}: {seen} bytes after {length}");
     }
-
-    let answered = |replica: &Runner| replica.handle().status().counters.lease_reads;
-    until("the counters", || replicas.iter().map(answered).sum::<u64>() > 100);
 }
 
 // Rule R12.
@@ -234,7 +218,7 @@ fn leadership_transfers_on_request_and_to_eligible_replicas() {
     assert!(read(&handles[new]).starts_with("first second "));
 }
 
-// Rule R15.
+// Rule R14.
 #[test]
 fn replicas_without_a_link_to_the_leader_serve_clients() {
     const REPLICAS: u16 = 5;

@@ -8,18 +8,14 @@
 
 #[path = "../src/threads/handover.rs"]
 mod handover;
-#[path = "../src/threads/lease.rs"]
-mod lease;
 #[path = "../src/threads/parking.rs"]
 mod parking;
 
 use atomic::{AtomicBool, AtomicU64, Ordering, fence};
 use handover::{Handover, State};
-use lease::PublishedLease;
 use loom::sync::{Arc, Condvar, Mutex, atomic};
 use loom::thread;
 use parking::Parking;
-use quorate_consensus::{Nanos, Slot};
 
 /// What a thread blocks in. A wake-up before the wait ends it at once, as in a transport.
 #[derive(Default)]
@@ -146,56 +142,5 @@ fn a_task_that_never_ends_is_taken_over_even_from_a_dormant_standby_thread() {
             }
         }
         main.join().unwrap();
-    });
-}
-
-// Rule R14.
-#[test]
-fn a_read_under_a_new_lease_includes_what_was_committed_before_it() {
-    loom::model(|| {
-        let lease = Arc::new(PublishedLease::default());
-        let state = Arc::new(AtomicU64::new(0));
-        let leader = thread::spawn({
-            let lease = Arc::clone(&lease);
-            let state = Arc::clone(&state);
-            move || {
-                lease.publish(Some(Nanos(100)), Slot(5));
-                state.store(5, Ordering::Relaxed);
-                lease.on_applied(Slot(5));
-            }
-        });
-
-        if let Some(slot) = lease.readable_slot(|_| true) {
-            assert_eq!(slot, Slot(5));
-            assert_eq!(state.load(Ordering::Relaxed), 5);
-        }
-        leader.join().unwrap();
-    });
-}
-
-// Rule R14.
-#[test]
-fn a_read_includes_a_write_that_a_follower_has_acknowledged() {
-    loom::model(|| {
-        let lease = Arc::new(PublishedLease::default());
-        lease.publish(Some(Nanos(100)), Slot(0));
-        // The commit slot in a row. A device reads it, without any ordering of its own.
-        let row = Arc::new(AtomicU64::new(0));
-        let leader = thread::spawn({
-            let lease = Arc::clone(&lease);
-            let row = Arc::clone(&row);
-            move || {
-                lease.publish(Some(Nanos(100)), Slot(1));
-                row.store(1, Ordering::Relaxed);
-                lease.on_applied(Slot(1));
-            }
-        });
-
-        // The follower's client has its reply, and then sends a read to the leader.
-        let acknowledged = Slot(row.load(Ordering::Relaxed));
-        fence(Ordering::Acquire);
-        let read = lease.readable_slot(|_| true);
-        assert!(read.is_none_or(|slot| slot >= acknowledged), "{read:?} after {acknowledged:?}");
-        leader.join().unwrap();
     });
 }

@@ -99,10 +99,6 @@ async fn query_until(until: Instant, handle: Handle) -> Result<u64> {
     while Instant::now() < until {
         handle.query(&query, Consistency::Linearizable).await?;
         count += 1;
-        // Reads under a lease never wait and would starve the other clients of this thread.
-        if count % 64 == 0 {
-            tokio::task::yield_now().await;
-        }
     }
     Ok(count)
 }
@@ -118,12 +114,11 @@ fn in_process(args: &ClusterArgs, lease: bool) -> Result<Vec<Replica>> {
         let settings = &mut options.consensus;
         timers.apply(settings);
         settings.lease = if lease { settings.election_timeout_min } else { Nanos(0) };
-        let machine = if lease { KvMachine::shared } else { KvMachine::new };
         Replica::builder(node)
             .members(addresses.iter().map(ToString::to_string))
             .medium(MediumKind::Memory)
             .options(options)
-            .start(machine(Limits::default()))
+            .start(KvMachine::new(Limits::default()))
     };
     let replicas: Vec<Replica> =
         (1..=3).map(start).collect::<Result<_, _>>().context("cannot start a replica")?;

@@ -181,7 +181,7 @@ impl Paxos {
     }
 
     /// The end of the lease that this replica holds. No other replica proposes a value that is
-    /// chosen before it, unless a later effect of this core shortens the lease (rule R14). None if
+    /// chosen before it, unless a later effect of this core shortens the lease (rule R8). None if
     /// this replica does not lead, or has not yet committed everything that was chosen before.
     #[must_use]
     pub fn lease_until(&self) -> Option<Nanos> {

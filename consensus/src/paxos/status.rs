@@ -39,7 +39,7 @@ impl State {
     }
 
     /// The replica that receives the requests of this one: the leader, or without contact to it a
-    /// peer that passes them on (rule R15).
+    /// peer that passes them on (rule R14).
     #[must_use]
     pub fn request_target(&self) -> Option<NodeId> {
         let timeout = self.settings.election_timeout_min;

@@ -26,7 +26,9 @@ impl<'a> Source<'a> {
         if self.current.as_ref().is_none_or(|(current, _)| *current != part) {
             self.current = Some((part, self.medium.open(&part_name(self.slot, part))?));
         }
-        into.resize(BLOCK_BYTES, 0);
+        if into.len() != BLOCK_BYTES {
+            *into = vec![0; BLOCK_BYTES];
+        }
         let Some((_, area)) = &self.current else { return Ok(()) };
         area.read(offset, into)
     }

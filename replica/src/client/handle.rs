@@ -5,7 +5,6 @@ use crate::client::outcome::{Committed, GroupOutcome};
 use crate::client::pending::Pending;
 use crate::client::request::{Consistency, Request, Shared};
 use crate::client::subscription::Subscription;
-use crate::clock::Clock;
 use crate::status::metrics::Page;
 use crate::status::{CheckpointTaken, Status};
 use bytes::{Bytes, BytesMut};
@@ -64,48 +63,16 @@ impl Handle {
     #[must_use]
     #[doc(hidden)]
     pub fn query_items(&self, count: u32, queries: Bytes, consistency: Consistency) -> Pending {
-        self.read(None, count, queries, consistency)
+        let (reply, receiver) = oneshot::channel();
+        self.shared.submit(Request::Read { count, queries, consistency, reply });
+        Pending::receiving(receiver)
     }
 
     /// Resolves to an empty reply when this replica has applied everything that was acknowledged
     /// before the call.
     #[must_use]
     pub fn barrier(&self) -> Pending {
-        self.read(None, 0, Bytes::new(), Consistency::Linearizable)
-    }
-
-    /// The same as [`Handle::query`] at a given time, for simulations that step the replica.
-    #[must_use]
-    #[doc(hidden)]
-    pub fn query_at(&self, clock: Clock, query: &[u8], consistency: Consistency) -> Pending {
-        self.read(Some(clock), 1, item(query), consistency).single()
-    }
-
-    fn read(
-        &self,
-        clock: Option<Clock>,
-        count: u32,
-        queries: Bytes,
-        consistency: Consistency,
-    ) -> Pending {
-        if consistency == Consistency::Linearizable
-            && let Some(replies) = self.read_under_lease(clock, count, &queries)
-        {
-            return Pending::known(Ok(replies));
-        }
-        let (reply, receiver) = oneshot::channel();
-        self.shared.submit(Request::Read { count, queries, consistency, reply });
-        Pending::receiving(receiver)
-    }
-
-    /// Runs queries on the current thread, if this replica holds a lease.
-    fn read_under_lease(&self, clock: Option<Clock>, count: u32, queries: &[u8]) -> Option<Bytes> {
-        let shared = &self.shared;
-        if queries.len() > shared.command_bytes_max() || shared.stopping.load(Ordering::Acquire) {
-            return None;
-        }
-        let lease_reads = &shared.lease_reads;
-        lease_reads.read(|| clock.or_else(|| lease_reads.clock()), count, queries)
+        self.query_items(0, Bytes::new(), Consistency::Linearizable)
     }
 
     /// Reads the commands that took effect from slot `first` on, from about 1 MiB of this replica's

@@ -3,7 +3,6 @@
 pub(crate) mod commands;
 pub(crate) mod handle;
 pub(crate) mod leadership;
-pub(crate) mod lease_reads;
 pub(crate) mod local_client;
 pub(crate) mod local_session;
 pub(crate) mod operations;

@@ -2,7 +2,6 @@
 
 use crate::client::commands::Commands;
 use crate::client::leadership::EpochState;
-use crate::client::lease_reads::LeaseReads;
 use crate::client::operations::Init;
 use crate::client::outcome::{Committed, Failure, GroupOutcome, Reason};
 use crate::client::pending::ReplySender;
@@ -18,8 +17,9 @@ use bytes::Bytes;
 use quorate_consensus::batch::{CommandLimit, GROUP_HEADER_BYTES, take_item};
 use quorate_consensus::{Ballot, Change, Configuration, NodeId, RoleName, Slot};
 use quorate_transport::Wake;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 use tokio::sync::{Notify, broadcast, watch};
 
 /// Maximum number of payload bytes in the request queue.
@@ -204,7 +204,8 @@ pub(crate) struct Shared {
     pub(crate) retained_from: AtomicU64,
     pub(crate) notifications: broadcast::Sender<Notification>,
     pub(crate) status: SharedStatus,
-    pub(crate) lease_reads: LeaseReads,
+    /// Start of the monotonic clock of the thread that drives the replica, if there is one.
+    pub(crate) clock_start: OnceLock<Instant>,
     pub(crate) waker: Arc<dyn Wake>,
     /// The cluster's limit as of the applied slot; until there is one, that of the options.
     command_bytes_max: AtomicUsize,
@@ -223,12 +224,7 @@ impl Wake for Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(
-        waker: Arc<dyn Wake>,
-        status: Status,
-        options: &NodeOptions,
-        lease_reads: LeaseReads,
-    ) -> Arc<Self> {
+    pub(crate) fn new(waker: Arc<dyn Wake>, status: Status, options: &NodeOptions) -> Arc<Self> {
         Arc::new(Self {
             requests: RequestQueue::new(options.requests_max),
             request_bytes: AtomicUsize::new(0),
@@ -244,7 +240,7 @@ impl Shared {
             retained_from: AtomicU64::new(options.retain_log_from.map_or(u64::MAX, |it| it.0)),
             notifications: broadcast::Sender::new(NOTIFICATIONS_MAX),
             status: SharedStatus::new(status),
-            lease_reads,
+            clock_start: OnceLock::new(),
             waker,
             command_bytes_max: AtomicUsize::new(options.command_bytes_max),
         })

@@ -24,7 +24,7 @@ impl Environment {
 
     /// The time within a turn. A replica without a thread of its own has only that of the turn.
     pub(super) fn precise_now(&self) -> Nanos {
-        self.shared.lease_reads.clock().unwrap_or(self.clock).now
+        self.shared.clock_start.get().map_or(self.clock, |start| Clock::read(*start)).now
     }
 
     /// A turn begins. Returns whether a clock was set or stopped since the last one, for example

@@ -16,7 +16,7 @@ use std::collections::VecDeque;
 pub(crate) struct Outbox {
     /// The known leader.
     pub(super) leader: Option<Ballot>,
-    /// The replica that receives commands at present (rule R15).
+    /// The replica that receives commands at present (rule R14).
     pub(super) target: Option<NodeId>,
     pub(super) buffer: BytesMut,
     /// Newest time stamp that this replica assigned as leader, in milliseconds since 1970.

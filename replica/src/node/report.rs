@@ -176,8 +176,6 @@ impl Node {
             + self.parts.clients.reads.len()
             + self.parts.env.shared.requests.len();
         status.commands_in_flight = self.parts.clients.local.in_flight() as usize;
-        status.counters.lease_reads = self.parts.env.shared.lease_reads.served();
-        status.counters.reads += status.counters.lease_reads;
 
         let log_first = self.core().map_or(Slot::ZERO, |core| core.log_first());
         status.checkpoints =

@@ -18,7 +18,6 @@ use super::storage::{Ahead, MembershipSnapshot, Storage};
 use super::throttle::Throttle;
 use super::{Node, Phase};
 use crate::checkpoint::{CheckpointSteps, Contents, Preamble, Purpose, StoredPosition};
-use crate::client::lease_reads::LeaseReads;
 use crate::client::local_session::LocalSession;
 use crate::client::outcome::Reason;
 use crate::client::request::Shared;
@@ -79,9 +78,7 @@ impl Parts {
 
         let metrics = Metrics::new();
         let status = report::initial_status(&options, &log, &metrics);
-        let leases_enabled = options.consensus.lease > Nanos(0);
-        let lease_reads = LeaseReads::new(if leases_enabled { machine.reader() } else { None });
-        let shared = Shared::new(waker, status, &options, lease_reads);
+        let shared = Shared::new(waker, status, &options);
 
         let session = options.consensus.seed | 1;
         let request_timeout = nanos(options.request_timeout);

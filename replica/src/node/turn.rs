@@ -10,7 +10,6 @@ use super::divergence::Agreement;
 use super::log_reads::Readable;
 use super::parts::{Parts, Running};
 use super::report::REPORT_AGE_MAX;
-use crate::client::lease_reads::Published;
 use crate::client::outcome::Reason;
 use crate::options::nanos;
 use crate::status::stages::Stage;
@@ -176,9 +175,6 @@ impl Running<'_> {
     fn process_effects(&mut self) -> bool {
         // The repair of a log is recorded before any row carries its vote.
         self.process_notices();
-        // Heartbeats and records carry the commit slot. Readers on other threads must see it before
-        // a follower can acknowledge it to its clients (rule R14).
-        self.publish_lease();
 
         // Heartbeats go first: large records take long to write.
         if self.core.has_due_rows() && self.parts.links.is_heartbeat_due(self.core) {
@@ -201,8 +197,7 @@ impl Running<'_> {
         }
 
         // On a mapped medium the flush is done now. It can have completed a quorum, an election or
-        // a repair, so both steps from above are due again before the rows leave.
-        self.publish_lease();
+        // a repair, so the notices are due again before the rows leave.
         self.process_notices();
 
         // Rows follow the flush, since they carry the durable vote (rule A5).
@@ -237,23 +232,6 @@ impl Running<'_> {
                 | flag(RowFlags::CATCHING_UP, is_catching_up)
                 | flag(RowFlags::STATE_MACHINE_FAILED, self.parts.application.has_failed()),
         )
-    }
-
-    /// Publishes the lease and the commit slot for reads on other threads (rule R14).
-    #[inline]
-    fn publish_lease(&self) {
-        if !self.parts.env.shared.lease_reads.is_enabled() {
-            return;
-        }
-        let Parts { checkpoints, log, divergence, env, time, .. } = &*self.parts;
-        let is_readable =
-            !checkpoints.is_restoring() && !log.has_failed() && divergence.is_trusted();
-        env.shared.lease_reads.publish(Published {
-            until: if is_readable { self.core.lease_until() } else { None },
-            committed: self.core.commit_slot(),
-            clock_offset: to_i64(env.clock_offset.unwrap_or_default()),
-            time_offset: to_i64(time.offset()),
-        });
     }
 
     #[inline]
@@ -394,9 +372,4 @@ impl Parts {
             && self.application.is_idle()
             && self.links.are_idle()
     }
-}
-
-/// The nearest value in range.
-fn to_i64(nanos: i128) -> i64 {
-    nanos.clamp(i64::MIN.into(), i64::MAX.into()) as i64
 }

@@ -116,10 +116,6 @@ impl ReplicatedTime {
         }
     }
 
-    pub(crate) fn offset(&self) -> i128 {
-        self.offset
-    }
-
     /// How far replicated time is ahead of the wall clocks of a majority, in milliseconds.
     pub(crate) fn skew_ms(&self) -> i64 {
         self.majority.map_or(0, |majority| majority.lead_ms(self.offset - self.set_back))
@@ -161,7 +157,7 @@ mod tests {
             let now = time.adjusted_at + Nanos::from_millis(100);
             time.adjust(now, 0, clocks.into_iter());
         }
-        time.offset()
+        time.offset
     }
 
     // Rule T4.
@@ -182,7 +178,7 @@ mod tests {
         let mut time = ReplicatedTime::default();
         let now = time.adjusted_at;
         time.adjust(now, 3_600_000, [None].into_iter());
-        assert_eq!(time.offset(), HOUR, "from a time stamp");
+        assert_eq!(time.offset, HOUR, "from a time stamp");
 
         let right = [Some(0), Some(0), Some(0)];
         assert_eq!(after(&mut time, 10, right), HOUR - SECOND);

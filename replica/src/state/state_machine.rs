@@ -6,7 +6,6 @@ use quorate_consensus::Slot;
 use std::cell::Cell;
 use std::io::{self, Read};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 
 /// The slot and the time at which a command or query runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -105,15 +104,6 @@ pub trait StateMachine: Send + 'static {
         Vec::new()
     }
 
-    /// Returns a reader for other threads.
-    ///
-    /// With a reader, a leader that holds a lease serves linearizable reads on the client's thread.
-    /// The state is then shared, behind a lock or in a concurrent structure. Called once, before
-    /// the first command. After [`StateMachine::restore`] the reader must show the restored state.
-    fn reader(&self) -> Option<Arc<dyn StateReader>> {
-        None
-    }
-
     /// The next time at which the state changes without a command, for example an expiry, in
     /// milliseconds since 1970. The leader then commits a time stamp, and every replica calls
     /// [`StateMachine::advance`]. Linearizable queries wait for that if it is more than 50 ms late.
@@ -180,16 +170,6 @@ pub trait StateMachine: Send + 'static {
 pub(crate) fn describe_bytes(command: &[u8]) -> String {
     let shown = command[..command.len().min(40)].escape_ascii();
     format!("\"{shown}\" ({} bytes)", command.len())
-}
-
-/// Runs queries on any thread: see [`StateMachine::reader`].
-pub trait StateReader: Send + Sync {
-    /// The same as [`StateMachine::query`]. A command is visible as a whole or not at all; of the
-    /// commands of one slot, only some may be visible.
-    ///
-    /// Returns false if the state is not readable now, for example after a panic in the middle of a
-    /// command. The query then runs on the replica's thread.
-    fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) -> bool;
 }
 
 /// A consistent view of the state: see [`StateMachine::checkpoint`].

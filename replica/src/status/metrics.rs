@@ -153,11 +153,6 @@ impl Page {
             ),
             ("quorate_reads_total", "Linearizable reads.", counters.reads),
             (
-                "quorate_lease_reads_total",
-                "Linearizable reads answered by lease.",
-                counters.lease_reads,
-            ),
-            (
                 "quorate_scrub_passes_total",
                 "Complete passes of the scrub over the log and the checkpoints.",
                 counters.scrub_passes,

@@ -265,8 +265,6 @@ pub struct Counters {
     pub commands_proposed: u64,
     /// Linearizable reads.
     pub reads: u64,
-    /// Linearizable reads among them that were served under a lease.
-    pub lease_reads: u64,
     /// Stale reads.
     pub stale_reads: u64,
     /// Requests that failed.

@@ -39,7 +39,7 @@ impl Hosted {
     #[must_use]
     pub fn new(node: Node, start: Instant) -> Self {
         node.drive_checkpoints();
-        node.shared().lease_reads.set_start(start);
+        node.shared().clock_start.get_or_init(|| start);
         Self::stepped(node)
     }
 

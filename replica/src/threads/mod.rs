@@ -3,14 +3,13 @@
 //! `ARCHITECTURE.md` has the table of all threads. [`crate::Runner`] drives one replica. The types
 //! here are for programs that drive many on the same threads, as the shards of `quorate` do.
 //!
-//! `handover`, `parking` and `lease` depend on nothing but `atomic`. `tests/loom.rs` compiles the
-//! same files with the atomics of loom, and explores all their interleavings.
+//! `handover` and `parking` depend on nothing but `atomic`. `tests/loom.rs` compiles the same
+//! files with the atomics of loom, and explores all their interleavings.
 
 mod driver;
 pub(crate) mod front_end;
 mod handover;
 mod hosted;
-pub(crate) mod lease;
 mod parking;
 pub(crate) mod placement;
 pub(crate) mod runner;

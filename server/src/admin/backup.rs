@@ -220,7 +220,7 @@ fn convert(input: impl Read, file: &File) -> Result<(CheckpointId, u64)> {
     let mut input = input.take(u64::MAX);
     let mut machine = KvMachine::new(Limits::default());
     let id = quorate_replica::check_backup(&mut input, &mut machine)?;
-    machine.read(|store| rdb::export(store, io::BufWriter::new(file)))?;
+    rdb::export(machine.store(), io::BufWriter::new(file))?;
     Ok((id, u64::MAX - input.limit()))
 }
 

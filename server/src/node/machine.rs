@@ -1,18 +1,18 @@
 //! The key-value store as a replicated state machine.
 
-use quorate::{Bytes, BytesMut, CheckpointView, Context, NodeId, StateMachine, StateReader};
+use quorate::{Bytes, BytesMut, CheckpointView, Context, NodeId, StateMachine};
 use quorate_resp::Memory;
 use quorate_resp::pubsub::{Broker, Publisher};
 use quorate_resp::scripts::Runner;
 use quorate_store::{DATABASES, FrozenView, Limits, Store};
 use std::io::{self, Read};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 
 /// A [`Store`] as a [`StateMachine`].
 #[derive(Debug)]
 pub struct KvMachine {
-    store: Ownership,
+    store: Store,
     keyspace: Arc<Keyspace>,
     /// Receives the events for subscribers.
     publisher: Option<Publisher>,
@@ -79,27 +79,11 @@ impl Keyspace {
     }
 }
 
-/// Without leases only the replica's thread reads the store, and a lock is not necessary.
-#[derive(Debug)]
-enum Ownership {
-    Exclusive(Box<Store>),
-    Shared(Arc<RwLock<Store>>),
-}
-
 impl KvMachine {
     /// An empty store.
     #[must_use]
     pub fn new(limits: Limits) -> Self {
-        Self::of(Ownership::Exclusive(Box::new(Store::new(limits))))
-    }
-
-    /// An empty store that other threads can read while the replica holds a lease.
-    #[must_use]
-    pub fn shared(limits: Limits) -> Self {
-        Self::of(Ownership::Shared(Arc::new(RwLock::new(Store::new(limits)))))
-    }
-
-    fn of(store: Ownership) -> Self {
+        let store = Store::new(limits);
         Self { store, keyspace: Arc::default(), publisher: None, broker: None, runner: None }
     }
 
@@ -121,31 +105,19 @@ impl KvMachine {
         Arc::clone(&self.keyspace)
     }
 
-    /// Calls `with` with the store.
-    pub fn read<T>(&self, with: impl FnOnce(&Store) -> T) -> T {
-        match &self.store {
-            Ownership::Exclusive(store) => with(store),
-            Ownership::Shared(store) => with(&store.read().unwrap_or_else(PoisonError::into_inner)),
-        }
+    /// The state.
+    #[must_use]
+    pub fn store(&self) -> &Store {
+        &self.store
     }
 
     fn change<T>(&mut self, with: impl FnOnce(&mut Store) -> T) -> T {
-        let keyspace = &self.keyspace;
-        let publisher = &self.publisher;
-        let change = |store: &mut Store| {
-            let result = match publisher {
-                Some(publisher) => publisher.observe(store, with),
-                None => with(store),
-            };
-            keyspace.update(store);
-            result
+        let result = match &self.publisher {
+            Some(publisher) => publisher.observe(&mut self.store, with),
+            None => with(&mut self.store),
         };
-        match &mut self.store {
-            Ownership::Exclusive(store) => change(store),
-            Ownership::Shared(store) => {
-                change(&mut store.write().unwrap_or_else(PoisonError::into_inner))
-            }
-        }
+        self.keyspace.update(&self.store);
+        result
     }
 }
 
@@ -155,33 +127,6 @@ pub(crate) struct KvView(pub(crate) FrozenView);
 impl CheckpointView for KvView {
     fn next_piece(&mut self, out: &mut BytesMut) -> bool {
         self.0.next_piece(out)
-    }
-}
-
-/// Answers a query of the store, or the one for a change of subscriptions.
-fn answer(
-    store: &Store,
-    broker: Option<&Broker>,
-    context: &Context,
-    query: &[u8],
-    reply: &mut BytesMut,
-) {
-    if !broker.is_some_and(|broker| broker.query(query, reply)) {
-        store.query_within(context.reply_bytes_max, context.time_ms, query, reply);
-    }
-}
-
-struct KvReader {
-    store: Arc<RwLock<Store>>,
-    broker: Option<Arc<Broker>>,
-}
-
-impl StateReader for KvReader {
-    fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) -> bool {
-        // A poisoned lock: the replica's thread panicked in the middle of a command.
-        let Ok(store) = self.store.read() else { return false };
-        answer(&store, self.broker.as_deref(), context, query, reply);
-        true
     }
 }
 
@@ -214,7 +159,7 @@ impl StateMachine for KvMachine {
     }
 
     fn prepare(&self, commands: &[&[u8]]) {
-        self.read(|store| store.prepare(commands));
+        self.store.prepare(commands);
     }
 
     fn prepare_queries(&self, queries: &[&[u8]]) {
@@ -222,20 +167,14 @@ impl StateMachine for KvMachine {
     }
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
-        self.read(|store| answer(store, self.broker.as_deref(), context, query, reply));
-    }
-
-    fn reader(&self) -> Option<Arc<dyn StateReader>> {
-        match &self.store {
-            Ownership::Exclusive(_) => None,
-            Ownership::Shared(store) => {
-                Some(Arc::new(KvReader { store: Arc::clone(store), broker: self.broker.clone() }))
-            }
+        // The broker answers the query for a change of subscriptions.
+        if !self.broker.as_ref().is_some_and(|broker| broker.query(query, reply)) {
+            self.store.query_within(context.reply_bytes_max, context.time_ms, query, reply);
         }
     }
 
     fn next_deadline_ms(&self) -> Option<u64> {
-        self.read(Store::next_deadline_ms)
+        self.store.next_deadline_ms()
     }
 
     fn advance(&mut self, time_ms: u64) {
@@ -251,7 +190,7 @@ impl StateMachine for KvMachine {
     }
 
     fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
-        let view = self.read(Store::freeze).into_view();
+        let view = self.store.freeze().into_view();
         Some(Box::new(KvView(view)))
     }
 
@@ -262,7 +201,7 @@ impl StateMachine for KvMachine {
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
         // The old store goes first: two of them would double the memory. No query runs until a
         // restore has succeeded.
-        let limits = self.read(Store::limits);
+        let limits = self.store.limits();
         drop(self.change(|store| std::mem::replace(store, Store::new(limits))));
 
         let restored = Store::restore_from(limits, image);

@@ -8,7 +8,7 @@ use crate::node::machine::{Keyspace, KvMachine};
 use crate::node::memory::default_limit;
 use crate::node::metrics::Monitored;
 use anyhow::{Context, Result, bail};
-use quorate::{Builder, BytesMut, Handle, Nanos, NodeId, Replica};
+use quorate::{Builder, BytesMut, Handle, NodeId, Replica};
 use quorate_replica::random;
 use quorate_resp::pubsub::{self, Broker, Publisher};
 use quorate_resp::tls::{CertificateFiles, Certificates};
@@ -154,11 +154,8 @@ async fn start(
         tokio::spawn(http::serve(http::listen(address).await?, Arc::clone(&started)));
     }
 
-    // Only reads under a lease use the store on other threads than the replica's.
-    let has_leases = config.node_options().consensus.lease > Nanos(0);
-    let machine = if has_leases { KvMachine::shared } else { KvMachine::new };
     let runner = resp::scripts::Runner::new(settings, publisher.broker(), &[crate::SCRIPT_WORKER]);
-    let machine = machine(Limits::default()).with_publisher(publisher).with_runner(runner);
+    let machine = KvMachine::new(Limits::default()).with_publisher(publisher).with_runner(runner);
     let keyspace = machine.keyspace();
     let client_certificates = settings.tls.iter().map(|tls| tls.certificates.clone());
     let mut checked = Checked {

@@ -44,15 +44,15 @@ pub fn run(args: &ReplayArgs) -> Result<ExitCode> {
     }
 
     if let Some(path) = &args.export {
-        let exported = replay.machine().read(|store| export(store, path));
+        let exported = export(replay.machine().store(), path);
         exported.with_context(|| format!("cannot write {}", path.display()))?;
     }
     Ok(ExitCode::SUCCESS)
 }
 
 fn summary(replay: &Replay<KvMachine>) -> String {
-    let (digest, keys, expiring) =
-        replay.machine().read(|store| (store.digest(), store.len(), store.expiring_len()));
+    let store = replay.machine().store();
+    let (digest, keys, expiring) = (store.digest(), store.len(), store.expiring_len());
     let from = match replay.from() {
         Slot::ZERO => "the beginning of the log".to_owned(),
         slot => format!("the checkpoint at slot {slot}"),

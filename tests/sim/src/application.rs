@@ -9,7 +9,7 @@
 use crate::machine::Ledger;
 use crate::transport::lock;
 use bytes::{Bytes, BytesMut};
-use quorate_replica::{CheckpointView, Context, StateMachine, StateReader};
+use quorate_replica::{CheckpointView, Context, StateMachine};
 use std::hash::{DefaultHasher, Hasher};
 use std::io::Read;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -44,30 +44,20 @@ pub(crate) struct Effect {
 /// The state machine of one replica.
 pub(crate) struct Instance {
     machine: Box<dyn StateMachine>,
-    reader: Option<Arc<dyn StateReader>>,
-    check: Check,
-}
-
-/// Compares answers with those of a restored copy of the state.
-#[derive(Clone)]
-struct Check {
     application: Arc<dyn Application>,
     /// The serialized state after the last change; `None` if the state machine has no checkpoints.
-    image: Arc<Mutex<Option<Vec<u8>>>>,
+    image: Option<Vec<u8>>,
 }
 
 impl Instance {
     pub(crate) fn new(application: Arc<dyn Application>) -> Self {
-        let machine = application.machine();
-        let reader = machine.reader();
-        let check = Check { application, image: Arc::default() };
-        let instance = Self { machine, reader, check };
+        let mut instance = Self { machine: application.machine(), application, image: None };
         instance.save_image();
         instance
     }
 
-    fn save_image(&self) {
-        *lock(&self.check.image) = self.machine.checkpoint().map(serialize);
+    fn save_image(&mut self) {
+        self.image = self.machine.checkpoint().map(serialize);
     }
 
     /// Applies a command and compares its effect with the ledger. `at` is its slot, and its index
@@ -93,7 +83,7 @@ impl Instance {
 
         let reply = &reply[start..];
         let mut hasher = DefaultHasher::new();
-        hasher.write(lock(&self.check.image).as_deref().unwrap_or_default());
+        hasher.write(self.image.as_deref().unwrap_or_default());
         let state = hasher.finish();
         let effect = Effect { reply: reply.to_vec(), state };
         let first = ledger.effects.entry(at).or_insert(effect);
@@ -114,6 +104,7 @@ impl Instance {
         }
     }
 
+    /// Runs a query, and again on a copy of the state that is restored from a checkpoint.
     pub(crate) fn query(
         &self,
         context: &Context,
@@ -121,15 +112,31 @@ impl Instance {
         reply: &mut BytesMut,
         ledger: &Mutex<Ledger>,
     ) {
-        self.check.answer(context, query, reply, ledger, |context, query, reply| {
+        let start = reply.len();
+        let mut expected = BytesMut::new();
+        let answered = attempt(|| {
             self.machine.query(context, query, reply);
-            true
+            if let Some(image) = &self.image {
+                let mut copy = self.application.machine();
+                if copy.restore(&mut &image[..]).is_ok() {
+                    copy.query(context, query, &mut expected);
+                }
+            }
         });
-    }
 
-    /// A reader for other threads, if the state machine has one.
-    pub(crate) fn reader(&self) -> Option<Reader> {
-        Some(Reader { reader: Arc::clone(self.reader.as_ref()?), check: self.check.clone() })
+        let reply = &reply[start..];
+        let problem = match answered {
+            Ok(()) if self.image.is_none() || expected == reply => return,
+            Ok(()) => format!(
+                "the answer is \"{}\", and \"{}\" after the same state was restored from a \
+                 checkpoint",
+                reply.escape_ascii(),
+                expected.escape_ascii()
+            ),
+            Err(panic) => format!("panic: {panic}"),
+        };
+        let text = format!("slot {}, query \"{}\": {problem}", context.slot, query.escape_ascii());
+        lock(ledger).fail(text);
     }
 
     pub(crate) fn unresolved(&self) -> Option<fn(&[u8]) -> bool> {
@@ -147,7 +154,7 @@ impl Instance {
         let resolved = attempt(|| self.machine.resolve(context, commands, room));
         let problem = match resolved {
             Err(panic) => format!("panic: {panic}"),
-            Ok(_) if self.machine.checkpoint().map(serialize) != *lock(&self.check.image) => {
+            Ok(_) if self.machine.checkpoint().map(serialize) != self.image => {
                 "it has changed the state".into()
             }
             Ok(replacements) => return replacements,
@@ -208,74 +215,10 @@ impl Instance {
         let problem = match restored {
             Err(panic) => format!("panic: {panic}"),
             Ok(Err(error)) => error.to_string(),
-            Ok(Ok(())) if lock(&self.check.image).as_deref() == Some(saved) => return,
+            Ok(Ok(())) if self.image.as_deref() == Some(saved) => return,
             Ok(Ok(())) => "the restored state serializes to other bytes".into(),
         };
         lock(ledger).fail(format!("checkpoint at slot {slot}: {problem}"));
-    }
-}
-
-impl Check {
-    /// Runs a query with `run`, and again on a copy of the state. Returns false if the state is not
-    /// readable now.
-    fn answer(
-        &self,
-        context: &Context,
-        query: &[u8],
-        reply: &mut BytesMut,
-        ledger: &Mutex<Ledger>,
-        run: impl FnOnce(&Context, &[u8], &mut BytesMut) -> bool,
-    ) -> bool {
-        let start = reply.len();
-        let mut expected = BytesMut::new();
-        let image = lock(&self.image).clone();
-        let answered = attempt(|| {
-            if !run(context, query, reply) {
-                return false;
-            }
-            if let Some(image) = &image {
-                let mut copy = self.application.machine();
-                if copy.restore(&mut &image[..]).is_ok() {
-                    copy.query(context, query, &mut expected);
-                }
-            }
-            true
-        });
-
-        let reply = &reply[start..];
-        let problem = match answered {
-            Ok(false) => return false,
-            Ok(true) if image.is_none() || expected == reply => return true,
-            Ok(true) => format!(
-                "the answer is \"{}\", and \"{}\" after the same state was restored from a \
-                 checkpoint",
-                reply.escape_ascii(),
-                expected.escape_ascii()
-            ),
-            Err(panic) => format!("panic: {panic}"),
-        };
-        let text = format!("slot {}, query \"{}\": {problem}", context.slot, query.escape_ascii());
-        lock(ledger).fail(text);
-        true
-    }
-}
-
-/// The [`StateReader`] of an application, with the checks of [`Instance::query`].
-pub(crate) struct Reader {
-    reader: Arc<dyn StateReader>,
-    check: Check,
-}
-
-impl Reader {
-    pub(crate) fn query(
-        &self,
-        context: &Context,
-        query: &[u8],
-        reply: &mut BytesMut,
-        ledger: &Mutex<Ledger>,
-    ) -> bool {
-        let run = |context: &_, query: &_, reply: &mut _| self.reader.query(context, query, reply);
-        self.check.answer(context, query, reply, ledger, run)
     }
 }
 

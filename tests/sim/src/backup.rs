@@ -5,7 +5,7 @@ use crate::transport::lock;
 use crate::world::{World, WorldEvent};
 use quorate_consensus::Slot;
 use quorate_pmem_log::{BLOCK_BYTES, BlockStream};
-use quorate_replica::{CheckpointTaken, Consistency, Failure, Handle, Pending};
+use quorate_replica::{CheckpointTaken, Failure, Handle, Pending};
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -97,9 +97,7 @@ impl World {
         let ledger = lock(&self.ledger);
         let slots = self.clients.acknowledged.iter().filter_map(|it| ledger.applied.get(it));
 
-        // `Handle::barrier` is such a read, but would take the time from the real clock.
-        let clock = self.replicas[node].clock(self.now, self.shape.rates[node]);
-        let barrier = handle.query_at(clock, &[0], Consistency::Linearizable);
+        let barrier = handle.barrier();
         Some(Download {
             node,
             handle,

@@ -11,7 +11,7 @@ use crate::shape::Shape;
 use bytes::{Buf, Bytes, BytesMut};
 use quorate_consensus::batch::{put_item, take_item};
 use quorate_linearizability::{KvInput, KvOutput, Operation, Return};
-use quorate_replica::{Clock, Consistency, Failure, Handle, Pending};
+use quorate_replica::{Consistency, Failure, Handle, Pending};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::pin::Pin;
@@ -217,7 +217,6 @@ impl Clients {
         shape: &Shape,
         random: &mut Random,
         at: ReplicaState,
-        clock: Clock,
     ) {
         if self.is_busy(client) {
             return;
@@ -236,7 +235,7 @@ impl Clients {
         {
             let mut query = vec![APPLICATION_KEY];
             query.extend(requests.query(random.word()));
-            let pending = handle.query_at(clock, &query, Consistency::Linearizable);
+            let pending = handle.query(&query, Consistency::Linearizable);
             return self.note(client, pending, Request::Query(query));
         }
 
@@ -246,7 +245,7 @@ impl Clients {
             let key = self.draw_key(shape, random);
             let stale = random.chance(shape.stale_ppm);
             let consistency = if stale { Consistency::Stale } else { Consistency::Linearizable };
-            let pending = handle.query_at(clock, &[key], consistency);
+            let pending = handle.query(&[key], consistency);
             self.note(client, pending, Request::Read { key, stale });
             if let Some(in_flight) = self.all[client].in_flight.as_mut().filter(|_| !stale) {
                 in_flight.at = at;
@@ -344,9 +343,9 @@ impl Clients {
     }
 
     /// Sends a linearizable read of the key of the liveness phase.
-    pub(crate) fn read(&mut self, client: usize, handle: &Handle, clock: Clock) {
+    pub(crate) fn read(&mut self, client: usize, handle: &Handle) {
         let key = self.fresh_key();
-        let pending = handle.query_at(clock, &[key], Consistency::Linearizable);
+        let pending = handle.query(&[key], Consistency::Linearizable);
         self.note(client, pending, Request::Read { key, stale: false });
     }
 

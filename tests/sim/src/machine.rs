@@ -3,13 +3,13 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_linearizability::{KvInput, KvOutput};
-use quorate_replica::{CheckpointView, Context, StateMachine, StateReader};
+use quorate_replica::{CheckpointView, Context, StateMachine};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
-use crate::application::{Effect, Instance, Reader};
+use crate::application::{Effect, Instance};
 use crate::transport::lock;
 
 /// Operation of a write.
@@ -230,13 +230,13 @@ impl Ledger {
     }
 }
 
-/// Values by key. Shared with readers outside of the replica's thread.
+/// Values by key.
 type State = BTreeMap<u8, Vec<u8>>;
 
 /// State machine of one process.
 pub(crate) struct SimMachine {
     epoch: u64,
-    state: Arc<Mutex<State>>,
+    state: State,
     /// Bit set of the command numbers applied by this process.
     seen: Vec<u64>,
     slot: u64,
@@ -252,12 +252,12 @@ impl SimMachine {
         ledger: Arc<Mutex<Ledger>>,
         application: Option<Instance>,
     ) -> Self {
-        let state = Arc::default();
+        let state = State::new();
         Self { epoch, state, seen: Vec::new(), slot: 0, index: 0, ledger, application }
     }
 
     fn change(&mut self, time_ms: u64, command: &Command, reply: &mut BytesMut) {
-        let mut state = lock(&self.state);
+        let state = &mut self.state;
         if lock(&self.ledger).corrupts == Some(self.epoch) {
             lock(&self.ledger).corrupts = None;
             state.insert(CORRUPTION_KEY, Vec::new());
@@ -344,7 +344,7 @@ impl SimMachine {
         if *first == epoch {
             numbers.push(number);
             ledger.applied.insert(number, slot);
-            let value = lock(&self.state).get(&command.key).cloned();
+            let value = self.state.get(&command.key).cloned();
             ledger.versions.entry(command.key).or_default().push((slot, value));
         } else if numbers.get(self.index) != Some(&number) {
             violation = Some(format!(
@@ -406,16 +406,8 @@ impl StateMachine for SimMachine {
                 reply.put_u64_le(context.slot.0);
                 application.query(context, query, reply, &self.ledger);
             }
-            _ => answer(&lock(&self.state), context, query, reply),
+            _ => answer(&self.state, context, query, reply),
         }
-    }
-
-    fn reader(&self) -> Option<Arc<dyn StateReader>> {
-        Some(Arc::new(SimReader {
-            state: Arc::clone(&self.state),
-            ledger: Arc::clone(&self.ledger),
-            application: self.application.as_ref().and_then(Instance::reader),
-        }))
     }
 
     fn next_deadline_ms(&self) -> Option<u64> {
@@ -431,7 +423,7 @@ impl StateMachine for SimMachine {
         let mut ledger = lock(&self.ledger);
         ledger.time_ms = ledger.time_ms.max(time_ms);
         if has_expired {
-            lock(&self.state).remove(&LOCK_KEY);
+            self.state.remove(&LOCK_KEY);
             ledger.locked.remove(&self.epoch);
         }
     }
@@ -441,7 +433,7 @@ impl StateMachine for SimMachine {
             application.set_time_back(by_ms, &self.ledger);
         }
         if let Some(deadline_ms) = self.lock_deadline_ms() {
-            lock(&self.state).insert(LOCK_KEY, (deadline_ms - by_ms).to_le_bytes().to_vec());
+            self.state.insert(LOCK_KEY, (deadline_ms - by_ms).to_le_bytes().to_vec());
         }
     }
 
@@ -450,7 +442,7 @@ impl StateMachine for SimMachine {
         if let Some(application) = &mut self.application {
             application.enter_new_cluster(time_ms, &self.ledger);
         }
-        let state = lock(&self.state);
+        let state = &self.state;
         let mut ledger = lock(&self.ledger);
         ledger.is_entered = true;
         let has_seen = |number: u32| {
@@ -502,24 +494,6 @@ impl StateMachine for SimMachine {
     }
 }
 
-struct SimReader {
-    state: Arc<Mutex<State>>,
-    ledger: Arc<Mutex<Ledger>>,
-    application: Option<Reader>,
-}
-
-impl StateReader for SimReader {
-    fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) -> bool {
-        if let [APPLICATION_KEY, query @ ..] = query {
-            let Some(application) = &self.application else { return false };
-            reply.put_u64_le(context.slot.0);
-            return application.query(context, query, reply, &self.ledger);
-        }
-        answer(&lock(&self.state), context, query, reply);
-        true
-    }
-}
-
 fn answer(state: &State, context: &Context, query: &[u8], reply: &mut BytesMut) {
     let held = query.first().and_then(|key| state.get(key));
     reply.put_u64_le(context.slot.0);
@@ -549,7 +523,7 @@ impl CheckpointView for SimView {
 
 impl SimMachine {
     fn lock_deadline_ms(&self) -> Option<u64> {
-        let deadline = lock(&self.state).get(&LOCK_KEY)?.first_chunk().copied()?;
+        let deadline = self.state.get(&LOCK_KEY)?.first_chunk().copied()?;
         Some(u64::from_le_bytes(deadline))
     }
 
@@ -562,7 +536,7 @@ impl SimMachine {
         {
             out.put_u64_le(*word);
         }
-        for (key, value) in &*lock(&self.state) {
+        for (key, value) in &self.state {
             out.put_u8(*key);
             out.put_u32_le(value.len() as u32);
             out.put_slice(value);
@@ -576,7 +550,7 @@ impl SimMachine {
         self.index = word()? as usize;
         let count = word()?;
         self.seen = (0..count).map(|_| word()).collect::<Option<_>>()?;
-        let mut state = lock(&self.state);
+        let state = &mut self.state;
         state.clear();
         while let Some((key, rest)) = image.split_first() {
             image = rest;

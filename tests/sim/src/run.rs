@@ -488,8 +488,7 @@ fn read_before_any_write(world: &mut World, deadline: u64) {
             }
             let Some(process) = &world.replicas[node].process else { continue };
             let handle = process.handle.clone();
-            let clock = world.replicas[node].clock(world.now, world.shape.rates[node]);
-            world.clients.read(client, &handle, clock);
+            world.clients.read(client, &handle);
             world.wake(node);
             world.after_clients(Vec::new());
         }

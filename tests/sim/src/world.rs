@@ -634,8 +634,7 @@ impl World {
         };
         let handle = process.handle.clone();
         let at = self.replica_state(node);
-        let clock = self.replicas[node].clock(self.now, self.shape.rates[node]);
-        self.clients.send_random(client, &handle, &self.shape, &mut self.client_random, at, clock);
+        self.clients.send_random(client, &handle, &self.shape, &mut self.client_random, at);
         self.exchange(node);
         self.after_clients(Vec::new());
         self.wake(node);

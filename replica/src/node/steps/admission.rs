@@ -449,7 +449,7 @@ impl Admission<'_> {
             return;
         }
         if !self.core.is_leader() {
-            // Rule R15. Ballots grow along the way, so that no command runs in a circle.
+            // Rule R14. Ballots grow along the way, so that no command runs in a circle.
             if let Some(leader) = self.core.other_leader().filter(|leader| *leader != from) {
                 self.links.post(leader, &Message::Forward { groups });
             }

@@ -464,13 +464,6 @@ impl Checkpointer<'_> {
             storage.ahead = None;
             storage.on_committed(slot, 0);
         }
-        let outdated_at_ms = self.application.summary.outdated_at_ms();
-        self.env.shared.lease_reads.on_applied(
-            slot,
-            head.time_ms,
-            head.set_back_ms,
-            outdated_at_ms,
-        );
         // A backup names the members of another cluster.
         let configurations = self.application.state().map(|it| it.configurations(self.record));
         self.core.on_checkpoint(

@@ -384,14 +384,7 @@ impl Executor<'_> {
     /// All values up to `slot` are applied.
     pub(crate) fn note_applied(&mut self, slot: Slot) {
         self.env.shared.applied.store(slot.0, Ordering::Release);
-        let summary = &self.application.summary;
-        self.env.shared.publish_limit(summary.limit);
-        self.env.shared.lease_reads.on_applied(
-            slot,
-            summary.time_ms,
-            summary.set_back_ms,
-            summary.outdated_at_ms(),
-        );
+        self.env.shared.publish_limit(self.application.summary.limit);
         self.core.on_applied(slot);
         self.application.replay.pop_front_if(|entry| entry.slot <= slot);
     }
