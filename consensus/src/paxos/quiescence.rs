@@ -114,6 +114,8 @@ impl Idleness<'_> {
             && self.state.outbox.is_idle()
             && !self.reads.is_pending()
             && !self.catch_up.is_behind(self.state.commit_slot)
+            // A timer completes a repair, also when the last entry has arrived.
+            && !self.state.is_repairing()
             && !self.state.eligibility.log_failed
             && (self.state.eligibility.may_lead || !self.state.is_leader())
             && !self.state.is_transfer_likely()

@@ -52,11 +52,6 @@ pub(crate) struct DueCommands<'a> {
 }
 
 impl Replies {
-    /// For a single use, with room for `bytes`.
-    pub(crate) fn with_capacity(bytes: usize) -> Self {
-        Self { next: BytesMut::new(), items: BytesMut::with_capacity(bytes) }
-    }
-
     /// Makes room for `bytes` more, so that most replies need no allocation.
     pub(crate) fn reserve(&mut self, bytes: usize) {
         arena::reserve(&mut self.items, bytes);
