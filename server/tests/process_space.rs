@@ -115,6 +115,33 @@ fn long_one_small_disk_rejects_data_at_every_replica_and_deletions_end_that() {
 
 #[test]
 #[ignore = "a search, or slow: `.ci/run long`"]
+fn long_neither_scripts_nor_one_large_step_fill_the_disks() {
+    let Some((cluster, _disks)) = start("space-ceiling", [48, 48, 48]) else { return };
+    let mut client = client(&cluster, 1);
+    client.insist("EVAL return 0");
+    // The disks have reported their limits.
+    fill(&mut client);
+    assert_eq!(client.reply("DEL jobs"), Reply::Integer(1));
+
+    let script = b"for key = 1, 4 do redis.call('setrange', key, 4000000, 'x') end";
+    assert!(is_disk_low(&client.call(&[b"EVAL", script, b"0"])));
+    client.reply("MULTI");
+    (1..=4).for_each(|key| drop(client.reply(&format!("SETBIT {key} 32000000 1"))));
+    assert!(is_disk_low(&client.words("EXEC")));
+    assert_eq!(client.reply("DBSIZE"), Reply::Integer(0));
+
+    for number in 0..300 {
+        let source = [format!("return {number} --").as_bytes(), &VALUE].concat();
+        let outcome = client.call(&[b"SCRIPT", b"LOAD", &source]);
+        assert!(matches!(outcome, Outcome::Reply(Reply::Bulk(_))), "{number}: {outcome:?}");
+    }
+    assert!(fill(&mut client) >= 25);
+    ran(&["backup", &cluster.address(3), &text(&cluster.root.path().join("backup"))], 0);
+    assert_eq!(cluster.report(3).unwrap().checkpoints.failed, 0);
+}
+
+#[test]
+#[ignore = "a search, or slow: `.ci/run long`"]
 fn long_other_files_limit_the_data_only_on_the_disks_of_a_majority() {
     let Some((cluster, disks)) = start("space-other-files", [100, 100, 100]) else { return };
     let mut client = client(&cluster, 1);

@@ -57,7 +57,9 @@ impl Disk {
                 Some("checkpoint") => disk.checkpoints += bytes,
                 Some("segment" | "spare") => {
                     disk.log += bytes;
-                    disk.segment = disk.segment.max(bytes);
+                    // A larger segment holds one large record, and a checkpoint removes it.
+                    let is_least = disk.segment == 0 || (1..disk.segment).contains(&bytes);
+                    disk.segment = if is_least { bytes } else { disk.segment };
                 }
                 _ => {}
             }
@@ -165,12 +167,23 @@ mod tests {
     use quorate_pmem_log::checkpoint_disk_bytes_max;
 
     #[test]
-    fn two_checkpoints_and_a_log_fit_at_the_limit_whatever_the_replica_has_written() {
+    fn the_segment_of_a_large_value_does_not_lower_the_limit() {
+        let directory = tempfile::tempdir().unwrap();
+        for (name, bytes) in [("segment-1", 100), ("segment-2", 3_000), ("spare-3", 0)] {
+            std::fs::write(directory.path().join(name), vec![0; bytes]).unwrap();
+        }
+        let disk = Disk::files(directory.path()).unwrap();
+        assert_eq!((disk.segment, disk.log), (100, 3_100));
+    }
+
+    #[test]
+    fn two_checkpoints_and_a_log_fit_at_the_ceiling_whatever_the_replica_has_written() {
         for size in (4..200).map(|step: u64| (step * step) << 20) {
             let empty = Disk { size, free: size, segment: 2 << 20, ..Disk::default() };
             let limit = empty.data_bytes_max();
+            let ceiling = limit + limit / quorate_store::DISK_LIMIT_MARGIN;
             let needed =
-                2 * checkpoint_disk_bytes_max(limit) + limit / 2 + LOG_SEGMENTS * empty.segment;
+                2 * checkpoint_disk_bytes_max(ceiling) + limit / 2 + LOG_SEGMENTS * empty.segment;
             assert!(limit >= size / 10 && needed <= size, "{limit} of {size}");
 
             let used = Disk { free: size / 4, log: size / 2, checkpoints: size / 4, ..empty };

@@ -6,9 +6,22 @@
 //!
 //! A report lapses unless it is renewed. A replica that has failed or was removed cannot withdraw
 //! its own, and must not limit the others for good.
+//!
+//! # Why there is also a ceiling
+//!
+//! As in Redis, a command is admitted while the state is below the limit, however much it then
+//! adds, and some commands that add a little are always admitted. Memory forgives that, but a state
+//! whose checkpoint does not fit the disk stops the cluster for good: the log cannot be trimmed,
+//! and at last has no room for a deletion. So a command of any kind is undone if it leaves the
+//! state larger than before and more than a sixteenth above the limit. The disks have room for
+//! that sixteenth.
 
+use crate::budget::{Budget, WORK_MAX};
 use crate::collection::{Collection, Kind};
+use crate::command::Command;
 use crate::frame::{put_varint, take_varint};
+use crate::store::{Store, put_error};
+use crate::transaction::{NUMBER_BYTES_MAX, TRANSACTION_REJECTED};
 use crate::tree::Element;
 use bytes::BytesMut;
 
@@ -19,12 +32,19 @@ pub const DISK_LIMIT_LIFETIME_MS: u64 = 15_000;
 pub const DISK_LOW: &str = "OOM command not allowed when disk space is low: delete data, or free \
     disk space. `quorate status` names the replica";
 
+/// The error for a command that would take the state above the ceiling.
+pub(crate) const NO_ROOM: &str = "OOM command not allowed when disk space is low: it adds more \
+    data than the disks have room for; nothing was executed";
+
+/// The ceiling is above a limit by this part of it, and scripts may take this part of it.
+pub const DISK_LIMIT_MARGIN: u64 = 16;
+
 /// A replica's report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DiskLimit {
     /// The replica.
     pub replica: u16,
-    /// The most [`crate::Store::memory_bytes`] for which its disk can hold log and checkpoints.
+    /// The most [`crate::Store::stored_bytes`] for which its disk can hold log and checkpoints.
     /// `u64::MAX` withdraws the report.
     pub bytes: u64,
     /// The limit applies once the data has reached more limits than this, including itself.
@@ -47,6 +67,89 @@ fn decode(element: &Element) -> Option<(DiskLimit, u64)> {
     let (tolerated, mut rest) = element.value().split_first()?;
     let limit = DiskLimit { replica, bytes: take_varint(&mut rest)?, tolerated: *tolerated };
     Some((limit, take_varint(&mut rest)?))
+}
+
+impl Store {
+    /// The size of everything that a checkpoint contains and that clients can enlarge: the data,
+    /// the scripts, and the names of the subscriptions.
+    pub fn stored_bytes(&self) -> u64 {
+        let names: usize = self.subscriptions.0.values().map(Collection::bytes).sum();
+        (self.memory_bytes() + self.scripts.bytes() + names) as u64
+    }
+
+    /// The limit of a replica's disk by which commands that add data fail, if there is one.
+    pub fn reached_disk_limit(&self) -> Option<DiskLimit> {
+        self.disks.reached(|| self.stored_bytes(), self.time_ms)
+    }
+
+    /// Whether the state has grown from `before` bytes to a size above the ceiling.
+    pub(crate) fn has_outgrown_disks(&self, before: u64) -> bool {
+        self.stored_bytes() > before && self.is_above_ceiling(0)
+    }
+
+    #[inline]
+    fn is_above_ceiling(&self, added: u64) -> bool {
+        let without_margin = || {
+            let bytes = self.stored_bytes() + added;
+            bytes - bytes / (DISK_LIMIT_MARGIN + 1)
+        };
+        self.disks.reached(without_margin, self.time_ms).is_some()
+    }
+
+    /// Whether scripts of this size take more than their part of a disk's limit.
+    pub(crate) fn do_scripts_crowd_disks(&self, bytes: usize) -> bool {
+        self.disks.reached(|| bytes as u64 * DISK_LIMIT_MARGIN, self.time_ms).is_some()
+    }
+
+    /// Whether a command of `length` bytes needs [`Store::execute_below_ceiling`]. Few do: its
+    /// savepoint makes a change in place copy the whole value.
+    #[inline]
+    pub(crate) fn may_outgrow_disks(&self, command: &Command<'_>, length: usize) -> bool {
+        if self.disks.0.len() == 0 {
+            return false;
+        }
+        let beyond_length = match command {
+            // The leader has checked the script on the same state (rule S13).
+            Command::Effects { .. } => return false,
+            Command::SetRange { offset, .. } => (*offset).min(WORK_MAX),
+            Command::Collection { operation, .. } if operation.changes_string() => {
+                self.limits.max_value_bytes as u64
+            }
+            // Each further byte costs work.
+            Command::Collection { .. }
+            | Command::Transaction { .. }
+            | Command::MSet { .. }
+            | Command::Subscribed { .. } => WORK_MAX,
+            _ => NUMBER_BYTES_MAX as u64,
+        };
+        self.is_above_ceiling(length as u64 + beyond_length)
+    }
+
+    /// Executes a command, and undoes it if the state has outgrown the disks.
+    #[cold]
+    pub(crate) fn execute_below_ceiling(
+        &mut self,
+        command: &Command<'_>,
+        budget: &mut Budget,
+        reply: &mut BytesMut,
+    ) {
+        let before = self.stored_bytes();
+        let start = reply.len();
+        let savepoint = self.savepoint();
+        self.execute(command, budget, reply);
+        if !self.has_outgrown_disks(before) {
+            return self.release(savepoint);
+        }
+
+        self.roll_back(savepoint);
+        reply.truncate(start);
+        match command {
+            Command::Transaction { .. } => {
+                put_error(reply, &format!("{TRANSACTION_REJECTED}{NO_ROOM}"));
+            }
+            _ => put_error(reply, NO_ROOM),
+        }
+    }
 }
 
 impl Disks {

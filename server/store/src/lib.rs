@@ -46,7 +46,7 @@ pub use checkpoint::{FrozenStore, FrozenView, IMAGE_FORMAT};
 pub use collection::{Collection, Kind};
 pub use command::{Command, Condition, ExpireOptions, Expiry, Malformed, SetForm, TtlForm};
 pub use database::{DATABASES, Database, Item};
-pub use disks::{DISK_LIMIT_LIFETIME_MS, DISK_LOW, DiskLimit};
+pub use disks::{DISK_LIMIT_LIFETIME_MS, DISK_LIMIT_MARGIN, DISK_LOW, DiskLimit};
 pub use events::{Change, Event, Recorded, TooManyEvents};
 pub use items::{Args, Items, ItemsIter, PackedItems, Span};
 pub use number::{FloatError, add_decimals, format_double, parse_integer};

@@ -19,6 +19,7 @@
 use crate::budget::{Budget, TOO_MUCH_WORK, WORK_MAX, exceeded_limit};
 use crate::code::Code;
 use crate::command::{Command, split_database};
+use crate::disks::NO_ROOM;
 use crate::frame::{SLACK_BYTES, take_bytes};
 use crate::items::{Items, PackedItems};
 use crate::reply::{Token, take_reply};
@@ -333,6 +334,7 @@ impl Store {
         self.sequence += 1;
         self.select(database);
         let mut budget = Budget::new(max_reply_bytes);
+        let before = self.stored_bytes();
         let writes = PackedItems::default();
         let mut workspace = Workspace {
             store: self,
@@ -348,6 +350,9 @@ impl Store {
             if is_not_resolved(&reply) {
                 // The front end would run the script again.
                 return Err(RESERVED_REPLY.into());
+            }
+            if workspace.store.has_outgrown_disks(before) {
+                return Err(NO_ROOM.into());
             }
             let effects = encode(&workspace.writes, &workspace.hasher, &reply);
             if effects.len() <= bytes_max { Ok(effects) } else { Err(TOO_LARGE.into()) }
@@ -417,7 +422,11 @@ impl Store {
         if self.scripts.find(sha).is_some() {
             return;
         }
-        while self.scripts.len() > 0 && self.scripts.bytes() + source.len() > SCRIPTS_BYTES_MAX {
+        let is_crowded = |store: &Self| {
+            let bytes = store.scripts.bytes() + source.len();
+            bytes > SCRIPTS_BYTES_MAX || store.do_scripts_crowd_disks(bytes)
+        };
+        while self.scripts.len() > 0 && is_crowded(self) {
             // No place in the order of hashes is always the next to go.
             self.scripts.remove_at((self.sequence % self.scripts.len() as u64) as usize);
         }

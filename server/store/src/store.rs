@@ -7,7 +7,7 @@ use crate::budget::{Budget, Limits};
 use crate::collection::{Collection, Kind};
 use crate::command::Command;
 use crate::database::Database;
-use crate::disks::{DISK_LOW, DiskLimit, Disks};
+use crate::disks::{DISK_LOW, Disks};
 use crate::events::Events;
 use crate::frame::take_bytes;
 use crate::journal::Journal;
@@ -138,7 +138,8 @@ impl Store {
     ) {
         self.advance(now_ms);
         self.sequence += 1;
-        self.events.earn(command.len());
+        let length = command.len();
+        self.events.earn(length);
         let (database, command) = match Command::decode_addressed(command) {
             Ok(addressed) => addressed,
             Err(malformed) => return put_error(reply, &format!("ERR {malformed}")),
@@ -146,7 +147,12 @@ impl Store {
 
         let max_bytes = max_reply_bytes.min(self.limits.max_reply_bytes);
         self.select(database);
-        self.execute(&command, &mut Budget::new(max_bytes), reply);
+        let mut budget = Budget::new(max_bytes);
+        if self.may_outgrow_disks(&command, length) {
+            self.execute_below_ceiling(&command, &mut budget, reply);
+        } else {
+            self.execute(&command, &mut budget, reply);
+        }
         self.selected = 0;
         self.free_discarded();
     }
@@ -323,21 +329,17 @@ impl Store {
         self.memory_max
     }
 
-    /// The limit of a replica's disk by which commands that add data fail, if there is one.
-    pub fn reached_disk_limit(&self) -> Option<DiskLimit> {
-        self.disks.reached(|| self.memory_bytes() as u64, self.time_ms)
-    }
-
     /// Checks the limits of memory and disks for a command that adds data, as if the store had
     /// `added` more bytes already.
     ///
     /// # Errors
     /// The reply to that command.
     pub(crate) fn check_room(&self, added: usize) -> Result<(), &'static str> {
-        let bytes = || (self.memory_bytes() + added) as u64;
-        if self.memory_max.is_some_and(|max| max > 0 && bytes() >= max) {
+        let is_full = |max| max > 0 && (self.memory_bytes() + added) as u64 >= max;
+        if self.memory_max.is_some_and(is_full) {
             return Err(OUT_OF_MEMORY);
         }
+        let bytes = || self.stored_bytes() + added as u64;
         self.disks.reached(bytes, self.time_ms).map_or(Ok(()), |_| Err(DISK_LOW))
     }
 

@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 /// Upper bound of what a transaction adds to its encoded commands and watched keys.
 pub const TRANSACTION_OVERHEAD_BYTES: usize = 40;
 /// Upper bound of the length of a number that `INCRBYFLOAT` stores.
-const NUMBER_BYTES_MAX: usize = 16 << 10;
+pub(crate) const NUMBER_BYTES_MAX: usize = 16 << 10;
 /// Begins the error of a transaction that the store rejects as a whole.
 pub const TRANSACTION_REJECTED: &str = "EXECABORT Transaction discarded because of: ";
 

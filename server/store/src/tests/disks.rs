@@ -14,7 +14,7 @@ fn takes_data(store: &mut Store, now_ms: u64) -> bool {
 
 #[test]
 fn one_small_disk_rejects_further_data_until_data_is_deleted_or_its_report_ends() {
-    let small = DiskLimit { replica: 3, bytes: 10, tolerated: 0 };
+    let small = DiskLimit { replica: 3, bytes: 320, tolerated: 0 };
     let mut store = Store::default();
     report(&mut store, 1, small);
     report(&mut store, 1, DiskLimit { replica: 1, bytes: 1 << 30, tolerated: 0 });
@@ -36,7 +36,7 @@ fn a_tolerated_limit_needs_a_second_one_that_is_reached_and_survives_a_checkpoin
     let limit = |replica, bytes| DiskLimit { replica, bytes, tolerated: 1 };
     let mut store = Store::default();
     report(&mut store, 1, limit(1, 0));
-    report(&mut store, 1, limit(2, 10));
+    report(&mut store, 1, limit(2, 320));
     assert!(takes_data(&mut store, 1));
 
     let mut image = BytesMut::new();
@@ -45,4 +45,60 @@ fn a_tolerated_limit_needs_a_second_one_that_is_reached_and_survives_a_checkpoin
     let mut restored = Store::restore(Limits::default(), &image).expect("its own image");
     assert!(!takes_data(&mut restored, 1));
     assert_eq!(restored.reached_disk_limit(), Some(limit(1, 0)));
+}
+
+/// A store with one small value, whose disks have room for `bytes`.
+fn limited_to(bytes: u64) -> Store {
+    let mut store = Store::default();
+    report(&mut store, 1, DiskLimit { replica: 1, bytes, tolerated: 0 });
+    assert!(takes_data(&mut store, 1));
+    store
+}
+
+#[test]
+fn no_command_takes_the_state_above_the_ceiling() {
+    let long = [b'n'; 200_000];
+    let range = |key, offset| Command::SetRange { key, offset, value: b"x" };
+    let mut names = PackedItems::default();
+    Subscriptions::push_count(&mut names, &long, false, 1);
+    let commands = [
+        encode(&range(b"key", 200_000)),
+        exec(&[], &[range(b"one", 60_000), range(b"two", 60_000)]),
+        encode(&Command::Append { key: b"key", value: &long }),
+        encode(&Command::Rename { from: b"key", to: &long, only_if_absent: false }),
+        encode(&Command::Subscribed { replica: 1, is_reset: false, counts: names.items() }),
+        encode(&Command::ScriptLoad { sha: b"sha", source: &long }),
+    ];
+    for command in commands {
+        let mut store = limited_to(100_000);
+        let before = (store.digest(), store.stored_bytes());
+        let mut reply = BytesMut::new();
+        store.apply(1, &command, &mut reply);
+        assert!(show(&reply).ends_with(crate::disks::NO_ROOM), "{}", show(&reply));
+        assert_eq!((store.digest(), store.stored_bytes()), before);
+
+        // The command that reaches the limit may end in the margin.
+        assert_eq!(apply(&mut store, 1, &range(b"key", 105_000)), "105001");
+        assert!(!takes_data(&mut store, 1));
+    }
+}
+
+#[test]
+fn a_state_above_the_ceiling_can_shrink() {
+    let mut store = limited_to(100_000);
+    assert_eq!(apply(&mut store, 1, &set("other", "value", Expiry::None)), "OK");
+    report(&mut store, 1, DiskLimit { replica: 1, bytes: 1, tolerated: 0 });
+    assert_eq!(apply(&mut store, 1, &Command::GetDel { key: b"key" }), "\"value\"");
+    assert_eq!(apply(&mut store, 1, &Command::FlushDb), "OK");
+    assert!(store.is_empty());
+}
+
+#[test]
+fn scripts_are_forgotten_before_they_take_the_room_of_data() {
+    let mut store = limited_to(100_000);
+    for number in 0..200_u8 {
+        apply(&mut store, 1, &Command::ScriptLoad { sha: &[number], source: &[0; 1_000] });
+        assert!(store.scripts.find(&[number]).is_some());
+    }
+    assert!(store.stored_bytes() < 7_000 && takes_data(&mut store, 1));
 }
