@@ -43,6 +43,18 @@ fn limit_is_changed_by_one_command_and_no_file_can_stop_commits() {
     let outcome = client.call(&[b"SET", b"long", &vec![b'v'; 7 * MIB]]);
     assert!(outcome.is_ok(), "{outcome:?}");
 
+    // A replica that has restarted cannot know the limit before it has reached a leader. It neither
+    // reports that of its file, nor ends a connection because of it.
+    cluster.kill_all();
+    cluster.restart(1);
+    let mut alone = Client::new(&cluster.address(1));
+    alone.insist("PING");
+    assert!(format!("{:?}", alone.words("CONFIG GET proto-max-bulk-len")).contains("LOADING"));
+    assert!(matches!(alone.call(&[b"ECHO", &vec![b'v'; 2 * MIB]]), Outcome::Reply(Reply::Bulk(_))));
+    (2..=3).for_each(|node| cluster.restart(node));
+    let mut client = Client::new(&cluster.address(follower));
+    client.insist("STRLEN long");
+
     // The long value is near the end of each log when the limit falls, and when all restart.
     assert!(client.words("CONFIG SET proto-max-bulk-len 4kb").is_ok());
     cluster.kill_all();

@@ -132,6 +132,12 @@ pub trait Backend: Clone + Send + Sync + 'static {
         async { Err("ERR there is no cluster to create without replication".into()) }
     }
 
+    /// Whether [`Backend::size_limits`] and the limit of [`Backend::memory`] are those of the
+    /// cluster. After a start they are not, until the replica has caught up with a leader.
+    fn knows_settings(&self) -> bool {
+        true
+    }
+
     /// The limits that are in force. Each batch asks for them, so this must be cheap.
     fn size_limits(&self) -> SizeLimits {
         SizeLimits::default()

@@ -50,6 +50,9 @@ pub struct ReplicaBackend {
     broker: Arc<Broker>,
     /// Whether the state has been up to date since the start.
     is_loaded: Arc<AtomicBool>,
+    /// Whether the state has included every write that was acknowledged before the start. Until
+    /// then, the settings that it contains may be outdated, or still those of the file.
+    is_current: Arc<AtomicBool>,
     /// Whether a client has asked for the leader since the last announcement interval.
     is_leader_wanted: Arc<AtomicBool>,
 }
@@ -70,6 +73,7 @@ impl ReplicaBackend {
             health,
             broker,
             is_loaded: Arc::default(),
+            is_current: Arc::default(),
             is_leader_wanted: Arc::default(),
         }
     }
@@ -98,6 +102,20 @@ impl ReplicaBackend {
     fn is_loading(&self, status: &Status) -> bool {
         !self.is_loaded.load(Ordering::Relaxed)
             && status.applied_slot.0 + LATE_SLOTS < status.commit_slot.0
+    }
+
+    /// Waits until this replica knows the settings of the cluster.
+    async fn catch_up(&self) -> Result<(), SubmitError> {
+        self.handle.barrier().await.map_err(Self::submit_error)?;
+        self.is_current.store(true, Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Learns the settings of the cluster as soon as there is a leader, also without a client.
+    pub(crate) async fn learn_settings(self) {
+        while self.handle.leader().is_none() || self.catch_up().await.is_err() {
+            tokio::time::sleep(STATUS_INTERVAL).await;
+        }
     }
 
     /// Rejects a command at a follower in `Redirect` mode.
@@ -218,6 +236,9 @@ impl Backend for ReplicaBackend {
     async fn write(&self, count: usize, commands: Commands) -> Result<Bytes, SubmitError> {
         self.check_loaded().await?;
         self.check_leader()?;
+        if !self.knows_settings() {
+            Box::pin(self.catch_up()).await?;
+        }
         if self.health.keyspace.low_disk().is_some() && only_add_data(&commands) {
             Box::pin(self.check_disk()).await?;
         }
@@ -366,8 +387,18 @@ impl Backend for ReplicaBackend {
     }
 
     #[inline]
+    fn knows_settings(&self) -> bool {
+        self.is_current.load(Ordering::Relaxed)
+    }
+
+    #[inline]
     fn size_limits(&self) -> SizeLimits {
-        let command_bytes = self.handle.command_bytes_max();
+        // A request that the cluster permits must not end its connection. One that it does not
+        // permit is rejected when it is proposed.
+        let command_bytes = match self.knows_settings() {
+            true => self.handle.command_bytes_max(),
+            false => VALUE_BYTES_RANGE.end() + COMMAND_OVERHEAD_BYTES,
+        };
         let value_bytes = command_bytes.saturating_sub(COMMAND_OVERHEAD_BYTES);
         // A backup from the library may have a lower limit, which a client must be able to raise.
         let value_bytes = value_bytes.max(*VALUE_BYTES_RANGE.start());
@@ -385,7 +416,9 @@ impl Backend for ReplicaBackend {
             return Err(format!("ERR CONFIG SET failed - proto-max-bulk-len takes {min} to {max}"));
         };
         let outcome = self.handle.set_command_bytes_max(bytes + COMMAND_OVERHEAD_BYTES).await;
-        outcome.map_err(|failure| Self::submit_error(failure).to_string())
+        outcome.map_err(|failure| Self::submit_error(failure).to_string())?;
+        self.is_current.store(true, Ordering::Relaxed);
+        Ok(())
     }
 
     fn info(&self) -> String {

@@ -106,6 +106,7 @@ async fn run(config: &Config, stop_with_stdin: bool) -> Result<()> {
     tokio::spawn(super::disk::watch(Arc::clone(&health)));
     tokio::spawn(Arc::clone(&health).watch(Arc::clone(&broker)));
     let backend = backend(config, health, broker);
+    tokio::spawn(backend.clone().learn_settings());
     tokio::spawn(backend.clone().report_subscriptions());
     tokio::spawn(backend.clone().announce_leaders(settings.sentinel_name.clone()));
     let stop = async {

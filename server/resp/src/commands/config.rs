@@ -100,6 +100,13 @@ fn get(session: &Session, patterns: Args<'_>, backend: &impl Backend, writer: &m
 
     let is_wanted = |name: &str| patterns.iter().any(|it| glob::matches(it, name.as_bytes(), true));
     let wanted: Vec<_> = known.iter().filter(|(name, _)| is_wanted(name)).collect();
+    let is_replicated = |name: &str| matches!(name, "maxmemory" | "proto-max-bulk-len");
+    if !backend.knows_settings() && wanted.iter().any(|(name, _)| is_replicated(name)) {
+        return writer.error(
+            "LOADING the cluster holds this setting, and this replica has not caught up with a \
+             leader yet: try again",
+        );
+    }
     writer.map(wanted.len());
     for (name, value) in wanted {
         writer.bulk(name.as_bytes());
