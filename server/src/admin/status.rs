@@ -405,8 +405,9 @@ fn no_leader(polls: &[Poll], newest: Option<&Status>) -> String {
         format!(
             "NO LEADER: {up} of {total} replicas are up, but only {voting} still have their voting \
              state, and {majority} are needed. With `memory` durability, a majority that restarted \
-             has lost the data. Save what a replica still has with `quorate backup`, then stop all \
-             replicas, restart them, and run `quorate init` to begin with an empty cluster"
+             has lost the data; a replica that has not restarted still answers after `QUORATE READ \
+             STALE`. Stop all replicas, restart them, and run `quorate init`. The new cluster is \
+             empty, unless you restore a backup first"
         )
     } else if voting < majority {
         format!(

@@ -90,7 +90,7 @@ fn restore(backup: &Path, configs: &[Config]) -> Result<()> {
     }
     let mut progress = Progress::new("restored");
     progress.set_total(bytes);
-    let input = Counted { input: header.chain(input), progress };
+    let mut input = Counted { input: header.chain(input), progress };
     if is_rdb {
         let keys = import(input, identity, &members).with_context(failed)?;
         let seconds = started.elapsed().as_secs_f64();
@@ -98,12 +98,12 @@ fn restore(backup: &Path, configs: &[Config]) -> Result<()> {
         return Ok(());
     }
 
-    let restored = quorate_replica::restore(input, &members, random);
+    let restored = quorate_replica::restore(&mut input, &members, random);
     let restored = restored.with_context(failed)?;
 
     print(&format!(
         "restored {} MB in {:.1} s, all writes up to slot {} of cluster {:016x}\n",
-        megabytes(bytes),
+        megabytes(input.progress.done()),
         started.elapsed().as_secs_f64(),
         restored.slot,
         restored.source
