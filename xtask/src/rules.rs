@@ -21,9 +21,9 @@ const SPEC: &str = "docs/spec/";
 const MODELS: [&str; 2] = ["tests/proof/model.py", "tests/proof/clusters.py"];
 const PROOF_PAGE: &str = "docs/proof.md";
 
-/// The groups of rules that the proof does not reach. Only the simulator checks them, so each needs
-/// a mutation which shows that a random run would notice.
-const SIMULATED_GROUPS: [char; 2] = ['S', 'K'];
+/// The groups of rules that the replay against the proof does not reach. Only the simulator checks
+/// their code, so each needs a mutation which shows that a random run would notice.
+const SIMULATED_GROUPS: [char; 3] = ['S', 'K', 'N'];
 
 /// Files that may cite rules. Elsewhere the same letters number clauses of the transport contract
 /// or rows of the fault catalogue.

@@ -188,7 +188,7 @@ fn build() -> Result<BTreeMap<&'static str, PathBuf>, String> {
     build.current_dir(directory.join("source")).env("CARGO_TARGET_DIR", directory.join("build"));
     build.env("RUSTFLAGS", "--cap-lints=allow");
     let format = "--message-format=json-render-diagnostics";
-    build.args(["build", "-q", "--locked", format, "--bins"]);
+    build.args(["build", "-q", "--locked", "--profile=search", format, "--bins"]);
     for package in ["quorate-tests", "quorate-sim"] {
         build.args(["-p", package]);
     }
