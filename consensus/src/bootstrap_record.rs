@@ -30,7 +30,8 @@ pub struct LostCluster {
     pub certain: Slot,
     /// The last slot that was kept.
     pub last: Slot,
-    /// The lowest ballot of the slots in between; zero if one of them was empty.
+    /// The lowest ballot of the slots in between; zero if one of them was empty, and the highest
+    /// ballot if the recovery cannot have lost a chosen value.
     pub ballot_min: Ballot,
 }
 

@@ -46,6 +46,16 @@ pub(crate) enum Replaced {
     NotNeeded,
 }
 
+/// What `recover` has reported.
+struct Promise {
+    /// The slot up to which it keeps the old log.
+    kept: Slot,
+    /// The slot up to which its last attempt could still tell that. A storage beyond it may be
+    /// refused.
+    proven: Slot,
+    remedy: Remedy,
+}
+
 /// The survivors of a recovery, and copies of their disks by replica.
 struct Directories {
     /// The first one becomes the new cluster.
@@ -141,7 +151,8 @@ impl World {
 
     fn recover(&mut self, mut directories: Directories, random: &mut Random) {
         let node = directories.survivors[0];
-        let Some((kept, remedy)) = self.carry_out(&mut directories, random) else { return };
+        let Some(promise) = self.carry_out(&mut directories, random) else { return };
+        let Promise { kept, proven, remedy } = promise;
         let stored = self.backup_of_storage(node);
         let storage = lock(&self.replicas[node].storage).clone();
         let voters = self.checks.members.newest().map(|(_, current)| current.voters.len());
@@ -157,7 +168,7 @@ impl World {
         *lock(&replica.storage) = storage;
         replica.contacts = Some((0..self.shape.nodes).collect());
         replica.was_damaged = true;
-        replica.may_refuse = stored.as_ref().is_some_and(|stored| stored.slot > kept);
+        replica.may_refuse = stored.as_ref().is_some_and(|stored| stored.slot > proven);
         self.checks.committed =
             directories.disks[node].read_log().map_or(0, |log| log.recovered().commit_slot.0);
         self.heal(vec![node]);
@@ -176,13 +187,8 @@ impl World {
         self.check_successor();
     }
 
-    /// Runs `recover` until it completes; the machine may fail meanwhile. Returns the slot up to
-    /// which the command has promised to keep the old log.
-    fn carry_out(
-        &mut self,
-        directories: &mut Directories,
-        random: &mut Random,
-    ) -> Option<(Slot, Remedy)> {
+    /// Runs `recover` until it completes; the machine may fail meanwhile.
+    fn carry_out(&mut self, directories: &mut Directories, random: &mut Random) -> Option<Promise> {
         let node = directories.survivors[0];
         let applied = lock(&self.ledger).last_slot().max(self.checks.committed);
         let mut promise = None;
@@ -212,10 +218,12 @@ impl World {
                 return None;
             }
             // A repetition with the same directories keeps what the first attempt has promised.
-            promise.get_or_insert(match may_lose {
+            let (kept, remedy) = match may_lose {
                 true => (certain, Remedy::Recover),
                 false => (last, Remedy::RecoverWithoutLoss),
-            });
+            };
+            let first = promise.get_or_insert(Promise { kept, proven: kept, remedy });
+            first.proven = first.proven.min(kept);
 
             let disk = Arc::clone(&directories.disks[node]);
             if random.chance(400_000) {
