@@ -100,6 +100,12 @@ impl World {
             if self.replicas[node].is_gone {
                 self.wipe(node);
             }
+            // A member with an empty disk needs no new addresses: the cluster finds it (rule N10).
+            let newest = self.checks.members.newest();
+            let is_member = newest.is_some_and(|(_, current)| current.names(node_id(node)));
+            if is_member && !self.replicas[node].medium.has_cluster() && !added.contains(&node) {
+                continue;
+            }
             // "All known members were replaced while a replica was offline."
             if leader.is_some_and(|leader| leader != node && !self.has_contact(node, leader)) {
                 match self.shape.profile.kind {
