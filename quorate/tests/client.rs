@@ -22,10 +22,17 @@ impl StateMachine for Sum {
         reply.extend_from_slice(self.0.to_string().as_bytes());
     }
 
-    fn query(&self, _: &Context, _: &[u8], reply: &mut BytesMut) {
+    fn query(&self, _: &Context, query: &[u8], reply: &mut BytesMut) {
         reply.extend_from_slice(self.0.to_string().as_bytes());
+        if query == b"panic" {
+            PANICS.fetch_add(1, Ordering::Relaxed);
+            // Without the hook, which may take seconds for a backtrace.
+            std::panic::resume_unwind(Box::new("a defect"));
+        }
     }
 }
+
+static PANICS: AtomicU64 = AtomicU64::new(0);
 
 fn cluster(count: u16) -> Vec<Replica> {
     let peers = loopback_addresses(count);
@@ -188,6 +195,23 @@ fn commands_in_flight_survive_a_leader_failure() {
         assert_eq!(one.wait().unwrap(), number.to_string());
     }
     assert_eq!(client.query(b"", Consistency::Linearizable).wait().unwrap(), "501");
+}
+
+// Rule R15.
+#[test]
+fn a_query_that_panics_fails_alone_and_is_not_repeated() {
+    let replicas = cluster(3);
+    let client = Client::connect(addresses(&replicas)).unwrap();
+    assert_eq!(client.propose(b"1").wait().unwrap(), "1");
+
+    let outcome = client.query(b"panic", Consistency::Linearizable).wait();
+    let reason = Reason::QueryFailed("it panicked: a defect".into());
+    assert_eq!(outcome, Err(Failure::Rejected(reason)));
+    for (sum, replica) in (2..).zip(&replicas) {
+        assert_eq!(replica.handle().propose(b"1").wait().unwrap(), sum.to_string());
+    }
+    // A query that is in flight is sent again if the client changes to the leader.
+    assert!(PANICS.load(Ordering::Relaxed) <= 2);
 }
 
 #[test]

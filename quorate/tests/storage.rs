@@ -232,7 +232,7 @@ fn an_error_of_the_storage_is_no_reply() {
     let failed = Reason::StateMachineFailed;
     site.disk(1).with(|disk| disk.failing = "apply");
     let replica = site.start(1);
-    assert_eq!(replica.handle().propose(b"a").wait(), Err(Failure::Unknown(failed.clone())));
+    assert_eq!(replica.handle().propose(b"a").wait(), Err(Failure::Unknown(failed)));
     storage_failure(&replica);
     replica.stop();
 
@@ -241,7 +241,11 @@ fn an_error_of_the_storage_is_no_reply() {
     assert_eq!(read(&replica), b"a");
     site.disk(1).with(|disk| disk.failing = "query");
     let answer = replica.handle().query(b"", Consistency::Stale).wait();
-    assert_eq!(answer, Err(Failure::Rejected(failed)));
+    assert!(matches!(answer, Err(Failure::Rejected(Reason::QueryFailed(_)))), "{answer:?}");
+    // Only that query has failed.
+    site.disk(1).with(|disk| disk.failing = "");
+    replica.handle().propose(b"b").wait().unwrap();
+    assert_eq!(read(&replica), b"ab");
     replica.stop();
 
     site.disk(1).with(|disk| disk.failing = "position");
@@ -265,8 +269,8 @@ fn a_replica_whose_storage_has_failed_keeps_no_values_in_memory() {
     let site = Site::new(3);
     let replicas = [1, 2, 3].map(|node| site.start(node));
     read(&replicas[2]);
-    site.disk(3).with(|disk| disk.failing = "query");
-    replicas[2].handle().query(b"", Consistency::Stale).wait().unwrap_err();
+    site.disk(3).with(|disk| disk.failing = "apply");
+    replicas[2].handle().propose(b"a").wait().unwrap_err();
 
     for _ in 0..5 {
         replicas[0].handle().propose(&[b'f'; 10_000]).wait().unwrap();

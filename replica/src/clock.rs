@@ -16,12 +16,18 @@ pub struct Clock {
 /// clock was set or stopped; slewing changes the offset by far less.
 pub(crate) const CLOCK_JUMP_NANOS: i128 = 100_000_000;
 
+/// The monotonic time of a replica whose clock started at `start`.
+#[inline]
+pub(crate) fn elapsed(start: Instant) -> Nanos {
+    let elapsed = start.elapsed();
+    Nanos(elapsed.as_secs() * 1_000_000_000 + u64::from(elapsed.subsec_nanos()))
+}
+
 impl Clock {
     /// Reads the clocks of the system. Monotonic time counts from `start`.
     pub(crate) fn read(start: Instant) -> Self {
         let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let elapsed = start.elapsed();
-        let now = Nanos(elapsed.as_secs() * 1_000_000_000 + u64::from(elapsed.subsec_nanos()));
+        let now = elapsed(start);
         let wall_ms = wall.as_secs().wrapping_mul(1_000).wrapping_add(wall.subsec_millis().into());
         Self { now, wall_ms }
     }

@@ -52,7 +52,10 @@ impl StateMachine for Machine {
         reply.extend_from_slice(&[self.count]);
     }
 
-    fn query(&self, _: &Context, _: &[u8], reply: &mut BytesMut) {
+    fn query(&self, _: &Context, query: &[u8], reply: &mut BytesMut) {
+        if query == b"scan" {
+            std::thread::sleep(Duration::from_millis(15));
+        }
         reply.extend_from_slice(&[self.count]);
     }
 }
@@ -186,6 +189,20 @@ fn panic_names_the_command_and_leaves_the_log_and_the_vote() {
         assert!(reason.contains(part), "{reason}");
     }
     wait("no leader", || (0..3).all(|at| cluster.status(at).leader.is_none()).then_some(()));
+}
+
+// Rule R15.
+#[test]
+fn a_command_does_not_wait_for_all_queries_before_it() {
+    let cluster = Cluster::start();
+    let handle = cluster.replicas[cluster.leader()].handle();
+    let mut scans: Vec<_> = (0..300).map(|_| handle.query(b"scan", Consistency::Stale)).collect();
+    assert_eq!(&handle.propose(b"x").wait().unwrap()[..], [2]);
+
+    // The others are dropped, and no longer run.
+    let last = scans.pop().unwrap();
+    drop(scans);
+    assert_eq!(&last.wait().unwrap()[..], [2]);
 }
 
 #[test]

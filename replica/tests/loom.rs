@@ -11,7 +11,7 @@ mod handover;
 #[path = "../src/threads/parking.rs"]
 mod parking;
 
-use atomic::{AtomicBool, AtomicU64, Ordering, fence};
+use atomic::{AtomicBool, Ordering};
 use handover::{Handover, State};
 use loom::sync::{Arc, Condvar, Mutex, atomic};
 use loom::thread;

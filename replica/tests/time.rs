@@ -114,6 +114,21 @@ fn a_deadline_without_commands_gets_a_tick() {
 
 // Rule T5.
 #[test]
+fn a_deadline_in_the_past_gets_a_tick() {
+    let machine = Stamps::default();
+    let mut stepped = Stepped::start(machine.clone());
+    let handle = stepped.node.handle();
+    stepped.propose(&handle);
+
+    // The replica asks for the deadline after each task, and a query makes no time stamp.
+    *machine.deadline.lock().unwrap() = Some(1);
+    let _read = handle.query(b"", Consistency::Stale);
+    stepped.turns(10);
+    assert_eq!(machine.next_deadline_ms(), None);
+}
+
+// Rule T5.
+#[test]
 fn a_read_long_after_a_deadline_waits_for_its_tick() {
     let network = MemoryNetwork::new(1);
     let machines: [Stamps; 3] = Default::default();

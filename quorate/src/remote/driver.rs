@@ -441,37 +441,36 @@ impl Driver {
         }
     }
 
-    /// Queries have no side effects: a failed one is retried until its deadline.
+    /// Queries have no side effects: one that this replica could not run is retried until its
+    /// deadline. Returns the reason for that.
     fn on_query_outcome(
         &mut self,
         id: u64,
         outcome: Result<GroupOutcome, Failure>,
     ) -> Option<Reason> {
-        match outcome {
+        let outcome = match outcome {
             Ok(GroupOutcome::Applied(items)) => {
-                if let Some(query) = self.queries.remove(&id) {
-                    self.bytes.fetch_sub(query.items.len(), Ordering::Relaxed);
-                    query.reply.send(Ok(items));
-                }
                 self.queries_max = QUERIES_IN_FLIGHT_MAX.min(self.queries_max + 1);
-                None
+                Ok(items)
             }
-            Ok(_) => {
-                // The reply is too long for a frame, and would be again.
-                if let Some(query) = self.queries.remove(&id) {
-                    self.bytes.fetch_sub(query.items.len(), Ordering::Relaxed);
-                    query.reply.send(Err(Failure::Rejected(Reason::ReplyDropped)));
-                }
-                None
-            }
+            // The reply is too long for a frame, and would be again.
+            Ok(_) => Err(Failure::Rejected(Reason::ReplyDropped)),
+            // It would fail at each other replica, too, and cost each the same work.
+            Err(failure @ Failure::Rejected(Reason::QueryFailed(_))) => Err(failure),
             Err(Failure::Rejected(reason) | Failure::Unknown(reason)) => {
                 if let Some(query) = self.queries.get_mut(&id) {
                     query.sent = false;
                 }
                 self.queries_max = (self.queries_max / 2).max(1);
-                Some(reason)
+                return Some(reason);
             }
+        };
+
+        if let Some(query) = self.queries.remove(&id) {
+            self.bytes.fetch_sub(query.items.len(), Ordering::Relaxed);
+            query.reply.send(outcome);
         }
+        None
     }
 
     /// Releases the bytes that the stream freed; `before` is its earlier size.

@@ -233,22 +233,30 @@ const REASONS: [Reason; 10] = [
     Reason::NoCluster,
 ];
 
+/// The codes of the reasons that are followed by a text.
+const OTHER_REASON: u8 = 0;
+const QUERY_FAILED: u8 = u8::MAX;
+const TEXT_BYTES_MAX: usize = 4 << 10;
+
 fn put_reason(out: &mut BytesMut, status: u8, reason: &Reason) {
-    out.put_u8(status);
-    let code = REASONS.iter().position(|known| known == reason).map_or(0, |index| index + 1);
-    out.put_u8(code as u8);
-    if code == 0 {
-        out.put_slice(reason.to_string().as_bytes());
-    }
+    let (code, text) = match (reason, REASONS.iter().position(|known| known == reason)) {
+        (_, Some(index)) => (index as u8 + 1, String::new()),
+        (Reason::QueryFailed(cause), None) => (QUERY_FAILED, cause.clone()),
+        (_, None) => (OTHER_REASON, reason.to_string()),
+    };
+    out.put_slice(&[status, code]);
+    // The message of a panic may quote a query of any length.
+    out.put_slice(text[..text.floor_char_boundary(TEXT_BYTES_MAX)].as_bytes());
 }
 
 fn take_reason(body: &mut Bytes) -> Option<Reason> {
     if body.is_empty() {
         return None;
     }
-    match usize::from(body.get_u8()) {
-        0 => Some(Reason::Remote(String::from_utf8_lossy(body).into_owned())),
-        code => REASONS.get(code - 1).cloned(),
+    match body.get_u8() {
+        OTHER_REASON => Some(Reason::Remote(String::from_utf8_lossy(body).into_owned())),
+        QUERY_FAILED => Some(Reason::QueryFailed(String::from_utf8_lossy(body).into_owned())),
+        code => REASONS.get(usize::from(code) - 1).cloned(),
     }
 }
 
@@ -324,6 +332,7 @@ mod tests {
             Ok(GroupOutcome::Gap { expected: 9 }),
             Ok(GroupOutcome::NoSession),
             Err(Failure::Rejected(Reason::NoLeader)),
+            Err(Failure::Rejected(Reason::QueryFailed("a panic".into()))),
             Err(Failure::Unknown(Reason::Remote("words".into()))),
         ];
         let node = NodeId(3);

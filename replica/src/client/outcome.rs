@@ -91,6 +91,10 @@ pub enum Reason {
     /// The state machine of this replica panicked, or its storage failed.
     #[error("the state machine of this replica failed: use another replica, and see its status")]
     StateMachineFailed,
+    /// The query panicked, or returned the quoted error. Nothing else is affected, and a remote
+    /// client does not repeat it at another replica.
+    #[error("the query failed: {0}")]
+    QueryFailed(String),
     /// The state of this replica differs from that of a majority.
     #[error("the state of this replica differs from the others: use another replica")]
     Diverged,

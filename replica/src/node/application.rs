@@ -10,9 +10,10 @@ use super::clients::Clients;
 use super::divergence::{Agreement, Divergence};
 use super::environment::Environment;
 use super::log::ReplicaLog;
-use super::reads::Read;
+use super::reads::ReadTask;
 use crate::checkpoint::StoredPosition;
 use crate::client::outcome::{Failure, Reason};
+use crate::clock;
 use crate::state::durable::{Durable, Snapshot};
 use crate::state::replicated_state::{AppliedCommands, Outcomes, Position, ReplicatedState};
 use crate::state::state_machine::{self, CheckpointView, StateMachine, catch};
@@ -23,6 +24,7 @@ use quorate_consensus::session::SessionTable;
 use quorate_consensus::{Entry, Nanos, Paxos, ReplyPayload, Settings, Slot, Value};
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
+use std::time::Instant;
 
 /// How long a task may run before the status reports it.
 const SLOW_TASK: Nanos = Nanos::from_millis(1_000);
@@ -50,8 +52,6 @@ pub(crate) struct Application {
     pub(super) replay: VecDeque<Entry>,
     /// Payload bytes that this turn may still apply.
     pub(super) bytes_left: usize,
-    /// Bytes of replies to reads that this turn may still produce.
-    pub(super) read_bytes_left: usize,
     /// Value of the counter `commands_applied` at which this turn applies no more.
     pub(super) commands_end: u64,
     /// Why the state machine executes nothing until the restart of this replica.
@@ -69,7 +69,9 @@ pub(super) struct Machine {
     /// The value to apply. The window cannot lend it, since turns may continue during the task.
     pub(super) value: Value,
     pub(super) outcomes: Vec<Outcome>,
-    pub(super) reads: VecDeque<Read>,
+    pub(super) reads: ReadTask,
+    /// See [`crate::client::request::Shared::clock_start`].
+    pub(super) clock_start: Option<Instant>,
     /// The state after the applied value, if that starts a comparison (rule D4).
     pub(super) compared: Option<Box<dyn CheckpointView>>,
     is_durable: bool,
@@ -95,18 +97,24 @@ pub(super) struct Summary {
 /// state before it (rule T5).
 const DEADLINE_LAG_MS_MAX: u64 = 50;
 
+/// A deadline that the state has already passed is due this long after its time: only a later stamp
+/// calls [`StateMachine::advance`] again. The pause leaves the thread to clients while a state
+/// machine works off many deadlines in steps.
+const OVERDUE_PAUSE_MS: u64 = 4;
+
 impl Summary {
     /// The replicated time from which on this state is too old for a read: something should have
     /// expired.
     pub(super) fn outdated_at_ms(&self) -> Option<u64> {
-        // A deadline that a time stamp has passed does not get another one.
-        let deadline_ms = self.deadline_ms.filter(|deadline_ms| *deadline_ms > self.time_ms)?;
-        Some(deadline_ms.saturating_add(DEADLINE_LAG_MS_MAX))
+        Some(self.deadline_ms?.saturating_add(DEADLINE_LAG_MS_MAX))
     }
 
     pub(super) fn of(state: &ReplicatedState<dyn StateMachine>) -> Self {
         let ReplicatedState { time_ms, set_back_ms, digest, entered, limit, .. } = *state;
-        let deadline_ms = state.machine.next_deadline_ms().map(|ms| ms.saturating_add(set_back_ms));
+        let deadline_ms = state.machine.next_deadline_ms().map(|ms| {
+            let stamp_ms = ms.saturating_add(set_back_ms);
+            if stamp_ms > time_ms { stamp_ms } else { time_ms.saturating_add(OVERDUE_PAUSE_MS) }
+        });
         Self { time_ms, set_back_ms, digest, entered, limit, deadline_ms }
     }
 }
@@ -141,8 +149,8 @@ pub(super) enum Work {
     Apply(Slot),
     /// Resolves [`Machine::value`] for this slot, up to this length.
     Resolve { slot: Slot, bytes_max: usize },
-    /// Answers [`Machine::reads`] at this slot and time, until `bytes_left` of replies are spent.
-    Read { slot: Slot, time_ms: u64, bytes_left: usize },
+    /// Answers [`Machine::reads`] at this slot and time.
+    Read { slot: Slot, time_ms: u64 },
     /// Commits this position in a durable state machine, and then contains its length.
     Commit { position: Option<Box<StoredPosition>>, bytes: usize },
     /// Takes the view for a checkpoint, or a snapshot, and then contains it.
@@ -235,7 +243,8 @@ impl Task {
 
     /// Runs the state machine. A panic of the state machine ends the task, not the thread.
     pub fn run(&mut self) {
-        let Machine { state, value, outcomes, reads, compared, is_durable } = &mut *self.machine;
+        let Machine { state, value, outcomes, reads, clock_start, compared, is_durable } =
+            &mut *self.machine;
         let storage_error = |state: &mut ReplicatedState<dyn StateMachine>| match is_durable {
             true => state.machine.as_durable()?.error().map(ToString::to_string),
             false => None,
@@ -252,17 +261,10 @@ impl Task {
                 Work::Resolve { slot, bytes_max } => {
                     *value = state.resolve(*slot, value, *bytes_max)
                 }
-                Work::Read { slot, time_ms, bytes_left } => {
-                    while let Some(read) = reads.pop_front_if(|_| *bytes_left > 0) {
-                        let replies = state.query(*slot, *time_ms, &read.queries);
-                        if storage_error(state).is_some() {
-                            reads.push_front(read);
-                            break;
-                        }
-                        *bytes_left = bytes_left.saturating_sub(replies.len());
-                        let _ = read.reply.send(Ok(replies));
-                    }
-                }
+                Work::Read { slot, time_ms } => reads.run(
+                    || clock_start.map(clock::elapsed),
+                    |queries| state.query(*slot, *time_ms, queries).map_err(Reason::QueryFailed),
+                ),
                 Work::Commit { position, bytes } => {
                     if let Some((durable, position)) =
                         state.machine.as_durable().zip(position.take())
@@ -294,9 +296,7 @@ impl Task {
 impl Machine {
     /// Drops a state machine that has failed, and rejects the reads that it has not answered.
     pub(super) fn discard(mut self: Box<Self>) {
-        for read in self.reads.drain(..) {
-            let _ = read.reply.send(Err(Failure::Rejected(Reason::StateMachineFailed)));
-        }
+        self.reads.fail_all(&Reason::StateMachineFailed);
         // Its destructor may panic, too.
         let _ = catch(|| drop(self));
     }
@@ -318,7 +318,8 @@ impl Application {
                 state,
                 value: Value::noop(),
                 outcomes: Vec::new(),
-                reads: VecDeque::new(),
+                reads: ReadTask::default(),
+                clock_start: None,
                 compared: None,
                 is_durable,
             })),
@@ -330,7 +331,6 @@ impl Application {
             checkpoint_format,
             replay: VecDeque::new(),
             bytes_left: 0,
-            read_bytes_left: 0,
             commands_end: 0,
             failure: None,
             outdated: false,
@@ -416,9 +416,6 @@ impl Application {
 /// Payload bytes applied per turn. This many small commands take about 10 ms.
 const APPLY_BYTES_PER_TURN: usize = 1 << 20;
 
-/// Bytes of replies to reads per turn. Between two turns their callers can take them.
-const READ_BYTES_PER_TURN: usize = 16 << 20;
-
 /// Commands applied per turn. A command may take 10 µs and more while a checkpoint shares the
 /// state.
 const APPLY_COMMANDS_PER_TURN: u64 = 1024;
@@ -427,8 +424,12 @@ impl Application {
     /// Allows this turn to apply values. `commands_applied` is the counter so far.
     pub(super) fn renew_budget(&mut self, commands_applied: u64) {
         self.bytes_left = APPLY_BYTES_PER_TURN;
-        self.read_bytes_left = READ_BYTES_PER_TURN;
         self.commands_end = commands_applied + APPLY_COMMANDS_PER_TURN;
+    }
+
+    /// Whether this turn applies no further value.
+    pub(super) fn is_budget_spent(&self, commands_applied: u64) -> bool {
+        self.bytes_left == 0 || commands_applied >= self.commands_end
     }
 
     /// Whether too many committed values wait for a slow state machine, or for a rebuild. This

@@ -1,7 +1,7 @@
 //! The context that every step of a turn may read: the options and the clock.
 
 use crate::client::request::Shared;
-use crate::clock::{CLOCK_JUMP_NANOS, Clock};
+use crate::clock::{self, CLOCK_JUMP_NANOS, Clock};
 use crate::options::NodeOptions;
 use quorate_consensus::Nanos;
 use quorate_consensus::buggify::Point;
@@ -24,7 +24,7 @@ impl Environment {
 
     /// The time within a turn. A replica without a thread of its own has only that of the turn.
     pub(super) fn precise_now(&self) -> Nanos {
-        self.shared.clock_start.get().map_or(self.clock, |start| Clock::read(*start)).now
+        self.shared.clock_start.get().map_or(self.now(), |start| clock::elapsed(*start))
     }
 
     /// A turn begins. Returns whether a clock was set or stopped since the last one, for example

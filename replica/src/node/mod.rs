@@ -244,6 +244,7 @@ impl Node {
         counters.steps += 1;
         self.parts.inbox.has_late_arrivals = false;
         self.parts.application.renew_budget(counters.commands_applied);
+        self.parts.clients.reads.renew_budget();
         if let Some(mut running) = self.running() {
             running.read_clock(has_jumped);
         }

@@ -1,4 +1,10 @@
-//! Reads that wait for a confirmation of the leader or for a slot.
+//! Reads that wait for a confirmation of the leader or for a slot, and their turn at the state
+//! machine (rule R15).
+//!
+//! Queries run on the thread that applies commands, and their cost is known only afterwards. So
+//! both take turns by time: a [`ReadTask`] ends after a short slice, or with the query that exceeds
+//! it, and commands then go first for as long as it took. Each side gets about half of the thread
+//! if both want all of it, and a side that has nothing to do delays nothing.
 
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
@@ -10,6 +16,13 @@ use std::collections::{BTreeMap, VecDeque};
 const READS_MAX: usize = 65_536;
 /// The same for the size of their queries.
 const QUERY_BYTES_MAX: usize = 64 << 20;
+
+/// Time after which a task starts no further read.
+const SLICE: Nanos = Nanos::from_millis(2);
+/// Maximum number of reads that a task takes. Those that it leaves are moved back.
+const TASK_READS_MAX: usize = 256;
+/// Bytes of replies per turn. Between two turns their callers can take them.
+const REPLY_BYTES_PER_TURN: usize = 16 << 20;
 
 /// Queries of one client request.
 pub(crate) struct Read {
@@ -30,17 +43,72 @@ pub(crate) struct Reads {
     ready_through: Option<u64>,
     /// Reads that wait only for a slot, in the order of slot and arrival.
     bounded: BTreeMap<(Slot, u64), Read>,
-    /// Reads that were ready, and did not fit the last turn.
-    postponed: VecDeque<Read>,
+    /// Reads that wait only for the state machine, in the order in which they became ready.
+    ready: VecDeque<Read>,
+    /// Until when commands go first, in return for the time of the last task.
+    commands_first_until: Nanos,
+    /// Bytes of replies in this turn.
+    reply_bytes: usize,
     /// Number of bounded reads so far.
     bounded_arrivals: u64,
-    /// Size of the queries in `linearizable`, `bounded` and `postponed`.
+    /// Size of the queries in `linearizable`, `bounded` and `ready`.
     bytes: usize,
+}
+
+/// Reads that the state machine answers in one task.
+#[derive(Default)]
+pub(crate) struct ReadTask {
+    reads: VecDeque<Read>,
+    began: Nanos,
+    /// When the last read ended.
+    now: Nanos,
+    timeout: Nanos,
+    reply_bytes: usize,
+    failed: u64,
+}
+
+impl ReadTask {
+    /// Answers reads with `query`, until the slice or the bytes of this turn are spent. `clock`
+    /// returns the current time, or `None` in a simulation.
+    pub(crate) fn run(
+        &mut self,
+        clock: impl Fn() -> Option<Nanos>,
+        mut query: impl FnMut(&[u8]) -> Result<Bytes, Reason>,
+    ) {
+        while self.has_budget()
+            && let Some(read) = self.reads.pop_front()
+        {
+            // Callers that give up and retry would otherwise multiply the work.
+            if read.reply.is_closed() {
+                continue;
+            }
+            let is_late = self.now.since(read.arrived_at) >= self.timeout;
+            let outcome = if is_late { Err(Reason::TimedOut) } else { query(&read.queries) };
+
+            match &outcome {
+                Ok(replies) => self.reply_bytes += replies.len(),
+                Err(_) => self.failed += 1,
+            }
+            let _ = read.reply.send(outcome.map_err(Failure::Rejected));
+            self.now = clock().unwrap_or(self.now);
+        }
+    }
+
+    fn has_budget(&self) -> bool {
+        self.now.since(self.began) < SLICE && self.reply_bytes < REPLY_BYTES_PER_TURN
+    }
+
+    /// Fails the reads that are not answered.
+    pub(crate) fn fail_all(&mut self, reason: &Reason) {
+        for read in self.reads.drain(..) {
+            let _ = read.reply.send(Err(Failure::Rejected(reason.clone())));
+        }
+    }
 }
 
 impl Reads {
     pub(crate) fn len(&self) -> usize {
-        self.linearizable.len() + self.bounded.len() + self.postponed.len()
+        self.linearizable.len() + self.bounded.len() + self.ready.len()
     }
 
     pub(crate) fn has_room(&self) -> bool {
@@ -68,40 +136,73 @@ impl Reads {
         self.confirmed.push_back(ready);
     }
 
-    /// Removes the next confirmed read whose slot is applied, if the state `is_current` for it.
-    pub(crate) fn pop_linearizable(
+    /// Makes the confirmed reads ready whose slot is applied, as long as the state `is_current` for
+    /// them. Returns the number of their queries.
+    pub(crate) fn release_linearizable(
         &mut self,
         applied: Slot,
         is_current: impl Fn(&Read) -> bool,
-    ) -> Option<Read> {
+    ) -> u64 {
         while let Some(ready) = self.confirmed.pop_front_if(|ready| ready.slot <= applied) {
             self.ready_through = self.ready_through.max(Some(ready.through));
         }
-        let through = self.ready_through?;
+        let Some(through) = self.ready_through else { return 0 };
+
+        let mut queries = 0;
         let is_ready = |(ticket, read): &mut (u64, Read)| *ticket <= through && is_current(read);
-        let (_, read) = self.linearizable.pop_front_if(is_ready)?;
-        self.bytes -= read.queries.len();
-        Some(read)
-    }
-
-    /// Keeps the reads that a task has left, for [`Reads::resume`].
-    pub(crate) fn postpone(&mut self, left: &mut VecDeque<Read>) {
-        self.bytes += query_bytes(left);
-        self.postponed.append(left);
-    }
-
-    pub(crate) fn resume(&mut self, ready: &mut VecDeque<Read>) {
-        if !self.postponed.is_empty() {
-            self.bytes -= query_bytes(&self.postponed);
-            ready.append(&mut self.postponed);
+        while let Some((_, read)) = self.linearizable.pop_front_if(is_ready) {
+            queries += u64::from(read.count);
+            self.ready.push_back(read);
         }
+        queries
     }
 
-    /// Removes the next bounded read whose slot is applied.
-    pub(crate) fn pop_bounded(&mut self, applied: Slot) -> Option<Read> {
-        let read = self.bounded.first_entry().filter(|first| first.key().0 <= applied)?.remove();
-        self.bytes -= read.queries.len();
-        Some(read)
+    /// Makes the bounded reads ready whose slot is applied. Returns the number of their queries.
+    pub(crate) fn release_bounded(&mut self, applied: Slot) -> u64 {
+        let mut queries = 0;
+        while let Some(first) = self.bounded.first_entry().filter(|it| it.key().0 <= applied) {
+            queries += u64::from(first.get().count);
+            self.ready.push_back(first.remove());
+        }
+        queries
+    }
+
+    /// A turn begins.
+    pub(crate) fn renew_budget(&mut self) {
+        self.reply_bytes = 0;
+    }
+
+    /// Whether reads are ready, and this turn may still answer some.
+    pub(crate) fn has_task(&self) -> bool {
+        !self.ready.is_empty() && self.reply_bytes < REPLY_BYTES_PER_TURN
+    }
+
+    /// Whether reads have to wait for the commands that can be applied at `now`.
+    pub(crate) fn do_commands_go_first(&self, now: Nanos) -> bool {
+        now < self.commands_first_until
+    }
+
+    /// Moves the oldest ready reads into `task`, which is empty. Those that have waited for
+    /// `timeout` will fail there.
+    pub(crate) fn begin_task(&mut self, task: &mut ReadTask, now: Nanos, timeout: Nanos) {
+        let mut reads = std::mem::take(&mut task.reads);
+        reads.extend(self.ready.drain(..self.ready.len().min(TASK_READS_MAX)));
+        self.bytes -= query_bytes(&reads);
+        let reply_bytes = self.reply_bytes;
+        *task = ReadTask { reads, began: now, now, timeout, reply_bytes, failed: 0 };
+    }
+
+    /// Takes back the reads that `task` has left, and gives commands as much time as it took.
+    /// `turn` is the beginning of the current turn. Returns the number of reads that have failed.
+    pub(crate) fn end_task(&mut self, task: &mut ReadTask, turn: Nanos) -> u64 {
+        // A simulation has no clock within a task, but runs turns during a long one.
+        let ended = task.now.max(turn);
+        self.commands_first_until = ended + ended.since(task.began);
+        self.reply_bytes = task.reply_bytes;
+
+        self.bytes += query_bytes(&task.reads);
+        task.reads.drain(..).rev().for_each(|read| self.ready.push_front(read));
+        task.failed
     }
 
     /// Fails reads that have waited for `timeout`. Returns their number.
@@ -116,7 +217,7 @@ impl Reads {
         while let Some((_, read)) = self.linearizable.pop_front_if(|(_, read)| is_late(read)) {
             fail(read, reason.clone());
         }
-        while let Some(read) = self.postponed.pop_front_if(|read| is_late(read)) {
+        while let Some(read) = self.ready.pop_front_if(|read| is_late(read)) {
             fail(read, reason.clone());
         }
         for ((slot, _), read) in self.bounded.extract_if(.., |_, read| is_late(read)) {
@@ -130,7 +231,7 @@ impl Reads {
     pub(crate) fn fail_all(&mut self, reason: &Reason) {
         let linearizable = self.linearizable.drain(..).map(|(_, read)| read);
         let bounded = std::mem::take(&mut self.bounded).into_values();
-        for read in linearizable.chain(bounded).chain(self.postponed.drain(..)) {
+        for read in linearizable.chain(bounded).chain(self.ready.drain(..)) {
             let _ = read.reply.send(Err(Failure::Rejected(reason.clone())));
         }
         self.bytes = 0;
@@ -145,28 +246,62 @@ fn query_bytes(reads: &VecDeque<Read>) -> usize {
 #[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 mod tests {
     use super::*;
+    use std::cell::Cell;
     use tokio::sync::oneshot;
+
+    type Caller = oneshot::Receiver<Result<Bytes, Failure>>;
+
+    const TIMEOUT: Nanos = Nanos::from_millis(100);
 
     fn read(count: u32) -> Read {
         let (reply, _) = oneshot::channel();
         Read { count, queries: Bytes::new(), reply, arrived_at: Nanos(0) }
     }
 
+    /// A ready read for each element. Its query takes this many milliseconds; 0 fails.
+    fn ready(millis: &[u8]) -> (Reads, Vec<Caller>) {
+        let mut reads = Reads::default();
+        let push = |millis: &u8| {
+            let (reply, caller) = oneshot::channel();
+            reads
+                .push_bounded(Slot::ZERO, Read { queries: vec![*millis].into(), reply, ..read(1) });
+            caller
+        };
+        let callers = millis.iter().map(push).collect();
+        reads.release_bounded(Slot::ZERO);
+        (reads, callers)
+    }
+
+    /// Runs one task at `start_ms`. Returns the queries that it has run.
+    fn run_task(reads: &mut Reads, start_ms: u64) -> Vec<u8> {
+        let start = Nanos::from_millis(start_ms);
+        let now = Cell::new(start);
+        let mut ran = Vec::new();
+        let query = |query: &[u8]| {
+            ran.push(query[0]);
+            now.set(now.get() + Nanos::from_millis(query[0].into()));
+            if query[0] == 0 { Err(Reason::QueryFailed("0".into())) } else { Ok(Bytes::new()) }
+        };
+
+        let mut task = ReadTask::default();
+        reads.begin_task(&mut task, start, TIMEOUT);
+        task.run(|| Some(now.get()), query);
+        reads.end_task(&mut task, start);
+        ran
+    }
+
     // Rule R6.
     #[test]
     fn a_linearizable_read_waits_for_its_confirmation_and_its_slot() {
         let mut reads = Reads::default();
-        for ticket in 1..=3 {
-            reads.push_linearizable(ticket, read(ticket as u32));
+        for (ticket, count) in [(1, 1), (2, 10), (3, 100)] {
+            reads.push_linearizable(ticket, read(count));
         }
-        assert!(reads.pop_linearizable(Slot(9), |_| true).is_none(), "not confirmed");
+        assert_eq!(reads.release_linearizable(Slot(9), |_| true), 0, "not confirmed");
 
         reads.confirm(ReadReady { through: 2, slot: Slot(5) });
-        assert!(reads.pop_linearizable(Slot(4), |_| true).is_none(), "not applied");
-        assert_eq!(reads.pop_linearizable(Slot(5), |_| true).unwrap().count, 1);
-        assert_eq!(reads.pop_linearizable(Slot(5), |_| true).unwrap().count, 2);
-        assert!(reads.pop_linearizable(Slot(5), |_| true).is_none(), "ticket 3 is not confirmed");
-        assert_eq!(reads.len(), 1);
+        assert_eq!(reads.release_linearizable(Slot(4), |_| true), 0, "not applied");
+        assert_eq!(reads.release_linearizable(Slot(5), |_| true), 11, "ticket 3 is not confirmed");
     }
 
     #[test]
@@ -176,11 +311,13 @@ mod tests {
         let mut reads = Reads::default();
         reads.push_linearizable(1, long());
         reads.push_bounded(Slot(1), long());
+        reads.release_bounded(Slot(1));
         assert!(!reads.has_room());
 
-        let mut ready = reads.pop_bounded(Slot(1)).into_iter().collect();
+        let mut task = ReadTask::default();
+        reads.begin_task(&mut task, Nanos(0), TIMEOUT);
         assert!(reads.has_room());
-        reads.postpone(&mut ready);
+        reads.end_task(&mut task, Nanos(0));
         assert!(!reads.has_room());
         assert_eq!((reads.expire(Nanos(1), Nanos(1), &Reason::TimedOut), reads.bytes), (2, 0));
     }
@@ -191,20 +328,47 @@ mod tests {
         let mut reads = Reads::default();
         reads.push_linearizable(1, read(1));
         reads.confirm(ReadReady { through: 1, slot: Slot(5) });
-        assert!(reads.pop_linearizable(Slot(5), |_| false).is_none());
-        assert!(reads.pop_linearizable(Slot(6), |_| true).is_some());
+        assert_eq!(reads.release_linearizable(Slot(5), |_| false), 0);
+        assert_eq!(reads.release_linearizable(Slot(6), |_| true), 1);
     }
 
     // Rule R12.
     #[test]
-    fn bounded_reads_are_answered_in_the_order_of_their_slots() {
+    fn a_bounded_read_waits_for_its_own_slot_only() {
         let mut reads = Reads::default();
         reads.push_bounded(Slot(7), read(7));
         reads.push_bounded(Slot(5), read(5));
-        assert!(reads.pop_bounded(Slot(4)).is_none());
-        assert_eq!(reads.pop_bounded(Slot(6)).unwrap().count, 5);
-        assert!(reads.pop_bounded(Slot(6)).is_none());
-        assert_eq!(reads.pop_bounded(Slot(7)).unwrap().count, 7);
-        assert!(reads.are_idle());
+        assert_eq!([4, 6, 6, 7].map(|slot| reads.release_bounded(Slot(slot))), [0, 5, 0, 7]);
+    }
+
+    // Rule R15.
+    #[test]
+    fn a_task_ends_after_its_slice_and_commands_get_as_much_time() {
+        let (mut reads, _callers) = ready(&[1, 15, 3, 1]);
+        assert_eq!(run_task(&mut reads, 0), [1, 15]);
+        assert!(reads.do_commands_go_first(Nanos::from_millis(31)));
+        assert!(!reads.do_commands_go_first(Nanos::from_millis(32)));
+
+        assert_eq!(run_task(&mut reads, 32), [3]);
+        assert_eq!(run_task(&mut reads, 35), [1]);
+        assert!(reads.are_idle() && reads.bytes == 0);
+    }
+
+    // Rule R15.
+    #[test]
+    fn a_query_is_not_run_for_a_caller_that_has_gone_or_after_its_timeout() {
+        let (mut reads, mut callers) = ready(&[9, 1, 8]);
+        callers.remove(0);
+        assert_eq!(run_task(&mut reads, 99), [1]);
+        assert_eq!(callers[1].try_recv().unwrap(), Err(Failure::Rejected(Reason::TimedOut)));
+    }
+
+    // Rule R15.
+    #[test]
+    fn a_query_fails_alone() {
+        let (mut reads, callers) = ready(&[1, 0, 1]);
+        run_task(&mut reads, 0);
+        let answered = callers.into_iter().map(|mut caller| caller.try_recv().unwrap().is_ok());
+        assert_eq!(answered.collect::<Vec<_>>(), [true, false, true]);
     }
 }

@@ -14,11 +14,10 @@ use std::io::{self, Read, Seek};
 /// wait for it, because the log has made their commands durable. After a crash the replica applies
 /// what followed the last commit, so that each command takes effect in the storage exactly once.
 ///
-/// An error of any method but [`snapshot`](Self::snapshot) takes this replica out of service: it
-/// drops the state machine, sends no reply that the failed call wrote, and reports
-/// [`crate::Problem::StorageFailed`]. It votes for as long as the logs of its peers reach it.
-/// An invalid command is no such error: it
-/// gets an error reply, the same on every replica.
+/// An error of any method but [`query`](Self::query) and [`snapshot`](Self::snapshot) takes this
+/// replica out of service: it drops the state machine, sends no reply that the failed call wrote,
+/// and reports [`crate::Problem::StorageFailed`]. It votes for as long as the logs of its peers
+/// reach it. An invalid command is no such error: it gets an error reply, the same on every replica.
 pub trait DurableStateMachine: Send + 'static {
     /// The bytes of the last [`commit`](Self::commit), or `None` if the storage is new. Called at
     /// the start, and after [`install`](Self::install).
@@ -36,7 +35,8 @@ pub trait DurableStateMachine: Send + 'static {
     /// Runs a read-only query and appends the reply. It must see the open transaction.
     ///
     /// # Errors
-    /// If the storage fails.
+    /// The query fails with [`crate::Reason::QueryFailed`], and the replica continues. So the open
+    /// transaction must be as before, or else the next `apply` or `commit` must fail.
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) -> io::Result<()>;
 
     /// Stores `position` and all changes since the last commit, atomically and durably: the log is
@@ -228,6 +228,11 @@ impl Durable {
 
     pub(crate) fn error(&self) -> Option<&io::Error> {
         self.error.get()
+    }
+
+    /// Removes the error of a query, which concerns only its caller.
+    pub(crate) fn take_error(&mut self) -> Option<io::Error> {
+        self.error.take()
     }
 
     /// Calls a method, unless an earlier one has failed.

@@ -3,9 +3,10 @@
 //! A running replica and an offline replay apply committed values with the same code.
 
 use crate::checkpoint::{Contents, Head, Preamble};
+use crate::state::durable::Durable;
 use crate::state::omissions::Omissions;
 use crate::state::replies::{DueCommands, PREPARED, REPLY_BUDGET_BYTES, Replies, next_items};
-use crate::state::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};
+use crate::state::state_machine::{Context, REPLY_BYTES_MAX, StateMachine, catch};
 use bytes::Bytes;
 use quorate_consensus::batch::{
     CONTROL_SESSION, CommandLimit, CompareStates, Group, GroupHeader, NewCluster, ResetTime,
@@ -336,9 +337,28 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
     /// Runs queries, each a length-prefixed item, until their replies have spent the budget of a
     /// read. `applied` is the newest applied slot, `now_ms` the replicated time between two time
     /// stamps.
-    pub(crate) fn query(&mut self, applied: Slot, now_ms: u64, queries: &[u8]) -> Bytes {
+    ///
+    /// # Errors
+    /// The message of a panic, or of the error of a durable state machine. A query cannot change
+    /// the state, which therefore remains usable.
+    pub(crate) fn query(
+        &mut self,
+        applied: Slot,
+        now_ms: u64,
+        queries: &[u8],
+    ) -> Result<Bytes, String> {
         let time_ms = self.machine_time_ms(now_ms);
         let context = Context { slot: applied, time_ms, reply_bytes_max: REPLY_BYTES_MAX };
+        let ran = catch(|| self.run_queries(&context, queries));
+
+        // Also after a failure: the replies to the next commands use the same buffer.
+        let replies = self.replies.take();
+        let error = self.machine.as_durable().and_then(Durable::take_error);
+        ran.map_err(|panic| format!("it panicked: {panic}"))?;
+        error.map_or(Ok(replies), |error| Err(error.to_string()))
+    }
+
+    fn run_queries(&mut self, context: &Context, queries: &[u8]) {
         let mut rest = queries;
         self.replies.reserve(64);
         for index in 0usize.. {
@@ -347,9 +367,8 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             }
             let query = take_item(&mut rest).filter(|_| self.replies.has_room_for_query());
             let Some(query) = query else { break };
-            self.replies.add(|reply| self.machine.query(&context, query, reply));
+            self.replies.add(|reply| self.machine.query(context, query, reply));
         }
-        self.replies.take()
     }
 
     /// Mixes another word into the digest. A difference anywhere changes all later digests.

@@ -32,7 +32,7 @@ pub const REPLY_BYTES_MAX: usize = 64 << 20;
 ///
 /// While a method runs, the replica continues to vote and to send heartbeats, but it answers no
 /// other command or query. Methods must not wait for a replica: [`crate::Pending::wait`] fails at
-/// once here. After a panic the replica executes nothing more until its restart, and
+/// once here. After a panic in a command the replica executes nothing more until its restart, and
 /// [`crate::Status::problem`] names the command.
 pub trait StateMachine: Send + 'static {
     /// Applies a committed command and appends the reply. This state sees each command exactly
@@ -55,6 +55,11 @@ pub trait StateMachine: Send + 'static {
     fn prepare_queries(&self, _queries: &[&[u8]]) {}
 
     /// Runs a read-only query and appends the reply.
+    ///
+    /// Commands wait while it runs, and then go first for as long as it took. A query is not run if
+    /// its caller has dropped the [`crate::Pending`], or if its timeout has passed. A panic fails
+    /// this query alone, with [`crate::Reason::QueryFailed`]: the method must therefore change
+    /// nothing, also not through a lock or a cell.
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut);
 
     /// Returns a function that describes a command to the operator, for example if it takes long.
@@ -107,6 +112,9 @@ pub trait StateMachine: Send + 'static {
     /// The next time at which the state changes without a command, for example an expiry, in
     /// milliseconds since 1970. The leader then commits a time stamp, and every replica calls
     /// [`StateMachine::advance`]. Linearizable queries wait for that if it is more than 50 ms late.
+    ///
+    /// A deadline that has passed is due 4 ms after the last time stamp. So `advance` may leave work
+    /// for its next call, and a deadline that it never removes costs 250 log entries per second.
     fn next_deadline_ms(&self) -> Option<u64> {
         None
     }

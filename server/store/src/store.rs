@@ -27,8 +27,6 @@ use std::sync::Arc;
 /// removed by the next steps; for every command they have expired already.
 const EXPIRED_PER_STEP: usize = 1_000;
 const EXPIRED_BYTES_PER_STEP: usize = 1 << 20;
-/// Pause between such steps without writes. Expiry must leave most of the processor to clients.
-const EXPIRY_PAUSE_MS: u64 = 4;
 /// Values of at least this length are freed after the command that removed them.
 const LARGE_VALUE_BYTES: usize = 64 << 10;
 /// The thread that applies commands frees less than this at once: of a table, and of large values,
@@ -208,12 +206,11 @@ impl Store {
         }
     }
 
-    /// When time must advance next, in milliseconds since the Unix epoch: at the earliest deadline
-    /// of a key, or soon while expired keys are left. The leader commits a timestamp at that time,
-    /// so that keys expire without traffic.
+    /// The earliest deadline of a key, in milliseconds since the Unix epoch. It has passed while
+    /// expired keys are left. The leader commits a timestamp for it, so that keys expire without
+    /// traffic.
     pub fn next_deadline_ms(&self) -> Option<u64> {
-        let (deadline, _) = self.databases.iter().filter_map(|it| it.deadlines.first()).min()?;
-        Some(if self.is_past(deadline) { self.time_ms + EXPIRY_PAUSE_MS } else { deadline })
+        self.databases.iter().filter_map(|it| it.deadlines.first()).min().map(|(ms, _)| ms)
     }
 
     /// Advances the replicated time and removes keys that have expired, a bounded number in each

@@ -79,7 +79,6 @@ pub fn kv_store(data: &[u8]) {
 fn check(store: &Store) {
     assert!(store.expiring_len() <= store.len());
     assert_eq!(store.next_deadline_ms().is_some(), store.expiring_len() > 0);
-    assert!(store.next_deadline_ms().is_none_or(|deadline| deadline > store.time_ms()));
 }
 
 fn image(store: &Store) -> BytesMut {

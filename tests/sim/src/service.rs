@@ -118,7 +118,11 @@ impl DurableStateMachine for OnDisk {
     }
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) -> io::Result<()> {
-        self.access().inspect_err(|_| reply.extend_from_slice(b"failed"))?;
+        self.access().inspect_err(|_| {
+            reply.extend_from_slice(b"failed");
+            // The replica must continue without a restart (rule R15).
+            *lock(&self.error) = StorageError::None;
+        })?;
         self.machine.query(context, query, reply);
         Ok(())
     }

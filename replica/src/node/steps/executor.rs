@@ -15,6 +15,7 @@ use crate::node::outbox::{Held, Outbox};
 use crate::node::reads::Read;
 use crate::node::report::Metrics;
 use crate::node::storage::SnapshotState;
+use crate::options::nanos;
 use crate::state::digests::Sample;
 use crate::state::replicated_state::is_supported;
 use crate::state::replicated_time::ReplicatedTime;
@@ -24,7 +25,6 @@ use quorate_consensus::batch::SessionCommand;
 use quorate_consensus::buggify::Point;
 use quorate_consensus::session::SessionTable;
 use quorate_consensus::{BootstrapRecord, Paxos, Slot, Value};
-use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 
 /// Gives the state machine its tasks, and replies with their results.
@@ -77,18 +77,41 @@ impl Executor<'_> {
         if self.checkpoints.needs_view {
             return Some(Work::Freeze(Frozen::View(Ok(None))));
         }
-        let bytes_left = self.application.read_bytes_left;
-        if bytes_left > 0 && self.has_reads() {
-            self.take_ready_reads(&mut machine.reads);
+        if self.has_reads() {
+            self.release_reads();
+            if self.clients.reads.has_task() {
+                return self.next_work_beside_reads(machine);
+            }
         }
-        if machine.reads.is_empty() {
-            return match self.next_committed(&mut machine.value) {
-                Some(slot) => Some(Work::Apply(slot)),
-                None => self.next_resolution(&mut machine.value),
-            };
+        self.next_command_work(&mut machine.value)
+    }
+
+    #[inline]
+    fn next_command_work(&mut self, value: &mut Value) -> Option<Work> {
+        match self.next_committed(value) {
+            Some(slot) => Some(Work::Apply(slot)),
+            None => self.next_resolution(value),
         }
-        let time_ms = self.time.at(self.env.now());
-        Some(Work::Read { slot: self.core.applied_slot(), time_ms, bytes_left })
+    }
+
+    /// Reads are ready. They go first, unless they owe time to commands that wait (rule R15).
+    #[inline(never)]
+    fn next_work_beside_reads(&mut self, machine: &mut Machine) -> Option<Work> {
+        let now = self.env.precise_now();
+        if self.clients.reads.do_commands_go_first(now) {
+            if let Some(work) = self.next_command_work(&mut machine.value) {
+                return Some(work);
+            }
+            // The next turn applies more. One turn's worth would be no match for a long query.
+            if self.application.is_budget_spent(self.metrics.counters.commands_applied) {
+                return None;
+            }
+        }
+
+        let timeout = nanos(self.env.options.request_timeout);
+        self.clients.reads.begin_task(&mut machine.reads, now, timeout);
+        machine.clock_start = self.env.shared.clock_start.get().copied();
+        Some(Work::Read { slot: self.core.applied_slot(), time_ms: self.time.at(self.env.now()) })
     }
 
     /// Takes the batch that the leader holds back, once all earlier slots are applied (rule S13).
@@ -179,9 +202,9 @@ impl Executor<'_> {
                     self.outbox.held = Some(Held::Resolved { original, resolved, slot });
                 }
             }
-            Work::Read { bytes_left, .. } => {
-                self.application.read_bytes_left = bytes_left;
-                self.clients.reads.postpone(&mut machine.reads);
+            Work::Read { .. } => {
+                self.metrics.counters.requests_failed +=
+                    self.clients.reads.end_task(&mut machine.reads, self.env.now());
             }
             Work::Apply(slot) => {
                 if let Some(Running { since, .. }) = running {
@@ -307,12 +330,9 @@ impl Executor<'_> {
     /// Copies the next committed value to `value` and returns its slot, if this turn may still
     /// apply one.
     fn next_committed(&mut self, value: &mut Value) -> Option<Slot> {
-        let application = &mut self.application;
-        let budget_is_spent = application.bytes_left == 0
-            || self.metrics.counters.commands_applied >= application.commands_end;
-        if application.outdated
+        if self.application.outdated
             || self.divergence.agreement == Agreement::Rebuilding
-            || budget_is_spent
+            || self.application.is_budget_spent(self.metrics.counters.commands_applied)
         {
             return None;
         }
@@ -393,14 +413,10 @@ impl Executor<'_> {
         !self.clients.reads.are_idle() || self.core.has_ready_reads()
     }
 
-    /// Moves the reads whose slot is applied to `ready`.
-    pub(crate) fn take_ready_reads(&mut self, ready: &mut VecDeque<Read>) {
-        self.clients.reads.resume(ready);
+    /// Makes the reads ready whose slot is applied.
+    fn release_reads(&mut self) {
         let applied = self.core.applied_slot();
-        while let Some(read) = self.clients.reads.pop_bounded(applied) {
-            self.metrics.counters.stale_reads += u64::from(read.count);
-            ready.push_back(read);
-        }
+        self.metrics.counters.stale_reads += self.clients.reads.release_bounded(applied);
 
         while let Some(confirmed) = self.core.poll_read() {
             self.clients.reads.confirm(confirmed);
@@ -410,9 +426,6 @@ impl Executor<'_> {
         let is_current = |read: &Read| {
             read.count == 0 || outdated_at_ms.is_none_or(|at| self.time.at(read.arrived_at) < at)
         };
-        while let Some(read) = self.clients.reads.pop_linearizable(applied, is_current) {
-            self.metrics.counters.reads += u64::from(read.count);
-            ready.push_back(read);
-        }
+        self.metrics.counters.reads += self.clients.reads.release_linearizable(applied, is_current);
     }
 }
