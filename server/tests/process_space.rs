@@ -8,6 +8,7 @@ use std::fs;
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 const MIB: u64 = 1 << 20;
 static VALUE: [u8; 200_000] = [b'v'; 200_000];
@@ -138,6 +139,34 @@ fn long_neither_scripts_nor_one_large_step_fill_the_disks() {
     assert!(fill(&mut client) >= 25);
     ran(&["backup", &cluster.address(3), &text(&cluster.root.path().join("backup"))], 0);
     assert_eq!(cluster.report(3).unwrap().checkpoints.failed, 0);
+}
+
+// Rule K15.
+#[test]
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_messages_do_not_fill_the_disks_while_the_leader_changes() {
+    let Some((cluster, _disks)) = start("space-messages", [64, 64, 64]) else { return };
+    fill(&mut client(&cluster, 1));
+    let large = vec![b'm'; MIB as usize];
+    let end = Instant::now() + Duration::from_secs(8);
+    std::thread::scope(|scope| {
+        for node in [1, 2, 3, 1, 2, 3] {
+            let (mut client, large) = (client(&cluster, node), &large);
+            scope.spawn(move || {
+                while Instant::now() < end {
+                    client.call(&[b"PUBLISH", b"channel", large]);
+                }
+            });
+        }
+        while Instant::now() < end {
+            (1..=3).for_each(|node| drop(client(&cluster, node).words("QUORATE TRANSFER")));
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    });
+
+    assert_eq!(client(&cluster, 1).insist("DEL none"), Reply::Integer(0));
+    ran(&["backup", &cluster.address(3), &text(&cluster.root.path().join("backup"))], 0);
+    assert!((1..=3).all(|node| cluster.report(node).unwrap().checkpoints.failed == 0));
 }
 
 #[test]

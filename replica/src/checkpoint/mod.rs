@@ -168,6 +168,8 @@ struct Queue {
     /// Maintenance of the log: creates the next segment, and removes trimmed ones.
     maintenance: Option<Maintenance>,
     running: bool,
+    /// See [`CheckpointSteps::hurry`].
+    is_hurried: bool,
     thread: Option<JoinHandle<()>>,
     stop: bool,
 }
@@ -252,6 +254,13 @@ impl CheckpointSteps {
         self.run_if_due(&mut queue);
     }
 
+    /// Lifts the bandwidth limit until the thread has no more work.
+    pub(crate) fn hurry(&self) {
+        let mut queue = self.shared.queue();
+        queue.is_hurried = queue.running;
+        self.shared.stopped.notify_all();
+    }
+
     /// Adds the maintenance of the log to the work of the thread.
     pub(crate) fn set_maintenance(&self, maintenance: Maintenance) {
         let mut queue = self.shared.queue();
@@ -315,11 +324,13 @@ impl CheckpointSteps {
                 let nanos = moved.saturating_mul(1_000_000_000) / bytes_per_second;
                 let pause = Duration::from_nanos(nanos);
                 let stopped = &self.shared.stopped;
-                let paused = stopped.wait_timeout_while(queue, pause, |queue| !queue.stop);
+                let may_pause = |queue: &mut Queue| !queue.stop && !queue.is_hurried;
+                let paused = stopped.wait_timeout_while(queue, pause, may_pause);
                 queue = paused.unwrap_or_else(PoisonError::into_inner).0;
             }
             if queue.stop || !queue.is_due() {
                 queue.running = false;
+                queue.is_hurried = false;
                 return;
             }
         }

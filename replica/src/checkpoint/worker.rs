@@ -57,7 +57,7 @@ pub(super) struct Worker {
     taking: Option<Taking>,
     digesting: Option<Digesting>,
     receiving: Option<CheckpointReceiver>,
-    /// At most one per reader.
+    /// At most one per peer, and one per checkpoint for backups.
     pins: Vec<Pin>,
     /// The newest time in a job.
     now: Nanos,
@@ -540,7 +540,8 @@ impl Worker {
     }
 
     fn pin(&mut self, reader: Option<NodeId>, slot: Slot) {
-        self.pins.retain(|pin| pin.reader != reader);
+        // A peer reads one checkpoint. Backups cannot be told apart, and may read several.
+        self.pins.retain(|pin| pin.reader != reader || reader.is_none() && pin.slot != slot);
         self.pins.push(Pin { reader, slot, read_at: self.now });
     }
 

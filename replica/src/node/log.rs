@@ -35,6 +35,8 @@ pub(crate) struct ReplicaLog {
     pub(super) full: Option<(Nanos, Arc<str>)>,
     /// Bytes of entries that the free space allows until the next periodic check (rule K15).
     pub(super) allowance: usize,
+    /// Whether a checkpoint waits for emitted entries, which therefore need no allowance.
+    pub(super) is_awaited: bool,
     /// Why this replica no longer votes until its restart.
     pub(super) failure: Option<String>,
     pub(super) peer_reads: PeerReads,
@@ -50,6 +52,7 @@ impl ReplicaLog {
             unappended: None,
             full: None,
             allowance: usize::MAX,
+            is_awaited: false,
             failure: None,
             peer_reads: PeerReads::default(),
         }
@@ -155,7 +158,8 @@ impl ReplicaLog {
             Persist::Promise(_) => 0,
             Persist::Entry(entry) => entry.value.bytes.len(),
         };
-        if self.unsynced >= Some(self.window.limit()) || (bytes > 0 && self.allowance == 0) {
+        let is_allowed = bytes == 0 || self.allowance > 0 || self.is_awaited;
+        if self.unsynced >= Some(self.window.limit()) || !is_allowed {
             self.unappended = Some(persist);
             return Ok(None);
         }

@@ -2,12 +2,35 @@
 //!
 //! Only a checkpoint frees space, and it first needs some. A log that had taken all of it could
 //! never be trimmed again, and would not even take the command that deletes the data.
+//!
+//! So the log gets into the reserve only where that cannot be avoided, and then by a bounded
+//! amount: see [`Stage`]. In particular, an election is no exception. Each new leader writes its
+//! window again, and an overloaded cluster can elect many during one checkpoint.
 
 use quorate_consensus::{Nanos, Slot};
 use quorate_pmem_log::{Log, checkpoint_disk_bytes_max};
 
 /// Other files can fill the disk while the log does not grow.
 const MEASURE_INTERVAL: Nanos = Nanos::from_millis(1_000);
+
+/// Between two checkpoints that fail, the log may take this part of the free space, and at least
+/// these bytes. That is enough for deletions, and leaves other writes many attempts to succeed.
+const RATIONS: u64 = 32;
+const RATION_BYTES_MIN: u64 = 64 << 10;
+
+/// How far the next checkpoint is.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Stage {
+    /// None is due. If space is low, the log is then shorter than a segment, or none of it is
+    /// applied. It must grow before a checkpoint can help: the next record may be the deletion that
+    /// lets one fit.
+    NotDue,
+    /// It is due or being written. That ends without the log, which may therefore wait.
+    Begun,
+    /// It waits until the records that the core had emitted at its beginning are durable (rule K9).
+    /// These are appended, and the replica takes no others into the reserve.
+    AwaitsLog,
+}
 
 /// The free space, compared with the needs of the next checkpoint.
 #[derive(Default)]
@@ -17,6 +40,9 @@ pub(super) struct Space {
     measured_at: Option<Nanos>,
     /// The size of the log at that time.
     log_bytes: u64,
+    /// After a checkpoint has failed: the size of the log behind the newest one up to which it may
+    /// use the reserve. `Some(None)` until the next measurement.
+    ration: Option<Option<u64>>,
 }
 
 /// What a replica has on its disk, in bytes.
@@ -77,18 +103,30 @@ impl Space {
         self.is_low() && self.usage.is_some_and(|usage| usage.behind_newest >= usage.segment)
     }
 
-    /// How much the log may take until the next periodic check, between two checkpoints. Each byte
-    /// may add two to the next one. Some room always remains, also in the reserve: the next record
-    /// may be the deletion that lets a checkpoint fit.
-    pub(super) fn allowance(&self) -> u64 {
-        self.usage.map_or(u64::MAX, |usage| (usage.spare() / 3).max(usage.segment / 4))
+    /// A checkpoint has ended. After a failure the next attempt is seconds away, in which a busy log
+    /// could take the whole reserve.
+    pub(super) fn on_checkpoint_ended(&mut self, is_installed: bool) {
+        self.ration = (!is_installed).then_some(None);
     }
 
-    /// The same during a checkpoint, by the measurement before it, if the log now has `log_bytes`.
-    /// The log may wait here, since a checkpoint ends.
-    pub(super) fn allowance_during_checkpoint(&self, log_bytes: u64) -> u64 {
-        let grown = log_bytes.saturating_sub(self.log_bytes);
-        self.usage.map_or(u64::MAX, |usage| usage.spare().saturating_sub(grown))
+    /// How much the log may take until the next periodic check, if it now has `log_bytes`. During a
+    /// checkpoint that is computed from the measurement before it.
+    pub(super) fn allowance(&mut self, stage: Stage, log_bytes: u64) -> u64 {
+        let Some(usage) = self.usage else { return u64::MAX };
+        if stage != Stage::NotDue {
+            return usage.spare().saturating_sub(log_bytes.saturating_sub(self.log_bytes));
+        }
+
+        let of_reserve = match &mut self.ration {
+            None => usage.segment / 4,
+            Some(ration) => {
+                let share = (usage.free / RATIONS).max(RATION_BYTES_MIN);
+                let end = *ration.get_or_insert(usage.behind_newest + share);
+                end.saturating_sub(usage.behind_newest)
+            }
+        };
+        // Each byte may add two to the next checkpoint.
+        of_reserve.max(usage.spare() / 3)
     }
 }
 
@@ -106,16 +144,31 @@ mod tests {
             newest: 20 * MIB,
             behind_newest: 10 * MIB,
         };
-        Space { usage: Some(usage), measured_at: None, log_bytes: 12 * MIB }
+        Space { usage: Some(usage), measured_at: None, log_bytes: 12 * MIB, ration: None }
     }
 
     // Rule K15.
     #[test]
     fn a_checkpoint_is_due_while_it_fits_and_the_log_stops_only_for_one_in_progress() {
         assert!(!space(81).needs_checkpoint() && space(79).needs_checkpoint());
-        assert_eq!(space(79).allowance_during_checkpoint(22 * MIB) / MIB, 4);
-        assert_eq!(space(79).allowance_during_checkpoint(28 * MIB), 0);
-        assert_eq!(space(0).allowance(), MIB / 2);
-        assert!(!Space::default().is_low() && Space::default().allowance() == u64::MAX);
+        for stage in [Stage::Begun, Stage::AwaitsLog] {
+            assert_eq!(space(79).allowance(stage, 22 * MIB) / MIB, 4);
+            assert_eq!(space(79).allowance(stage, 28 * MIB), 0);
+        }
+        assert_eq!(space(0).allowance(Stage::NotDue, 12 * MIB), MIB / 2);
+        assert_eq!(Space::default().allowance(Stage::Begun, 0), u64::MAX);
+    }
+
+    // Rule K15.
+    #[test]
+    fn after_a_failed_checkpoint_the_log_gets_one_ration_of_the_reserve() {
+        let mut space = space(32);
+        space.on_checkpoint_ended(false);
+        assert_eq!(space.allowance(Stage::NotDue, 0), MIB);
+
+        space.usage.iter_mut().for_each(|usage| usage.behind_newest += MIB);
+        assert_eq!(space.allowance(Stage::NotDue, 0), 0);
+        space.on_checkpoint_ended(false);
+        assert_eq!(space.allowance(Stage::NotDue, 0), MIB);
     }
 }

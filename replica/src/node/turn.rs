@@ -92,6 +92,7 @@ impl Running<'_> {
         self.admission().pursue_limit();
         self.trimmer().preserve_space();
         self.checkpointer().consider_checkpoint();
+        self.trimmer().limit_log();
         self.trimmer().trim_volatile_log();
         let Parts { throttle, log, checkpoints, env, links, .. } = self.parts;
         throttle.update(self.core, links.peers(), &log.log, checkpoints, env);

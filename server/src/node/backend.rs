@@ -3,7 +3,7 @@
 use crate::admin::code;
 use crate::advice;
 use crate::config::{COMMAND_OVERHEAD_BYTES, OnFollower, VALUE_BYTES_RANGE};
-use crate::node::disk::only_add_data;
+use crate::node::disk::{is_too_long, only_add_data};
 use crate::node::health::Health;
 use quorate::{
     Bytes, Consistency, Failure, Handle, NodeId, Problem, Reason, ReconfigurationError, RoleName,
@@ -238,6 +238,9 @@ impl Backend for ReplicaBackend {
         self.check_leader()?;
         if !self.knows_settings() {
             Box::pin(self.catch_up()).await?;
+        }
+        if is_too_long(commands.len(), self.health.disk_limit.load(Ordering::Relaxed)) {
+            return Err(SubmitError::DiskLow);
         }
         if self.health.keyspace.low_disk().is_some() && only_add_data(&commands) {
             Box::pin(self.check_disk()).await?;

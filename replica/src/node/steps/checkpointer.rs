@@ -319,7 +319,7 @@ impl Checkpointer<'_> {
         let is_log_durable = barrier <= self.core.durable_through();
         // The slots in a checkpoint imply a promise (rule L7), so that must be durable in any case.
         let replaces_log = !is_log_durable
-            && (self.log.is_full() || self.log.allowance == 0)
+            && self.log.is_full()
             && now.since(self.checkpoints.started_at) >= FULL_LOG_TIMEOUT
             && self.core.is_promise_durable();
 
@@ -408,6 +408,7 @@ impl Checkpointer<'_> {
                 tracing::error!(%error, "the checkpoint failed; earlier ones are unchanged");
                 checkpoints.totals.failed += 1;
                 checkpoints.error = error.to_string();
+                checkpoints.space.on_checkpoint_ended(false);
                 checkpoints.retry_at = self.env.now() + RETRY_DELAY;
                 self.env.shared.notify(Notification::CheckpointFailed);
                 Err(Failure::Rejected(Reason::CheckpointFailed(error.to_string())))

@@ -26,6 +26,7 @@ use crate::node::checkpoints::Checkpoints;
 use crate::node::clients::Clients;
 use crate::node::environment::Environment;
 use crate::node::log::ReplicaLog;
+use crate::node::space::Stage;
 use quorate_consensus::{Paxos, Slot};
 use quorate_pmem_log::{Checkpoint, LogError};
 use std::sync::atomic::Ordering;
@@ -60,6 +61,7 @@ impl Trimmer<'_> {
     pub(crate) fn on_installed(&mut self, checkpoint: Checkpoint) {
         let checkpoints = &mut self.checkpoints;
         checkpoints.error.clear();
+        checkpoints.space.on_checkpoint_ended(true);
         checkpoints.log_from = checkpoints.log_from.max(checkpoint.log_from);
         if checkpoint.id.slot >= checkpoints.newest_slot() {
             checkpoints.newest = Some(checkpoint);
@@ -68,7 +70,7 @@ impl Trimmer<'_> {
         self.trim_log();
     }
 
-    /// Keeps room on the disk for the next checkpoint (rule K15).
+    /// Measures the disk, and frees what the next checkpoint may need (rule K15).
     pub(crate) fn preserve_space(&mut self) {
         let now = self.env.now();
         let checkpoints = &mut *self.checkpoints;
@@ -80,13 +82,6 @@ impl Trimmer<'_> {
             checkpoints.space.measure(now, &self.log.log, newest, newest_bytes);
         }
 
-        // An election, and the checkpoint itself (rule K9), may wait for a promise behind entries.
-        let allowance = match checkpoints.is_taking() && self.core.is_promise_durable() {
-            true => checkpoints.space.allowance_during_checkpoint(self.log.log.disk_bytes()),
-            false => checkpoints.space.allowance(),
-        };
-        self.log.allowance = usize::try_from(allowance).unwrap_or(usize::MAX);
-
         if !checkpoints.space.is_low() || checkpoints.will_restore() {
             return;
         }
@@ -94,6 +89,25 @@ impl Trimmer<'_> {
             self.checkpoints.steps.submit(Job::RemoveOlder { now });
         }
         self.trim_log();
+    }
+
+    /// Keeps the log from taking the room of the next checkpoint (rule K15). This must follow the
+    /// decision whether one is due.
+    pub(crate) fn limit_log(&mut self) {
+        let checkpoints = &mut *self.checkpoints;
+        let stage = match &checkpoints.taking {
+            Some(taking) if taking.waiting.is_some() => Stage::AwaitsLog,
+            None if !checkpoints.needs_view => Stage::NotDue,
+            _ => Stage::Begun,
+        };
+        let allowance = checkpoints.space.allowance(stage, self.log.log.disk_bytes());
+        self.log.allowance = usize::try_from(allowance).unwrap_or(usize::MAX);
+        self.log.is_awaited = stage == Stage::AwaitsLog;
+
+        // The limit on its bandwidth protects the writes of the log, which now wait for it.
+        if stage == Stage::Begun && allowance == 0 {
+            checkpoints.steps.hurry();
+        }
     }
 
     /// The log has no space: removes the part that is kept for peers.
