@@ -3,6 +3,7 @@
 
 use crate::budget::{index_of, is_majority, node_id};
 use crate::medium::Survival;
+use crate::process::Replica;
 use crate::random::Random;
 use crate::run::{Remedy, await_condition, converge_once, leader};
 use crate::transport::lock;
@@ -104,6 +105,11 @@ impl World {
             let newest = self.checks.members.newest();
             let is_member = newest.is_some_and(|(_, current)| current.names(node_id(node)));
             if is_member && !self.replicas[node].medium.has_cluster() && !added.contains(&node) {
+                if self.random.chance(500_000) {
+                    // Its file is that of a first replica, from which the cluster has grown.
+                    self.crash(node, Survival::Everything);
+                    self.replicas[node].contacts = Some(Vec::new());
+                }
                 continue;
             }
             // "All known members were replaced while a replica was offline."
@@ -177,6 +183,15 @@ impl World {
         let members: Vec<usize> = current.members().map(|it| index_of(it.node)).collect();
         let node = random.pick(&members);
         if !is_majority(current, |voter| index_of(voter.node) != node) {
+            return;
+        }
+        // The limit in `docs/guarantees.md`: a checkpoint passes on a difference that is not found
+        // yet. The members are up to date, but a former one may still need a checkpoint.
+        let is_up_to_date = |replica: &Replica| {
+            let applied = replica.subject().map(|it| it.core.applied_slot().0);
+            replica.process.is_none() || applied >= Some(self.checks.committed)
+        };
+        if !self.replicas.iter().filter(|it| !members.contains(&it.index)).all(is_up_to_date) {
             return;
         }
         let Some(process) = &self.replicas[node].process else { return };
