@@ -246,7 +246,7 @@ fn put_reason(out: &mut BytesMut, status: u8, reason: &Reason) {
     };
     out.put_slice(&[status, code]);
     // The message of a panic may quote a query of any length.
-    out.put_slice(text[..text.floor_char_boundary(TEXT_BYTES_MAX)].as_bytes());
+    out.put_slice(&text.as_bytes()[..text.floor_char_boundary(TEXT_BYTES_MAX)]);
 }
 
 fn take_reason(body: &mut Bytes) -> Option<Reason> {

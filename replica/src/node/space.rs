@@ -103,8 +103,8 @@ impl Space {
         self.is_low() && self.usage.is_some_and(|usage| usage.behind_newest >= usage.segment)
     }
 
-    /// A checkpoint has ended. After a failure the next attempt is seconds away, in which a busy log
-    /// could take the whole reserve.
+    /// A checkpoint has ended. After a failure the next attempt is seconds away, in which a busy
+    /// log could take the whole reserve.
     pub(super) fn on_checkpoint_ended(&mut self, is_installed: bool) {
         self.ration = (!is_installed).then_some(None);
     }

@@ -316,7 +316,7 @@ impl Recovery {
         let uncertain = entries.iter().skip((newest.certain.0 - first.certain.0) as usize);
         let ballots = uncertain.map(|entry| entry.as_ref().map_or(Ballot::ZERO, |it| it.ballot));
         let earlier = all().filter_map(|survivor| Some(survivor.interrupted?.ballot_min));
-        // If the survivors meet every quorum, each chosen slot keeps its value, whatever its ballot.
+        // If the survivors meet every quorum, each chosen slot keeps its value at any ballot.
         let highest = Ballot { round: Ballot::ROUND_MAX, node: NodeId(u16::MAX) };
         let ballot_min = if may_lose { ballots.chain(earlier).min() } else { Some(highest) };
         let values = entries.into_iter().map(|it| it.map_or_else(Value::noop, |it| it.value));

@@ -17,7 +17,8 @@ use std::io::{self, Read, Seek};
 /// An error of any method but [`query`](Self::query) and [`snapshot`](Self::snapshot) takes this
 /// replica out of service: it drops the state machine, sends no reply that the failed call wrote,
 /// and reports [`crate::Problem::StorageFailed`]. It votes for as long as the logs of its peers
-/// reach it. An invalid command is no such error: it gets an error reply, the same on every replica.
+/// reach it. An invalid command is no such error: it gets an error reply, the same on every
+/// replica.
 pub trait DurableStateMachine: Send + 'static {
     /// The bytes of the last [`commit`](Self::commit), or `None` if the storage is new. Called at
     /// the start, and after [`install`](Self::install).

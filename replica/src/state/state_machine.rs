@@ -113,8 +113,8 @@ pub trait StateMachine: Send + 'static {
     /// milliseconds since 1970. The leader then commits a time stamp, and every replica calls
     /// [`StateMachine::advance`]. Linearizable queries wait for that if it is more than 50 ms late.
     ///
-    /// A deadline that has passed is due 4 ms after the last time stamp. So `advance` may leave work
-    /// for its next call, and a deadline that it never removes costs 250 log entries per second.
+    /// A deadline that has passed is due 4 ms after the last time stamp. So `advance` may leave
+    /// work for its next call, and a deadline that it never removes costs 250 slots per second.
     fn next_deadline_ms(&self) -> Option<u64> {
         None
     }
