@@ -23,7 +23,12 @@ fn replicas_report_full_disks_until_there_is_space() {
         Start { medium, ..Start::of(node) }.node_in(&network, Counter::default())
     });
     let mut cluster = Driven::new(nodes.collect::<Vec<Node>>(), Nanos::from_millis(1));
-    cluster.until("a leader", |cluster| cluster.leader().is_some());
+    // A log that still had to write the barrier would be full before the command, and a leader
+    // with such a log would not send that command to the others.
+    let has_barrier = |node: &Node| {
+        node.core().is_some_and(|core| core.commit_slot() > Slot::ZERO && core.is_durable())
+    };
+    cluster.until("a barrier in each log", |it| (0..3).all(|at| has_barrier(it.node(at))));
 
     set_full(true);
     let leader = cluster.leader().unwrap();
