@@ -33,8 +33,15 @@ impl Running<'_> {
             self.core.on_clock_anomaly();
         }
         if self.parts.time.is_due(self.parts.env.now()) {
-            self.proposer().adjust_time();
+            self.adjust_time();
         }
+    }
+
+    /// Not inlined: the compiler would assemble the step in every turn, before the condition.
+    #[cold]
+    #[inline(never)]
+    fn adjust_time(&mut self) {
+        self.proposer().adjust_time();
     }
 
     /// Passes everything that has arrived to the core: records and rows, finished fsyncs, results
