@@ -66,6 +66,17 @@ impl Usage {
     fn spare(&self) -> u64 {
         self.free.saturating_sub(self.reserved())
     }
+
+    /// How much the log may grow during the next checkpoint. That one does not trim these records,
+    /// so the checkpoint after it must fit beside them.
+    ///
+    /// It gets the space of the newest checkpoint and of the log behind that, which lacks only the
+    /// rounding of its files. Each further byte of the log takes one there, and may add two to it.
+    fn spare_during_checkpoint(&self) -> u64 {
+        let freed = self.newest + self.behind_newest;
+        let rounding = checkpoint_disk_bytes_max(freed).saturating_sub(freed);
+        self.spare().saturating_sub(rounding) / 3
+    }
 }
 
 impl Space {
@@ -114,7 +125,8 @@ impl Space {
     pub(super) fn allowance(&mut self, stage: Stage, log_bytes: u64) -> u64 {
         let Some(usage) = self.usage else { return u64::MAX };
         if stage != Stage::NotDue {
-            return usage.spare().saturating_sub(log_bytes.saturating_sub(self.log_bytes));
+            let grown = log_bytes.saturating_sub(self.log_bytes);
+            return usage.spare_during_checkpoint().saturating_sub(grown);
         }
 
         let of_reserve = match &mut self.ration {
@@ -152,11 +164,25 @@ mod tests {
     fn a_checkpoint_is_due_while_it_fits_and_the_log_stops_only_for_one_in_progress() {
         assert!(!space(81).needs_checkpoint() && space(79).needs_checkpoint());
         for stage in [Stage::Begun, Stage::AwaitsLog] {
-            assert_eq!(space(79).allowance(stage, 22 * MIB) / MIB, 4);
-            assert_eq!(space(79).allowance(stage, 28 * MIB), 0);
+            assert_eq!(space(79).allowance(stage, 12 * MIB), 0);
+            assert_eq!(space(140).allowance(stage, 22 * MIB) / MIB, 5);
+            assert_eq!(space(140).allowance(stage, 28 * MIB), 0);
         }
         assert_eq!(space(0).allowance(Stage::NotDue, 12 * MIB), MIB / 2);
         assert_eq!(Space::default().allowance(Stage::Begun, 0), u64::MAX);
+    }
+
+    // Rule K15.
+    #[test]
+    fn what_the_log_takes_during_a_checkpoint_leaves_room_for_the_following_one() {
+        for free_mib in (100..1_000).step_by(7) {
+            let Some(usage) = space(free_mib).usage else { continue };
+            let grown = usage.spare_during_checkpoint();
+            // The state has grown by all commands, and the older files are removed.
+            let image = usage.newest + usage.behind_newest;
+            let free = usage.free + image - grown - checkpoint_disk_bytes_max(image);
+            assert!(free >= checkpoint_disk_bytes_max(image + grown), "{free_mib} MiB");
+        }
     }
 
     // Rule K15.
