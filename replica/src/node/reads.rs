@@ -137,7 +137,8 @@ impl Reads {
     }
 
     /// Makes the confirmed reads ready whose slot is applied, as long as the state `is_current` for
-    /// them. Returns the number of their queries.
+    /// them: it is not while an expiry in it is overdue, and waits for its time stamp (rule T5).
+    /// Returns the number of their queries.
     pub(crate) fn release_linearizable(
         &mut self,
         applied: Slot,
@@ -167,7 +168,7 @@ impl Reads {
         queries
     }
 
-    /// A turn begins.
+    /// A turn of the replica begins, that is, an iteration of its loop (`turn.rs`).
     pub(crate) fn renew_budget(&mut self) {
         self.reply_bytes = 0;
     }
@@ -221,6 +222,7 @@ impl Reads {
             fail(read, reason.clone());
         }
         for ((slot, _), read) in self.bounded.extract_if(.., |_, read| is_late(read)) {
+            // A stale read waits for slot 0, and so only for a state machine that was busy.
             let is_applied = slot == Slot::ZERO;
             fail(read, if is_applied { reason.clone() } else { Reason::NotApplied(slot) });
         }

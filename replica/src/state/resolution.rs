@@ -83,6 +83,8 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             return batch.clone();
         };
         let (due, time_ms) = self.dry_run(slot, batch);
+        // A position is the distance of a command from the end of the batch, which `apply` knows
+        // from the bytes that it has left. It stores that in a cell which the recorder shares.
         let command_at = |from_end: &usize| take_item(&mut &rest[rest.len() - from_end..]);
         let commands: Vec<&[u8]> = due.iter().filter_map(command_at).collect();
 
@@ -108,7 +110,8 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             bytes.put_slice(&replaced);
         }
         if bytes.len() > bytes_max.max(batch.bytes.len()) {
-            // No log could store it. The commands are applied as they are.
+            // No log could store it. The commands are applied as they are, which
+            // `StateMachine::resolve` obliges a state machine to handle, equally at each replica.
             return batch.clone();
         }
         Value { kind: ValueKind::Commands, checksum: crc32c(&bytes), bytes: bytes.freeze().into() }

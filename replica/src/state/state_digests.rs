@@ -47,7 +47,7 @@ pub(crate) struct StateDigests {
     /// The last new sample or request.
     changed_at: Nanos,
     is_wanted: bool,
-    /// Set until a majority has the state of this replica.
+    /// Set until a majority has the state of this replica, or a rebuild has replaced that state.
     diverged_at: Option<Slot>,
     /// Whether the present samples show a majority with another state.
     is_outvoted: bool,
@@ -72,6 +72,9 @@ impl StateDigests {
     }
 
     /// The state was restored from a checkpoint, which ends the computation of its digest.
+    ///
+    /// A rebuild (rule D3) has taken that checkpoint from a peer, so the verdict on the old state
+    /// no longer applies. An own checkpoint may contain the difference, and the verdict remains.
     pub(crate) fn on_state_replaced(&mut self, is_rebuilt: bool) {
         self.own = Sample::default();
         self.begun = Slot::ZERO;
@@ -96,6 +99,8 @@ impl StateDigests {
         (self.is_wanted && pause >= REQUEST_DELAY) || (self.is_undecided() && pause >= RETRY_DELAY)
     }
 
+    /// Whether a suspect replica needs another comparison. One whose digest is being computed does
+    /// not: the worker's result wakes it.
     fn is_undecided(&self) -> bool {
         self.diverged_at.is_some() && !self.is_outvoted && self.begun == self.own.slot
     }
@@ -130,6 +135,8 @@ impl StateDigests {
         self.peers.retain(|node, _| members.names(*node));
         let has_majority = |sample: Sample| {
             let has_it = |node: NodeId| {
+                // This counts without a digest, too. It then is a majority only as the sole voter,
+                // whose state is by definition that of the cluster.
                 if node == own {
                     return self.own == sample;
                 }
