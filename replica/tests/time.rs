@@ -170,9 +170,8 @@ fn stamp(cluster: &mut Driven, machine: &Stamps, at: usize) -> u64 {
     *machine.commands.lock().unwrap().last().unwrap()
 }
 
-// Rule T4: a leader with a wrong clock does not change the time, nor does its successor.
-#[test]
-fn one_clock_does_not_decide_the_time() {
+/// Three replicas with a leader, whose wall clocks are all two hours ahead.
+fn two_hours_ahead() -> (Driven, [Stamps; 3]) {
     let network = MemoryNetwork::new(1);
     let machines: [Stamps; 3] = Default::default();
     let nodes = members().into_iter().zip(machines.clone());
@@ -180,6 +179,13 @@ fn one_clock_does_not_decide_the_time() {
     let mut cluster = Driven::new(nodes, Nanos::MILLISECOND);
     cluster.leads_ms = vec![7_200_000; 3];
     cluster.within(5_000, "a leader", |cluster| cluster.leader().is_some());
+    (cluster, machines)
+}
+
+// Rule T4: a leader with a wrong clock does not change the time, nor does its successor.
+#[test]
+fn one_clock_does_not_decide_the_time() {
+    let (mut cluster, machines) = two_hours_ahead();
 
     let leader = cluster.leader().unwrap();
     for lead_ms in [7_200_000, 10_800_000, 3_600_000] {
@@ -205,13 +211,7 @@ fn one_clock_does_not_decide_the_time() {
 // Rule T6.
 #[test]
 fn time_that_is_ahead_of_all_clocks_is_a_problem_until_it_is_reset() {
-    let network = MemoryNetwork::new(1);
-    let machines: [Stamps; 3] = Default::default();
-    let nodes = members().into_iter().zip(machines.clone());
-    let nodes = nodes.map(|(node, machine)| Start::of(node).node_in(&network, machine));
-    let mut cluster = Driven::new(nodes, Nanos::MILLISECOND);
-    cluster.leads_ms = vec![7_200_000; 3];
-    cluster.within(5_000, "a leader", |cluster| cluster.leader().is_some());
+    let (mut cluster, machines) = two_hours_ahead();
     let leader = cluster.leader().unwrap();
     let follower = (leader + 1) % 3;
     let deadline = stamp(&mut cluster, &machines[leader], leader) + 20_000;
