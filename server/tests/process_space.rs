@@ -116,6 +116,23 @@ fn long_one_small_disk_rejects_data_at_every_replica_and_deletions_end_that() {
 
 #[test]
 #[ignore = "a search, or slow: `.ci/run long`"]
+fn long_a_small_disk_limits_the_data_while_its_replica_is_down_until_that_is_removed() {
+    let Some((mut cluster, _disks)) = start("space-absent", [300, 300, 48]) else { return };
+    let mut client = client(&cluster, 1);
+    client.insist("EVAL return 0");
+    let jobs = fill(&mut client);
+    cluster.kill(3);
+    client.insist("DEL jobs");
+    std::thread::sleep(Duration::from_millis(quorate_store::DISK_LIMIT_LIFETIME_MS + 1_000));
+    assert!(fill(&mut client) < 2 * jobs);
+
+    assert!(cluster.member(&["remove", "3"]).status.success());
+    wait_for_problem(&cluster, 1, |it| !matches!(it, Some(Problem::DiskLow { .. })));
+    assert!(fill(&mut client) > 2 * jobs);
+}
+
+#[test]
+#[ignore = "a search, or slow: `.ci/run long`"]
 fn long_neither_scripts_nor_one_large_step_fill_the_disks() {
     let Some((cluster, _disks)) = start("space-ceiling", [48, 48, 48]) else { return };
     let mut client = client(&cluster, 1);

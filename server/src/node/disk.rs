@@ -8,7 +8,7 @@
 
 use super::health::Health;
 use bytes::BytesMut;
-use quorate::{MediumKind, Slot, Status};
+use quorate::{MediumKind, RoleName, Slot, Status};
 use quorate_store::{Command, DISK_LIMIT_LIFETIME_MS, DiskLimit};
 use std::path::Path;
 use std::sync::Arc;
@@ -130,11 +130,15 @@ pub(super) async fn watch(health: Arc<Health>) {
         let status = health.replica.status();
         let is_near = bytes < health.keyspace.memory().used + REPORTED_WITHIN_BYTES;
         let commit = std::mem::replace(&mut earlier_commit, status.commit_slot);
+        let voters = status.configuration.as_ref().map_or(&[][..], |members| &members.voters);
+        let is_voter = |replica| voters.iter().any(|voter| voter.node.0 == replica);
         let limit = DiskLimit {
             replica: status.node.0,
-            bytes: if is_near && status.votes { bytes } else { u64::MAX },
+            bytes: if is_near && is_voter(status.node.0) { bytes } else { u64::MAX },
             tolerated: if disk.is_shared() { spare_voters(&status, commit) } else { 0 },
+            is_shared: disk.is_shared(),
         };
+        let smallest = health.keyspace.smallest_disk.load(Ordering::Relaxed);
 
         // While the store rejects data, clients may propose nothing. A report then also advances
         // the time by which that of a failed replica lapses, and replaces one from before a
@@ -143,18 +147,29 @@ pub(super) async fn watch(health: Arc<Health>) {
             |(last, at): (DiskLimit, Instant)| last == limit && at.elapsed() < RENEWAL_INTERVAL;
         let is_needed = limit.bytes < u64::MAX
             || reported.is_some_and(|(last, _)| last.bytes < u64::MAX)
-            || health.keyspace.low_disk().is_some();
-        if is_needed && !reported.is_some_and(is_current) {
-            let mut command = BytesMut::new();
-            Command::DiskLimit(limit).encode(&mut command);
-            if health.replica.propose(&command).await.is_ok() {
-                reported = Some((limit, Instant::now()));
-            }
+            || health.keyspace.low_disk().is_some()
+            || smallest == limit.replica;
+        // Before it has caught up, a replica may not know that it is a voter.
+        let is_needed = is_needed && (status.votes || limit.bytes < u64::MAX);
+        if is_needed && !reported.is_some_and(is_current) && report(&health, limit).await {
+            reported = Some((limit, Instant::now()));
+        }
+
+        // A replica that was removed cannot withdraw its limit. Higher ones follow in later rounds.
+        if status.role == RoleName::Leader && smallest != 0 && !is_voter(smallest) {
+            report(&health, DiskLimit { replica: smallest, bytes: u64::MAX, ..limit }).await;
         }
 
         let is_starting = !status.votes && started.elapsed() < RENEWAL_INTERVAL;
         tokio::time::sleep(if is_starting { START_INTERVAL } else { MEASURE_INTERVAL }).await;
     }
+}
+
+/// Returns whether the report is committed.
+async fn report(health: &Health, limit: DiskLimit) -> bool {
+    let mut command = BytesMut::new();
+    Command::DiskLimit(limit).encode(&mut command);
+    health.replica.propose(&command).await.is_ok()
 }
 
 /// Whether a submission of `length` bytes is too long for a disk with this limit. The log takes

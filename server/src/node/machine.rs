@@ -38,6 +38,8 @@ pub struct Keyspace {
     /// The replica of [`Store::reached_disk_limit`], 0 for none, and its limit.
     low_disk: AtomicU16,
     low_disk_bytes: AtomicU64,
+    /// See [`Store::smallest_disk`]; 0 for none.
+    pub(super) smallest_disk: AtomicU16,
 }
 
 impl Keyspace {
@@ -51,6 +53,7 @@ impl Keyspace {
         self.memory.store(store.memory_bytes() as u64, Ordering::Relaxed);
         self.memory_max.store(store.memory_max().unwrap_or(0), Ordering::Relaxed);
         self.initialized.store(store.memory_max().is_some(), Ordering::Relaxed);
+        self.smallest_disk.store(store.smallest_disk().unwrap_or(0), Ordering::Relaxed);
         let limit = store.reached_disk_limit();
         if let Some(limit) = limit {
             self.low_disk_bytes.store(limit.bytes, Ordering::Relaxed);

@@ -7,7 +7,8 @@
 //! Collections follow the strings, in pieces. A piece is an entry with the version 0. Its value has
 //! the real version, the kind, the counters of a stream, and some elements or records of consumer
 //! groups. The scripts, the limits of the disks and the subscriptions come first, as hashes whose
-//! real version is 0.
+//! real version is 0. Only the first piece of a collection has its key and its deadline: a long key
+//! in each would make the image larger than the memory by which the disks limit the data.
 //!
 //! Each further database follows an empty frame, its number, and its number of keys.
 
@@ -23,13 +24,15 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 /// The first bytes of an image, with the version of the format.
-pub(crate) const MAGIC: &[u8; 8] = b"QKVIMG04";
+pub(crate) const MAGIC: &[u8; 8] = b"QKVIMG05";
 
 /// Equal states give equal images in all programs with this number, and replicas compare them. So
 /// any change of the bytes needs another version in `MAGIC`, even one that an older program can
 /// read: the first upgraded replica would count as diverged otherwise.
 pub const IMAGE_FORMAT: u32 = u32::from_be_bytes([MAGIC[4], MAGIC[5], MAGIC[6], MAGIC[7]]);
 
+/// In place of the deadline, in a piece that continues the one before it.
+pub(crate) const CONTINUED: u64 = u64::MAX;
 /// A frame ends when its entries have this length.
 const FRAME_BYTES: usize = 4096;
 /// A piece of the image ends when it has this length.
@@ -125,6 +128,8 @@ impl Unwritten {
     /// Appends the next piece. Returns whether it was the last one.
     fn put_piece(&mut self, out: &mut BytesMut) -> bool {
         let Self { key, deadline_ms, version, collection, next } = self;
+        let (key, deadline_ms) =
+            if *next == 0 { (&key[..], *deadline_ms) } else { (&[][..], CONTINUED) };
         let mut value = BytesMut::new();
         put_varint(&mut value, *version);
         put_varint(&mut value, collection.kind as u64);
@@ -144,13 +149,12 @@ impl Unwritten {
             put_bytes(&mut value, element.name());
             put_bytes(&mut value, element.value());
             *next += 1;
-            // Each piece repeats the key.
-            if value.len() >= PIECE_BYTES.max(key.len()) {
+            if value.len() >= PIECE_BYTES {
                 break;
             }
         }
 
-        put_entry(out, &Entry::stored(key, &value, *deadline_ms, 0));
+        put_entry(out, &Entry::stored(key, &value, deadline_ms, 0));
         *next == collection.len() + groups.len()
     }
 }

@@ -432,8 +432,8 @@ impl<'a> Command<'a> {
                 [first, second, memory_max].into_iter().for_each(|number| put_varint(out, number));
             }
             Command::SetMemoryMax { bytes } => put_varint(out, bytes),
-            Command::DiskLimit(crate::DiskLimit { replica, bytes, tolerated }) => {
-                [replica.into(), bytes, tolerated.into()]
+            Command::DiskLimit(crate::DiskLimit { replica, bytes, tolerated, is_shared }) => {
+                [replica.into(), bytes, tolerated.into(), is_shared.into()]
                     .into_iter()
                     .for_each(|it| put_varint(out, it));
             }
@@ -609,6 +609,7 @@ fn take_command<'a>(input: &mut &'a [u8]) -> Option<Command<'a>> {
             replica: take_varint(input)?.try_into().ok()?,
             bytes: take_varint(input)?,
             tolerated: take_varint(input)?.try_into().ok()?,
+            is_shared: take_varint(input).filter(|flag| *flag <= 1)? == 1,
         }),
         Code::DelIfEqual => {
             Command::DelIfEqual { key: take_bytes(input)?, value: take_bytes(input)? }

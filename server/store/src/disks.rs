@@ -4,8 +4,10 @@
 //! nearly used up reports a limit through the log instead, and the store enforces the reported ones
 //! as it does `maxmemory`: at the same slot everywhere, whichever replica a command came through.
 //!
-//! A report lapses unless it is renewed. A replica that has failed or was removed cannot withdraw
-//! its own, and must not limit the others for good.
+//! The limit of a small disk lasts until it is withdrawn, also while its replica is down: that has
+//! to apply all that is written meanwhile, and could never checkpoint a larger state. A limit that
+//! is due to other files lapses unless it is renewed. It is a fault of one machine, and must not
+//! limit the others for good.
 //!
 //! # Why there is also a ceiling
 //!
@@ -25,7 +27,7 @@ use crate::transaction::{NUMBER_BYTES_MAX, TRANSACTION_REJECTED};
 use crate::tree::Element;
 use bytes::BytesMut;
 
-/// For how long a report counts, in replicated time.
+/// For how long a report about a shared disk counts, in replicated time.
 pub const DISK_LIMIT_LIFETIME_MS: u64 = 15_000;
 
 /// The error for a command that adds data while a limit of the disks is reached.
@@ -49,6 +51,8 @@ pub struct DiskLimit {
     pub bytes: u64,
     /// The limit applies once the data has reached more limits than this, including itself.
     pub tolerated: u8,
+    /// Whether other files take most of the disk. Such a report lapses.
+    pub is_shared: bool,
 }
 
 /// The reports, as a hash by replica, so that savepoints and checkpoints treat them like scripts.
@@ -65,8 +69,10 @@ impl Default for Disks {
 fn decode(element: &Element) -> Option<(DiskLimit, u64)> {
     let replica = u16::from_be_bytes(element.name().try_into().ok()?);
     let (tolerated, mut rest) = element.value().split_first()?;
-    let limit = DiskLimit { replica, bytes: take_varint(&mut rest)?, tolerated: *tolerated };
-    Some((limit, take_varint(&mut rest)?))
+    let bytes = take_varint(&mut rest)?;
+    let until_ms = take_varint(&mut rest)?;
+    let is_shared = until_ms < u64::MAX;
+    Some((DiskLimit { replica, bytes, tolerated: *tolerated, is_shared }, until_ms))
 }
 
 impl Store {
@@ -80,6 +86,16 @@ impl Store {
     /// The limit of a replica's disk by which commands that add data fail, if there is one.
     pub fn reached_disk_limit(&self) -> Option<DiskLimit> {
         self.disks.reached(|| self.stored_bytes(), self.time_ms)
+    }
+
+    /// The replica with the lowest limit that does not lapse.
+    #[inline]
+    pub fn smallest_disk(&self) -> Option<u16> {
+        if self.disks.0.len() == 0 {
+            return None;
+        }
+        let lasting = self.disks.valid_at(self.time_ms).filter(|(limit, _)| !limit.is_shared);
+        lasting.min_by_key(|(limit, _)| limit.bytes).map(|(limit, _)| limit.replica)
     }
 
     /// Whether the state has grown from `before` bytes to a size above the ceiling.
@@ -189,7 +205,7 @@ impl Disks {
     fn put(&mut self, limit: DiskLimit, until_ms: u64) {
         let mut value = BytesMut::from(&[limit.tolerated][..]);
         put_varint(&mut value, limit.bytes);
-        put_varint(&mut value, until_ms);
+        put_varint(&mut value, if limit.is_shared { until_ms } else { u64::MAX });
         self.0.put(&limit.replica.to_be_bytes(), &value);
     }
 }

@@ -8,7 +8,7 @@
 
 use self::CheckpointError::Damaged;
 use crate::budget::Limits;
-use crate::checkpoint::MAGIC;
+use crate::checkpoint::{CONTINUED, MAGIC};
 use crate::collection::{Collection, Kind};
 use crate::database::DATABASES;
 use crate::frame::{take_byte, take_bytes, take_varint};
@@ -101,11 +101,11 @@ impl Piece {
     fn append_to(mut self, collections: &mut Vec<Piece>) -> Result<(), CheckpointError> {
         let elements = std::mem::take(&mut self.elements);
         let is_groups = self.is_groups;
-        let is_same = |last: &Piece| (last.version, &last.key) == (self.version, &self.key);
-        if !collections.last().is_some_and(is_same) {
+        if self.deadline_ms != CONTINUED {
             collections.push(self);
         }
-        let collection = &mut collections.last_mut().expect("not empty").collection;
+        let last = collections.last_mut().ok_or(Damaged("a collection lacks its first piece"))?;
+        let collection = &mut last.collection;
         if is_groups && collection.kind == Kind::Stream {
             elements.into_iter().for_each(|record| collection.put_record(record));
             return Ok(());
@@ -222,7 +222,8 @@ impl Store {
             if entry.version > self.modifications {
                 return Err(Damaged("a key's version is out of range"));
             }
-            if i64::try_from(entry.deadline_ms).is_err() {
+            let is_continued = entry.version == 0 && entry.deadline_ms == CONTINUED;
+            if i64::try_from(entry.deadline_ms).is_err() && !is_continued {
                 return Err(Damaged("a key's deadline is out of range"));
             }
 

@@ -183,7 +183,12 @@ fn commands() -> Vec<Vec<u8>> {
         Command::SetMemoryMax { bytes: 1 << 10 },
         Command::Select { database: 1 },
         Command::Subscribed { replica: 1, is_reset: true, counts: items },
-        Command::DiskLimit(DiskLimit { replica: 1, bytes: 1 << 10, tolerated: 0 }),
+        Command::DiskLimit(DiskLimit {
+            replica: 1,
+            bytes: 1 << 10,
+            tolerated: 0,
+            is_shared: false,
+        }),
         Command::Del { keys: items },
         Command::FlushDb,
         Command::FlushAll,

@@ -184,7 +184,12 @@ fn draw_write(random: &mut Random, out: &mut BytesMut) {
         _ => random.pick(&[
             Command::FlushAll,
             Command::FlushDb,
-            Command::DiskLimit(DiskLimit { replica: key.len() as u16, bytes: 1_000, tolerated: 1 }),
+            Command::DiskLimit(DiskLimit {
+                replica: key.len() as u16,
+                bytes: 1_000,
+                tolerated: 1,
+                is_shared: true,
+            }),
             Command::Subscribed { replica: 1, is_reset: only_if_absent, counts: list.items() },
             Command::Publish { channel: key, message: value },
             Command::WatchPrefix { prefix: key },

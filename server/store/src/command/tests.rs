@@ -70,7 +70,12 @@ fn every_command_survives_the_round_trip_and_is_implemented() {
         Command::Select { database: 15 },
         Command::FlushDb,
         Command::Subscribed { replica: 300, is_reset: true, counts: items },
-        Command::DiskLimit(crate::DiskLimit { replica: 300, bytes: 1 << 40, tolerated: 1 }),
+        Command::DiskLimit(crate::DiskLimit {
+            replica: 300,
+            bytes: 1 << 40,
+            tolerated: 1,
+            is_shared: true,
+        }),
     ];
     let codes: Vec<Code> = commands.iter().map(Command::code).collect();
     assert!((0..=255).filter_map(Code::from_byte).eq(codes), "one sample for each code");

@@ -14,10 +14,10 @@ fn takes_data(store: &mut Store, now_ms: u64) -> bool {
 
 #[test]
 fn one_small_disk_rejects_further_data_until_data_is_deleted_or_its_report_ends() {
-    let small = DiskLimit { replica: 3, bytes: 320, tolerated: 0 };
+    let small = DiskLimit { replica: 3, bytes: 320, tolerated: 0, is_shared: false };
     let mut store = Store::default();
     report(&mut store, 1, small);
-    report(&mut store, 1, DiskLimit { replica: 1, bytes: 1 << 30, tolerated: 0 });
+    report(&mut store, 1, DiskLimit { replica: 1, bytes: 1 << 30, tolerated: 0, is_shared: false });
     assert!(takes_data(&mut store, 1) && !takes_data(&mut store, 1));
     assert_eq!(apply(&mut store, 1, &Command::GetDel { key: b"key" }), "\"value\"");
     assert!(takes_data(&mut store, 1) && !takes_data(&mut store, 1));
@@ -25,15 +25,42 @@ fn one_small_disk_rejects_further_data_until_data_is_deleted_or_its_report_ends(
     report(&mut store, 1, DiskLimit { bytes: u64::MAX, ..small });
     assert!(takes_data(&mut store, 1));
 
-    report(&mut store, 5_000, small);
+    report(&mut store, 5_000, DiskLimit { is_shared: true, ..small });
+    assert_eq!(store.smallest_disk(), Some(1));
     store.set_time_back(4_000);
     assert!(!takes_data(&mut store, 1_000 + DISK_LIMIT_LIFETIME_MS - 1));
     assert!(takes_data(&mut store, 1_000 + DISK_LIMIT_LIFETIME_MS));
+
+    report(&mut store, 20_000, small);
+    store.set_time_back(4_000);
+    assert!(!takes_data(&mut store, 1 << 40), "the limit of a small disk does not lapse");
+    assert_eq!(store.smallest_disk(), Some(3));
+}
+
+#[test]
+fn a_long_key_is_in_the_image_of_its_collection_once() {
+    let mut store = Store::default();
+    let key = "k".repeat(100_000);
+    let push = OPERATIONS.iter().find(|it| it.name == "rpush").expect("in the table");
+    let mut args = PackedItems::default();
+    [key.as_bytes(), &[b'e'; 100_000]]
+        .into_iter()
+        .for_each(|word| args.push(|out| out.extend_from_slice(word)));
+    for _ in 0..20 {
+        apply(&mut store, 1, &Command::Collection { operation: push, seed: 0, args: args.items() });
+    }
+
+    let mut image = BytesMut::new();
+    let mut view = store.freeze().into_view();
+    while view.next_piece(&mut image) {}
+    assert!(image.len() < 2_110_000, "{}", image.len());
+    let restored = Store::restore(Limits::default(), &image).expect("its own image");
+    assert_eq!(restored.digest(), store.digest());
 }
 
 #[test]
 fn a_tolerated_limit_needs_a_second_one_that_is_reached_and_survives_a_checkpoint() {
-    let limit = |replica, bytes| DiskLimit { replica, bytes, tolerated: 1 };
+    let limit = |replica, bytes| DiskLimit { replica, bytes, tolerated: 1, is_shared: true };
     let mut store = Store::default();
     report(&mut store, 1, limit(1, 0));
     report(&mut store, 1, limit(2, 320));
@@ -50,7 +77,7 @@ fn a_tolerated_limit_needs_a_second_one_that_is_reached_and_survives_a_checkpoin
 /// A store with one small value, whose disks have room for `bytes`.
 fn limited_to(bytes: u64) -> Store {
     let mut store = Store::default();
-    report(&mut store, 1, DiskLimit { replica: 1, bytes, tolerated: 0 });
+    report(&mut store, 1, DiskLimit { replica: 1, bytes, tolerated: 0, is_shared: false });
     assert!(takes_data(&mut store, 1));
     store
 }
@@ -87,7 +114,7 @@ fn no_command_takes_the_state_above_the_ceiling() {
 fn a_state_above_the_ceiling_can_shrink() {
     let mut store = limited_to(100_000);
     assert_eq!(apply(&mut store, 1, &set("other", "value", Expiry::None)), "OK");
-    report(&mut store, 1, DiskLimit { replica: 1, bytes: 1, tolerated: 0 });
+    report(&mut store, 1, DiskLimit { replica: 1, bytes: 1, tolerated: 0, is_shared: false });
     assert_eq!(apply(&mut store, 1, &Command::GetDel { key: b"key" }), "\"value\"");
     assert_eq!(apply(&mut store, 1, &Command::FlushDb), "OK");
     assert!(store.is_empty());
