@@ -20,10 +20,13 @@ use quorate_resp::tls::client::{
 use quorate_resp::users::DEFAULT_USER;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpStream, ToSocketAddrs};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 /// Timeout for connecting, and for each read and write.
 const TIMEOUT: Duration = Duration::from_millis(1_000);
+/// How much longer than the first replica another one may take to reply to a poll.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Timeout for the next part of a backup. The replica reports its progress every second.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum length of a reply of one line.
@@ -295,16 +298,30 @@ impl Poll {
 /// Fetches the status of all replicas concurrently.
 #[must_use]
 pub fn poll(addresses: &[String]) -> Vec<Poll> {
-    std::thread::scope(|scope| {
-        let requests: Vec<_> =
-            addresses.iter().map(|address| scope.spawn(move || status(address))).collect();
-        let polls = addresses.iter().zip(requests).map(|(address, request)| {
-            let panicked = |_| Err(AdminError::Reply("the request panicked".into()));
-            let status = request.join().unwrap_or_else(panicked);
-            Poll { address: address.clone(), status }
-        });
-        polls.collect()
-    })
+    poll_until(addresses, None)
+}
+
+/// The lookup of a name has no timeout, and may be slow for all names. So the first reply sets the
+/// `deadline` for the others, unless there is one already.
+fn poll_until(addresses: &[String], mut deadline: Option<Instant>) -> Vec<Poll> {
+    let (sender, results) = mpsc::channel();
+    let mut polls = Vec::new();
+    for (index, address) in addresses.iter().cloned().enumerate() {
+        let late = io::Error::other("no reply in time: the lookup of its name may hang");
+        polls.push(Poll { address: address.clone(), status: Err(AdminError::Io(late)) });
+        let sender = sender.clone();
+        std::thread::spawn(move || drop(sender.send((index, status(&address)))));
+    }
+    drop(sender);
+
+    let left = |at: Instant| at.saturating_duration_since(Instant::now());
+    while let Ok((index, status)) = results.recv_timeout(deadline.map_or(Duration::MAX, left)) {
+        if status.is_ok() {
+            deadline.get_or_insert(Instant::now() + STRAGGLER_TIMEOUT);
+        }
+        polls[index].status = status;
+    }
+    polls
 }
 
 /// The first running replica that does not accept this client, and what to do.
@@ -319,6 +336,7 @@ pub fn rejection(polls: &[Poll]) -> Option<String> {
 /// report the others.
 #[must_use]
 pub fn poll_members(addresses: &[String]) -> Vec<Poll> {
+    let started = Instant::now();
     let mut polls = poll(addresses);
     loop {
         let is_new = |address: &&String| polls.iter().all(|poll| poll.address != **address);
@@ -327,7 +345,8 @@ pub fn poll_members(addresses: &[String]) -> Vec<Poll> {
         if unseen.is_empty() {
             return polls;
         }
-        polls.extend(poll(&unseen));
+        let deadline = Instant::now() + started.elapsed() + STRAGGLER_TIMEOUT;
+        polls.extend(poll_until(&unseen, Some(deadline)));
     }
 }
 

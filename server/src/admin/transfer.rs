@@ -33,7 +33,10 @@ pub fn run(args: &TransferArgs) -> Result<ExitCode> {
     let is_done = |leader: u16| args.to.map_or(leader != old, |to| leader == to);
     let deadline = Instant::now() + TRANSFER_TIMEOUT;
     let mut requested_at = Instant::now();
-    while Instant::now() < deadline {
+    let mut is_last = false;
+    while !is_last {
+        // A poll may take long, and shows the state at its beginning.
+        is_last = Instant::now() >= deadline;
         match leader(&addresses) {
             Some((_, new)) if is_done(new) => {
                 println!("leadership transferred from replica {old} to replica {new}");
