@@ -3,12 +3,12 @@
 //!
 //! ```text
 //! batch   = timestamp_ms u64, group*
-//! group   = session u64, first_sequence u64, acknowledged_below u64, count u32, length u32,
-//!           command*                                      (`count` times, `length` bytes in total)
+//! group   = session u64, first_sequence u64, acknowledged_below u64, deadline_ms u64,
+//!           count u32, length u32, command*               (`count` times, `length` bytes in total)
 //! command = length varint (LEB128), bytes
 //! ```
 //! All integers are little endian. A group contains consecutive commands of one session. Its
-//! overhead is a header of 32 bytes, and one or two bytes per command. The highest bit of `count`
+//! overhead is a header of 40 bytes, and one or two bytes per command. The highest bit of `count`
 //! is [`GroupHeader::is_one_request`]. A group without commands is a *probe*: it is rejected as a
 //! gap if a command before it was lost, and has no effect otherwise.
 //!
@@ -18,18 +18,19 @@
 //! commands arrive by the thousand. The leader therefore puts everything that is waiting into one
 //! batch, up to `batch_bytes_max`. There is no delay timer: batches grow under load, and a single
 //! client does not wait. Sequence numbers are stored once per group, so exactly-once delivery costs
-//! 32 bytes per submission instead of 24 bytes per command.
+//! 40 bytes per submission instead of 24 bytes per command.
 //!
-//! A single command of 64 bytes takes 176 bytes of log, 2.75 times its size. Sixteen of them in one
-//! group take 1144 bytes, 1.12 times their size. On the medium `file`, each sync is also rounded up
+//! A single command of 64 bytes takes 184 bytes of log, 2.9 times its size. Sixteen of them in one
+//! group take 1152 bytes, 1.13 times their size. On the medium `file`, each sync is also rounded up
 //! to 4096 bytes.
 
+use crate::Nanos;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// Length of a batch header.
 pub const BATCH_HEADER_BYTES: usize = 8;
 /// Length of a group header.
-pub const GROUP_HEADER_BYTES: usize = 32;
+pub const GROUP_HEADER_BYTES: usize = 40;
 /// The session of [`SessionCommand`]s, which the replicas themselves execute.
 pub const CONTROL_SESSION: u64 = 0;
 
@@ -40,8 +41,11 @@ pub struct GroupHeader {
     pub session: u64,
     /// The sequence number of the first command. The others have consecutive numbers.
     pub first_sequence: u64,
-    /// The session has received all replies below this sequence number. They can be dropped.
+    /// The session waits for no command below this sequence number. Their replies can be dropped,
+    /// and those that are not applied yet never will be (rule S4).
     pub acknowledged_below: u64,
+    /// This copy of the commands has no effect once a time stamp is above this one (rule S15).
+    pub deadline_ms: u64,
     /// Number of commands.
     pub count: u32,
     /// Total length of the commands in bytes.
@@ -51,29 +55,58 @@ pub struct GroupHeader {
     pub is_one_request: bool,
 }
 
+/// The [`GroupHeader::deadline_ms`] of a copy that is sent at replicated time `stamp_ms`, for a
+/// caller that waits for `remaining` from then on (rule S15).
+///
+/// The copy gets four fifths of that. Replicated time may run a tenth slower than the clock of the
+/// caller (rule T4), and the rest covers the difference between the sender's and a leader's. If
+/// the caller's time is up, and its sender has not noticed that yet, the copy is void at once.
+#[inline]
+#[must_use]
+pub fn deadline_ms(stamp_ms: u64, remaining: Nanos) -> u64 {
+    if remaining.0 == 0 { 0 } else { stamp_ms.saturating_add(remaining.0 / 1_250_000) }
+}
+
 /// [`GroupHeader::is_one_request`] in the encoded count.
 const ONE_REQUEST: u32 = 1 << 31;
 
 impl GroupHeader {
+    /// The header of `count` single commands of `length` bytes in total, which acknowledges nothing
+    /// and has no deadline.
+    #[must_use]
+    pub const fn new(session: u64, first_sequence: u64, count: u32, length: u32) -> Self {
+        Self {
+            session,
+            first_sequence,
+            acknowledged_below: 0,
+            deadline_ms: u64::MAX,
+            count,
+            length,
+            is_one_request: false,
+        }
+    }
+
     /// Appends the header.
     #[inline]
     pub fn encode(&self, out: &mut BytesMut) {
         let count = if self.is_one_request { self.count | ONE_REQUEST } else { self.count };
         let sizes = u64::from(self.length) << 32 | u64::from(count);
-        let words = [self.session, self.first_sequence, self.acknowledged_below, sizes];
+        let words =
+            [self.session, self.first_sequence, self.acknowledged_below, self.deadline_ms, sizes];
         out.extend_from_slice(words.map(u64::to_le_bytes).as_flattened());
     }
 
     #[inline]
     fn decode(bytes: &[u8; GROUP_HEADER_BYTES]) -> Self {
         let word = |index: usize| u64::from_le_bytes(bytes.as_chunks().0[index]);
-        let count = word(3) as u32;
+        let count = word(4) as u32;
         Self {
             session: word(0),
             first_sequence: word(1),
             acknowledged_below: word(2),
+            deadline_ms: word(3),
             count: count & !ONE_REQUEST,
-            length: (word(3) >> 32) as u32,
+            length: (word(4) >> 32) as u32,
             is_one_request: count & ONE_REQUEST != 0,
         }
     }
@@ -311,16 +344,17 @@ impl CompareStates {
     }
 }
 
+/// A group of more than `length` bytes without any effect: no control command begins with 0.
+#[must_use]
+pub fn padding(length: usize) -> Bytes {
+    let mut item = BytesMut::new();
+    put_item(&mut item, &alloc::vec![0; length]);
+    control_group(&item)
+}
+
 /// A group of [`CONTROL_SESSION`] with one item.
 fn control_group(item: &[u8]) -> Bytes {
-    let header = GroupHeader {
-        session: CONTROL_SESSION,
-        first_sequence: 0,
-        acknowledged_below: 0,
-        count: 1,
-        length: item.len() as u32,
-        is_one_request: false,
-    };
+    let header = GroupHeader::new(CONTROL_SESSION, 0, 1, item.len() as u32);
     let mut out = BytesMut::with_capacity(64);
     header.encode(&mut out);
     out.put_slice(item);
@@ -396,14 +430,7 @@ mod tests {
             for text in texts {
                 put_item(&mut commands, text.as_bytes());
             }
-            let header = GroupHeader {
-                session,
-                first_sequence: 3,
-                acknowledged_below: 2,
-                count: 2,
-                length: commands.len() as u32,
-                is_one_request: false,
-            };
+            let header = GroupHeader::new(session, 3, 2, commands.len() as u32);
             header.encode(&mut out);
             out.put_slice(&commands);
         }

@@ -11,7 +11,8 @@
 //! in it. The table then has one row per replica instead of one per client, and the check costs one
 //! comparison per group. A lost group is revealed by the next one, which starts behind a gap; the
 //! sender then repeats everything from its first unanswered command. The first outcome of a command
-//! is kept until the session acknowledges it.
+//! is kept until the session acknowledges it. The same acknowledgement gives up a command that has
+//! timed out: the table skips its number, so that it leaves no gap, and no late copy takes effect.
 //!
 //! The cost is that a restarted replica closes its old session, so the commands that were in flight
 //! have an *unknown* outcome. Clients in other processes have sessions of their own
@@ -42,6 +43,8 @@ pub const CLOSED_MAX: usize = 16_384;
 pub const TABLE_BYTES_MAX: usize = 64 << 20;
 /// The idle limit of the session of a leader's epoch. Time does not end it, but the next barrier.
 pub const EPOCH_IDLE_MS: u64 = u64::MAX;
+/// The highest sequence number to which a session can skip.
+const SEQUENCE_MAX: u64 = 1 << 62;
 /// What the replies to a group count for besides their length.
 const OUTCOMES_OVERHEAD_BYTES: usize = 128;
 
@@ -282,7 +285,8 @@ impl SessionTable {
         self.sessions.insert(number, session);
     }
 
-    /// Decides about a group, and drops the replies that its session has acknowledged.
+    /// Decides about a group. Drops the replies that its session has acknowledged, and skips the
+    /// commands that it has given up.
     #[inline]
     pub fn admit(&mut self, slot: Slot, group: &GroupHeader) -> Admission {
         let now_ms = self.now_ms;
@@ -297,7 +301,10 @@ impl SessionTable {
         );
         session.last_used = slot;
         session.last_used_ms = now_ms;
-        let next_sequence = session.next_sequence;
+        // Rule S4. No real session gets near the limit, which keeps the numbers from overflowing.
+        let given_up_below = group.acknowledged_below.min(SEQUENCE_MAX);
+        let next_sequence = session.next_sequence.max(given_up_below);
+        session.next_sequence = next_sequence;
         let acknowledged_bytes = session.drop_below(group.acknowledged_below);
         if session.backlog.0 != slot {
             session.backlog = (slot, session.bytes);
@@ -425,14 +432,7 @@ mod tests {
     use super::*;
 
     fn group(session: u64, first_sequence: u64, count: u32) -> GroupHeader {
-        GroupHeader {
-            session,
-            first_sequence,
-            acknowledged_below: 0,
-            count,
-            length: 0,
-            is_one_request: false,
-        }
+        GroupHeader::new(session, first_sequence, count, 0)
     }
 
     fn replies(texts: &[&str]) -> Bytes {
@@ -470,6 +470,15 @@ mod tests {
         assert_eq!(table.admit(Slot(2), &group(6, 1, 1)), Admission::NoSession);
         let invalid = group(5, u64::MAX, 2);
         assert_eq!(table.admit(Slot(2), &invalid), Admission::Gap { expected: 1 });
+    }
+
+    // Rule S4.
+    #[test]
+    fn a_command_that_was_given_up_leaves_no_gap_and_is_never_applied() {
+        let mut table = table();
+        let next = GroupHeader { acknowledged_below: 3, ..group(5, 3, 1) };
+        assert_eq!(table.admit(Slot(2), &next), Admission::Apply { known: 0 });
+        assert_eq!(table.admit(Slot(3), &group(5, 1, 2)), Admission::Duplicate);
     }
 
     #[test]

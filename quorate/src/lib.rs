@@ -90,7 +90,8 @@
 //! A reply means that the command is durable at a majority of the replicas, and applied exactly
 //! once, in the same order everywhere. [`Replica::status`] shows the [`Durability`]. Without a
 //! reply there is a [`Failure`]: the command was not executed ([`Failure::Rejected`]) or may have
-//! been ([`Failure::Unknown`]).
+//! been ([`Failure::Unknown`]). Either arrives within the timeout of the request: 5 s, or that of
+//! [`Handle::with_timeout`]. [`Handle::availability`] states whether this replica can serve.
 //!
 //! # Operation
 //!
@@ -130,15 +131,19 @@ pub use quorate_pmem_log::{
 };
 use quorate_replica::random;
 pub use quorate_replica::{
-    BUCKET_BOUNDS, BackupError, Buckets, CheckpointStatus, CheckpointTaken, CheckpointView,
-    Committed, Consistency, Context, Counters, Durable, DurableStateMachine, Failure, FrontEnd,
-    Handle, Initialized, Latencies, LeaderEligibility, Leadership, LocalClient, NodeError,
-    NodeOptions, Notification, PeerStatus, Pending, Problem, Quantiles, Reason, ReceivedFiles,
-    Receiving, RecoverError, RecoveredCluster, Recovery, Reply, RestoreError, RestoredBackup, Skip,
-    Snapshot, SnapshotFile, Stage, StageLatency, StateMachine, Status, Subscription,
+    Availability, BUCKET_BOUNDS, BackupError, Buckets, CheckpointStatus, CheckpointTaken,
+    CheckpointView, Commands, Committed, Consistency, Context, Counters, Durable,
+    DurableStateMachine, Failure, FrontEnd, Handle, Initialized, Latencies, LeaderEligibility,
+    Leadership, LocalClient, NodeError, NodeOptions, Notification, PeerStatus, Pending, Problem,
+    Quantiles, Reason, ReceivedFiles, Receiving, RecoverError, RecoveredCluster, Recovery, Reply,
+    RestoreError, RestoredBackup, Skip, Snapshot, SnapshotFile, Stage, StageLatency, StateMachine,
+    Status, Subscription,
 };
 #[cfg(feature = "tcp")]
 pub use quorate_transport_tcp::Secret;
+#[cfg(feature = "client")]
+#[doc(hidden)]
+pub use remote::protocol as client_protocol;
 #[cfg(feature = "client")]
 pub use remote::{CLIENTS_MAX, Client, ClientNetwork, ClientOptions, ConnectError, IN_FLIGHT_MAX};
 #[cfg(feature = "typed")]

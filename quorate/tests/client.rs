@@ -24,6 +24,10 @@ impl StateMachine for Sum {
 
     fn query(&self, _: &Context, query: &[u8], reply: &mut BytesMut) {
         reply.extend_from_slice(self.0.to_string().as_bytes());
+        if query == b"slow" {
+            SLOW_QUERIES.fetch_add(1, Ordering::Relaxed);
+            std::thread::sleep(Duration::from_millis(2_000));
+        }
         if query == b"panic" {
             PANICS.fetch_add(1, Ordering::Relaxed);
             // Without the hook, which may take seconds for a backtrace.
@@ -33,6 +37,7 @@ impl StateMachine for Sum {
 }
 
 static PANICS: AtomicU64 = AtomicU64::new(0);
+static SLOW_QUERIES: AtomicU64 = AtomicU64::new(0);
 
 fn cluster(count: u16) -> Vec<Replica> {
     let peers = loopback_addresses(count);
@@ -212,6 +217,26 @@ fn a_query_that_panics_fails_alone_and_is_not_repeated() {
     }
     // A query that is in flight is sent again if the client changes to the leader.
     assert!(PANICS.load(Ordering::Relaxed) <= 2);
+}
+
+// Rule R15.
+#[test]
+fn a_slow_query_runs_once_and_one_whose_caller_has_gone_not_at_all() {
+    let replicas = cluster(1);
+    let client = Client::connect(addresses(&replicas)).unwrap();
+    assert_eq!(client.propose(b"1").wait().unwrap(), "1");
+
+    // It takes longer than the client waits for a silent replica.
+    let slow = client.query(b"slow", Consistency::Stale);
+    while SLOW_QUERIES.load(Ordering::Relaxed) == 0 {
+        std::thread::yield_now();
+    }
+    let unwanted = client.query(b"slow", Consistency::Stale);
+    std::thread::sleep(Duration::from_millis(100));
+    drop(unwanted);
+    assert_eq!(slow.wait().unwrap(), "1");
+    assert_eq!(client.query(b"", Consistency::Stale).wait().unwrap(), "1");
+    assert_eq!(SLOW_QUERIES.load(Ordering::Relaxed), 1);
 }
 
 #[test]

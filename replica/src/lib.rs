@@ -8,7 +8,7 @@
 //! | --- | --- |
 //! | `node` | the turn, and the parts of a replica that it coordinates |
 //! | `links` | the channels to the peers: rings, rows and messages |
-//! | `client` | requests of this process, their sessions and their replies |
+//! | `client` | requests of this process, and their replies |
 //! | `state` | what is replicated: the state machine, sessions, time, digests |
 //! | `checkpoint` | the worker that writes, reads and restores checkpoints |
 //! | [`threads`] | the main and the standby thread |
@@ -44,10 +44,9 @@ pub use client::operations::{BackupError, INIT_GRACE, Initialized};
 pub use client::outcome::{Committed, Failure, GroupOutcome, Reason};
 pub use client::pending::{Pending, Responder, WaitingWork};
 pub use client::request::{Consistency, Notification, REQUEST_BYTES_MAX};
-pub use client::session_proxy::GROUPS_MAX;
 pub use client::subscription::Subscription;
 pub use clock::Clock;
-pub use node::{Node, NodeError, Task, Turn};
+pub use node::{GROUPS_MAX, Node, NodeError, Task, Turn};
 pub use offline::recovery::{RecoverError, RecoveredCluster, Recovery};
 pub use offline::replay::{Replay, ReplayError, Replayed};
 pub use offline::restore::{
@@ -63,7 +62,8 @@ pub use status::distribution::{BUCKET_BOUNDS, Buckets, Quantiles};
 pub use status::metrics;
 pub use status::stages::{Stage, StageLatency};
 pub use status::{
-    CheckpointStatus, CheckpointTaken, Counters, Latencies, PeerStatus, Problem, Receiving, Status,
+    Availability, CheckpointStatus, CheckpointTaken, Counters, Latencies, PeerStatus, Problem,
+    Receiving, Status,
 };
 pub use threads::front_end::FrontEnd;
 pub use threads::runner::Runner;

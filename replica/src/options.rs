@@ -249,6 +249,9 @@ impl NodeOptions {
                 "batch_bytes_max, window_slots_max and window_bytes_max must be above 0".into()
             );
         }
+        if self.request_timeout.is_zero() {
+            return Err("request_timeout is 0: every request would fail at once".into());
+        }
         if self.checkpoints_kept == 0 {
             return Err("checkpoints_kept is 0: keep at least one checkpoint".into());
         }

@@ -2,8 +2,10 @@
 //! return within two seconds after they heal, however long they lasted. `PARTITION_SECONDS=120`
 //! makes them longer than here.
 
-use crate::process::client::Client;
+use crate::process::client::{Client, Reply};
 use crate::process::{Cluster, PATIENCE, environment, wait};
+use std::io::Write;
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 /// Time to the first write after a partition.
@@ -55,4 +57,35 @@ fn long_service_returns_after_partitions() {
     }
     assert_resumes(&cluster, &all, "flapping links");
     cluster.converged();
+}
+
+#[test]
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_requests_that_have_waited_in_a_paused_process_take_no_effect() {
+    let mut cluster = Cluster::start("paused", "file");
+    let mut client = Client::new(&cluster.address(cluster.leader()));
+    let paused = cluster.follower(&[]);
+    let connect = || TcpStream::connect(cluster.address(paused)).unwrap();
+    let (mut worker, mut writer) = (connect(), connect());
+    worker.write_all(b"BRPOP jobs 0\r\n").unwrap();
+    let mut observer = Client::new(&cluster.address(paused));
+    cluster.wait("a blocked worker", || {
+        let Reply::Bulk(Some(info)) = observer.insist("INFO clients") else { return None };
+        String::from_utf8_lossy(&info).contains("blocked_clients:1").then_some(())
+    });
+    observer.insist("SET key first");
+
+    cluster.pause(paused);
+    // The signal takes a moment to reach all threads.
+    std::thread::sleep(Duration::from_secs(1));
+    writer.write_all(b"SET key old\r\n").unwrap();
+    drop((worker, writer));
+    std::thread::sleep(Duration::from_secs(5));
+    client.insist("SET key new");
+    client.insist("LPUSH jobs job");
+    cluster.resume(paused);
+
+    observer.insist("SET served again");
+    assert_eq!(client.insist("GET key"), Reply::text("new"));
+    assert_eq!(client.insist("LLEN jobs"), Reply::Integer(1));
 }

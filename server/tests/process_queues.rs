@@ -229,8 +229,11 @@ fn a_sentinel_without_a_leader_names_no_master() {
         assert_eq!(sentinel.reply("SENTINEL MASTERS"), Reply::Array(Some(Vec::new())));
         let master = format!("{:?}", sentinel.words("SENTINEL MASTER mymaster"));
         assert!(master.contains("No such master"), "{master}");
-        let Reply::Array(Some(role)) = sentinel.reply("ROLE") else { panic!() };
-        assert_eq!(role[0], Reply::text("slave"));
+        // Its role changes only when the outage has lasted longer than an election.
+        cluster.wait("another role", || {
+            let Reply::Array(Some(role)) = sentinel.reply("ROLE") else { panic!() };
+            (role[0] == Reply::text("slave")).then_some(())
+        });
     };
     assert_names_none(&cluster, joining);
 

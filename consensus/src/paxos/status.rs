@@ -51,6 +51,20 @@ impl State {
         self.leader().or_else(|| relays.max_by_key(|peer| peer.row.promised).map(|peer| peer.node))
     }
 
+    /// The ballot under which this replica leads.
+    #[inline]
+    #[must_use]
+    pub fn own_ballot(&self) -> Option<Ballot> {
+        self.leader.ballot.filter(|_| self.is_leader())
+    }
+
+    /// Whether every slot with an accepted value is applied.
+    #[inline]
+    #[must_use]
+    pub fn has_applied_all(&self) -> bool {
+        self.applied_slot() >= self.last_slot()
+    }
+
     /// The ballot of the known leader. It changes with every election.
     #[must_use]
     pub fn leader_ballot(&self) -> Option<Ballot> {

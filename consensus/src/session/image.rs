@@ -129,6 +129,7 @@ mod tests {
                     session,
                     first_sequence: first,
                     acknowledged_below: 0,
+                    deadline_ms: u64::MAX,
                     count: 3,
                     length: 0,
                     is_one_request: false,

@@ -1,14 +1,12 @@
 //! [`Client`]: access to a cluster from another process.
 
 use super::driver::Driver;
-use super::request::{ClientOptions, REQUESTS_MAX, Request};
-use bytes::BytesMut;
-use quorate_consensus::batch::put_item;
+use super::request::{ClientOptions, REQUESTS_MAX, Request, nanos};
 use quorate_replica::{Consistency, Failure, Pending, Reason, WaitingWork};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
+use tokio::sync::Semaphore;
 use tokio::sync::mpsc::{Sender, channel, error::TrySendError};
 
 /// Maximum payload bytes of all requests.
@@ -36,7 +34,11 @@ pub enum ConnectError {
 #[derive(Clone, Debug)]
 pub struct Client {
     requests: Sender<Request>,
-    bytes: Arc<AtomicUsize>,
+    /// A permit for each byte of [`REQUEST_BYTES_MAX`].
+    bytes: Arc<Semaphore>,
+    /// Time 0 of the deadlines.
+    start: Instant,
+    timeout: Duration,
     carrier: Arc<Mutex<Option<&'static str>>>,
     /// Over a stream, a caller can do the work of the client's thread. Clones share the outer
     /// `Arc`, so that the inner one counts requests.
@@ -82,15 +84,24 @@ impl Client {
         }
 
         let (requests, receiver) = channel(REQUESTS_MAX);
-        let bytes = Arc::new(AtomicUsize::new(0));
-        let driver = Driver::new(options, crate::random(), receiver, Arc::clone(&bytes));
+        let bytes = Arc::new(Semaphore::new(REQUEST_BYTES_MAX));
+        let start = Instant::now();
+        let timeout = options.timeout;
+        let driver = Driver::new(options, receiver, start);
         let carrier = Arc::clone(&driver.carrier);
         let (run, work) = divide_work(driver);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         std::thread::Builder::new()
             .name("quorate-client".into())
             .spawn(move || runtime.block_on(run))?;
-        Ok(Self { requests, bytes, carrier, work: Arc::new(work) })
+        Ok(Self { requests, bytes, start, timeout, carrier, work: Arc::new(work) })
+    }
+
+    /// A clone whose requests have this timeout instead of [`ClientOptions::timeout`]. Each request
+    /// can have its own: `client.with_timeout(left).propose(command)`.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout, ..self.clone() }
     }
 
     /// What carries the current connection: `tcp`, `rdma` or `shm`. `None` without a connection.
@@ -112,27 +123,24 @@ impl Client {
     }
 
     fn request(&self, item: &[u8], query: Option<Consistency>) -> Pending {
-        let (reply, pending) = Pending::channel();
+        let deadline = nanos(self.start.elapsed()) + nanos(self.timeout);
+        let (mut request, pending) = Request::new(item, query, deadline);
         let pending = pending.with_work(Option::clone(&self.work));
-        let mut items = BytesMut::with_capacity(item.len() + 5);
-        put_item(&mut items, item);
-        let request = Request { items: items.freeze(), query, reply, submitted_at: Instant::now() };
-        let length = request.items.len();
 
-        if self.bytes.fetch_add(length, Ordering::Relaxed) + length > REQUEST_BYTES_MAX {
-            self.bytes.fetch_sub(length, Ordering::Relaxed);
-            request.fail(Failure::Rejected(Reason::Busy));
+        let length = u32::try_from(request.item.len()).unwrap_or(u32::MAX);
+        request.share = Arc::clone(&self.bytes).try_acquire_many_owned(length).ok();
+        if request.share.is_none() {
+            request.end(Err(Failure::Rejected(Reason::Busy)));
             return pending;
         }
 
         match self.requests.try_send(request) {
             // The caller may never wait, so the request is sent now.
             Ok(()) => self.work.iter().for_each(|work| _ = work.advance()),
-            Err(TrySendError::Full(request)) => {
-                self.bytes.fetch_sub(length, Ordering::Relaxed);
-                request.fail(Failure::Rejected(Reason::Busy));
+            Err(TrySendError::Full(request)) => request.end(Err(Failure::Rejected(Reason::Busy))),
+            Err(TrySendError::Closed(request)) => {
+                request.end(Err(Failure::Rejected(Reason::Stopped)))
             }
-            Err(TrySendError::Closed(request)) => request.fail(Failure::Rejected(Reason::Stopped)),
         }
         pending
     }

@@ -102,7 +102,7 @@ impl Greeting {
     /// Sends the client the reason why it is not served.
     pub(super) async fn refuse(&mut self, text: &str) -> io::Result<()> {
         let outcome = Err(Failure::Rejected(Reason::Remote(text.into())));
-        let refusal = ReplicaMessage::Outcome { id: 0, leader: None, outcome };
+        let refusal = ReplicaMessage::Outcome { id: 0, leader: None, stamp_ms: 0, outcome };
         self.send(|out| refusal.encode(out)).await
     }
 

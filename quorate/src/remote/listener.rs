@@ -1,10 +1,11 @@
 //! The port of a replica for [`super::Client`]s.
 
+use super::call::Call;
 use super::handshake::{Duplex, Greeting, Guard};
 #[cfg(feature = "rdma")]
 use super::upgrade::StreamPort;
 use super::wire::{
-    ClientMessage, FRAME_BYTES_MAX, ReplicaMessage, StreamOffer, VERSION, take_client_message,
+    ClientMessage, FRAME_BYTES_MAX, ReplicaMessage, StreamOffer, take_client_message,
 };
 use bytes::BytesMut;
 use quorate_consensus::batch::take_item;
@@ -12,7 +13,7 @@ use quorate_replica::{Failure, FrontEnd, GroupOutcome, Handle, Reason};
 #[cfg(feature = "rdma")]
 use quorate_transport_rdma::stream::Executor;
 use quorate_transport_tcp::connections::{self, takes_reserved_descriptor};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{SocketAddr, TcpListener as StdListener};
 use std::sync::Arc;
@@ -24,7 +25,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// Maximum number of connections. Further ones are closed after their greeting.
 pub const CLIENTS_MAX: usize = 4096;
@@ -52,6 +53,8 @@ const FRAME_OVERHEAD_BYTES: usize = 64;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for the greeting of a client.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+/// Far below the default of `ClientOptions::response_timeout`.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Selects the replica that serves a connection.
 pub(crate) trait Router: Send + Sync + 'static {
@@ -301,7 +304,7 @@ async fn accept(listener: TcpListener, mut streams: Option<StreamPort>, port: Ar
         };
         let Ok((socket, peer)) = accepted else {
             // Usually a lack of memory or of file descriptors, which is temporary.
-            tokio::time::sleep(Duration::from_millis(50)).await;
+            sleep(Duration::from_millis(50)).await;
             continue;
         };
 
@@ -375,20 +378,14 @@ async fn serve(mut greeting: Greeting, port: Arc<Port>, spawner: Spawner) -> io:
             }
         }
     };
-    // A client that has stopped sending still gets its replies.
+    // A client that has stopped sending still gets the replies to its commands.
     tokio::try_join!(serve_requests, write(writer, queue)).map(drop)
 }
 
 /// Sends a welcome, and returns the limit on commands in it.
 fn welcome(answers: &Arc<Answers>, sender: &UnboundedSender<Answer>) -> usize {
     let limit = answers.handle.command_bytes_max();
-    let welcome = ReplicaMessage::Welcome {
-        version: VERSION,
-        node: answers.handle.status().node,
-        leader: answers.handle.leader(),
-        command_bytes_max: limit as u32,
-        streams: answers.port.streams,
-    };
+    let welcome = ReplicaMessage::welcome(&answers.handle, answers.port.streams);
     let _ = sender.send(Arc::clone(answers).count(&welcome, None));
     limit
 }
@@ -402,36 +399,55 @@ async fn read(
     spawner: Spawner,
 ) -> io::Result<()> {
     let room = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
-    let handle = &answers.handle;
+    // A query is given up when its entry is dropped: by its client, or with the connection.
+    let mut queries = BTreeMap::<u64, oneshot::Sender<()>>::new();
     loop {
         // First the place: a long request that waited for it would count for no limit.
         let place = Arc::clone(&room).acquire_owned().await.map_err(io::Error::other)?;
         let Some(request) = next_request(&mut reader, &mut incoming, &answers).await? else {
             return Ok(());
         };
+        if let ClientMessage::Cancel { id } = request {
+            queries.remove(&id);
+            continue;
+        }
+        let mut call = Call::submit(&answers.handle, request).ok_or(io::ErrorKind::InvalidData)?;
+        if queries.len() >= 2 * IN_FLIGHT_MAX {
+            queries.retain(|_, wanted| !wanted.is_closed());
+        }
+        let cancelled = call.is_query().then(|| {
+            let (wanted, cancelled) = oneshot::channel();
+            queries.insert(call.id, wanted);
+            cancelled
+        });
+
         let sender = sender.clone();
         let owner = Arc::clone(&answers);
-        let answer = move |id, outcome| {
-            let leader = owner.handle.leader();
-            let message = ReplicaMessage::Outcome { id, leader, outcome: owner.limit(outcome) };
+        spawner.spawn_request(async move {
+            let outcome = match cancelled {
+                None => (&mut call).await,
+                Some(cancelled) => tokio::select! {
+                    biased;
+                    outcome = &mut call => outcome,
+                    _ = cancelled => return,
+                    () = show_progress(&owner, &sender) => return,
+                },
+            };
+            let outcome = owner.limit(outcome);
+            let message = ReplicaMessage::outcome(&owner.handle, call.id, outcome);
             // The connection may have closed.
             let _ = sender.send(owner.count(&message, Some(place)));
-        };
+        });
+    }
+}
 
-        match request {
-            ClientMessage::Group { id, group } => {
-                let pending = handle.propose_group(group);
-                spawner.spawn_request(async move { answer(id, pending.await) });
-            }
-            ClientMessage::Query { id, consistency, count, items } => {
-                let pending = handle.query_items(count, items, consistency);
-                spawner.spawn_request(async move {
-                    answer(id, pending.await.map(GroupOutcome::Applied))
-                });
-            }
-            ClientMessage::Hello { .. } | ClientMessage::Proof { .. } => {
-                return Err(io::ErrorKind::InvalidData.into());
-            }
+/// Sends signs of life while the state machine runs a long query. After a silence the client would
+/// take that query to the next replica, and keep that one from its commands, too. Never ends.
+async fn show_progress(answers: &Arc<Answers>, sender: &UnboundedSender<Answer>) {
+    loop {
+        sleep(PROGRESS_INTERVAL).await;
+        if answers.handle.is_querying() && answers.bytes.load(Ordering::Relaxed) == 0 {
+            welcome(answers, sender);
         }
     }
 }

@@ -1,12 +1,14 @@
 //! What a [`Client`](super::client::Client) passes to its thread.
 
-use bytes::Bytes;
-use quorate_replica::{Consistency, Failure, Responder};
-use std::time::{Duration, Instant};
+use bytes::{Bytes, BytesMut};
+use quorate_consensus::Nanos;
+use quorate_consensus::batch::put_item;
+use quorate_replica::{Consistency, Failure, Pending, Responder};
+use std::time::Duration;
+use tokio::sync::OwnedSemaphorePermit;
 
-/// Maximum number of requests in the client's thread, and again in the queue to it. Further ones
-/// are rejected with [`Reason::Busy`].
-pub(super) const REQUESTS_MAX: usize = 16_384;
+/// Maximum number of requests without an outcome. Further ones are rejected as busy.
+pub(super) const REQUESTS_MAX: usize = 32_768;
 
 /// What carries the requests of a [`Client`](crate::Client). Each connection starts over TCP, and
 /// stays there if the replica or this process lacks the network, or as long as it fails.
@@ -35,7 +37,8 @@ pub struct ClientOptions {
     /// is not open are skipped. `None`, the default, for single replicas.
     pub shard: Option<u16>,
     /// Timeout of a request: it fails as rejected if it certainly was not executed, and as unknown
-    /// otherwise. 10 s by default.
+    /// otherwise. 10 s by default; [`Client::with_timeout`](crate::Client::with_timeout) overrides
+    /// it.
     pub timeout: Duration,
     /// Switch to the next replica when a reply is due and nothing arrives for this long. 1.5 s by
     /// default. It doubles with each such switch, until a reply arrives in time.
@@ -81,16 +84,39 @@ impl ClientOptions {
 
 /// A request of a caller to the client's thread.
 #[derive(Debug)]
-pub(super) struct Request {
-    pub(super) items: Bytes,
+pub struct Request {
+    /// The command or query, behind its length.
+    pub(super) item: Bytes,
     /// None for a command.
     pub(super) query: Option<Consistency>,
-    pub(super) reply: Responder,
-    pub(super) submitted_at: Instant,
+    pub(super) deadline: Nanos,
+    /// Its share of the bytes that the requests of a client may have.
+    pub(super) share: Option<OwnedSemaphorePermit>,
+    reply: Responder,
 }
 
 impl Request {
-    pub(super) fn fail(self, failure: Failure) {
-        self.reply.send(Err(failure));
+    /// A command, or with a consistency a query, and its outcome.
+    #[must_use]
+    pub fn new(content: &[u8], query: Option<Consistency>, deadline: Nanos) -> (Self, Pending) {
+        let mut item = BytesMut::with_capacity(content.len() + 5);
+        put_item(&mut item, content);
+        let (reply, pending) = Pending::channel();
+        (Self { item: item.freeze(), query, deadline, share: None, reply }, pending)
     }
+
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.reply.is_closed()
+    }
+
+    /// Sends the outcome: the reply as an item, or a failure.
+    pub(super) fn end(self, outcome: Result<Bytes, Failure>) {
+        // First, since the caller may send its next request at once.
+        drop(self.share);
+        self.reply.send(outcome);
+    }
+}
+
+pub(super) fn nanos(duration: Duration) -> Nanos {
+    Nanos(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX))
 }

@@ -4,18 +4,21 @@
 //! frame    = length u32 (of what follows), kind u8, id u64, body
 //! client:    1 hello   body = "quorate", version u16, [shard u16]               (id 0)
 //!            2 group   body = one group, as in quorate_consensus::batch
-//!            3 query   body = consistency u8 (0 linearizable, 1 stale), count u32, items
+//!            3 query   body = consistency u8 (0 linearizable, 1 stale), timeout_ms u32, item
 //!            4 proof   body = nonce u64, code                                   (id 0)
+//!            5 cancel  no body: nobody waits for the query with this ID any more
 //! replica:   1 welcome body = version u16, node u16, leader u16, command_bytes_max u32,
 //!                             [port for streams u16, token u64]                  (id 0)
-//!            2 outcome body = leader u16, status u8, rest by status
+//!            2 outcome body = leader u16, stamp_ms u64, status u8, rest by status
 //!            3 challenge body = nonce u64;  4 proof body = code                 (id 0)
 //! status:    0 applied (items)  1 forgotten (count u32)  2 gap (expected u64)      3 no session
 //!            4 rejected (code u8, text)              5 unknown (code u8, text)
 //! ```
 //! All integers are little endian; node 0 means none. An outcome has the ID of its group or query.
 //! Outcomes arrive in any order. A replica that refuses a connection sends an outcome with ID 0 in
-//! place of its proof or welcome.
+//! place of its proof or welcome. `stamp_ms` is replicated time at the replica, from which the
+//! client derives the deadlines of its groups (rule S15).
+#![allow(missing_docs, reason = "the grammar above describes the messages and their fields")]
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_consensus::NodeId;
@@ -31,16 +34,17 @@ const HEADER_BYTES: usize = 13;
 
 /// A message from a client.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) enum ClientMessage {
+pub enum ClientMessage {
     Hello { version: u16, shard: Option<u16> },
     Proof { nonce: u64, code: Bytes },
     Group { id: u64, group: Bytes },
-    Query { id: u64, consistency: Consistency, count: u32, items: Bytes },
+    Query { id: u64, consistency: Consistency, timeout_ms: u32, item: Bytes },
+    Cancel { id: u64 },
 }
 
 /// A message from a replica.
 #[derive(Clone, PartialEq, Debug)]
-pub(crate) enum ReplicaMessage {
+pub enum ReplicaMessage {
     Welcome {
         version: u16,
         node: NodeId,
@@ -51,6 +55,7 @@ pub(crate) enum ReplicaMessage {
     Outcome {
         id: u64,
         leader: Option<NodeId>,
+        stamp_ms: u64,
         outcome: Result<GroupOutcome, Failure>,
     },
     Challenge {
@@ -63,7 +68,7 @@ pub(crate) enum ReplicaMessage {
 
 /// A replica's port for streams over RDMA or shared memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct StreamOffer {
+pub struct StreamOffer {
     pub(crate) port: u16,
     /// Random. The client presents it when it connects. The welcome on a stream repeats it, since
     /// the port could belong to another replica.
@@ -73,7 +78,7 @@ pub(crate) struct StreamOffer {
 /// A frame is malformed: the peer uses another protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("malformed frame, not the client protocol of quorate: check the port")]
-pub(crate) struct Malformed;
+pub struct Malformed;
 
 impl From<Malformed> for std::io::Error {
     fn from(malformed: Malformed) -> Self {
@@ -109,11 +114,12 @@ impl ClientMessage {
                 out.put_u64_le(*nonce);
                 out.put_slice(code);
             }),
+            Self::Cancel { id } => frame(out, 5, *id, |_| {}),
             Self::Group { id, group } => frame(out, 2, *id, |out| out.put_slice(group)),
-            Self::Query { id, consistency, count, items } => frame(out, 3, *id, |out| {
+            Self::Query { id, consistency, timeout_ms, item } => frame(out, 3, *id, |out| {
                 out.put_u8(u8::from(*consistency == Consistency::Stale));
-                out.put_u32_le(*count);
-                out.put_slice(items);
+                out.put_u32_le(*timeout_ms);
+                out.put_slice(item);
             }),
         }
     }
@@ -126,6 +132,7 @@ impl ClientMessage {
                 Some(Self::Hello { version, shard: body.try_get_u16_le().ok() })
             }
             2 => Some(Self::Group { id, group: body }),
+            5 if body.is_empty() => Some(Self::Cancel { id }),
             4 if body.len() >= 8 => Some(Self::Proof { nonce: body.get_u64_le(), code: body }),
             3 if body.len() >= 5 => {
                 let consistency = match body.get_u8() {
@@ -133,8 +140,8 @@ impl ClientMessage {
                     1 => Consistency::Stale,
                     _ => return None,
                 };
-                let count = body.get_u32_le();
-                Some(Self::Query { id, consistency, count, items: body })
+                let timeout_ms = body.get_u32_le();
+                Some(Self::Query { id, consistency, timeout_ms, item: body })
             }
             _ => None,
         }
@@ -142,7 +149,7 @@ impl ClientMessage {
 }
 
 impl ReplicaMessage {
-    pub(crate) fn encode(&self, out: &mut BytesMut) {
+    pub fn encode(&self, out: &mut BytesMut) {
         match self {
             Self::Welcome { version, node: own, leader, command_bytes_max, streams } => {
                 frame(out, 1, 0, |out| {
@@ -158,8 +165,9 @@ impl ReplicaMessage {
             }
             Self::Challenge { nonce } => frame(out, 3, 0, |out| out.put_u64_le(*nonce)),
             Self::Proof { code } => frame(out, 4, 0, |out| out.put_slice(code)),
-            Self::Outcome { id, leader, outcome } => frame(out, 2, *id, |out| {
+            Self::Outcome { id, leader, stamp_ms, outcome } => frame(out, 2, *id, |out| {
                 out.put_u16_le(node(*leader));
+                out.put_u64_le(*stamp_ms);
                 match outcome {
                     Ok(GroupOutcome::Applied(items)) => {
                         out.put_u8(0);
@@ -195,8 +203,9 @@ impl ReplicaMessage {
             }),
             3 if body.len() == 8 => Some(Self::Challenge { nonce: body.get_u64_le() }),
             4 => Some(Self::Proof { code: body }),
-            2 if body.len() >= 3 => {
+            2 if body.len() >= 11 => {
                 let leader = take_node(&mut body);
+                let stamp_ms = body.get_u64_le();
                 let outcome = match body.get_u8() {
                     0 => Ok(GroupOutcome::Applied(body)),
                     1 if body.len() == 4 => {
@@ -208,7 +217,7 @@ impl ReplicaMessage {
                     5 => Err(Failure::Unknown(take_reason(&mut body)?)),
                     _ => return None,
                 };
-                Some(Self::Outcome { id, leader, outcome })
+                Some(Self::Outcome { id, leader, stamp_ms, outcome })
             }
             _ => None,
         }
@@ -220,7 +229,7 @@ fn take_node(body: &mut Bytes) -> Option<NodeId> {
 }
 
 /// Reasons with a code, by position. Other reasons are sent as text.
-const REASONS: [Reason; 10] = [
+const REASONS: [Reason; 11] = [
     Reason::Busy,
     Reason::NoLeader,
     Reason::TimedOut,
@@ -231,6 +240,7 @@ const REASONS: [Reason; 10] = [
     Reason::ReplyDropped,
     Reason::Privileged,
     Reason::NoCluster,
+    Reason::Unavailable,
 ];
 
 /// The codes of the reasons that are followed by a text.
@@ -284,8 +294,8 @@ fn take_frame(
 /// Removes the next message from `buffer`; none if it is incomplete.
 ///
 /// # Errors
-/// [`Malformed`]: close the connection.
-pub(crate) fn take_client_message(
+/// If a frame is malformed: close the connection.
+pub fn take_client_message(
     buffer: &mut BytesMut,
     bytes_max: usize,
 ) -> Result<Option<ClientMessage>, Malformed> {
@@ -296,7 +306,7 @@ pub(crate) fn take_client_message(
 /// Removes the next message from `buffer`; none if it is incomplete.
 ///
 /// # Errors
-/// [`Malformed`]: close the connection.
+/// If a frame is malformed: close the connection.
 pub(crate) fn take_replica_message(
     buffer: &mut BytesMut,
 ) -> Result<Option<ReplicaMessage>, Malformed> {
@@ -310,7 +320,7 @@ mod tests {
     use super::*;
 
     fn client_messages() -> Vec<ClientMessage> {
-        let items = Bytes::from_static(b"\x01a");
+        let item = Bytes::from_static(b"\x01a");
         vec![
             ClientMessage::Hello { version: 1, shard: None },
             ClientMessage::Hello { version: 1, shard: Some(0) },
@@ -318,10 +328,15 @@ mod tests {
             ClientMessage::Query {
                 id: 5,
                 consistency: Consistency::Stale,
-                count: 1,
-                items: items.clone(),
+                timeout_ms: 1,
+                item: item.clone(),
             },
-            ClientMessage::Query { id: 6, consistency: Consistency::Linearizable, count: 1, items },
+            ClientMessage::Query {
+                id: 6,
+                consistency: Consistency::Linearizable,
+                timeout_ms: 1,
+                item,
+            },
         ]
     }
 
@@ -340,7 +355,8 @@ mod tests {
         let streams = Some(StreamOffer { port: 9, token: 5 });
         let welcome =
             ReplicaMessage::Welcome { version: 1, node, leader, command_bytes_max: 77, streams };
-        let outcome = |(id, outcome)| ReplicaMessage::Outcome { id, leader: None, outcome };
+        let outcome =
+            |(id, outcome)| ReplicaMessage::Outcome { id, leader: None, stamp_ms: 8, outcome };
         std::iter::once(welcome).chain((1..).zip(outcomes).map(outcome)).collect()
     }
 

@@ -1,16 +1,20 @@
 //! The interface for clients in the same process.
 
 use crate::client::commands::{Commands, LENGTH_BYTES_MAX};
+use crate::client::local_client::Caller;
+use crate::client::operations::Operation;
 use crate::client::outcome::{Committed, GroupOutcome};
-use crate::client::pending::Pending;
-use crate::client::request::{Consistency, Request, Shared};
+use crate::client::pending::{Pending, ReplySender};
+use crate::client::request::{Body, Consistency, Proposal, Queries, Request, Shared, Terms};
 use crate::client::subscription::Subscription;
+use crate::options::nanos;
 use crate::status::metrics::Page;
-use crate::status::{CheckpointTaken, Status};
+use crate::status::{Availability, CheckpointTaken, Status};
 use bytes::{Bytes, BytesMut};
-use quorate_consensus::{Change, NodeId, Slot, batch};
+use quorate_consensus::{Ballot, Change, NodeId, Slot, batch};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// Sends requests to the local replica. Clones share the replica. All methods may be called from
@@ -18,9 +22,60 @@ use tokio::sync::oneshot;
 #[derive(Clone, Debug)]
 pub struct Handle {
     pub(crate) shared: Arc<Shared>,
+    terms: Terms,
 }
 
 impl Handle {
+    pub(crate) fn new(shared: Arc<Shared>) -> Self {
+        Self { terms: Terms::new(shared.request_timeout), shared }
+    }
+
+    /// A handle whose requests have this timeout instead of
+    /// [`crate::NodeOptions::request_timeout`]. It is as cheap as a clone, so each request can have
+    /// its own: `handle.with_timeout(left).propose(command)`.
+    ///
+    /// The timeout counts from when the replica's thread takes the request, and is checked every
+    /// 20 ms.
+    #[must_use]
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { terms: Terms { timeout: nanos(timeout), ..self.terms }, ..self.clone() }
+    }
+
+    /// A handle for requests on behalf of clients that can turn to another replica, as those of a
+    /// network service can. It differs in two ways:
+    ///
+    /// * While this replica is [unavailable](Availability::Unavailable), a request that has not
+    ///   left it is rejected after 200 ms, and does not wait for its timeout.
+    /// * Dropping the [`Pending`] of a command gives it up, as its timeout would. With other
+    ///   handles such a command still takes effect.
+    #[must_use]
+    pub fn for_relay(&self) -> Self {
+        Self { terms: Terms { is_relayed: true, ..self.terms }, ..self.clone() }
+    }
+
+    /// Every request of a handle takes this way.
+    #[inline]
+    fn submit<T>(&self, body: impl FnOnce(ReplySender<T>) -> Body) -> Pending<T> {
+        let (reply, receiver) = oneshot::channel();
+        self.shared.submit(Request { terms: self.terms, body: body(reply) });
+        Pending::receiving(receiver)
+    }
+
+    pub(super) fn operate<T>(&self, ask: impl FnOnce(ReplySender<T>) -> Operation) -> Pending<T> {
+        self.submit(|reply| Body::Operation(Box::new(ask(reply))))
+    }
+
+    pub(super) fn propose_under(
+        &self,
+        fence: Option<Ballot>,
+        count: u32,
+        commands: Commands,
+    ) -> Pending {
+        self.submit(|reply| {
+            Body::Proposal(Proposal { count, commands, fence, caller: Caller::Handle(reply) })
+        })
+    }
+
     /// Proposes one command. Resolves to its reply after the command was persisted by a majority
     /// and applied here.
     #[must_use]
@@ -28,16 +83,13 @@ impl Handle {
         self.propose_items(1, Commands::single(command)).single()
     }
 
-    /// Proposes `count` commands, each a length-prefixed item (see [`batch::put_item`]). They are
+    /// Proposes `count` commands, each an *item*: its length as LEB128, and its bytes. They are
     /// applied in this order, after everything that this handle and its clones proposed before.
     /// Resolves to one reply per command, again as items. Once these exceed 16 MiB, the remaining
     /// commands are not executed and have no reply: propose them again.
     #[must_use]
-    #[doc(hidden)]
     pub fn propose_items(&self, count: u32, commands: impl Into<Commands>) -> Pending {
-        let (reply, receiver) = oneshot::channel();
-        self.shared.submit(Request::Propose { count, commands: commands.into(), reply });
-        Pending::receiving(receiver)
+        self.propose_under(None, count, commands.into())
     }
 
     /// Proposes one whole command group (header and commands, see [`batch`]) of a session that the
@@ -47,9 +99,7 @@ impl Handle {
     #[must_use]
     #[doc(hidden)]
     pub fn propose_group(&self, group: Bytes) -> Pending<GroupOutcome> {
-        let (reply, receiver) = oneshot::channel();
-        self.shared.submit(Request::Group { bytes: group, reply });
-        Pending::receiving(receiver)
+        self.submit(|reply| Body::Group { bytes: group, reply })
     }
 
     /// Runs one query.
@@ -61,11 +111,11 @@ impl Handle {
     /// Runs `count` queries, each a length-prefixed item, on one state. Once the replies exceed
     /// 2 MiB, the remaining queries have none: repeat them.
     #[must_use]
-    #[doc(hidden)]
     pub fn query_items(&self, count: u32, queries: Bytes, consistency: Consistency) -> Pending {
-        let (reply, receiver) = oneshot::channel();
-        self.shared.submit(Request::Read { count, queries, consistency, reply });
-        Pending::receiving(receiver)
+        self.submit(|reply| Body::Read {
+            queries: Queries { count, items: queries, reply },
+            consistency,
+        })
     }
 
     /// Resolves to an empty reply when this replica has applied everything that was acknowledged
@@ -82,9 +132,7 @@ impl Handle {
     /// Fails with [`crate::Reason::Trimmed`] if the slot is gone: see [`Handle::retain_log`].
     #[must_use]
     pub fn read_log(&self, first: Slot) -> Pending<Committed> {
-        let (reply, receiver) = oneshot::channel();
-        self.shared.submit(Request::ReadLog { first, reply });
-        Pending::receiving(receiver)
+        self.operate(|reply| Operation::ReadLog { first, reply })
     }
 
     /// Keeps this replica's log from slot `first` on, until the next call or its stop, and up to
@@ -101,9 +149,7 @@ impl Handle {
     /// 5 s.
     #[must_use]
     pub fn checkpoint(&self) -> Pending<CheckpointTaken> {
-        let (reply, receiver) = oneshot::channel();
-        self.shared.submit(Request::Checkpoint { reply });
-        Pending::receiving(receiver)
+        self.operate(|reply| Operation::Checkpoint { reply })
     }
 
     /// Reads encoded blocks of the checkpoint at `slot`, from block number `first` on: up to 1 MiB,
@@ -112,9 +158,7 @@ impl Handle {
     #[must_use]
     #[doc(hidden)]
     pub fn checkpoint_blocks(&self, slot: Slot, first: u64) -> Pending {
-        let (reply, receiver) = oneshot::channel();
-        self.shared.submit(Request::Blocks { slot, first, reply });
-        Pending::receiving(receiver)
+        self.operate(|reply| Operation::Blocks { slot, first, reply })
     }
 
     /// Replaces the state of a replica that has [diverged](Status::diverged) by a checkpoint of a
@@ -123,9 +167,7 @@ impl Handle {
     /// [`crate::Reason::NoCheckpoints`].
     #[must_use]
     pub fn rebuild(&self) -> Pending<()> {
-        let (reply, receiver) = oneshot::channel();
-        self.shared.submit(Request::Rebuild { reply });
-        Pending::receiving(receiver)
+        self.operate(|reply| Operation::Rebuild { reply })
     }
 
     /// Sets replicated time back to the clocks of a majority, which ends
@@ -136,9 +178,7 @@ impl Handle {
     /// A change of the leader may lose it, and repeating it is harmless.
     #[must_use]
     pub fn reset_time(&self) -> Pending<()> {
-        let (reply, receiver) = oneshot::channel();
-        self.shared.submit(Request::ResetTime { reply });
-        Pending::receiving(receiver)
+        self.operate(|reply| Operation::ResetTime { reply })
     }
 
     /// Changes the membership of the cluster. This replica must be leader. Resolves to the slot of
@@ -146,9 +186,7 @@ impl Handle {
     /// when [`Status::configuration`] is finalized. Fails with [`crate::Reason::Members`].
     #[must_use]
     pub fn change_members(&self, change: Change) -> Pending<Slot> {
-        let (reply, receiver) = oneshot::channel();
-        self.shared.submit(Request::Change { change, reply });
-        Pending::receiving(receiver)
+        self.operate(|reply| Operation::Change { change, reply })
     }
 
     /// Transfers leadership to `to`, or to the most suitable replica. This replica must be leader.
@@ -156,9 +194,7 @@ impl Handle {
     /// some milliseconds for the election. Resolves to the new leader.
     #[must_use]
     pub fn transfer(&self, to: Option<NodeId>) -> Pending<NodeId> {
-        let (reply, receiver) = oneshot::channel();
-        self.shared.submit(Request::Transfer { to, reply });
-        Pending::receiving(receiver)
+        self.operate(|reply| Operation::Transfer { to, reply })
     }
 
     /// Subscribes to the notifications from now on.
@@ -196,6 +232,27 @@ impl Handle {
         }
     }
 
+    /// Whether this replica can serve. Cheaper than [`Handle::status`].
+    #[must_use]
+    pub fn availability(&self) -> Availability {
+        Availability::ALL[usize::from(self.shared.availability.load(Ordering::Relaxed))]
+    }
+
+    /// The time stamp that a batch would have got in the last turn of this replica. A client that
+    /// numbers its commands derives their deadlines from it.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn stamp_ms(&self) -> u64 {
+        self.shared.stamp_ms.load(Ordering::Relaxed)
+    }
+
+    /// Whether the state machine is running a query at this moment.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn is_querying(&self) -> bool {
+        self.shared.is_querying.load(Ordering::Relaxed)
+    }
+
     /// The known leader. Cheaper than [`Handle::status`].
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
@@ -207,7 +264,7 @@ impl Handle {
     #[inline]
     #[must_use]
     pub fn command_bytes_max(&self) -> usize {
-        self.shared.command_bytes_max()
+        self.shared.quota.command_bytes_max()
     }
 
     /// The status of the replica, at most about 50 ms old.

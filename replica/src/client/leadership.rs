@@ -4,10 +4,8 @@ use crate::client::commands::Commands;
 use crate::client::handle::Handle;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::Pending;
-use crate::client::request::Request;
 use quorate_consensus::Ballot;
 use std::sync::atomic::Ordering;
-use tokio::sync::oneshot;
 
 /// The state of the epoch, as the replica publishes it to the application.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -67,16 +65,14 @@ impl Leadership {
     }
 
     /// As [`Handle::propose`], but the command takes effect before the first command of any later
-    /// leader, or never. It is not ordered with those of [`Handle::propose`].
+    /// leader, or never. It is not ordered with those of [`Handle::propose`]. Its timeout is that
+    /// of the handle from which this leadership was obtained.
     ///
     /// When the epoch ends it fails with [`Reason::EpochEnded`]: as [`Failure::Unknown`] if it was
     /// on its way, and as [`Failure::Rejected`] if not.
     #[must_use]
     pub fn propose(&self, command: &[u8]) -> Pending {
-        let (reply, receiver) = oneshot::channel();
-        let commands = Commands::single(command);
-        self.handle.shared.submit(Request::Fenced { ballot: self.ballot, commands, reply });
-        Pending::receiving(receiver).single()
+        self.handle.propose_under(Some(self.ballot), 1, Commands::single(command)).single()
     }
 
     /// Whether this replica has reported the end of the epoch.

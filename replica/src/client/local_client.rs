@@ -3,11 +3,14 @@
 use crate::client::commands::Commands;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
+use crate::client::request::{Body, Proposal};
+use crate::options::nanos;
 use bytes::{Bytes, BytesMut};
-use quorate_consensus::ReplyPayload;
 use quorate_consensus::batch::take_item;
+use quorate_consensus::{Nanos, ReplyPayload};
 use std::collections::VecDeque;
 use std::ops::Deref;
+use std::time::Duration;
 
 /// The ID of a proposal, and its reply or failure.
 pub(crate) type LocalOutcome = (u64, Result<Reply, Failure>);
@@ -20,18 +23,10 @@ pub(crate) type LocalOutcome = (u64, Result<Reply, Failure>);
 /// requests of a `Handle`.
 #[derive(Debug, Default)]
 pub struct LocalClient {
-    pub(crate) proposals: VecDeque<Proposal>,
+    /// Each with its own timeout, if it has one.
+    pub(crate) proposals: VecDeque<(Proposal, Option<Nanos>)>,
+    timeout: Option<Nanos>,
     pub(crate) outcomes: VecDeque<LocalOutcome>,
-}
-
-/// Commands of a [`LocalClient`].
-#[derive(Debug)]
-pub(crate) struct Proposal {
-    pub(crate) id: u64,
-    /// Whether the caller expects the content of one item, and not a list of items.
-    pub(crate) is_single: bool,
-    pub(crate) count: u32,
-    pub(crate) commands: Commands,
 }
 
 /// The reply to a proposal of a [`LocalClient`]. A short one needs no allocation.
@@ -43,15 +38,22 @@ impl LocalClient {
     /// only identifies the outcome. A command of up to 125 bytes needs no allocation.
     #[inline]
     pub fn propose(&mut self, id: u64, command: &[u8]) {
-        let commands = Commands::single(command);
-        self.proposals.push_back(Proposal { id, is_single: true, count: 1, commands });
+        self.push(Caller::Local { id, is_single: true }, 1, Commands::single(command));
     }
 
     /// Proposes `count` commands as items: see [`crate::Handle::propose_items`].
-    #[doc(hidden)]
     pub fn propose_items(&mut self, id: u64, count: u32, commands: impl Into<Commands>) {
-        let commands = commands.into();
-        self.proposals.push_back(Proposal { id, is_single: false, count, commands });
+        self.push(Caller::Local { id, is_single: false }, count, commands.into());
+    }
+
+    #[inline]
+    fn push(&mut self, caller: Caller, count: u32, commands: Commands) {
+        self.proposals.push_back((Proposal { count, commands, fence: None, caller }, self.timeout));
+    }
+
+    /// Sets the timeout of the following proposals: see [`crate::Handle::with_timeout`].
+    pub fn set_timeout(&mut self, timeout: Duration) {
+        self.timeout = Some(nanos(timeout));
     }
 
     /// The ID and the outcome of an earlier proposal. A failure can overtake older proposals.
@@ -81,22 +83,29 @@ impl From<Reply> for Bytes {
 #[derive(Debug)]
 pub(crate) enum Caller {
     Handle(ReplySender),
-    Local { id: u64, is_single: bool },
+    /// With `is_single` the caller expects the content of one item, and not a list of items.
+    Local {
+        id: u64,
+        is_single: bool,
+    },
 }
 
-impl From<ReplySender> for Caller {
-    fn from(sender: ReplySender) -> Self {
-        Self::Handle(sender)
+impl Caller {
+    pub(crate) fn is_gone(&self) -> bool {
+        matches!(self, Self::Handle(sender) if sender.is_closed())
     }
 }
 
 /// Passes outcomes to their callers.
 #[derive(Debug, Default)]
 pub(crate) struct Callers {
-    /// For the next pass of the front end. Each replaces a proposal, whose number is limited.
+    /// Outcomes that the front end has not collected yet. This queue needs no limit of its own: it
+    /// has one entry for each proposal, and the inbox limits those.
     pub(crate) outcomes: VecDeque<LocalOutcome>,
     /// Short replies for other threads, which would otherwise need an allocation each.
     copies: BytesMut,
+    /// Number of requests that have failed here.
+    pub(crate) failed: u64,
 }
 
 /// The size of the buffers in [`Callers::copies`].
@@ -116,7 +125,19 @@ impl Callers {
         }
     }
 
+    /// Fails a request that has had no effect.
+    #[cold]
+    pub(crate) fn reject(&mut self, body: Body, reason: Reason) {
+        let failure = Failure::Rejected(reason);
+        if let Body::Proposal(Proposal { caller, .. }) = body {
+            return self.fail(caller, failure);
+        }
+        self.failed += 1;
+        body.fail(failure);
+    }
+
     pub(crate) fn fail(&mut self, caller: Caller, failure: Failure) {
+        self.failed += 1;
         match caller {
             Caller::Local { id, .. } => self.outcomes.push_back((id, Err(failure))),
             Caller::Handle(sender) => drop(sender.send(Err(failure))),

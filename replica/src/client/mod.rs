@@ -1,14 +1,14 @@
-//! From a client in this process to the replica and back: requests, sessions and replies.
+//! From a client in this process to the replica and back: requests and their replies.
+//!
+//! [`handle::Handle`], [`leadership::Leadership`] and [`local_client::LocalClient`] only build a
+//! [`request::Request`]. All rules for it are in `node/inbox.rs`.
 
 pub(crate) mod commands;
 pub(crate) mod handle;
 pub(crate) mod leadership;
 pub(crate) mod local_client;
-pub(crate) mod local_session;
 pub(crate) mod operations;
 pub(crate) mod outcome;
 pub(crate) mod pending;
 pub(crate) mod request;
-mod request_queue;
-pub(crate) mod session_proxy;
 pub(crate) mod subscription;

@@ -1,18 +1,15 @@
 //! Operations on the cluster that take one call each, at any member.
 
 use crate::client::handle::Handle;
-use crate::client::outcome::{Failure, Reason};
+use crate::client::outcome::{Committed, Failure, Reason};
 use crate::client::pending::{Pending, ReplySender};
-use crate::client::request::Request;
-use crate::node::Goal;
 use crate::options::COMMAND_BYTES_LIMIT;
 use crate::status::CheckpointTaken;
 use bytes::{Buf, Bytes};
-use quorate_consensus::{Configuration, NodeId, Slot};
+use quorate_consensus::{Change, Configuration, NodeId, Slot};
 use quorate_pmem_log::{BLOCK_BYTES, BlockStream};
 use std::io::{self, Read, Write};
 use std::time::Duration;
-use tokio::sync::oneshot;
 
 /// Why a backup is incomplete. What was written cannot be restored.
 #[derive(Debug, thiserror::Error)]
@@ -41,6 +38,46 @@ pub struct Initialized {
     pub cluster: u64,
     /// Whether the call has created the cluster. If not, it existed, and the call had no effect.
     pub is_new: bool,
+}
+
+/// A request that is neither a command nor a query.
+#[derive(Debug)]
+pub(crate) enum Operation {
+    ReadLog { first: Slot, reply: ReplySender<Committed> },
+    Init(Init),
+    Checkpoint { reply: ReplySender<CheckpointTaken> },
+    Rebuild { reply: ReplySender<()> },
+    ResetTime { reply: ReplySender<()> },
+    Blocks { slot: Slot, first: u64, reply: ReplySender },
+    Transfer { to: Option<NodeId>, reply: ReplySender<NodeId> },
+    Members { goal: Goal, reply: ReplySender<Configuration> },
+    Limit { bytes: usize, reply: ReplySender<()> },
+    Change { change: Change, reply: ReplySender<Slot> },
+}
+
+impl Operation {
+    pub(crate) fn fail(self, failure: Failure) {
+        match self {
+            Self::Blocks { reply, .. } => drop(reply.send(Err(failure))),
+            Self::ReadLog { reply, .. } => drop(reply.send(Err(failure))),
+            Self::Checkpoint { reply } => drop(reply.send(Err(failure))),
+            Self::Init(init) => init.reply(Err(failure)),
+            Self::Rebuild { reply } | Self::ResetTime { reply } | Self::Limit { reply, .. } => {
+                drop(reply.send(Err(failure)))
+            }
+            Self::Transfer { reply, .. } => drop(reply.send(Err(failure))),
+            Self::Members { reply, .. } => drop(reply.send(Err(failure))),
+            Self::Change { reply, .. } => drop(reply.send(Err(failure))),
+        }
+    }
+}
+
+/// The members that a caller wants. With both, one voter replaces the other in one change.
+#[derive(Clone, Debug)]
+pub(crate) struct Goal {
+    /// A new voter, and its address for peers.
+    pub(crate) add: Option<(NodeId, String)>,
+    pub(crate) remove: Option<NodeId>,
 }
 
 /// The request to create a cluster.
@@ -78,9 +115,7 @@ impl Handle {
     #[must_use]
     #[doc(hidden)]
     pub fn init_with(&self, grace: Duration, timeout: Duration) -> Pending<Initialized> {
-        let (reply, receiver) = oneshot::channel();
-        self.shared.submit(Request::Init(Init { grace, timeout, reply }));
-        Pending::receiving(receiver)
+        self.operate(|reply| Operation::Init(Init { grace, timeout, reply }))
     }
 
     /// Makes replica `node`, which runs with an empty directory at `address`, a voter. It catches
@@ -117,9 +152,7 @@ impl Handle {
     }
 
     fn pursue(&self, goal: Goal) -> Pending<Configuration> {
-        let (reply, receiver) = oneshot::channel();
-        self.shared.submit(Request::Members { goal, reply });
-        Pending::receiving(receiver)
+        self.operate(|reply| Operation::Members { goal, reply })
     }
 
     /// Sets the maximum size of a submission for the whole cluster, to at most 32 MiB less 1 KiB.
@@ -135,9 +168,7 @@ impl Handle {
             let reason = Reason::TooLarge { length: bytes, limit: COMMAND_BYTES_LIMIT };
             return Pending::known(Err(Failure::Rejected(reason)));
         }
-        let (reply, receiver) = oneshot::channel();
-        self.shared.submit(Request::Limit { bytes, reply });
-        Pending::receiving(receiver)
+        self.operate(|reply| Operation::Limit { bytes, reply })
     }
 
     /// Writes a backup to `out`, and flushes it, while commands continue. It contains everything

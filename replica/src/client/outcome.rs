@@ -9,7 +9,8 @@ pub enum Failure {
     /// The request had no effect and never will.
     #[error("rejected: {0}")]
     Rejected(Reason),
-    /// The request may have taken effect, or may still do so.
+    /// The request may have taken effect, or may still do so. A command does so before every
+    /// command that is proposed after its timeout has ended, or never (`docs/guarantees.md`).
     #[error("outcome unknown: {0}")]
     Unknown(Reason),
 }
@@ -56,6 +57,9 @@ pub enum Reason {
     /// There was no leader within the time limit.
     #[error("no leader is known: fewer than a majority of the replicas can reach each other")]
     NoLeader,
+    /// This replica knows a leader, but cannot serve: see [`crate::Availability`].
+    #[error("the commands of this replica do not come back: use another replica")]
+    Unavailable,
     /// There was no outcome within the time limit.
     #[error("no outcome within the time limit")]
     TimedOut,
@@ -173,7 +177,8 @@ pub enum GroupOutcome {
         /// Number of applied commands. Further ones were deferred.
         count: u32,
     },
-    /// Never applied: an earlier group of the session is missing.
+    /// Not applied by this attempt: an earlier group of the session is missing, or the deadline of
+    /// this copy has passed.
     Gap {
         /// Sequence number that the session's next command must have.
         expected: u64,

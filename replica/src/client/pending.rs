@@ -52,6 +52,12 @@ impl Responder {
     pub fn send(self, outcome: Result<Bytes, Failure>) {
         let _ = self.0.send(outcome);
     }
+
+    /// Whether the [`Pending`] was dropped.
+    #[must_use]
+    pub fn is_closed(&self) -> bool {
+        self.0.is_closed()
+    }
 }
 
 impl Pending {

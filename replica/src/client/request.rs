@@ -2,22 +2,21 @@
 
 use crate::client::commands::Commands;
 use crate::client::leadership::EpochState;
-use crate::client::operations::Init;
-use crate::client::outcome::{Committed, Failure, GroupOutcome, Reason};
+use crate::client::local_client::Caller;
+use crate::client::operations::Operation;
+use crate::client::outcome::{Failure, GroupOutcome, Reason};
 use crate::client::pending::ReplySender;
-use crate::client::request_queue::RequestQueue;
-use crate::client::session_proxy;
-use crate::node::Goal;
-use crate::options::NodeOptions;
-use crate::status::CheckpointTaken;
-use crate::status::Problem;
-use crate::status::{SharedStatus, Status};
+use crate::options::{NodeOptions, nanos};
+use crate::status::{Availability, Problem, SharedStatus, Status};
 use crate::threads::Parking;
 use bytes::Bytes;
-use quorate_consensus::batch::{CommandLimit, GROUP_HEADER_BYTES, take_item};
-use quorate_consensus::{Ballot, Change, Configuration, NodeId, RoleName, Slot};
+use crossbeam_queue::SegQueue;
+use quorate_consensus::batch::{CommandLimit, GROUP_HEADER_BYTES};
+use quorate_consensus::{Ballot, Nanos, NodeId, RoleName, Slot};
 use quorate_transport::Wake;
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{
+    AtomicBool, AtomicU8, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering,
+};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 use tokio::sync::{Notify, broadcast, watch};
@@ -81,111 +80,164 @@ pub enum Notification {
     Restored(Slot),
     /// [`crate::Handle::command_bytes_max`] has changed to this value.
     CommandBytesMax(usize),
+    /// [`crate::Handle::availability`] has changed to this value.
+    Availability(Availability),
 }
 
 /// A client's request to the replica's thread.
 #[derive(Debug)]
-pub(crate) enum Request {
-    Propose { count: u32, commands: Commands, reply: ReplySender },
-    Fenced { ballot: Ballot, commands: Commands, reply: ReplySender },
-    ReadLog { first: Slot, reply: ReplySender<Committed> },
-    Read { count: u32, queries: Bytes, consistency: Consistency, reply: ReplySender },
-    Group { bytes: Bytes, reply: ReplySender<GroupOutcome> },
-    Init(Init),
-    Checkpoint { reply: ReplySender<CheckpointTaken> },
-    Rebuild { reply: ReplySender<()> },
-    ResetTime { reply: ReplySender<()> },
-    Blocks { slot: Slot, first: u64, reply: ReplySender },
-    Transfer { to: Option<NodeId>, reply: ReplySender<NodeId> },
-    Members { goal: Goal, reply: ReplySender<Configuration> },
-    Limit { bytes: usize, reply: ReplySender<()> },
-    Change { change: Change, reply: ReplySender<Slot> },
+pub(crate) struct Request {
+    pub(crate) terms: Terms,
+    pub(crate) body: Body,
 }
 
-impl Request {
+/// For how long a caller waits.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Terms {
+    /// When the replica's thread took the request. The timeout counts from then on.
+    pub(crate) arrived_at: Nanos,
+    pub(crate) timeout: Nanos,
+    /// See [`crate::Handle::for_relay`].
+    pub(crate) is_relayed: bool,
+}
+
+/// What a request asks for.
+#[derive(Debug)]
+pub(crate) enum Body {
+    /// Commands that this replica numbers.
+    Proposal(Proposal),
+    /// Commands that a remote client has numbered: one group with its header.
+    Group {
+        bytes: Bytes,
+        reply: ReplySender<GroupOutcome>,
+    },
+    Read {
+        queries: Queries,
+        consistency: Consistency,
+    },
+    /// Boxed, so that the rare requests do not enlarge the others.
+    Operation(Box<Operation>),
+}
+
+/// Commands of a caller in this process.
+#[derive(Debug)]
+pub(crate) struct Proposal {
+    pub(crate) count: u32,
+    pub(crate) commands: Commands,
+    /// The leadership under which alone they may take effect (rule S11).
+    pub(crate) fence: Option<Ballot>,
+    pub(crate) caller: Caller,
+}
+
+/// Queries that are run on one state. None at all are a barrier.
+#[derive(Debug)]
+pub(crate) struct Queries {
+    pub(crate) count: u32,
+    pub(crate) items: Bytes,
+    pub(crate) reply: ReplySender,
+}
+
+impl Terms {
+    pub(crate) fn new(timeout: Nanos) -> Self {
+        Self { arrived_at: Nanos(0), timeout, is_relayed: false }
+    }
+
+    #[inline]
+    pub(crate) fn deadline(&self) -> Nanos {
+        self.arrived_at + self.timeout
+    }
+}
+
+impl Body {
     /// Payload bytes.
+    #[inline]
     pub(crate) fn length(&self) -> usize {
         match self {
-            Self::Propose { commands, .. } | Self::Fenced { commands, .. } => commands.len(),
-            Self::Read { queries, .. } => queries.len(),
+            Self::Proposal(proposal) => proposal.commands.len(),
             Self::Group { bytes, .. } => bytes.len().saturating_sub(GROUP_HEADER_BYTES),
-            Self::Checkpoint { .. }
-            | Self::ReadLog { .. }
-            | Self::Blocks { .. }
-            | Self::Init(_)
-            | Self::Rebuild { .. }
-            | Self::ResetTime { .. }
-            | Self::Transfer { .. }
-            | Self::Members { .. }
-            | Self::Limit { .. }
-            | Self::Change { .. } => 0,
+            Self::Read { queries, .. } => queries.items.len(),
+            Self::Operation(_) => 0,
         }
     }
 
-    /// Whether the request concerns leadership or membership, and not the state machine.
-    pub(crate) fn is_for_leader(&self) -> bool {
-        matches!(self, Self::Transfer { .. } | Self::Change { .. })
-    }
-
-    /// Whether the payload consists of whole items, or of one whole group.
-    pub(crate) fn is_well_formed(&self) -> bool {
+    /// Whether the caller has dropped its [`crate::Pending`].
+    pub(crate) fn is_abandoned(&self) -> bool {
         match self {
-            Self::Propose { count, commands, .. } => has_items(commands, *count),
-            // A read without queries is a barrier.
-            Self::Read { count: 0, queries, .. } => queries.is_empty(),
-            Self::Read { count, queries, .. } => has_items(queries, *count),
-            Self::Group { bytes, .. } => session_proxy::parse(bytes).is_some(),
-            Self::Checkpoint { .. }
-            | Self::Fenced { .. }
-            | Self::ReadLog { .. }
-            | Self::Blocks { .. }
-            | Self::Init(_)
-            | Self::Rebuild { .. }
-            | Self::ResetTime { .. }
-            | Self::Transfer { .. }
-            | Self::Members { .. }
-            | Self::Limit { .. }
-            | Self::Change { .. } => true,
+            Self::Proposal(proposal) => proposal.caller.is_gone(),
+            Self::Group { reply, .. } => reply.is_closed(),
+            Self::Read { queries, .. } => queries.reply.is_closed(),
+            Self::Operation(_) => false,
         }
     }
 
-    /// Replies with an error. The client may be gone, here as in all replies.
+    /// Replies with an error. The client may be gone, here as in all replies. A
+    /// [`crate::LocalClient`] has no channel: [`super::local_client::Callers`] replies to it.
     pub(crate) fn fail(self, failure: Failure) {
         match self {
-            Self::Propose { reply, .. }
-            | Self::Fenced { reply, .. }
-            | Self::Read { reply, .. }
-            | Self::Blocks { reply, .. } => drop(reply.send(Err(failure))),
+            Self::Proposal(Proposal { caller: Caller::Local { .. }, .. }) => {}
+            Self::Proposal(Proposal { caller: Caller::Handle(reply), .. })
+            | Self::Read { queries: Queries { reply, .. }, .. } => drop(reply.send(Err(failure))),
             Self::Group { reply, .. } => drop(reply.send(Err(failure))),
-            Self::ReadLog { reply, .. } => drop(reply.send(Err(failure))),
-            Self::Checkpoint { reply } => drop(reply.send(Err(failure))),
-            Self::Init(init) => init.reply(Err(failure)),
-            Self::Rebuild { reply } | Self::ResetTime { reply } | Self::Limit { reply, .. } => {
-                drop(reply.send(Err(failure)))
-            }
-            Self::Transfer { reply, .. } => drop(reply.send(Err(failure))),
-            Self::Members { reply, .. } => drop(reply.send(Err(failure))),
-            Self::Change { reply, .. } => drop(reply.send(Err(failure))),
+            Self::Operation(operation) => operation.fail(failure),
         }
     }
 }
 
-/// Whether `items` consists of exactly `count` items, at least one.
-pub(crate) fn has_items(items: &[u8], count: u32) -> bool {
-    let mut rest = items;
-    for _ in 0..count {
-        if take_item(&mut rest).is_none() {
-            return false;
+/// The limits on requests that wait: in the queue of [`Shared`], and then in the inbox.
+#[derive(Debug)]
+pub(crate) struct Quota {
+    used_bytes: AtomicUsize,
+    /// What a request counts for at least, so that one sum limits their number and their size.
+    request_bytes_min: usize,
+    /// The cluster's limit as of the applied slot; until there is one, that of the options.
+    command_bytes_max: AtomicUsize,
+}
+
+impl Quota {
+    pub(crate) fn new(requests_max: usize, command_bytes_max: usize) -> Self {
+        Self {
+            used_bytes: AtomicUsize::new(0),
+            request_bytes_min: (REQUEST_BYTES_MAX / requests_max.max(1)).max(1),
+            command_bytes_max: AtomicUsize::new(command_bytes_max),
         }
     }
-    count > 0 && rest.is_empty()
+
+    #[inline]
+    pub(crate) fn command_bytes_max(&self) -> usize {
+        self.command_bytes_max.load(Ordering::Relaxed)
+    }
+
+    /// Counts a request that begins to wait, unless it exceeds a limit.
+    #[inline]
+    pub(crate) fn reserve(&self, body: &Body) -> Result<(), Reason> {
+        let length = body.length();
+        let limit = self.command_bytes_max();
+        if length > limit {
+            return Err(Reason::TooLarge { length, limit });
+        }
+        let bytes = length.max(self.request_bytes_min);
+        if self.used_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > REQUEST_BYTES_MAX {
+            self.release(body);
+            return Err(Reason::Busy);
+        }
+        Ok(())
+    }
+
+    /// The request no longer waits.
+    #[inline]
+    pub(crate) fn release(&self, body: &Body) {
+        self.used_bytes.fetch_sub(body.length().max(self.request_bytes_min), Ordering::Relaxed);
+    }
 }
 
 /// State that the replica's thread shares with its clients.
 pub(crate) struct Shared {
-    pub(crate) requests: RequestQueue,
-    /// Payload bytes in `requests` and in the inbox.
-    pub(crate) request_bytes: AtomicUsize,
+    /// Requests from any thread, in order. An array for the default limit would take 10 MiB for
+    /// each shard; this queue allocates a block per 31 requests.
+    pub(crate) requests: SegQueue<Request>,
+    pub(crate) quota: Quota,
+    /// [`NodeOptions::request_timeout`].
+    pub(crate) request_timeout: Nanos,
     pub(crate) parking: Parking,
     pub(crate) stopping: AtomicBool,
     pub(crate) stopped: AtomicBool,
@@ -193,6 +245,12 @@ pub(crate) struct Shared {
     pub(crate) on_stop: Notify,
     /// Newest slot whose replies clients may have seen.
     pub(crate) applied: AtomicU64,
+    /// The time stamp that a batch would have got in the last turn.
+    pub(crate) stamp_ms: AtomicU64,
+    /// Whether the state machine is running queries.
+    pub(crate) is_querying: AtomicBool,
+    /// An [`Availability`].
+    pub(crate) availability: AtomicU8,
     /// Application tag in the rows of this replica.
     pub(crate) app_tag: AtomicU32,
     /// Replica ID of the known leader; 0 if there is none.
@@ -207,8 +265,6 @@ pub(crate) struct Shared {
     /// Start of the monotonic clock of the thread that drives the replica, if there is one.
     pub(crate) clock_start: OnceLock<Instant>,
     pub(crate) waker: Arc<dyn Wake>,
-    /// The cluster's limit as of the applied slot; until there is one, that of the options.
-    command_bytes_max: AtomicUsize,
 }
 
 impl std::fmt::Debug for Shared {
@@ -226,13 +282,17 @@ impl Wake for Shared {
 impl Shared {
     pub(crate) fn new(waker: Arc<dyn Wake>, status: Status, options: &NodeOptions) -> Arc<Self> {
         Arc::new(Self {
-            requests: RequestQueue::new(options.requests_max),
-            request_bytes: AtomicUsize::new(0),
+            requests: SegQueue::new(),
+            quota: Quota::new(options.requests_max, options.command_bytes_max),
+            request_timeout: nanos(options.request_timeout),
             parking: Parking::default(),
             stopping: AtomicBool::new(false),
             stopped: AtomicBool::new(false),
             on_stop: Notify::new(),
             applied: AtomicU64::new(0),
+            stamp_ms: AtomicU64::new(0),
+            is_querying: AtomicBool::new(false),
+            availability: AtomicU8::new(Availability::Starting as u8),
             app_tag: AtomicU32::new(0),
             leader: AtomicU16::new(0),
             wants_epochs: AtomicBool::new(false),
@@ -242,21 +302,15 @@ impl Shared {
             status: SharedStatus::new(status),
             clock_start: OnceLock::new(),
             waker,
-            command_bytes_max: AtomicUsize::new(options.command_bytes_max),
         })
-    }
-
-    #[inline]
-    pub(crate) fn command_bytes_max(&self) -> usize {
-        self.command_bytes_max.load(Ordering::Relaxed)
     }
 
     /// Makes the limit in the replicated state that of the clients.
     #[inline]
     pub(crate) fn publish_limit(&self, limit: CommandLimit) {
         let bytes = limit.bytes as usize;
-        if limit.number > 0 && bytes != self.command_bytes_max() {
-            let before = self.command_bytes_max.swap(bytes, Ordering::Relaxed);
+        if limit.number > 0 && bytes != self.quota.command_bytes_max() {
+            let before = self.quota.command_bytes_max.swap(bytes, Ordering::Relaxed);
             tracing::info!(
                 bytes,
                 before,
@@ -266,26 +320,22 @@ impl Shared {
         }
     }
 
+    /// Makes a change of the availability known to the clients.
+    pub(crate) fn publish_availability(&self, availability: Availability) {
+        if self.availability.swap(availability as u8, Ordering::Relaxed) != availability as u8 {
+            self.notify(Notification::Availability(availability));
+        }
+    }
+
     /// Queues a request and wakes the replica's thread, or replies with an error.
     pub(crate) fn submit(&self, request: Request) {
-        let length = request.length();
-        let limit = self.command_bytes_max();
-        if length > limit {
-            return request.fail(Failure::Rejected(Reason::TooLarge { length, limit }));
-        }
         if self.stopping.load(Ordering::Acquire) {
-            return request.fail(Failure::Rejected(Reason::Stopped));
+            return request.body.fail(Failure::Rejected(Reason::Stopped));
         }
-
-        let queued = self.request_bytes.fetch_add(length, Ordering::Relaxed);
-        if queued + length > REQUEST_BYTES_MAX {
-            self.request_bytes.fetch_sub(length, Ordering::Relaxed);
-            return request.fail(Failure::Rejected(Reason::Busy));
+        if let Err(reason) = self.quota.reserve(&request.body) {
+            return request.body.fail(Failure::Rejected(reason));
         }
-        if let Err(request) = self.requests.push(request) {
-            self.request_bytes.fetch_sub(length, Ordering::Relaxed);
-            return request.fail(Failure::Rejected(Reason::Busy));
-        }
+        self.requests.push(request);
         self.wake();
 
         // The thread may have ended between the check above and the push.
@@ -311,8 +361,10 @@ impl Shared {
             votes: false,
             holds_lease: false,
             problem: Some(problem),
+            availability: Availability::Unavailable,
             ..before
         });
+        self.publish_availability(Availability::Unavailable);
         self.stopped.store(true, Ordering::Release);
         self.epoch.send_replace(EpochState::Stopped);
         self.on_stop.notify_waiters();
@@ -322,7 +374,7 @@ impl Shared {
     /// Fails all queued requests after the replica's thread ended.
     pub(crate) fn reject_queued(&self) {
         while let Some(request) = self.requests.pop() {
-            request.fail(Failure::Rejected(Reason::Stopped));
+            request.body.fail(Failure::Rejected(Reason::Stopped));
         }
     }
 

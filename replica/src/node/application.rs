@@ -11,17 +11,17 @@ use super::divergence::{Agreement, Divergence};
 use super::environment::Environment;
 use super::log::ReplicaLog;
 use super::reads::ReadTask;
+use super::sessions::Outcome;
 use crate::checkpoint::StoredPosition;
 use crate::client::outcome::{Failure, Reason};
 use crate::clock;
 use crate::state::durable::{Durable, Snapshot};
-use crate::state::replicated_state::{AppliedCommands, Outcomes, Position, ReplicatedState};
+use crate::state::replicated_state::{Position, ReplicatedState};
 use crate::state::state_machine::{self, CheckpointView, StateMachine, catch};
 use crate::status::Problem;
-use quorate_consensus::batch::{CommandLimit, GroupHeader, SessionCommand, take_item};
+use quorate_consensus::batch::{CommandLimit, take_item};
 use quorate_consensus::buggify::Buggify;
-use quorate_consensus::session::SessionTable;
-use quorate_consensus::{Entry, Nanos, Paxos, ReplyPayload, Settings, Slot, Value};
+use quorate_consensus::{Entry, Nanos, Paxos, Settings, Slot, Value};
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -35,7 +35,7 @@ pub(crate) struct Application {
     pub(super) machine: Option<Box<Machine>>,
     /// The state after the last task.
     pub(super) summary: Summary,
-    pub(super) task: Option<Running>,
+    pub(super) task: Option<ActiveTask>,
     /// Since when a front end may have kept the main thread from asking for tasks.
     pub(super) unattended_since: Option<Nanos>,
     /// Position of the task in its value.
@@ -44,8 +44,6 @@ pub(crate) struct Application {
     describe: fn(&[u8]) -> String,
     /// Recognizes commands that remote clients may not send.
     pub(super) is_privileged: fn(&[u8]) -> bool,
-    /// Recognizes commands that the leader resolves.
-    pub(super) is_unresolved: Option<fn(&[u8]) -> bool>,
     /// See [`StateMachine::checkpoint_format`].
     pub(super) checkpoint_format: Option<u32>,
     /// Committed entries of the log that are applied next.
@@ -120,7 +118,7 @@ impl Summary {
 }
 
 /// The task that runs.
-pub(super) struct Running {
+pub(super) struct ActiveTask {
     /// The slot that is applied; `None` for reads and checkpoints.
     pub(super) slot: Option<Slot>,
     pub(super) since: Nanos,
@@ -166,67 +164,6 @@ pub(super) enum Frozen {
 
 /// What [`StateMachine::checkpoint`] returned, or the message of its panic.
 pub(super) type View = Result<Option<Box<dyn CheckpointView>>, String>;
-
-/// What clients learn of an applied value.
-pub(super) enum Outcome {
-    Applied {
-        session: u64,
-        first: u64,
-        count: u32,
-        duplicates: u32,
-        replies: ReplyPayload,
-    },
-    Duplicate(u32),
-    /// The session table contains the replies, or this one does, if the session may be closed.
-    Recorded(u64, Option<Box<SessionTable>>),
-    /// Commands from this sequence number on were deferred. The table is as for `Recorded`.
-    Deferred(GroupHeader, u64, Option<Box<SessionTable>>),
-    Gap(GroupHeader, u64),
-    NoSession(u64),
-    SessionCommand(SessionCommand),
-}
-
-impl Outcomes for Vec<Outcome> {
-    fn on_applied(&mut self, commands: &AppliedCommands<'_>) {
-        let AppliedCommands { session, first, count, duplicates, replies } = *commands;
-        let replies = replies.clone();
-        self.push(Outcome::Applied { session, first, count, duplicates, replies });
-    }
-
-    fn on_duplicate(&mut self, group: &GroupHeader) {
-        self.push(Outcome::Duplicate(group.count));
-    }
-
-    fn on_recorded(&mut self, session: u64, _: &SessionTable) {
-        self.push(Outcome::Recorded(session, None));
-    }
-
-    fn before_session_commands(&mut self, sessions: &SessionTable) {
-        for outcome in self {
-            if let Outcome::Recorded(session, kept @ None)
-            | Outcome::Deferred(GroupHeader { session, .. }, _, kept @ None) = outcome
-            {
-                *kept = Some(Box::new(sessions.only([*session])));
-            }
-        }
-    }
-
-    fn on_gap(&mut self, group: &GroupHeader, expected: u64) {
-        self.push(Outcome::Gap(*group, expected));
-    }
-
-    fn on_deferred(&mut self, group: &GroupHeader, expected: u64) {
-        self.push(Outcome::Deferred(*group, expected, None));
-    }
-
-    fn on_no_session(&mut self, session: u64) {
-        self.push(Outcome::NoSession(session));
-    }
-
-    fn on_session_command(&mut self, command: SessionCommand) {
-        self.push(Outcome::SessionCommand(command));
-    }
-}
 
 impl std::fmt::Debug for Task {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -307,7 +244,6 @@ impl Application {
         let is_durable = machine.as_durable().is_some();
         let describe = machine.describe();
         let is_privileged = machine.privileged();
-        let is_unresolved = machine.unresolved();
         let checkpoint_format = machine.checkpoint_format();
         let mut state = ReplicatedState::new(machine);
         state.budget = buggify.reply_budget.unwrap_or(state.budget);
@@ -327,7 +263,6 @@ impl Application {
             unattended_since: None,
             describe,
             is_privileged,
-            is_unresolved,
             checkpoint_format,
             replay: VecDeque::new(),
             bytes_left: 0,
@@ -402,7 +337,7 @@ impl Application {
     }
 
     /// What a task works on.
-    pub(super) fn subject(&self, core: &Paxos, task: &Running) -> String {
+    pub(super) fn subject(&self, core: &Paxos, task: &ActiveTask) -> String {
         let Some(slot) = task.slot else { return "a query or a checkpoint".into() };
         let Some(value) = self.committed_value(core, slot) else { return format!("slot {slot}") };
         let mut item = &value.bytes[value.bytes.len().saturating_sub(self.position.get())..];

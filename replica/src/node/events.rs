@@ -1,7 +1,7 @@
 //! How a running replica handles messages from its peers and notices from the consensus core.
 
-use super::members::Goal;
 use super::parts::Running;
+use crate::client::operations::Goal;
 use crate::client::outcome::Reason;
 use crate::client::request::Notification;
 use crate::state::digests::Sample;
@@ -9,7 +9,19 @@ use quorate_consensus::{Message, NodeId, Notice};
 
 impl Running<'_> {
     /// A control message, except for those that also concern a replica that bootstraps.
-    pub(super) fn on_message(&mut self, from: NodeId, message: Message) {
+    pub(super) fn on_message(&mut self, from: NodeId, mut message: Message) {
+        // Rule K15. What the core has accepted must enter the log before the next checkpoint, even
+        // at the cost of its room. So a replica that is short of space takes no more than it may
+        // append, and one entry at least, as from a ring.
+        if let Message::CatchUpReply { entries, .. } = &mut message {
+            let mut bytes = 0;
+            let exceeds = entries.iter().position(|entry| {
+                bytes += entry.value.bytes.len();
+                bytes > self.parts.log.allowance
+            });
+            entries.truncate(exceeds.map_or(usize::MAX, |index| index.max(1)));
+        }
+
         let brings_data = match &message {
             Message::CatchUpReply { entries, .. } => !entries.is_empty(),
             Message::SnapshotReply { bytes, .. } => !bytes.is_empty(),
@@ -47,7 +59,7 @@ impl Running<'_> {
                 let address = String::from_utf8_lossy(&address).into_owned();
                 let add = (add.0 != 0).then_some((add, address));
                 let goal = Goal { add, remove: (remove.0 != 0).then_some(remove) };
-                self.admission().on_members_request(from, configuration, &goal);
+                self.on_members_request(from, configuration, &goal);
             }
             Message::MembersRefusal { configuration, is_catching_up, reason } => {
                 if let Some(request) = &mut self.parts.clients.members {
@@ -55,7 +67,7 @@ impl Running<'_> {
                     request.on_refusal(configuration, is_catching_up, reason, self.parts.env.now());
                 }
             }
-            Message::Forward { groups } => self.admission().on_forward(from, groups),
+            Message::Forward { groups } => self.on_forward(from, groups),
             Message::SnapshotRequest { at_least, slot, digest, first, bytes_max } => {
                 // The peer takes a source without heartbeats for failed (rule E11).
                 self.core.wake_up(self.parts.env.now());
@@ -100,7 +112,7 @@ impl Running<'_> {
             }
             Notice::SteppedDown(ballot, reason) => {
                 tracing::warn!(%ballot, reason, "stepped down");
-                self.parts.clients.epochs.end(&Reason::EpochEnded);
+                self.parts.clients.sessions.end_epoch(&Reason::EpochEnded);
                 Some(Notification::SteppedDown(ballot))
             }
             Notice::Following(ballot) => {

@@ -4,7 +4,7 @@ use super::Phase;
 use super::checkpoints::Checkpoints;
 use super::divergence::Agreement;
 use super::parts::Parts;
-use crate::status::Problem;
+use crate::status::{Availability, Problem};
 use quorate_consensus::{BootstrapRecord, Nanos, Paxos};
 
 /// Clock skew that is reported as a problem. Rows can be late by some seconds during an overload.
@@ -35,6 +35,7 @@ impl Parts {
                 .or_else(|| self.missing_state(core))
                 .or_else(|| self.membership_problem(core, record))
                 .or_else(|| self.commit_problem(core))
+                .or_else(|| self.outage_problem(core))
                 .or_else(|| leadership_problem(core))
                 .or_else(|| self.checkpoint_problem())
                 .or_else(|| self.throttle.slowed_for().map(|peer| Problem::WritesSlowed { peer }))
@@ -84,6 +85,16 @@ impl Parts {
         let waiting = self.env.now().since(self.metrics.commits.waiting_since?);
         let seconds = waiting.0 / 1_000_000_000;
         (waiting >= STALL_MAX && core.leader().is_some()).then_some(Problem::NoCommit { seconds })
+    }
+
+    /// The replica cannot serve, for none of the reasons that it knows.
+    fn outage_problem(&self, core: &Paxos) -> Option<Problem> {
+        if self.monitor.availability() != Availability::Unavailable {
+            return None;
+        }
+        let since = self.clients.sessions.local.silent_since()?;
+        let seconds = self.env.now().since(since).0 / 1_000_000_000;
+        Some(if core.leader().is_some() { Problem::NoReply { seconds } } else { Problem::NoLeader })
     }
 
     fn scrub_problem(&self) -> Option<Problem> {
@@ -150,6 +161,23 @@ impl Parts {
             None => Problem::VoteLost { node },
         })
     }
+}
+
+/// Whether `problem` is a reason to check that commands still come back (rule S16).
+pub(super) fn may_stop_commands(problem: &Problem) -> bool {
+    use Problem::*;
+    matches!(
+        problem,
+        ProtocolTooOld { .. }
+            | LogFull { .. }
+            | DiskStalled { .. }
+            | StateMissing { .. }
+            | StateMachineSlow { .. }
+            | FrontEndSlow { .. }
+            | Restoring
+            | NotMember
+            | NoCommit { .. }
+    )
 }
 
 fn is_learner(core: &Paxos) -> bool {

@@ -1,208 +1,330 @@
-//! Requests of clients, and commands that followers forward to the leader.
+//! [`Inbox`] holds each request from its arrival until a part of the replica has room for it.
+//!
+//! This is the only admission. `Handle`, `Leadership` and `LocalClient` are different ways to build
+//! a request, and the Redis front end and the port for remote clients are users of a `Handle`. A
+//! request that fails here has had no effect, so it is always *rejected*.
 
-use super::environment::Environment;
-use crate::client::local_client::{LocalOutcome, Proposal};
-use crate::client::operations::Init;
-use crate::client::outcome::{Failure, Reason};
-use crate::client::request::{REQUEST_BYTES_MAX, Request, Shared};
-use bytes::Bytes;
-use quorate_consensus::Nanos;
+use super::sessions::{Expiry, Sessions, parse_group};
+use crate::client::local_client::Callers;
+use crate::client::operations::{Init, Operation};
+use crate::client::outcome::Reason;
+use crate::client::request::{Body, Quota, Request};
+use quorate_consensus::batch::{CONTROL_SESSION, take_item};
+use quorate_consensus::{Ballot, Nanos};
 use std::collections::VecDeque;
-use std::sync::atomic::Ordering;
 
-/// Maximum number of requests that wait for a leader or for room.
-const WAITING_MAX: usize = 8192;
-/// Maximum size of all forwarded commands: the windows of several followers. Further ones are
-/// dropped; their follower detects the gap and sends them again.
-const FORWARDED_BYTES_MAX: usize = 96 << 20;
-
-/// Requests and commands that the replica has received and not processed.
+/// Requests that the replica has received and not admitted. Each is counted in the [`Quota`].
 #[derive(Default)]
 pub(crate) struct Inbox {
-    /// Requests from the queue, with the time of their arrival.
-    waiting: VecDeque<(Request, Nanos)>,
-    pub(super) proposals: Proposals,
-    pub(super) forwarded: Forwarded,
-    /// Whether a command may have arrived after the clock of this turn was read.
-    pub(super) has_late_arrivals: bool,
+    /// Commands, in the order of their arrival. The oldest one holds back the others.
+    writes: VecDeque<Request>,
+    /// Queries and operations. They do not wait behind commands, which may wait for a leader.
+    others: VecDeque<Request>,
+    /// Number of writes, from the back, whose time of arrival is not set yet.
+    undated: usize,
 }
 
-/// Proposals of the front end, with the limits of the request queue.
-#[derive(Default)]
-pub(crate) struct Proposals {
-    /// With the time of their arrival, which the next turn sets.
-    waiting: VecDeque<(Proposal, Option<Nanos>)>,
-    bytes: usize,
+/// The state of a replica, as far as it decides about admission.
+pub(super) struct Conditions<'a> {
+    /// Why it executes no command or query.
+    pub(super) failure: Option<Reason>,
+    /// Whether it cannot serve (rule S16).
+    pub(super) is_outage: bool,
+    /// Why its log cannot grow.
+    pub(super) log_shortage: Option<&'a str>,
+    /// The ballot under which it leads.
+    pub(super) leads: Option<Ballot>,
+    /// Recognizes commands that remote clients may not send.
+    pub(super) is_privileged: fn(&[u8]) -> bool,
 }
 
-impl Proposals {
-    /// Takes the proposals of a pass. Those beyond a limit get their outcome at once.
+impl Conditions<'_> {
+    /// Why commands are rejected. A full log rejects them before they get a sequence number.
     #[inline]
-    pub(super) fn take(
+    fn refusal_of_write(&self, body: &Body) -> Option<Reason> {
+        match body {
+            Body::Proposal(proposal) => {
+                if proposal.count == 0 || !has_items(&proposal.commands, proposal.count) {
+                    return Some(Reason::Malformed);
+                }
+                if proposal.fence.is_some() && proposal.fence != self.leads {
+                    return Some(Reason::EpochEnded);
+                }
+            }
+            Body::Group { bytes, .. } => {
+                let Some(group) = parse_group(bytes) else { return Some(Reason::Malformed) };
+                let mut rest = group.commands;
+                let mut commands = std::iter::from_fn(|| take_item(&mut rest));
+                if group.header.session != CONTROL_SESSION && commands.any(self.is_privileged) {
+                    return Some(Reason::Privileged);
+                }
+            }
+            Body::Read { .. } | Body::Operation(_) => {}
+        }
+        if self.failure.is_some() {
+            return self.failure.clone();
+        }
+        self.log_shortage.map(|cause| Reason::LogFull(cause.to_owned()))
+    }
+
+    /// Why another request is rejected.
+    ///
+    /// A replica whose state machine has failed or diverged answers nothing from its state. It
+    /// still takes the operations that only need the protocol, so that an operator can move the
+    /// leadership away from it or remove it.
+    fn refusal_of_other(&self, body: &Body) -> Option<Reason> {
+        if let Body::Read { queries, .. } = body
+            && !has_items(&queries.items, queries.count)
+        {
+            return Some(Reason::Malformed);
+        }
+        let failure = self.failure.as_ref()?;
+        let Body::Operation(operation) = body else { return Some(failure.clone()) };
+        let is_permitted = match **operation {
+            Operation::Init(_) => true,
+            Operation::Transfer { .. } | Operation::Change { .. } => *failure != Reason::LogFailed,
+            Operation::Rebuild { .. } => *failure == Reason::Diverged,
+            _ => false,
+        };
+        (!is_permitted).then(|| failure.clone())
+    }
+}
+
+/// Whether `items` consists of exactly `count` items.
+#[inline]
+fn has_items(mut items: &[u8], count: u32) -> bool {
+    (0..count).all(|_| take_item(&mut items).is_some()) && items.is_empty()
+}
+
+impl Inbox {
+    #[inline]
+    pub(crate) fn len(&self) -> usize {
+        self.writes.len() + self.others.len()
+    }
+
+    /// Takes a request that has arrived in this turn.
+    pub(super) fn push(&mut self, mut request: Request, now: Nanos) {
+        request.terms.arrived_at = now;
+        match request.body {
+            Body::Proposal(_) | Body::Group { .. } => self.writes.push_back(request),
+            Body::Read { .. } | Body::Operation(_) => self.others.push_back(request),
+        }
+    }
+
+    /// Takes commands between two turns, where the replica does not know the time.
+    #[inline]
+    pub(super) fn push_undated(&mut self, request: Request) {
+        self.writes.push_back(request);
+        self.undated += 1;
+    }
+
+    /// A turn begins: it is the arrival of the commands that came since the last one.
+    #[inline]
+    pub(super) fn date(&mut self, now: Nanos) {
+        for request in self.writes.iter_mut().rev().take(std::mem::take(&mut self.undated)) {
+            request.terms.arrived_at = now;
+        }
+    }
+
+    #[inline]
+    pub(super) fn has_writes(&self) -> bool {
+        !self.writes.is_empty()
+    }
+
+    /// Passes commands to their sessions, for as long as those have room, or rejects them.
+    #[inline]
+    pub(super) fn admit_writes(
         &mut self,
-        new: &mut VecDeque<Proposal>,
-        env: &Environment,
-        mut reject: impl FnMut(u64, Reason),
+        conditions: &Conditions<'_>,
+        quota: &Quota,
+        sessions: &mut Sessions,
+        now: Nanos,
     ) {
-        let limit = env.shared.command_bytes_max();
-        let requests_max = env.options.requests_max;
-        while let Some(proposal) = new.pop_front() {
-            let length = proposal.commands.len();
-            if length > limit {
-                reject(proposal.id, Reason::TooLarge { length, limit });
-            } else if self.waiting.len() >= requests_max || self.bytes + length > REQUEST_BYTES_MAX
-            {
-                reject(proposal.id, Reason::Busy);
-            } else {
-                self.bytes += length;
-                self.waiting.push_back((proposal, None));
+        // In an outage a relayed command stays here until it is rejected, and so never ends as
+        // unknown. After a failure nothing makes room any more.
+        while let Some(request) = self.writes.pop_front_if(|next| {
+            let is_held = conditions.is_outage && next.terms.is_relayed;
+            sessions.has_room(&next.body) && !is_held || conditions.failure.is_some()
+        }) {
+            quota.release(&request.body);
+            match conditions.refusal_of_write(&request.body) {
+                None => sessions.submit(request, now),
+                Some(reason) => sessions.callers.reject(request.body, reason),
             }
         }
     }
 
-    /// The arrival of the oldest proposal.
-    pub(super) fn oldest(&self) -> Option<Nanos> {
-        self.waiting.front().and_then(|(_, arrived)| *arrived)
-    }
-
     #[inline]
-    pub(super) fn pop(&mut self) -> Option<Proposal> {
-        let (proposal, _) = self.waiting.pop_front()?;
-        self.bytes -= proposal.commands.len();
-        Some(proposal)
+    pub(super) fn has_others(&self) -> bool {
+        !self.others.is_empty()
     }
 
-    fn set_arrival(&mut self, now: Nanos) {
-        let arrivals = self.waiting.iter_mut().rev().map(|(_, arrived)| arrived);
-        arrivals.take_while(|arrived| arrived.is_none()).for_each(|arrived| *arrived = Some(now));
-    }
-}
-
-/// Command groups that followers forwarded to this replica as leader.
-#[derive(Default)]
-pub(crate) struct Forwarded {
-    groups: VecDeque<Bytes>,
-    bytes: usize,
-    commands: u64,
-}
-
-impl Forwarded {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.groups.is_empty()
-    }
-
-    pub(super) fn has_room(&self, length: usize) -> bool {
-        self.bytes + length <= FORWARDED_BYTES_MAX
-    }
-
-    pub(crate) fn push(&mut self, groups: Bytes, commands: u64) {
-        self.bytes += groups.len();
-        self.commands += commands;
-        self.groups.push_back(groups);
-    }
-
-    pub(crate) fn pop_if(&mut self, condition: impl FnOnce(&Bytes) -> bool) -> Option<Bytes> {
-        let groups = self.groups.pop_front_if(|groups| condition(groups))?;
-        self.bytes -= groups.len();
-        Some(groups)
-    }
-
-    /// The number of commands received since the last call.
-    pub(crate) fn take_command_count(&mut self) -> u64 {
-        std::mem::take(&mut self.commands)
-    }
-
-    pub(crate) fn clear(&mut self) {
-        *self = Self::default();
-    }
-}
-
-impl Inbox {
-    pub(crate) fn len(&self) -> usize {
-        self.waiting.len() + self.proposals.waiting.len()
-    }
-
-    pub(crate) fn is_idle(&self) -> bool {
-        self.len() == 0 && self.forwarded.is_empty()
-    }
-
-    /// Whether a proposal of the front end is older than all other requests.
-    pub(super) fn is_proposal_next(&self) -> bool {
-        let Some(proposed) = self.proposals.oldest() else { return false };
-        self.waiting.front().is_none_or(|(_, arrived)| proposed <= *arrived)
-    }
-
-    /// Removes the oldest request if `condition` holds, and releases its bytes in the queue.
-    pub(super) fn pop_if(
+    /// The next query or operation that is admitted. Rejects those before it.
+    pub(super) fn next_other(
         &mut self,
-        shared: &Shared,
-        condition: impl FnOnce(&Request, Nanos) -> bool,
-    ) -> Option<(Request, Nanos)> {
-        let next = self.waiting.pop_front_if(|(request, arrived)| condition(request, *arrived))?;
-        shared.request_bytes.fetch_sub(next.0.length(), Ordering::Relaxed);
-        Some(next)
+        conditions: &Conditions<'_>,
+        quota: &Quota,
+        has_room_for_reads: bool,
+        callers: &mut Callers,
+    ) -> Option<Request> {
+        let has_room =
+            |next: &mut Request| has_room_for_reads || matches!(next.body, Body::Operation(_));
+        loop {
+            let request = self.others.pop_front_if(has_room)?;
+            quota.release(&request.body);
+            match conditions.refusal_of_other(&request.body) {
+                None => return Some(request),
+                Some(reason) => callers.reject(request.body, reason),
+            }
+        }
     }
 
     /// Removes a request to create a cluster. It overtakes the others, which wait for that cluster.
-    pub(super) fn take_init(&mut self) -> Option<Init> {
-        let at =
-            self.waiting.iter().position(|(request, _)| matches!(request, Request::Init(_)))?;
-        match self.waiting.remove(at) {
-            Some((Request::Init(init), _)) => Some(init),
-            _ => None,
-        }
+    pub(super) fn take_init(&mut self, quota: &Quota) -> Option<Init> {
+        let is_init = |request: &Request| matches!(&request.body, Body::Operation(it) if matches!(**it, Operation::Init(_)));
+        let request = self.others.remove(self.others.iter().position(is_init)?)?;
+        quota.release(&request.body);
+        let Body::Operation(operation) = request.body else { return None };
+        let Operation::Init(init) = *operation else { return None };
+        Some(init)
     }
 
-    /// Takes requests from the clients' queue, as many as there is room for.
-    #[inline]
-    pub(super) fn fill(&mut self, env: &Environment) {
-        if !self.proposals.waiting.is_empty() {
-            self.proposals.set_arrival(env.now());
-        }
-        if !env.shared.requests.is_empty() {
-            self.take_requests(env);
-        }
-    }
-
-    #[inline(never)]
-    fn take_requests(&mut self, env: &Environment) {
-        let shared = &env.shared;
-        self.has_late_arrivals = true;
-        // To pop from an empty queue costs a memory fence.
-        while self.waiting.len() < WAITING_MAX && !shared.requests.is_empty() {
-            let Some(request) = shared.requests.pop() else { break };
-            self.waiting.push_back((request, env.now()));
-        }
-    }
-
-    /// Fails requests that have waited for `timeout`. Returns their number.
+    /// Rejects the requests that have expired.
+    ///
+    /// While the sessions are congested, half of its timeout ends a request. One that is admitted
+    /// later would only be sent to time out, and under an overload that would be every request.
     pub(super) fn expire(
         &mut self,
-        env: &Environment,
-        timeout: Nanos,
-        reason: &Reason,
-        outcomes: &mut VecDeque<LocalOutcome>,
-    ) -> u64 {
-        let is_late = |_: &Request, arrived| env.now().since(arrived) >= timeout;
-        let mut failed = 0;
-        while let Some((request, _)) = self.pop_if(&env.shared, is_late) {
-            failed += 1;
-            request.fail(Failure::Rejected(reason.clone()));
-        }
-        while self.proposals.oldest().is_some_and(|arrived| env.now().since(arrived) >= timeout)
-            && let Some(proposal) = self.proposals.pop()
-        {
-            failed += 1;
-            outcomes.push_back((proposal.id, Err(Failure::Rejected(reason.clone()))));
-        }
-        failed
+        expiry: &Expiry,
+        is_congested: bool,
+        quota: &Quota,
+        callers: &mut Callers,
+    ) {
+        let verdict = |Request { terms, body }: &Request| {
+            let is_late =
+                is_congested && expiry.now.since(terms.arrived_at).0 >= terms.timeout.0 / 2;
+            expiry.of(terms, || body.is_abandoned()).or(is_late.then_some(Reason::Busy))
+        };
+        self.reject_where(verdict, quota, callers);
     }
 
-    /// Fails all requests, also those in the queue, when the replica stops.
-    pub(super) fn fail_all(&mut self, shared: &Shared) {
-        for (request, _) in self.waiting.drain(..) {
-            request.fail(Failure::Rejected(Reason::Stopped));
+    /// Rejects the requests for which `verdict` returns a reason.
+    pub(super) fn reject_where(
+        &mut self,
+        verdict: impl Fn(&Request) -> Option<Reason>,
+        quota: &Quota,
+        callers: &mut Callers,
+    ) {
+        for queue in [&mut self.writes, &mut self.others] {
+            // Usually the expired ones are the oldest, and the others need not move.
+            let is_rejected = |request: &Request| verdict(request).is_some();
+            let end = queue.iter().rposition(is_rejected).map_or(0, |last| last + 1);
+            let mut kept = Vec::new();
+            for request in queue.drain(..end) {
+                let Some(reason) = verdict(&request) else {
+                    kept.push(request);
+                    continue;
+                };
+                quota.release(&request.body);
+                callers.reject(request.body, reason);
+            }
+            for request in kept.into_iter().rev() {
+                queue.push_front(request);
+            }
         }
-        shared.reject_queued();
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
+mod tests {
+    use super::*;
+    use crate::client::outcome::Failure;
+    use crate::client::request::{Consistency, Queries, Terms};
+    use crate::node::sessions::fixtures::{self, Outcome, expiry};
+
+    const HEALTHY: Conditions = Conditions {
+        failure: None,
+        is_outage: false,
+        log_shortage: None,
+        leads: None,
+        is_privileged: |_| false,
+    };
+
+    struct Replica {
+        inbox: Inbox,
+        quota: Quota,
+        sessions: Sessions,
+    }
+
+    impl Replica {
+        fn new() -> Self {
+            let quota = Quota::new(3, 100);
+            Self { inbox: Inbox::default(), quota, sessions: fixtures::sessions() }
+        }
+
+        fn push(&mut self, body: Body, terms: Terms) -> Result<(), Reason> {
+            self.quota.reserve(&body)?;
+            self.inbox.push(Request { terms, body }, Nanos(0));
+            Ok(())
+        }
+
+        fn propose(&mut self, timeout_ms: u64, is_relayed: bool) -> Result<Outcome, Reason> {
+            let (proposal, outcome) = fixtures::proposal(&["a"]);
+            let terms = Terms { is_relayed, ..Terms::new(Nanos::from_millis(timeout_ms)) };
+            self.push(Body::Proposal(proposal), terms).map(|()| outcome)
+        }
+
+        fn admit(&mut self, conditions: &Conditions<'_>) {
+            self.inbox.admit_writes(conditions, &self.quota, &mut self.sessions, Nanos(0));
+        }
+
+        fn expire(&mut self, expiry: &Expiry) -> usize {
+            self.inbox.expire(expiry, false, &self.quota, &mut self.sessions.callers);
+            self.inbox.len()
+        }
+    }
+
+    #[test]
+    fn commands_wait_for_their_session_within_the_quota_and_delay_no_query() {
+        let mut replica = Replica::new();
+        let _waiting = [(); 2].map(|()| replica.propose(100, false).unwrap());
+        let reply = tokio::sync::oneshot::channel().0;
+        let queries = Queries { count: 0, items: bytes::Bytes::new(), reply };
+        let read = Body::Read { queries, consistency: Consistency::Stale };
+        replica.push(read, Terms::new(Nanos(0))).unwrap();
+        assert_eq!(replica.propose(100, false).err(), Some(Reason::Busy));
+
+        replica.admit(&HEALTHY);
+        let Replica { inbox, quota, sessions } = &mut replica;
+        assert!(inbox.next_other(&HEALTHY, quota, true, &mut sessions.callers).is_some());
+        assert_eq!(inbox.len(), 2);
+
+        sessions.local.on_opened(Nanos(0));
+        replica.admit(&HEALTHY);
+        assert_eq!((replica.inbox.len(), replica.sessions.local.in_flight()), (0, 2));
+    }
+
+    #[test]
+    fn a_replica_that_has_failed_rejects_at_once() {
+        let mut replica = Replica::new();
+        let mut outcome = replica.propose(100, false).unwrap();
+        replica.admit(&Conditions { failure: Some(Reason::Diverged), ..HEALTHY });
+        assert_eq!(outcome.try_recv().unwrap(), Err(Failure::Rejected(Reason::Diverged)));
+    }
+
+    // Rule S16.
+    #[test]
+    fn each_request_ends_by_its_own_terms() {
+        let mut replica = Replica::new();
+        let _patient = replica.propose(1_000, false).unwrap();
+        let mut relayed = replica.propose(1_000, true).unwrap();
+        let _short = replica.propose(50, false).unwrap();
+        assert_eq!([49, 50, 500].map(|ms| replica.expire(&expiry(ms))), [3, 2, 2]);
+
+        drop(replica.propose(1_000, true));
+        assert_eq!(replica.expire(&expiry(500)), 2, "its caller has gone");
+        assert_eq!(replica.expire(&Expiry { is_outage: true, ..expiry(500) }), 1);
+        assert_eq!(relayed.try_recv().unwrap(), Err(Failure::Rejected(Reason::NoLeader)));
     }
 }

@@ -24,7 +24,7 @@ pub(crate) struct LogReads {
 struct LogRead {
     first: Slot,
     reply: ReplySender<Committed>,
-    arrived_at: Nanos,
+    deadline: Nanos,
     /// Set when `first` is applied.
     ready: Option<Ready>,
 }
@@ -48,13 +48,13 @@ pub(super) struct Readable<'a> {
 }
 
 impl LogReads {
-    pub(super) fn push(&mut self, first: Slot, reply: ReplySender<Committed>, arrived_at: Nanos) {
+    pub(super) fn push(&mut self, first: Slot, reply: ReplySender<Committed>, deadline: Nanos) {
         self.waiting.retain(|read| !read.reply.is_closed());
         if self.waiting.len() >= READS_MAX {
             let _ = reply.send(Err(Failure::Rejected(Reason::Busy)));
             return;
         }
-        self.waiting.push(LogRead { first: first.max(Slot(1)), reply, arrived_at, ready: None });
+        self.waiting.push(LogRead { first: first.max(Slot(1)), reply, deadline, ready: None });
     }
 
     #[inline]
@@ -73,9 +73,9 @@ impl LogReads {
         false
     }
 
-    /// Ends the reads that have waited for `timeout`: without commands, if there were none.
-    pub(super) fn expire(&mut self, now: Nanos, timeout: Nanos) {
-        for read in self.waiting.extract_if(.., |read| now.since(read.arrived_at) >= timeout) {
+    /// Ends the reads that have timed out: without commands, if there were none.
+    pub(super) fn expire(&mut self, now: Nanos) {
+        for read in self.waiting.extract_if(.., |read| now >= read.deadline) {
             let _ = read.reply.send(match read.ready {
                 None => Ok(Committed { commands: Vec::new(), next: read.first }),
                 Some(_) => Err(Failure::Rejected(Reason::TimedOut)),

@@ -5,6 +5,7 @@
 //! of the leader therefore loses no request. Each repetition names the configuration that it has
 //! seen, so that a delayed one cannot undo a later change.
 
+use crate::client::operations::Goal;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
 use bytes::Bytes;
@@ -16,14 +17,6 @@ use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
 /// Time between two repetitions.
 pub(super) const REPEAT_INTERVAL: Nanos = Nanos::from_millis(100);
-
-/// What a caller wants. With both, one voter replaces the other in one change.
-#[derive(Clone, Debug)]
-pub(crate) struct Goal {
-    /// A new voter, and its address for peers.
-    pub(crate) add: Option<(NodeId, String)>,
-    pub(crate) remove: Option<NodeId>,
-}
 
 fn nodes(members: &[Member]) -> Vec<NodeId> {
     members.iter().map(|member| member.node).collect()

@@ -5,17 +5,21 @@
 //! they are durable, replies once their slot is applied. A turn waits for no peer and takes time as
 //! an argument, so that the simulator runs the same code. Only a [`Task`] calls the state machine.
 //!
-//! `Node` only coordinates. `turn.rs` has the order of the steps and its reasons, and `steps` what
-//! each step may touch. Most other files hold data that the steps borrow: see `parts.rs`.
+//! `Node` only coordinates. `turn.rs` has the order of the steps and its reasons. A request passes
+//! `inbox.rs`, then `sessions` or `reads.rs`, and at a leader `batcher.rs`; `availability.rs`
+//! states whether that works. Each of these owns its data, and is tested without a log and a
+//! transport. The work on the log and the state is in `steps`, which borrow their data: see
+//! `parts.rs`.
 
 mod application;
+mod availability;
+mod batcher;
 mod bootstrap;
 mod checkpoints;
 mod clients;
 mod command_limit;
 mod divergence;
 mod environment;
-mod epoch;
 mod error;
 mod events;
 mod health;
@@ -23,13 +27,15 @@ mod inbox;
 mod log;
 mod log_reads;
 mod members;
-mod outbox;
+mod operations;
 mod parts;
 mod peer_reads;
+mod proposals;
 mod reads;
 mod replay_time;
 mod report;
 mod scrub;
+mod sessions;
 mod space;
 mod startup;
 mod steps;
@@ -40,13 +46,13 @@ mod turn;
 
 pub use application::Task;
 pub use error::NodeError;
-pub(crate) use members::Goal;
+pub use sessions::GROUPS_MAX;
 
 use crate::checkpoint::CheckpointSteps;
 use crate::client::handle::Handle;
 use crate::client::local_client::LocalClient;
-use crate::client::outcome::{Failure, Reason};
-use crate::client::request::Shared;
+use crate::client::outcome::Reason;
+use crate::client::request::{Body, Request, Shared, Terms};
 use crate::clock::Clock;
 use crate::options::NodeOptions;
 use crate::state::state_machine::StateMachine;
@@ -121,7 +127,7 @@ impl Node {
     /// The interface for clients in this process.
     #[must_use]
     pub fn handle(&self) -> Handle {
-        Handle { shared: Arc::clone(self.shared()) }
+        Handle::new(Arc::clone(self.shared()))
     }
 
     /// The consensus core; `None` before the bootstrap.
@@ -194,17 +200,20 @@ impl Node {
     /// arisen since the last call. Returns whether it has any outcomes.
     #[inline]
     pub fn exchange(&mut self, client: &mut LocalClient) -> bool {
-        let Parts { inbox, env, clients, metrics, application, .. } = &mut self.parts;
+        let Parts { inbox, env, clients, application, .. } = &mut self.parts;
         application.unattended_since.get_or_insert(env.now());
-        let outcomes = &mut clients.local.callers.outcomes;
-        if !client.proposals.is_empty() {
+        let callers = &mut clients.sessions.callers;
+        while let Some((proposal, timeout)) = client.proposals.pop_front() {
             self.is_settled = false;
-            inbox.proposals.take(&mut client.proposals, env, |id, reason| {
-                metrics.counters.requests_failed += 1;
-                outcomes.push_back((id, Err(Failure::Rejected(reason))));
-            });
+            let terms = Terms::new(timeout.unwrap_or(env.shared.request_timeout));
+            let body = Body::Proposal(proposal);
+            match env.shared.quota.reserve(&body) {
+                Ok(()) => inbox.push_undated(Request { terms, body }),
+                Err(reason) => callers.reject(body, reason),
+            }
         }
 
+        let outcomes = &mut callers.outcomes;
         if outcomes.is_empty() {
             return !client.outcomes.is_empty();
         }
@@ -218,7 +227,7 @@ impl Node {
 
     /// Takes back the outcomes that `client` has left, for the next [`Node::exchange`].
     pub fn take_back(&mut self, client: &mut LocalClient) {
-        let outcomes = &mut self.parts.clients.local.callers.outcomes;
+        let outcomes = &mut self.parts.clients.sessions.callers.outcomes;
         client.outcomes.append(outcomes);
         std::mem::swap(&mut client.outcomes, outcomes);
     }
@@ -242,7 +251,8 @@ impl Node {
         let has_jumped = self.parts.env.set_clock(clock);
         let counters = &mut self.parts.metrics.counters;
         counters.steps += 1;
-        self.parts.inbox.has_late_arrivals = false;
+        self.parts.has_late_arrivals = false;
+        self.parts.inbox.date(clock.now);
         self.parts.application.renew_budget(counters.commands_applied);
         self.parts.clients.reads.renew_budget();
         if let Some(mut running) = self.running() {
@@ -260,7 +270,7 @@ impl Node {
             None => self.continue_bootstrap(),
         }
 
-        self.parts.inbox.fill(&self.parts.env);
+        self.parts.take_requests();
         if let Some(mut running) = self.running() {
             busy |= running.send();
         }
@@ -340,7 +350,7 @@ impl Node {
 
     #[inline(never)]
     fn on_event(&mut self, event: Event) {
-        let Parts { links, env, outbox, clients, .. } = &mut self.parts;
+        let Parts { links, env, clients, .. } = &mut self.parts;
         let now = env.now();
         match event {
             Event::LinkUp { peer, channel: Channel::Data, incarnation } => {
@@ -353,8 +363,9 @@ impl Node {
             Event::LinkUp { peer, channel: Channel::Control, .. } => {
                 links.on_control_channel_up(now, peer);
                 // Commands that were forwarded over the previous connection may be lost.
-                if outbox.forwards_to(peer) {
-                    clients.on_new_route(now);
+                let route = clients.sessions.route();
+                if route.target == Some(peer) {
+                    clients.sessions.on_new_route(route, now);
                 }
             }
             Event::LinkDown { peer, channel, reason } => {
@@ -439,6 +450,8 @@ impl Node {
             bootstrap.fail_acts(&Reason::Stopped);
         }
         checkpoints.steps.stop();
-        inbox.fail_all(&env.shared);
+        let callers = &mut clients.sessions.callers;
+        inbox.reject_where(|_| Some(Reason::Stopped), &env.shared.quota, callers);
+        env.shared.reject_queued();
     }
 }

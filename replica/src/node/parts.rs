@@ -1,22 +1,21 @@
 //! The data of a replica, and how each step of a turn borrows it.
 
 use super::application::Application;
+use super::availability::Monitor;
+use super::batcher::Batcher;
 use super::checkpoints::Checkpoints;
 use super::clients::Clients;
 use super::divergence::Divergence;
 use super::environment::Environment;
 use super::inbox::Inbox;
 use super::log::ReplicaLog;
-use super::outbox::Outbox;
 use super::report::Metrics;
 use super::scrub::Scrub;
-use super::steps::admission::Admission;
 use super::steps::appender::Appender;
 use super::steps::checkpointer::Checkpointer;
 use super::steps::comparer::Comparer;
 use super::steps::executor::Executor;
 use super::steps::fetcher::Fetcher;
-use super::steps::proposer::Proposer;
 use super::steps::scrubber::Scrubber;
 use super::steps::trimmer::Trimmer;
 use super::throttle::Throttle;
@@ -35,7 +34,10 @@ pub(super) struct Parts {
     pub(super) scrub: Scrub,
     pub(super) divergence: Divergence,
     pub(super) inbox: Inbox,
-    pub(super) outbox: Outbox,
+    /// Whether a command may have arrived after the clock of this turn was read.
+    pub(super) has_late_arrivals: bool,
+    pub(super) batcher: Batcher,
+    pub(super) monitor: Monitor,
     pub(super) throttle: Throttle,
     pub(super) clients: Clients,
     pub(super) metrics: Metrics,
@@ -53,24 +55,6 @@ pub(super) struct Running<'a> {
 }
 
 impl Running<'_> {
-    pub(super) fn admission(&mut self) -> Admission<'_> {
-        Admission {
-            env: &self.parts.env,
-            record: self.record,
-            core: self.core,
-            links: &mut self.parts.links,
-            log: &mut self.parts.log,
-            application: &mut self.parts.application,
-            time: &self.parts.time,
-            checkpoints: &mut self.parts.checkpoints,
-            scrub: &mut self.parts.scrub,
-            divergence: &mut self.parts.divergence,
-            inbox: &mut self.parts.inbox,
-            clients: &mut self.parts.clients,
-            metrics: &mut self.parts.metrics,
-        }
-    }
-
     pub(super) fn appender(&mut self) -> Appender<'_> {
         Appender {
             env: &self.parts.env,
@@ -123,7 +107,7 @@ impl Running<'_> {
             time: &mut self.parts.time,
             checkpoints: &mut self.parts.checkpoints,
             divergence: &mut self.parts.divergence,
-            outbox: &mut self.parts.outbox,
+            batcher: &mut self.parts.batcher,
             clients: &mut self.parts.clients,
             metrics: &mut self.parts.metrics,
         }
@@ -140,24 +124,6 @@ impl Running<'_> {
             checkpoints: &mut self.parts.checkpoints,
             divergence: &mut self.parts.divergence,
             clients: &mut self.parts.clients,
-        }
-    }
-
-    pub(super) fn proposer(&mut self) -> Proposer<'_> {
-        Proposer {
-            env: &self.parts.env,
-            record: self.record,
-            core: self.core,
-            links: &mut self.parts.links,
-            log: &mut self.parts.log,
-            application: &mut self.parts.application,
-            time: &mut self.parts.time,
-            divergence: &mut self.parts.divergence,
-            inbox: &mut self.parts.inbox,
-            outbox: &mut self.parts.outbox,
-            throttle: &mut self.parts.throttle,
-            clients: &mut self.parts.clients,
-            metrics: &mut self.parts.metrics,
         }
     }
 

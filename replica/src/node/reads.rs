@@ -6,11 +6,13 @@
 //! it, and commands then go first for as long as it took. Each side gets about half of the thread
 //! if both want all of it, and a side that has nothing to do delays nothing.
 
+use super::sessions::Expiry;
 use crate::client::outcome::{Failure, Reason};
-use crate::client::pending::ReplySender;
+use crate::client::request::{Queries, Terms};
 use bytes::Bytes;
 use quorate_consensus::{Nanos, ReadReady, Slot};
 use std::collections::{BTreeMap, VecDeque};
+use tokio::sync::oneshot;
 
 /// Maximum number of waiting reads; further ones wait in the request queue.
 const READS_MAX: usize = 65_536;
@@ -26,10 +28,8 @@ const REPLY_BYTES_PER_TURN: usize = 16 << 20;
 
 /// Queries of one client request.
 pub(crate) struct Read {
-    pub(crate) count: u32,
-    pub(crate) queries: Bytes,
-    pub(crate) reply: ReplySender,
-    pub(crate) arrived_at: Nanos,
+    pub(crate) queries: Queries,
+    pub(crate) terms: Terms,
 }
 
 /// The waiting reads.
@@ -62,7 +62,6 @@ pub(crate) struct ReadTask {
     began: Nanos,
     /// When the last read ended.
     now: Nanos,
-    timeout: Nanos,
     reply_bytes: usize,
     failed: u64,
 }
@@ -79,17 +78,17 @@ impl ReadTask {
             && let Some(read) = self.reads.pop_front()
         {
             // Callers that give up and retry would otherwise multiply the work.
-            if read.reply.is_closed() {
+            if read.queries.reply.is_closed() {
                 continue;
             }
-            let is_late = self.now.since(read.arrived_at) >= self.timeout;
-            let outcome = if is_late { Err(Reason::TimedOut) } else { query(&read.queries) };
+            let is_late = self.now >= read.terms.deadline();
+            let outcome = if is_late { Err(Reason::TimedOut) } else { query(&read.queries.items) };
 
             match &outcome {
                 Ok(replies) => self.reply_bytes += replies.len(),
                 Err(_) => self.failed += 1,
             }
-            let _ = read.reply.send(outcome.map_err(Failure::Rejected));
+            let _ = read.queries.reply.send(outcome.map_err(Failure::Rejected));
             self.now = clock().unwrap_or(self.now);
         }
     }
@@ -101,7 +100,7 @@ impl ReadTask {
     /// Fails the reads that are not answered.
     pub(crate) fn fail_all(&mut self, reason: &Reason) {
         for read in self.reads.drain(..) {
-            let _ = read.reply.send(Err(Failure::Rejected(reason.clone())));
+            let _ = read.queries.reply.send(Err(Failure::Rejected(reason.clone())));
         }
     }
 }
@@ -121,13 +120,13 @@ impl Reads {
 
     /// Adds a linearizable read that the core will confirm by `ticket`.
     pub(crate) fn push_linearizable(&mut self, ticket: u64, read: Read) {
-        self.bytes += read.queries.len();
+        self.bytes += read.queries.items.len();
         self.linearizable.push_back((ticket, read));
     }
 
     /// Adds a read that waits for `slot`.
     pub(crate) fn push_bounded(&mut self, slot: Slot, read: Read) {
-        self.bytes += read.queries.len();
+        self.bytes += read.queries.items.len();
         self.bounded_arrivals += 1;
         self.bounded.insert((slot, self.bounded_arrivals), read);
     }
@@ -152,7 +151,7 @@ impl Reads {
         let mut queries = 0;
         let is_ready = |(ticket, read): &mut (u64, Read)| *ticket <= through && is_current(read);
         while let Some((_, read)) = self.linearizable.pop_front_if(is_ready) {
-            queries += u64::from(read.count);
+            queries += u64::from(read.queries.count);
             self.ready.push_back(read);
         }
         queries
@@ -162,7 +161,7 @@ impl Reads {
     pub(crate) fn release_bounded(&mut self, applied: Slot) -> u64 {
         let mut queries = 0;
         while let Some(first) = self.bounded.first_entry().filter(|it| it.key().0 <= applied) {
-            queries += u64::from(first.get().count);
+            queries += u64::from(first.get().queries.count);
             self.ready.push_back(first.remove());
         }
         queries
@@ -183,14 +182,14 @@ impl Reads {
         now < self.commands_first_until
     }
 
-    /// Moves the oldest ready reads into `task`, which is empty. Those that have waited for
-    /// `timeout` will fail there.
-    pub(crate) fn begin_task(&mut self, task: &mut ReadTask, now: Nanos, timeout: Nanos) {
+    /// Moves the oldest ready reads into `task`, which is empty. Those that have timed out
+    /// will fail there.
+    pub(crate) fn begin_task(&mut self, task: &mut ReadTask, now: Nanos) {
         let mut reads = std::mem::take(&mut task.reads);
         reads.extend(self.ready.drain(..self.ready.len().min(TASK_READS_MAX)));
         self.bytes -= query_bytes(&reads);
         let reply_bytes = self.reply_bytes;
-        *task = ReadTask { reads, began: now, now, timeout, reply_bytes, failed: 0 };
+        *task = ReadTask { reads, began: now, now, reply_bytes, failed: 0 };
     }
 
     /// Takes back the reads that `task` has left, and gives commands as much time as it took.
@@ -206,27 +205,28 @@ impl Reads {
         task.failed
     }
 
-    /// Fails reads that have waited for `timeout`. Returns their number.
-    pub(crate) fn expire(&mut self, now: Nanos, timeout: Nanos, reason: &Reason) -> u64 {
-        let is_late = |read: &Read| now.since(read.arrived_at) >= timeout;
-        let mut failed = 0;
-        let mut fail = |read: Read, reason| {
-            failed += 1;
-            self.bytes -= read.queries.len();
-            let _ = read.reply.send(Err(Failure::Rejected(reason)));
-        };
-        while let Some((_, read)) = self.linearizable.pop_front_if(|(_, read)| is_late(read)) {
-            fail(read, reason.clone());
-        }
-        while let Some(read) = self.ready.pop_front_if(|read| is_late(read)) {
-            fail(read, reason.clone());
-        }
-        for ((slot, _), read) in self.bounded.extract_if(.., |_, read| is_late(read)) {
+    /// The arrival of the oldest read that waits for the leader.
+    pub(crate) fn unconfirmed_since(&self) -> Option<Nanos> {
+        self.linearizable.front().map(|(_, read)| read.terms.arrived_at)
+    }
+
+    /// Fails the reads that have expired. Returns their number.
+    pub(crate) fn expire(&mut self, expiry: &Expiry) -> u64 {
+        let before = self.len();
+        // A read that is abandoned is skipped when its turn comes.
+        let mut is_kept = |read: &mut Read, awaited: Slot| {
+            let Some(reason) = expiry.of(&read.terms, || false) else { return true };
             // A stale read waits for slot 0, and so only for a state machine that was busy.
-            let is_applied = slot == Slot::ZERO;
-            fail(read, if is_applied { reason.clone() } else { Reason::NotApplied(slot) });
-        }
-        failed
+            let reason = if awaited == Slot::ZERO { reason } else { Reason::NotApplied(awaited) };
+            self.bytes -= read.queries.items.len();
+            let reply = std::mem::replace(&mut read.queries.reply, oneshot::channel().0);
+            let _ = reply.send(Err(Failure::Rejected(reason)));
+            false
+        };
+        self.linearizable.retain_mut(|(_, read)| is_kept(read, Slot::ZERO));
+        self.ready.retain_mut(|read| is_kept(read, Slot::ZERO));
+        self.bounded.retain(|(slot, _), read| is_kept(read, *slot));
+        (before - self.len()) as u64
     }
 
     /// Fails all reads: this replica will never answer them.
@@ -234,39 +234,42 @@ impl Reads {
         let linearizable = self.linearizable.drain(..).map(|(_, read)| read);
         let bounded = std::mem::take(&mut self.bounded).into_values();
         for read in linearizable.chain(bounded).chain(self.ready.drain(..)) {
-            let _ = read.reply.send(Err(Failure::Rejected(reason.clone())));
+            let _ = read.queries.reply.send(Err(Failure::Rejected(reason.clone())));
         }
         self.bytes = 0;
     }
 }
 
 fn query_bytes(reads: &VecDeque<Read>) -> usize {
-    reads.iter().map(|read| read.queries.len()).sum()
+    reads.iter().map(|read| read.queries.items.len()).sum()
 }
 
 #[cfg(test)]
 #[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
 mod tests {
     use super::*;
+    use crate::node::sessions::fixtures::expiry;
     use std::cell::Cell;
-    use tokio::sync::oneshot;
 
     type Caller = oneshot::Receiver<Result<Bytes, Failure>>;
 
     const TIMEOUT: Nanos = Nanos::from_millis(100);
 
     fn read(count: u32) -> Read {
-        let (reply, _) = oneshot::channel();
-        Read { count, queries: Bytes::new(), reply, arrived_at: Nanos(0) }
+        request(count, Bytes::new()).0
+    }
+
+    fn request(count: u32, items: Bytes) -> (Read, Caller) {
+        let (reply, caller) = oneshot::channel();
+        (Read { queries: Queries { count, items, reply }, terms: Terms::new(TIMEOUT) }, caller)
     }
 
     /// A ready read for each element. Its query takes this many milliseconds; 0 fails.
     fn ready(millis: &[u8]) -> (Reads, Vec<Caller>) {
         let mut reads = Reads::default();
         let push = |millis: &u8| {
-            let (reply, caller) = oneshot::channel();
-            reads
-                .push_bounded(Slot::ZERO, Read { queries: vec![*millis].into(), reply, ..read(1) });
+            let (read, caller) = request(1, vec![*millis].into());
+            reads.push_bounded(Slot::ZERO, read);
             caller
         };
         let callers = millis.iter().map(push).collect();
@@ -286,7 +289,7 @@ mod tests {
         };
 
         let mut task = ReadTask::default();
-        reads.begin_task(&mut task, start, TIMEOUT);
+        reads.begin_task(&mut task, start);
         task.run(|| Some(now.get()), query);
         reads.end_task(&mut task, start);
         ran
@@ -309,7 +312,7 @@ mod tests {
     #[test]
     fn long_queries_take_room_until_they_are_answered_or_fail() {
         let queries = Bytes::from(vec![0; QUERY_BYTES_MAX / 2]);
-        let long = || Read { queries: queries.clone(), ..read(1) };
+        let long = || request(1, queries.clone()).0;
         let mut reads = Reads::default();
         reads.push_linearizable(1, long());
         reads.push_bounded(Slot(1), long());
@@ -317,11 +320,11 @@ mod tests {
         assert!(!reads.has_room());
 
         let mut task = ReadTask::default();
-        reads.begin_task(&mut task, Nanos(0), TIMEOUT);
+        reads.begin_task(&mut task, Nanos(0));
         assert!(reads.has_room());
         reads.end_task(&mut task, Nanos(0));
         assert!(!reads.has_room());
-        assert_eq!((reads.expire(Nanos(1), Nanos(1), &Reason::TimedOut), reads.bytes), (2, 0));
+        assert_eq!((reads.expire(&expiry(100)), reads.bytes), (2, 0));
     }
 
     // Rule T5.

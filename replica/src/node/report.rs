@@ -4,12 +4,14 @@ use super::environment::Environment;
 use super::{Node, Phase};
 use crate::options::NodeOptions;
 use crate::status::stages::{Stage, Stages};
-use crate::status::{CheckpointStatus, Counters, Histograms, PeerStatus, Status};
+use crate::status::{
+    Availability, CheckpointStatus, Counters, Histograms, PeerStatus, Problem, Status,
+};
 use quorate_consensus::{
     Ballot, Configuration, Nanos, NodeId, Paxos, RoleName, Row, RowFlags, Slot,
 };
 use quorate_pmem_log::Log;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 /// Interval at which the status is published.
 const REPORT_INTERVAL: Nanos = Nanos::from_millis(50);
@@ -23,7 +25,10 @@ pub(super) struct Metrics {
     pub(super) histograms: Histograms,
     pub(super) stages: Stages,
     pub(super) commits: Commits,
-    /// Time of the last published status.
+    /// Own proposals that are not applied, with their times, for the commit latency.
+    pub(super) proposed: VecDeque<(Slot, Nanos)>,
+    /// The problem in the last published status, and the time of that status.
+    pub(super) problem: Option<Problem>,
     reported_at: Nanos,
 }
 
@@ -68,6 +73,8 @@ impl Metrics {
             histograms: Histograms::new(),
             stages: Stages::default(),
             commits: Commits::default(),
+            proposed: VecDeque::new(),
+            problem: None,
             reported_at: Nanos(0),
         }
     }
@@ -116,6 +123,8 @@ pub(super) fn initial_status(options: &NodeOptions, log: &Log, metrics: &Metrics
         last_slot: Slot::ZERO,
         durable_slot: Slot::ZERO,
         last_commit_ms: None,
+        availability: Availability::Starting,
+        last_reply_ms: None,
         app_tag: 0,
         digest: 0,
         diverged: false,
@@ -159,7 +168,9 @@ impl Node {
             self.parts.metrics.commits.sample(core, before, now);
         }
         self.parts.metrics.histograms.merge_small_values();
-        self.parts.env.shared.status.set(self.status());
+        let status = self.status();
+        self.parts.metrics.problem.clone_from(&status.problem);
+        self.parts.env.shared.status.set(status);
     }
 
     /// The current status.
@@ -175,7 +186,12 @@ impl Node {
         status.waiting_requests = self.parts.inbox.len()
             + self.parts.clients.reads.len()
             + self.parts.env.shared.requests.len();
-        status.commands_in_flight = self.parts.clients.local.in_flight() as usize;
+        let sessions = &self.parts.clients.sessions;
+        status.commands_in_flight = sessions.local.in_flight() as usize;
+        status.counters.requests_failed += sessions.callers.failed;
+        status.availability = self.parts.monitor.availability();
+        let age_ms = |at| self.parts.env.now().since(at).0 / 1_000_000;
+        status.last_reply_ms = sessions.local.answered_at().map(age_ms);
 
         let log_first = self.core().map_or(Slot::ZERO, |core| core.log_first());
         status.checkpoints =
@@ -190,9 +206,7 @@ impl Node {
             status.applied_slot = core.applied_slot().max(self.parts.checkpoints.stored_slot());
             status.last_slot = core.last_slot();
             status.durable_slot = core.durable_slot();
-            let advanced_at = self.parts.metrics.commits.advanced_at;
-            status.last_commit_ms =
-                advanced_at.map(|at| self.parts.env.now().since(at).0 / 1_000_000);
+            status.last_commit_ms = self.parts.metrics.commits.advanced_at.map(age_ms);
             status.app_tag =
                 self.parts.env.shared.app_tag.load(std::sync::atomic::Ordering::Relaxed);
             status.protocol = core.protocol();

@@ -1,31 +1,31 @@
 //! Startup: creates the consensus core from the bootstrap record and the recovered log.
 
 use super::application::Application;
+use super::availability::Monitor;
+use super::batcher::Batcher;
 use super::bootstrap::Bootstrap;
 use super::checkpoints::Checkpoints;
 use super::clients::Clients;
 use super::divergence::Divergence;
 use super::environment::Environment;
-use super::epoch::Epochs;
 use super::error::NodeError;
 use super::inbox::Inbox;
 use super::log::ReplicaLog;
-use super::outbox::Outbox;
 use super::parts::{Parts, Running};
 use super::report::{self, Metrics};
 use super::scrub::Scrub;
+use super::sessions::Sessions;
 use super::storage::{Ahead, MembershipSnapshot, Storage};
 use super::throttle::Throttle;
 use super::{Node, Phase};
 use crate::checkpoint::{CheckpointSteps, Contents, Preamble, Purpose, StoredPosition};
-use crate::client::local_session::LocalSession;
 use crate::client::outcome::Reason;
 use crate::client::request::Shared;
 use crate::clock::Clock;
 use crate::links::{LinkOptions, Links};
 use crate::offline::recovery::interrupted_recovery;
 use crate::offline::restore::NO_CLUSTER;
-use crate::options::{NodeOptions, nanos};
+use crate::options::NodeOptions;
 use crate::state::digests::Sample;
 use crate::state::replicated_time::ReplicatedTime;
 use crate::state::state_machine::StateMachine;
@@ -81,11 +81,13 @@ impl Parts {
         let shared = Shared::new(waker, status, &options);
 
         let session = options.consensus.seed | 1;
-        let request_timeout = nanos(options.request_timeout);
-        let local = LocalSession::new(session, options.consensus.node.0, request_timeout);
-        let epochs = Epochs::new(session, request_timeout, shared.epoch.clone());
+        let request_timeout = shared.request_timeout;
+        let owner = options.consensus.node.0;
+        let sessions = Sessions::new(session, owner, request_timeout, shared.epoch.clone());
         Ok(Self {
             log: ReplicaLog::new(log, recovered, &options),
+            monitor: Monitor::new(request_timeout, options.consensus.election_timeout_max),
+            batcher: Batcher::new(machine.unresolved()),
             application: Application::new(machine, &options.consensus.buggify),
             env: Environment { options, shared, clock: Clock::default(), clock_offset: None },
             links,
@@ -94,9 +96,9 @@ impl Parts {
             scrub: Scrub::default(),
             divergence: Divergence::default(),
             inbox: Inbox::default(),
-            outbox: Outbox::default(),
+            has_late_arrivals: false,
             throttle: Throttle::default(),
-            clients: Clients::new(local, epochs),
+            clients: Clients::new(sessions),
             metrics,
             was_member: false,
             checked_at: Nanos(0),
@@ -371,8 +373,8 @@ impl Node {
         let parts = &mut self.parts;
         let Phase::Bootstrapping(bootstrap) = &mut self.phase else { return };
         let now = parts.env.now();
-        parts.inbox.fill(&parts.env);
-        while let Some(init) = parts.inbox.take_init() {
+        parts.take_requests();
+        while let Some(init) = parts.inbox.take_init(&parts.env.shared.quota) {
             bootstrap.on_init(now, init);
         }
 
@@ -381,7 +383,7 @@ impl Node {
         }
         if parts.begin_checks() {
             parts.application.check_eligibility(&parts.env, &parts.divergence);
-            parts.expire_requests(None);
+            parts.check_requests(None);
         }
         if parts.log.has_failed() {
             return bootstrap.fail_acts(&Reason::LogFailed);

@@ -10,7 +10,10 @@
 //!   them afterwards. They get room for four times the checkpoint, if the log can keep that.
 //!   The peer earns a tenth of the remaining room per second, so the room never runs out.
 //!
-//! Only a peer that reports progress has an account: a failed one must not slow anything.
+//! Only a peer that reports progress has an account: a failed one must not slow anything. And no
+//! account holds commands for longer than a fifth of the request timeout. A peer that reads less
+//! than a batch in that time stays behind under load, which is better than a majority that fails
+//! its clients.
 
 use super::checkpoints::Checkpoints;
 use super::environment::Environment;
@@ -23,8 +26,6 @@ const GRACE: Nanos = Nanos::from_millis(2_000);
 const RECENT: Nanos = Nanos::from_millis(3_000);
 /// The most that an account holds, and what it starts with.
 const CREDIT_BYTES_MAX: i64 = 2 << 20;
-/// What an account earns per second at least, so that writes never stop: an eighth of 1 Mbit/s.
-const FLOOR_BYTES_PER_SECOND: u64 = 16 << 10;
 /// A peer that is less than this behind has caught up.
 const CAUGHT_UP_BYTES: u64 = 256 << 10;
 
@@ -47,6 +48,8 @@ struct Account {
     advanced_at: Option<Nanos>,
     /// Bytes that may be proposed; negative after a large value.
     credit: i64,
+    /// When the credit was last positive.
+    solvent_at: Nanos,
     /// Bytes proposed since the account was opened.
     proposed: u64,
 }
@@ -107,6 +110,7 @@ impl Throttle {
             }
         }
 
+        let hold_max = Nanos(env.shared.request_timeout.0 / 5);
         self.accounts.retain_mut(|account| {
             let Some(row) = row_of(account.peer) else { return false };
             let before = std::mem::replace(&mut account.slot, row.commit_slot);
@@ -118,10 +122,10 @@ impl Throttle {
             let has_advanced = account.advanced_at.is_some_and(|at| now.since(at) < RECENT);
             let bytes = |above, through| estimated_bytes(log, core, above, through);
             if has_advanced || row.commit_slot.next() >= core.log_first() {
-                account.earn(bytes(before, row.commit_slot) / 2, elapsed, now);
+                account.earn(bytes(before, row.commit_slot) / 2, hold_max, now);
             } else {
                 let room = checkpoints.log_bytes_for_peers(log).saturating_sub(account.proposed);
-                account.earn(per_second(room / 10, elapsed), elapsed, now);
+                account.earn(per_second(room / 10, elapsed), hold_max, now);
             }
             let has_caught_up = row.commit_slot.next() >= core.log_first()
                 && bytes(row.commit_slot, core.commit_slot()) < CAUGHT_UP_BYTES;
@@ -138,17 +142,18 @@ impl Account {
             slot,
             advanced_at: None,
             credit: CREDIT_BYTES_MAX,
+            solvent_at: now,
             proposed: 0,
         }
     }
 
-    fn earn(&mut self, bytes: u64, elapsed: Nanos, now: Nanos) {
-        // Replies arrive in bursts, and the floor adds to those only if they are rare.
-        let is_reading = self.advanced_at.is_some_and(|at| now.since(at) < RECENT);
-        let bytes =
-            bytes + if is_reading { 0 } else { per_second(FLOOR_BYTES_PER_SECOND, elapsed) };
+    fn earn(&mut self, bytes: u64, hold_max: Nanos, now: Nanos) {
         let bytes = if now.since(self.opened_at) < GRACE { u64::MAX } else { bytes };
         self.credit = self.credit.saturating_add_unsigned(bytes).min(CREDIT_BYTES_MAX);
+        if self.credit > 0 || now.since(self.solvent_at) >= hold_max {
+            self.credit = self.credit.max(1);
+            self.solvent_at = now;
+        }
     }
 }
 
@@ -176,7 +181,7 @@ mod tests {
         let mut proposed = 0;
         for _ in 0..1_000 {
             *now = *now + Nanos::MILLISECOND;
-            throttle.accounts[0].earn(earned_per_ms, Nanos::MILLISECOND, *now);
+            throttle.accounts[0].earn(earned_per_ms, Nanos::from_millis(1_000), *now);
             if throttle.is_open() {
                 throttle.on_proposed(100_000);
                 proposed += 100_000;
@@ -196,7 +201,7 @@ mod tests {
         assert!((1_000_000..=1_100_000).contains(&rates[7]), "{rates:?}");
         assert_eq!(throttle.slowed_for(), Some(NodeId(2)));
 
-        let starved: usize = (0..20).map(|_| run_second(&mut throttle, &mut now, 0)).sum();
-        assert!(starved > 0, "writes never stop");
+        let starved = [(); 5].map(|()| run_second(&mut throttle, &mut now, 0));
+        assert_eq!(starved[1..], [100_000; 4], "a batch passes each second");
     }
 }

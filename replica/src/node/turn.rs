@@ -6,13 +6,16 @@
 //! A step runs only if it is due, and the condition for that stands here, before the call. A commit
 //! takes three turns, of which each needs few steps (decision 39).
 
+use super::availability::Observation;
 use super::divergence::Agreement;
+use super::health::may_stop_commands;
 use super::log_reads::Readable;
 use super::parts::{Parts, Running};
 use super::report::REPORT_AGE_MAX;
+use super::sessions::Expiry;
 use crate::client::outcome::Reason;
-use crate::options::nanos;
 use crate::status::stages::Stage;
+use crate::status::{Availability, Problem};
 use quorate_consensus::buggify::Point;
 use quorate_consensus::{Nanos, NodeId, Paxos, RowFlags, Slot};
 use quorate_pmem_log::MediumKind;
@@ -35,13 +38,6 @@ impl Running<'_> {
         if self.parts.time.is_due(self.parts.env.now()) {
             self.adjust_time();
         }
-    }
-
-    /// Not inlined: the compiler would assemble the step in every turn, before the condition.
-    #[cold]
-    #[inline(never)]
-    fn adjust_time(&mut self) {
-        self.proposer().adjust_time();
     }
 
     /// Passes everything that has arrived to the core: records and rows, finished fsyncs, results
@@ -92,11 +88,15 @@ impl Running<'_> {
         self.appender().poll_durable();
         let Parts { application, env, divergence, log, .. } = self.parts;
         application.report_to(self.core, env, divergence, log);
-        self.parts.expire_requests(Some(self.core));
+        self.parts.check_requests(Some(self.core));
+        if self.parts.clients.sessions.local.silent_since().is_some() {
+            // The quiescent leader may have failed.
+            self.core.wake_up(now);
+        }
         self.parts.was_member |= self.core.configurations().latest().names(self.core.node());
         self.follow_leadership();
-        self.admission().pursue_members();
-        self.admission().pursue_limit();
+        self.pursue_members();
+        self.pursue_limit();
         self.trimmer().preserve_space();
         self.checkpointer().consider_checkpoint();
         self.trimmer().limit_log();
@@ -107,28 +107,27 @@ impl Running<'_> {
         self.trimmer().record_log_start();
         self.scrubber().continue_scrub();
         self.comparer().exchange_digests();
-        self.proposer().request_comparison();
+        self.request_comparison();
         self.parts.links.reset_unidentified(now);
     }
 
     /// Begins an epoch if this replica leads, and ends one that has outlived its leadership.
     fn follow_leadership(&mut self) {
-        if self.parts.clients.epochs.leading(self.core).is_none() {
-            self.parts.clients.epochs.end(&Reason::EpochEnded);
+        let leads = self.core.own_ballot();
+        if self.parts.clients.sessions.epochs.ballot() != leads {
+            self.parts.clients.sessions.end_epoch(&Reason::EpochEnded);
         }
-        if self.is_epoch_due() {
+        if let Some(ballot) = leads.filter(|_| self.is_epoch_due()) {
             self.core.wake_up(self.parts.env.now());
-            self.parts.clients.epochs.begin(self.core);
+            self.parts.clients.sessions.epochs.begin(ballot);
         }
     }
 
     fn is_epoch_due(&self) -> bool {
-        let Parts { env, clients, application, divergence, log, .. } = &*self.parts;
-        env.shared.wants_epochs.load(Ordering::Relaxed)
-            && clients.epochs.can_begin(self.core)
-            && !application.has_failed()
-            && !log.has_failed()
-            && divergence.is_trusted()
+        self.parts.env.shared.wants_epochs.load(Ordering::Relaxed)
+            && self.core.is_leader()
+            && self.parts.clients.sessions.epochs.ballot().is_none()
+            && self.parts.failure().is_none()
     }
 
     /// Answers a read of the log, if one is ready. Returns whether it did.
@@ -148,7 +147,7 @@ impl Running<'_> {
     /// the turn in which it arrived.
     pub(super) fn send(&mut self) -> bool {
         if self.parts.inbox.len() > 0 {
-            self.admission().admit_requests();
+            self.admit_requests();
         }
         // Once for all reads of this turn, so that they share a confirmation.
         self.core.start_reads();
@@ -157,7 +156,7 @@ impl Running<'_> {
             self.parts.links.follow_membership(self.core, self.parts.env.now());
         }
         if self.has_commands_or_new_route() {
-            self.proposer().send_commands();
+            self.send_commands();
         }
 
         let mut busy = self.process_effects();
@@ -171,12 +170,12 @@ impl Running<'_> {
     /// Whether there may be something to propose or to forward, or another replica to send it to.
     #[inline]
     fn has_commands_or_new_route(&self) -> bool {
-        let Parts { outbox, application, .. } = &*self.parts;
+        let leader = self.parts.clients.sessions.route().leader;
         self.parts.has_commands()
-            || application.summary.deadline_ms.is_some()
-            || outbox.held.is_some()
-            || outbox.leader.is_none()
-            || outbox.leader != self.core.leader_ballot()
+            || self.parts.application.summary.deadline_ms.is_some()
+            || self.parts.batcher.is_holding()
+            || leader.is_none()
+            || leader != self.core.leader_ballot()
     }
 
     /// Carries out what the core has decided. Returns whether there was anything.
@@ -254,7 +253,7 @@ impl Running<'_> {
             || self.core.has_ready_reads()
             || !self.parts.clients.reads.are_idle()
             || self.parts.checkpoints.has_task()
-            || self.parts.outbox.is_resolution_due(self.core)
+            || self.parts.batcher.is_resolution_due(self.core.has_applied_all())
     }
 
     /// Whether another turn would do nothing, until input arrives or its time has come.
@@ -264,7 +263,7 @@ impl Running<'_> {
         inbox.len() == 0
             && self.parts.clients.log_reads.is_empty()
             && !self.parts.has_commands()
-            && !matches!(self.parts.outbox.held, Some(super::outbox::Held::Resolved { .. }))
+            && !self.parts.batcher.has_resolved()
             && !self.has_task()
             && !self.core.has_rare_effects()
             && !self.core.has_due_rows()
@@ -276,7 +275,7 @@ impl Running<'_> {
     /// When the next turn is due, unless an event arrives before.
     #[inline]
     pub(super) fn next_turn(&self, core_timeout: Nanos) -> Nanos {
-        let Parts { env, log, application, outbox, time, .. } = &*self.parts;
+        let Parts { env, log, application, batcher, time, .. } = &*self.parts;
         let now = env.now();
         let is_idle = self.core.is_quiescent()
             && self.parts.is_idle(self.core.applied_slot())
@@ -287,7 +286,7 @@ impl Running<'_> {
 
         // The leader commits a time stamp at each deadline of the state machine.
         let Some(deadline_ms) = application.summary.deadline_ms else { return next };
-        if !self.core.is_leader() || deadline_ms <= outbox.stamp_ms {
+        if !self.core.is_leader() || deadline_ms <= batcher.stamp_ms() {
             return next;
         }
         match deadline_ms.saturating_sub(time.at(now)) {
@@ -301,11 +300,27 @@ impl Running<'_> {
 impl Parts {
     /// Whether commands wait to be proposed or forwarded.
     #[inline]
-    fn has_commands(&self) -> bool {
-        self.clients.local.is_due()
-            || self.clients.proxy.is_due()
-            || self.clients.epochs.is_due()
-            || !self.inbox.forwarded.is_empty()
+    pub(super) fn has_commands(&self) -> bool {
+        self.clients.sessions.is_due() || self.batcher.has_forwarded()
+    }
+
+    /// Moves the requests of other threads to the inbox.
+    #[inline]
+    pub(super) fn take_requests(&mut self) {
+        // To pop from an empty queue costs a memory fence.
+        if !self.env.shared.requests.is_empty() {
+            self.take_queued_requests();
+        }
+    }
+
+    /// Those that arrive meanwhile wait for the next turn, or fast callers could prolong this one.
+    #[inline(never)]
+    fn take_queued_requests(&mut self) {
+        self.has_late_arrivals = true;
+        let requests = &self.env.shared.requests;
+        for request in (0..requests.len()).map_while(|_| requests.pop()) {
+            self.inbox.push(request, self.env.now());
+        }
     }
 
     /// Whether the periodic checks are due. If so, their next interval begins.
@@ -327,34 +342,60 @@ impl Parts {
         if is_complete { IDLE_INTERVAL } else { REPORT_AGE_MAX }
     }
 
-    /// Probes for lost commands, and fails requests that have waited too long.
-    pub(super) fn expire_requests(&mut self, core: Option<&Paxos>) {
+    /// Decides whether this replica can serve, fails the requests that have waited too long, and
+    /// probes for lost commands. `core` is `None` before the bootstrap.
+    pub(super) fn check_requests(&mut self, core: Option<&Paxos>) {
         let now = self.env.now();
-        if self.env.buggify(Point::EarlyResend) {
-            self.clients.local.resend(now);
+        let seen = self.observe(core);
+        let before = self.monitor.availability();
+        if self.monitor.update(now, &seen) {
+            self.clients.sessions.local.expect_answer(now);
         }
-        let timeout = nanos(self.env.options.request_timeout);
-        let has_leader = core.is_some_and(|core| core.leader().is_some());
-        let reason = match core {
-            None => Reason::NoCluster,
-            Some(_) if has_leader => Reason::TimedOut,
-            Some(_) => Reason::NoLeader,
-        };
+        let availability = self.monitor.availability();
+        let is_outage = availability == Availability::Unavailable;
+        let expiry = Expiry { now, reason: self.monitor.reason(), is_outage };
+        if availability != before {
+            // Before the requests fail: a caller may ask whether to send its client elsewhere.
+            self.env.shared.publish_availability(availability);
+            if is_outage && seen.has_cluster {
+                tracing::warn!("this replica cannot serve: its commands do not come back");
+            } else if before == Availability::Unavailable {
+                tracing::info!("this replica admits requests again");
+            }
+        }
 
-        let failed = &mut self.metrics.counters.requests_failed;
-        *failed += self.clients.local.on_time(now);
-        *failed += self.clients.epochs.on_time(now);
-        self.clients.log_reads.expire(now, timeout);
-        // A request that is admitted late would be executed after its caller has given up. Under an
-        // overload that would be every request.
-        let is_congested = has_leader && self.clients.is_congested();
-        let outcomes = &mut self.clients.local.callers.outcomes;
-        *failed += match is_congested {
-            true => self.inbox.expire(&self.env, Nanos(timeout.0 / 2), &Reason::Busy, outcomes),
-            false => self.inbox.expire(&self.env, timeout, &reason, outcomes),
-        };
-        *failed += self.clients.proxy.expire(now, timeout, &reason);
-        *failed += self.clients.reads.expire(now, timeout, &reason);
+        let Self { clients, inbox, env, .. } = self;
+        if seen.has_cluster {
+            if env.buggify(Point::EarlyResend) {
+                clients.sessions.local.resend(now);
+            }
+            clients.sessions.on_time(&expiry);
+        }
+        let is_congested = seen.has_leader && clients.sessions.is_congested();
+        inbox.expire(&expiry, is_congested, &env.shared.quota, &mut clients.sessions.callers);
+        clients.log_reads.expire(now);
+        self.metrics.counters.requests_failed += clients.reads.expire(&expiry);
+    }
+
+    fn observe(&self, core: Option<&Paxos>) -> Observation {
+        let sessions = &self.clients.sessions;
+        // Reads and the groups of remote clients are no evidence, but their delay is a reason to
+        // look for some. The windows aim at a fifth of the timeout.
+        let delay_max = Nanos(self.env.shared.request_timeout.0 / 5);
+        let is_delayed = |since| self.env.now().since(since) >= delay_max;
+        let problem = self.metrics.problem.as_ref();
+        Observation {
+            is_hopeless: self.failure().is_some() || problem == Some(&Problem::Removed),
+            is_suspect: problem.is_some_and(may_stop_commands)
+                || sessions.proxy.waiting_since().is_some_and(is_delayed)
+                || self.clients.reads.unconfirmed_since().is_some_and(is_delayed),
+            has_cluster: core.is_some(),
+            has_leader: core.is_some_and(|core| core.leader().is_some()),
+            silent_since: sessions.local.silent_since(),
+            answered_at: sessions.local.answered_at(),
+            stamp_ms: self.time.at(self.env.now()),
+            applied_ms: self.application.summary.time_ms,
+        }
     }
 
     /// A part of a long record or message of `peer` arrived.
@@ -362,7 +403,9 @@ impl Parts {
         let now = self.env.now();
         let transfer = self.checkpoints.transfer.as_mut().filter(|it| it.source == peer);
         if channel == Channel::Control {
-            transfer.into_iter().for_each(|transfer| transfer.extend_timeout(now));
+            if let Some(transfer) = transfer {
+                transfer.extend_timeout(now);
+            }
             if self.throttle.is_catching_up(now) {
                 self.throttle.on_own_progress(now);
             }
@@ -371,7 +414,8 @@ impl Parts {
 
     /// Whether nothing waits for an event that only a later turn can detect.
     fn is_idle(&self, applied: Slot) -> bool {
-        self.inbox.is_idle()
+        self.inbox.len() == 0
+            && !self.batcher.has_forwarded()
             && self.clients.are_idle()
             && self.log.is_idle()
             && self.checkpoints.is_idle(applied)

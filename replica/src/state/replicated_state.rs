@@ -273,7 +273,11 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         let header = &group.header;
         let session = header.session;
         let first = header.first_sequence + u64::from(duplicates);
-        let is_deferred = self.room == 0 || self.sessions.backlog(session) >= self.budget;
+        // Rule S15. A late copy counts as deferred: a sender whose caller still waits sends
+        // another.
+        let is_late = self.time_ms > header.deadline_ms;
+        let is_deferred =
+            is_late || self.room == 0 || self.sessions.backlog(session) >= self.budget;
         let place = |index: u32| (slot, commands_before.wrapping_add(index));
         self.omissions.note(place(duplicates), !is_deferred);
         if is_deferred {
@@ -424,20 +428,14 @@ mod tests {
 
     /// A batch with the time stamp 1 and one group of one command.
     fn batch(session: u64, sequence: u64) -> Value {
-        let mut commands = BytesMut::new();
-        put_item(&mut commands, b"+");
-        let header = GroupHeader {
-            session,
-            first_sequence: sequence,
-            acknowledged_below: 0,
-            count: 1,
-            length: commands.len() as u32,
-            is_one_request: false,
-        };
+        stamped(1, GroupHeader::new(session, sequence, 1, 2))
+    }
+
+    fn stamped(stamp_ms: u64, header: GroupHeader) -> Value {
         let mut bytes = BytesMut::new();
-        bytes.put_u64_le(1);
+        bytes.put_u64_le(stamp_ms);
         header.encode(&mut bytes);
-        bytes.put_slice(&commands);
+        put_item(&mut bytes, b"+");
         let bytes = bytes.freeze();
         Value { kind: ValueKind::Commands, checksum: crc32c(&bytes), bytes: bytes.into() }
     }
@@ -456,6 +454,21 @@ mod tests {
             state.apply(Slot(slot), value, &mut calls);
         }
         assert_eq!(calls.0, ["applied", "no session", "applied"]);
+    }
+
+    // Rule S15.
+    #[test]
+    fn a_copy_has_no_effect_behind_a_time_stamp_above_its_deadline() {
+        let mut state = ReplicatedState::new(Box::new(Counter::default()));
+        state.sessions.control(Slot(1), SessionCommand::Open { session: 7, owner: 0, idle_ms: 0 });
+
+        // The second batch is from an earlier leader, and was adopted.
+        let counts = [(101, 100), (90, 100), (101, 101)].map(|(stamp_ms, deadline_ms)| {
+            let header = GroupHeader { deadline_ms, ..GroupHeader::new(7, 1, 1, 2) };
+            state.apply(Slot(2), &stamped(stamp_ms, header), &mut ());
+            state.machine.0
+        });
+        assert_eq!(counts, [0, 0, 1]);
     }
 
     // Rule S14.

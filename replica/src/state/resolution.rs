@@ -202,14 +202,7 @@ mod tests {
                 let mut bytes = BytesMut::new();
                 bytes.put_u64_le(slot);
                 for first_sequence in [2 * slot - 3, 2 * slot - 2] {
-                    let header = GroupHeader {
-                        session: 7,
-                        first_sequence,
-                        acknowledged_below: 0,
-                        count: 1,
-                        length: 3,
-                        is_one_request: false,
-                    };
+                    let header = GroupHeader::new(7, first_sequence, 1, 3);
                     header.encode(&mut bytes);
                     put_item(&mut bytes, &[0, 0]);
                     bytes.put_slice(&change);
@@ -250,6 +243,7 @@ mod tests {
                     session,
                     first_sequence: (next + below(5)).saturating_sub(2).max(1),
                     acknowledged_below: if below(3) == 0 { next } else { 0 },
+                    deadline_ms: slot - 1 + below(10),
                     count,
                     length: 3 * count,
                     is_one_request: below(4) == 0,

@@ -64,6 +64,12 @@ pub struct Status {
     /// Time since the commit slot last advanced; `None` if it has not since the start.
     #[serde(default)]
     pub last_commit_ms: Option<u64>,
+    /// Whether this replica can serve.
+    #[serde(default)]
+    pub availability: Availability,
+    /// Time since a command of this replica last came back; `None` if none has since the start.
+    #[serde(default)]
+    pub last_reply_ms: Option<u64>,
     /// See [`crate::Handle::set_app_tag`]. In the server, a digest of the users.
     #[serde(default)]
     pub app_tag: u32,
@@ -136,6 +142,28 @@ impl Status {
     pub fn unhealthy_reason(&self) -> String {
         self.problem.as_ref().map(ToString::to_string).unwrap_or_default()
     }
+}
+
+/// Whether a replica can serve: whether the commands that it proposes come back to it, committed
+/// and applied (rule S16). It is the one answer for everything that steers clients, whatever the
+/// cause. [`Status::problem`] names the cause.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Availability {
+    /// Nothing has come back since the start, and it is too early to conclude anything.
+    #[default]
+    Starting,
+    /// Its commands come back, or it is idle and has no reason to doubt that they would. This lasts
+    /// through an election.
+    Serving,
+    /// Nothing has come back for a request timeout, or for 3 s without a leader, or the replica has
+    /// failed. It keeps probing, and serves again as soon as a probe returns in time.
+    Unavailable,
+}
+
+impl Availability {
+    /// By discriminant.
+    pub(crate) const ALL: [Self; 3] = [Self::Starting, Self::Serving, Self::Unavailable];
 }
 
 /// Checkpoints of a replica.

@@ -201,6 +201,11 @@ pub enum Problem {
     )]
     NoCommit { seconds: u64 },
     #[error(
+        "no command of this replica has come back for {seconds} s, although it knows a leader: it \
+         serves no client. Check its network, also the MTU, and whether it is far behind"
+    )]
+    NoReply { seconds: u64 },
+    #[error(
         "replica {node} has not made slot {slot} durable yet: it is down, slow or catching up. Do \
          not stop another replica before it has"
     )]
@@ -282,30 +287,6 @@ pub enum Problem {
 }
 
 impl Problem {
-    /// Whether the replica receives or applies no new commands while it has this problem.
-    #[must_use]
-    pub fn stops_updates(&self) -> bool {
-        use Problem::*;
-        matches!(
-            self,
-            Stopped
-                | Panicked
-                | Outdated
-                | ProtocolTooOld { .. }
-                | LogFailed { .. }
-                | LogFull { .. }
-                | DiskStalled { .. }
-                | Diverged { .. }
-                | Rebuilding
-                | StateMachineFailed { .. }
-                | StorageFailed { .. }
-                | StateMissing { .. }
-                | NotMember
-                | Removed
-                | NoLeader
-        )
-    }
-
     /// Whether the replica still serves clients and counts for a majority, also after the restart
     /// of another one.
     #[must_use]

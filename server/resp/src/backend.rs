@@ -4,8 +4,8 @@ use crate::commands::cluster_protocol::ClusterProtocol;
 use crate::pubsub::Broker;
 use crate::settings::SizeLimits;
 use bytes::Bytes;
+use quorate::Commands;
 use quorate::PROTOCOL_NEWEST;
-use quorate_replica::Commands;
 use std::future::Future;
 use std::sync::Arc;
 use tokio::sync::mpsc;
@@ -35,7 +35,8 @@ pub enum Freshness {
 /// [frame]: quorate_store::frame
 pub trait Backend: Clone + Send + Sync + 'static {
     /// Runs commands in order, after all earlier calls of this connection. Resolves when they are
-    /// durable and applied. The batch may contain reads.
+    /// durable and applied. The batch may contain reads. Dropping the future gives them up, if they
+    /// are not on their way yet.
     fn write(
         &self,
         count: usize,
@@ -49,6 +50,16 @@ pub trait Backend: Clone + Send + Sync + 'static {
         queries: Bytes,
         freshness: Freshness,
     ) -> impl Future<Output = Result<Bytes, SubmitError>> + Send;
+
+    /// Whether this replica has concluded that it cannot serve, so that its clients should leave.
+    fn is_unavailable(&self) -> bool {
+        false
+    }
+
+    /// Whether commands have a leader to go to.
+    fn has_leader(&self) -> bool {
+        true
+    }
 
     /// The protocol versions of the cluster. The default is for a backend without replicas, which
     /// supports every command.
@@ -184,11 +195,11 @@ pub enum Grace {
 pub struct Topology {
     /// All but this replica.
     pub others: Vec<String>,
-    /// The leader, if this replica follows one or leads, and applies its log.
+    /// The leader, if this replica follows one or leads, and can serve.
     pub leader: Option<String>,
     /// A number that rises with each election.
     pub epoch: u64,
-    /// Whether this replica executes or forwards writes.
+    /// Whether this replica executes or forwards writes, and can serve.
     pub accepts_writes: bool,
 }
 
@@ -221,6 +232,9 @@ pub enum SubmitError {
     /// The cluster has no leader; nothing was executed.
     #[error("CLUSTERDOWN no leader at the moment, nothing was executed: try again")]
     NoLeader,
+    /// The commands of this replica do not come back; nothing was executed.
+    #[error("CLUSTERDOWN this replica cannot serve, nothing was executed: use another one")]
+    Unavailable,
     /// This replica applies its log after a restart; nothing was executed.
     #[error(
         "LOADING this replica is applying its log, nothing was executed: try again, or use \

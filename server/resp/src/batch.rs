@@ -4,7 +4,7 @@ use crate::commands::transaction::Queued;
 use crate::wire::owned_args::OwnedArgs;
 use crate::wire::writer::Protocol;
 use bytes::BytesMut;
-use quorate_replica::Commands;
+use quorate::Commands;
 use quorate_store::{Command, WORK_MAX, estimated_work};
 
 /// Batches of store commands in a row after which a connection moves to the replica's thread. A

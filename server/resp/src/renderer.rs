@@ -4,7 +4,8 @@ use crate::backend::Backend;
 use crate::batch::Slot;
 use crate::commands::transaction::Queued;
 use crate::commands::{Local, local};
-use crate::session::{RequestedChanges, Session};
+use crate::sequel::{RequestedChanges, Sequel};
+use crate::session::Session;
 use crate::wire::owned_args::OwnedArgs;
 use crate::wire::writer::{Protocol, Writer};
 use bytes::{Buf, BytesMut};
@@ -31,7 +32,7 @@ pub(crate) struct Renderer<'a, B> {
 
 impl<'a, B: Backend> Renderer<'a, B> {
     /// Writes the replies of a slot. `locals` holds the remaining local replies of the batch.
-    pub(crate) fn slot(&mut self, slot: Slot, locals: &mut BytesMut) {
+    pub(crate) fn slot(&mut self, slot: Slot, locals: &mut BytesMut) -> Option<Sequel> {
         match slot {
             Slot::Local(length) => {
                 self.out.extend_from_slice(&locals[..length]);
@@ -41,17 +42,18 @@ impl<'a, B: Backend> Renderer<'a, B> {
             Slot::PubSub { muted: true, .. } => drop(self.next_reply()),
             Slot::PubSub { protocol, args, .. } => match self.next_reply() {
                 Ok(_) => {
-                    local::run(self.session, Local::PubSub, args.args(), self.backend, self.out)
+                    local::run(self.session, Local::PubSub, args.args(), self.backend, self.out);
                 }
                 Err(error) => Writer::new(self.out, protocol).error(error),
             },
-            Slot::Exec { protocol, muted, queue } => self.exec(protocol, muted, &queue),
+            Slot::Exec { protocol, muted, queue } => return self.exec(protocol, muted, &queue),
             Slot::Watch { protocol, muted, keys } => self.watch(protocol, muted, &keys),
             Slot::Publish { protocol, muted, channel } => self.publish(protocol, muted, &channel),
             Slot::WatchChanges { protocol, prefix, after } => {
-                self.watch_changes(protocol, prefix, after);
+                return self.watch_changes(protocol, prefix, after);
             }
         }
+        None
     }
 
     /// Takes the reply to the next command, or the error in its place.
@@ -100,32 +102,45 @@ impl<'a, B: Backend> Renderer<'a, B> {
     }
 
     /// Writes only errors. The connection writes the reply after it has requested the changes.
-    fn watch_changes(&mut self, protocol: Protocol, prefix: Vec<u8>, after: Option<u64>) {
+    fn watch_changes(
+        &mut self,
+        protocol: Protocol,
+        prefix: Vec<u8>,
+        after: Option<u64>,
+    ) -> Option<Sequel> {
         let revision = self.next_reply().and_then(|mut reply| match Token::take(&mut reply) {
             Some(Token::Int(revision)) => Ok(revision as u64),
             _ => Err(MISSING_REPLY),
         });
         match revision {
-            Ok(revision) => {
-                let requested = RequestedChanges { prefix: prefix.into(), after, revision };
-                self.session.requested_changes = Some(requested);
+            Ok(revision) => Some(Sequel::WatchChanges(RequestedChanges {
+                prefix: prefix.into(),
+                after,
+                revision,
+            })),
+            Err(error) => {
+                Writer::new(self.out, protocol).error(error);
+                None
             }
-            Err(error) => Writer::new(self.out, protocol).error(error),
         }
     }
 
     /// Writes the reply to `EXEC`. The commands of the front end run now, even if their replies are
     /// muted.
-    fn exec(&mut self, protocol: Protocol, muted: bool, queue: &[Queued]) {
+    fn exec(&mut self, protocol: Protocol, muted: bool, queue: &[Queued]) -> Option<Sequel> {
         let start = self.out.len();
+        let mut sequel = None;
         let reply = self.next_reply();
-        if let Err(error) = reply.and_then(|reply| self.exec_elements(protocol, queue, reply)) {
+        if let Err(error) =
+            reply.and_then(|reply| self.exec_elements(protocol, queue, reply, &mut sequel))
+        {
             self.out.truncate(start);
             Writer::new(self.out, protocol).error(error);
         }
         if muted {
             self.out.truncate(start);
         }
+        sequel
     }
 
     fn exec_elements(
@@ -133,6 +148,7 @@ impl<'a, B: Backend> Renderer<'a, B> {
         protocol: Protocol,
         queue: &[Queued],
         mut reply: &[u8],
+        sequel: &mut Option<Sequel>,
     ) -> Result<(), &'a str> {
         let mut writer = Writer::new(self.out, protocol);
         let header = Token::take(&mut reply).ok_or(MISSING_REPLY)?;
@@ -169,7 +185,11 @@ impl<'a, B: Backend> Renderer<'a, B> {
                 }
                 Queued::Local(kind, args) => {
                     let start = self.out.len();
-                    local::run(self.session, *kind, args.args(), self.backend, self.out);
+                    if let Some(later) =
+                        local::run(self.session, *kind, args.args(), self.backend, self.out)
+                    {
+                        *sequel = Some(sequel.take().unwrap_or(Sequel::NextBatch).and(later));
+                    }
                     local_bytes += self.out.len() - start;
 
                     // `CLIENT REPLY OFF` has no reply, but the array needs an element.

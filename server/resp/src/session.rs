@@ -7,6 +7,7 @@ use crate::commands::transaction::{Queued, Transaction};
 use crate::commands::{Control, Handler, Local, Parser, Spec, resolve};
 use crate::logins::{Denied, FAILURES_MAX, LOGIN_TIMEOUT};
 use crate::pubsub::{Kind, Subscriber};
+use crate::sequel::{Blocking, Sequel};
 use crate::settings::Settings;
 use crate::statistics::Statistics;
 use crate::users::{Access, PasswordHash, User};
@@ -14,15 +15,14 @@ use crate::wire::errors::ErrorText;
 use crate::wire::keyword::is;
 use crate::wire::owned_args::OwnedArgs;
 use crate::wire::writer::{Protocol, Writer};
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
+use quorate::Commands;
 use quorate_consensus::PROTOCOL_FIRST;
-use quorate_replica::Commands;
 use quorate_store::{Args, Command, Items, Operation, PackedItems, TRANSACTION_OVERHEAD_BYTES};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
-use tokio::sync::mpsc;
+use std::time::Instant;
 
 /// The largest number of keys that one connection can watch.
 const MAX_WATCHED_KEYS: usize = 65_536;
@@ -41,12 +41,14 @@ pub(crate) enum ReplyMode {
 }
 
 /// What the connection has to do after a request.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub(crate) enum Flow {
     /// The request is in the batch, and the batch can take more.
     Continue,
     /// The request is in the batch. Execute the batch before the next request.
     Execute,
+    /// The same, with a sequel.
+    Then(Sequel),
     /// The request is not in the batch. Execute the batch, then pass the request again.
     Defer,
 }
@@ -72,6 +74,14 @@ struct Login {
     failures: u8,
 }
 
+/// The outcome of `AUTH`.
+pub(crate) struct LoginAttempt {
+    /// The error reply, if it has failed.
+    pub(crate) error: Option<&'static str>,
+    /// The penalty for failures, also for earlier ones from the same address.
+    pub(crate) sequel: Option<Sequel>,
+}
+
 /// Whether a command replies after its batch. No transaction can contain such a reply.
 fn replies_later(local: Local, args: Args<'_>) -> bool {
     match local {
@@ -91,8 +101,6 @@ pub struct Session {
     pub(crate) settings: Arc<Settings>,
     pub(crate) name: Vec<u8>,
     login: Login,
-    /// How long the replies of the current batch have to wait, because logins have failed.
-    pub(crate) login_delay: Option<Duration>,
     /// Name and version of the client library (`CLIENT SETINFO`).
     pub(crate) library: [Vec<u8>; 2],
     pub(crate) protocol: Protocol,
@@ -107,21 +115,10 @@ pub struct Session {
     /// The latest known active version of the cluster protocol. The version only rises, so the
     /// backend is queried again only for a newer command.
     pub(crate) cluster_protocol: u16,
-    /// The connection closes after the replies of the current batch.
-    pub(crate) closing: bool,
-    /// A long reply, sent after those of the current batch. The connection closes after it.
-    pub(crate) stream: Option<mpsc::Receiver<Bytes>>,
-    /// The command that is executed after the current batch.
-    pub(crate) deferred: Option<crate::commands::quorate_command::Deferred>,
     /// Present while there are subscriptions.
     pub(crate) subscriber: Option<Subscriber>,
-    /// Whether the reply to `RESET` is delayed until the end of its subscriptions is in the log.
-    pub(crate) awaits_report: bool,
-    pub(crate) requested_changes: Option<RequestedChanges>,
     transaction: Option<Transaction>,
     watches: PackedItems,
-    /// Set if the only request of the batch can block.
-    pub(crate) blocking: Option<Box<Blocking>>,
 }
 
 impl Drop for Session {
@@ -144,7 +141,6 @@ impl Session {
         Session {
             client: statistics.clients.add(id, peer, user.as_deref().map_or("", User::name)),
             login: Login { users_version, user, password: None, missing_since: None, failures: 0 },
-            login_delay: None,
             statistics,
             settings,
             name: Vec::new(),
@@ -156,15 +152,9 @@ impl Session {
             muted: false,
             freshness: Freshness::Linearizable,
             cluster_protocol: PROTOCOL_FIRST,
-            closing: false,
-            stream: None,
-            deferred: None,
             subscriber: None,
-            awaits_report: false,
-            requested_changes: None,
             transaction: None,
             watches: PackedItems::default(),
-            blocking: None,
         }
     }
 
@@ -184,7 +174,7 @@ impl Session {
         state.channels = count(Kind::Channel);
         state.patterns = count(Kind::Pattern);
         state.queued = self.queued_len();
-        state.is_blocked = self.blocking.is_some();
+        state.is_blocked = false;
         state.reads_stale = self.freshness == Freshness::Stale;
         state.command = self.command.map(|spec| spec.name);
         state.active_at = Some(now);
@@ -200,11 +190,6 @@ impl Session {
         self.transaction.as_ref().map_or(0, Transaction::held_bytes)
             + self.watches.bytes()
             + self.subscriber.as_ref().map_or(0, Subscriber::unconfirmed_bytes)
-    }
-
-    /// Whether the current batch must take no further request.
-    pub(crate) fn is_interrupted(&self) -> bool {
-        self.closing || self.login_delay.is_some()
     }
 
     /// When the connection is closed, unless it has logged in.
@@ -228,7 +213,7 @@ impl Session {
     /// `RESET`: restores the state of a new connection.
     fn reset(&mut self) {
         self.transaction = None;
-        self.awaits_report |= self.subscriber.take().is_some();
+        self.subscriber = None;
         self.database = 0;
         self.unwatch();
         self.name.clear();
@@ -252,10 +237,7 @@ impl Session {
     }
 
     /// Logs in as another user, or leaves the user unchanged.
-    ///
-    /// # Errors
-    /// The error reply.
-    pub(crate) fn authenticate(&mut self, name: &[u8], password: &[u8]) -> Result<(), ErrorText> {
+    pub(crate) fn authenticate(&mut self, name: &[u8], password: &[u8]) -> LoginAttempt {
         let Login { failures, .. } = &mut self.login;
         // A transaction can contain further attempts.
         let check = || {
@@ -263,16 +245,18 @@ impl Session {
         };
         let (login, delay) =
             self.statistics.penalties.attempt(self.client.peer.map(|it| it.ip()), check);
-        self.login_delay = Some(delay).filter(|delay| !delay.is_zero());
+        let mut sequel = (!delay.is_zero()).then_some(Sequel::Delay(delay));
         let is_refused = matches!(login, Err(Denied::TooManyFailures));
         if let Ok((user, password)) = login {
             self.login.user = Some(user);
             self.login.password = password;
-            return Ok(());
+            return LoginAttempt { error: None, sequel };
         }
 
         *failures = failures.saturating_add(1);
-        self.closing |= *failures >= FAILURES_MAX;
+        if *failures >= FAILURES_MAX {
+            sequel = Some(Sequel::Close(delay));
+        }
         let total = self.statistics.denied.fetch_add(1, Ordering::Relaxed) + 1;
         if self.statistics.login_warning_is_due() {
             tracing::warn!(
@@ -281,10 +265,12 @@ impl Session {
                 "failed login: wrong user or password; more warnings follow after a minute"
             );
         }
-        if is_refused {
-            return Err("TRYAGAIN too many failed logins from this address".into());
-        }
-        Err("WRONGPASS invalid username-password pair or user is disabled.".into())
+        let error = if is_refused {
+            "TRYAGAIN too many failed logins from this address"
+        } else {
+            "WRONGPASS invalid username-password pair or user is disabled."
+        };
+        LoginAttempt { error: Some(error), sequel }
     }
 
     /// Checks the permission for a command.
@@ -310,7 +296,7 @@ impl Session {
         args: Args<'_>,
         batch: &mut Batch,
         backend: &B,
-        run_local: impl FnOnce(&mut Session, Local, Args<'_>, &B, &mut BytesMut),
+        run_local: impl FnOnce(&mut Session, Local, Args<'_>, &B, &mut BytesMut) -> Option<Sequel>,
     ) -> Flow {
         self.command = None;
         let Some(name) = args.get(0) else { return Flow::Continue };
@@ -325,8 +311,7 @@ impl Session {
                      tries to write to the database"
                 );
             }
-            self.closing = true;
-            return Flow::Execute;
+            return Flow::Then(Sequel::CLOSE);
         }
         let resolved = resolve(args).and_then(|spec| {
             self.authorize(spec, args)?;
@@ -368,12 +353,14 @@ impl Session {
             Handler::Local(kind) => {
                 self.muted = self.take_muted();
                 let start = batch.locals.len();
-                run_local(self, kind, args, backend, &mut batch.locals);
+                let sequel = run_local(self, kind, args, backend, &mut batch.locals);
                 if self.muted {
                     batch.locals.truncate(start);
                 }
                 batch.push_local(start);
-                if kind.is_barrier() || batch.is_complete() {
+                if let Some(sequel) = sequel {
+                    Flow::Then(sequel)
+                } else if kind.is_barrier() || batch.is_complete() {
                     Flow::Execute
                 } else {
                     Flow::Continue
@@ -425,8 +412,7 @@ impl Session {
         let flow = self.submit_request((spec, Parser::Collection(operation)), args, batch, backend);
         let Some(timeout_ms) = timeout_ms.filter(|_| batch.has_commands()) else { return flow };
         let args = OwnedArgs::new(args);
-        self.blocking = Some(Box::new(Blocking { spec, operation, args, timeout_ms }));
-        Flow::Execute
+        Flow::Then(Sequel::Block(Box::new(Blocking { spec, operation, args, timeout_ms })))
     }
 
     /// Whether to drop the reply of the current command. Ends [`ReplyMode::SkipNext`].
@@ -572,15 +558,16 @@ impl Session {
             }
 
             Control::Quit => {
-                self.closing = true;
                 self.answer(batch, |w| w.ok());
-                Flow::Execute
+                Flow::Then(Sequel::CLOSE)
             }
             // The commands before it need the current session state for their replies.
             Control::Reset if batch.has_commands() => Flow::Defer,
             Control::Reset => {
+                let was_subscribed = self.subscriber.is_some();
                 self.reset();
-                self.answer(batch, |w| w.simple("RESET"))
+                let flow = self.answer(batch, |w| w.simple("RESET"));
+                if was_subscribed { Flow::Then(Sequel::AwaitReport) } else { flow }
             }
         }
     }
@@ -720,32 +707,12 @@ impl Session {
     }
 
     /// Answers a protocol violation. The connection closes after it.
-    pub(crate) fn protocol_error(&mut self, text: &str, batch: &mut Batch) {
-        self.closing = true;
+    pub(crate) fn protocol_error(&mut self, text: &str, batch: &mut Batch) -> Sequel {
         let start = batch.locals.len();
         Writer::new(&mut batch.locals, self.protocol).error(&format!("ERR Protocol error: {text}"));
         batch.push_local(start);
+        Sequel::CLOSE
     }
-}
-
-/// A request that waits for elements.
-#[derive(Debug)]
-pub(crate) struct Blocking {
-    pub(crate) spec: &'static Spec,
-    pub(crate) operation: &'static Operation,
-    pub(crate) args: OwnedArgs,
-    /// 0 for none.
-    pub(crate) timeout_ms: u64,
-}
-
-/// `QUORATE WATCH` after its command was applied.
-#[derive(Debug)]
-pub(crate) struct RequestedChanges {
-    pub(crate) prefix: Bytes,
-    /// The last revision that the client has received.
-    pub(crate) after: Option<u64>,
-    /// The revision of the store.
-    pub(crate) revision: u64,
 }
 
 /// Checks whether the state of the connection permits a command.

@@ -41,7 +41,7 @@ pub struct Statistics {
     pub(crate) memory: Arc<ClientMemory>,
     pub(crate) penalties: Penalties,
     /// Held by the connection that sends a script again.
-    pub(crate) repetition: tokio::sync::Mutex<()>,
+    pub(crate) script_retries: tokio::sync::Mutex<()>,
     /// Second of the last warning about an HTTP request, plus [`WARNING_INTERVAL_SECONDS`]; 0
     /// before the first.
     http_warned: AtomicU64,
@@ -110,7 +110,7 @@ impl Default for Statistics {
             clients: Clients::default(),
             memory: Arc::default(),
             penalties: Penalties::default(),
-            repetition: tokio::sync::Mutex::default(),
+            script_retries: tokio::sync::Mutex::default(),
             login_warned: AtomicU64::new(0),
             http_warned: AtomicU64::new(0),
             tls_warned: AtomicU64::new(0),

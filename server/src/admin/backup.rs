@@ -23,8 +23,8 @@ use crate::cli::BackupArgs;
 use crate::node::machine::KvMachine;
 use crate::progress::{Progress, megabytes};
 use anyhow::{Context, Result, bail};
-use quorate::{Bytes, CheckpointTaken, Consistency, Failure, Handle};
-use quorate_pmem_log::{BLOCK_BYTES, BlockStream, CheckpointId};
+use quorate::{Bytes, Handle};
+use quorate_pmem_log::{BlockStream, CheckpointId};
 use quorate_resp::files;
 use quorate_store::{Limits, rdb};
 use std::fs::{self, File};
@@ -42,61 +42,40 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sends a backup of the replica's state.
 pub(crate) async fn send(handle: Handle, pieces: mpsc::Sender<Bytes>) {
-    let failure = match take_checkpoint(&handle, &pieces).await {
-        Ok(checkpoint) => send_blocks(&handle, &checkpoint, &pieces).await.err(),
-        Err(failure) => Some(failure),
+    let out = BulkStrings(pieces.clone());
+    let replica = handle.clone();
+    let mut backup = tokio::task::spawn_blocking(move || replica.backup(out));
+    // Sends fail only if the client has gone, and then the next write of the backup does, too.
+    let failure = loop {
+        match tokio::time::timeout(REPORT_INTERVAL, &mut backup).await {
+            Ok(Ok(Ok(_))) => return,
+            Ok(Ok(Err(failure))) => break failure.to_string(),
+            Ok(Err(panic)) => break panic.to_string(),
+            // It also shows the client that the replica is alive.
+            Err(_) => drop(pieces.send(size_of_checkpoint(&handle)).await),
+        }
     };
-    if let Some(failure) = failure {
-        // The client may be gone.
-        let _ = pieces.send(format!("-ERR {failure}\r\n").into()).await;
-    }
+    let _ = pieces.send(format!("-ERR {failure}\r\n").into()).await;
 }
 
-/// Takes a checkpoint with every write that was acknowledged before this call.
-async fn take_checkpoint(
-    handle: &Handle,
-    pieces: &mpsc::Sender<Bytes>,
-) -> Result<CheckpointTaken, Failure> {
-    let checkpoint = async {
-        handle.query(b"", Consistency::Linearizable).await?;
-        handle.checkpoint().await
-    };
-    let mut checkpoint = std::pin::pin!(checkpoint);
-    loop {
-        let (taken, bytes) = tokio::select! {
-            taken = &mut checkpoint => {
-                let taken = taken?;
-                (Some(taken), taken.bytes)
-            }
-            () = tokio::time::sleep(REPORT_INTERVAL) => {
-                (None, handle.status().checkpoints.taking_bytes.unwrap_or(0))
-            }
-        };
-        // If the client is gone, the next piece fails as well.
-        let _ = pieces.send(format!(":{bytes}\r\n").into()).await;
-        if let Some(taken) = taken {
-            return Ok(taken);
-        }
-    }
+/// The size of the checkpoint that is being written, or else of the newest one, as a reply.
+fn size_of_checkpoint(handle: &Handle) -> Bytes {
+    let checkpoints = handle.status().checkpoints;
+    format!(":{}\r\n", checkpoints.taking_bytes.unwrap_or(checkpoints.newest_bytes)).into()
 }
 
-async fn send_blocks(
-    handle: &Handle,
-    checkpoint: &CheckpointTaken,
-    pieces: &mpsc::Sender<Bytes>,
-) -> Result<(), Failure> {
-    let mut next = 0;
-    loop {
-        let blocks = handle.checkpoint_blocks(checkpoint.slot, next).await?;
-        if blocks.is_empty() {
-            return Ok(());
-        }
-        next += blocks.len().div_ceil(BLOCK_BYTES) as u64;
-        for piece in [format!("${}\r\n", blocks.len()).into(), blocks, "\r\n".into()] {
-            if pieces.send(piece).await.is_err() {
-                return Ok(());
-            }
-        }
+/// Turns each write into a bulk string of the reply.
+struct BulkStrings(mpsc::Sender<Bytes>);
+
+impl Write for BulkStrings {
+    fn write(&mut self, blocks: &[u8]) -> io::Result<usize> {
+        let piece = [format!("${}\r\n", blocks.len()).as_bytes(), blocks, b"\r\n"].concat();
+        self.0.blocking_send(piece.into()).map_err(|_| io::ErrorKind::BrokenPipe)?;
+        Ok(blocks.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -1,6 +1,6 @@
 //! [`Millis`]: the value of a timer in the configuration.
 
-use quorate_consensus::Nanos;
+use quorate::Nanos;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

@@ -6,11 +6,11 @@ use crate::config::{COMMAND_OVERHEAD_BYTES, OnFollower, VALUE_BYTES_RANGE};
 use crate::node::disk::{is_too_long, only_add_data};
 use crate::node::health::Health;
 use quorate::{
-    Bytes, Consistency, Failure, Handle, NodeId, Problem, Reason, ReconfigurationError, RoleName,
-    Slot, Status,
+    Availability, Bytes, Commands, Consistency, Failure, Handle, NodeId, Reason,
+    ReconfigurationError, RoleName, Slot, Status,
 };
 use quorate_consensus::LATE_SLOTS;
-use quorate_replica::{Commands, INIT_GRACE};
+use quorate_replica::INIT_GRACE;
 use quorate_resp::pubsub::{Broker, POSITION_QUERY};
 use quorate_resp::{
     Backend, ClusterProtocol, Freshness, Grace, Memory, SizeLimits, SubmitError, Topology,
@@ -43,6 +43,8 @@ const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Clone, Debug)]
 pub struct ReplicaBackend {
     handle: Handle,
+    /// The same for the requests of clients, which can turn to another replica.
+    relay: Handle,
     on_follower: OnFollower,
     /// Client addresses of the initial members.
     members: Arc<[(NodeId, String)]>,
@@ -68,6 +70,7 @@ impl ReplicaBackend {
     ) -> Self {
         Self {
             handle: health.replica.clone(),
+            relay: health.replica.for_relay(),
             on_follower,
             members: members.into(),
             health,
@@ -75,6 +78,30 @@ impl ReplicaBackend {
             is_loaded: Arc::default(),
             is_current: Arc::default(),
             is_leader_wanted: Arc::default(),
+        }
+    }
+
+    /// Does what a server does besides serving connections, for as long as it is polled.
+    /// `initialize` sets the parameters of the store if the cluster is new.
+    pub async fn run_background(self, sentinel_name: String, initialize: Bytes) {
+        tokio::join!(
+            biased;
+            self.initialize_store(&initialize),
+            self.health.watch(&self.broker),
+            self.learn_settings(),
+            self.report_subscriptions(),
+            self.announce_leaders(&sentinel_name),
+        );
+    }
+
+    /// Each replica proposes its own parameters; the first ones count.
+    async fn initialize_store(&self, command: &[u8]) {
+        let is_initialized = &self.health.keyspace.initialized;
+        while !is_initialized.load(Ordering::Relaxed) && !self.handle.is_stopped() {
+            // Without a quorum this fails.
+            if self.handle.propose(command).await.is_err() {
+                tokio::time::sleep(STATUS_INTERVAL).await;
+            }
         }
     }
 
@@ -106,13 +133,13 @@ impl ReplicaBackend {
 
     /// Waits until this replica knows the settings of the cluster.
     async fn catch_up(&self) -> Result<(), SubmitError> {
-        self.handle.barrier().await.map_err(Self::submit_error)?;
+        self.relay.barrier().await.map_err(Self::submit_error)?;
         self.is_current.store(true, Ordering::Relaxed);
         Ok(())
     }
 
     /// Learns the settings of the cluster as soon as there is a leader, also without a client.
-    pub(crate) async fn learn_settings(self) {
+    async fn learn_settings(&self) {
         while self.handle.leader().is_none() || self.catch_up().await.is_err() {
             tokio::time::sleep(STATUS_INTERVAL).await;
         }
@@ -137,7 +164,7 @@ impl ReplicaBackend {
     /// Anticipates the store's rejection of commands that add data. In the log they would take the
     /// space that deletions need. The barrier lets an acknowledged deletion count.
     async fn check_disk(&self) -> Result<(), SubmitError> {
-        self.handle.barrier().await.map_err(Self::submit_error)?;
+        self.relay.barrier().await.map_err(Self::submit_error)?;
         self.health.keyspace.low_disk().map_or(Ok(()), |_| Err(SubmitError::DiskLow))
     }
 
@@ -159,13 +186,23 @@ impl ReplicaBackend {
         current.or_else(|| initial().map(|(_, address)| address.clone()))
     }
 
+    fn can_serve(&self) -> bool {
+        self.handle.availability() == Availability::Serving
+    }
+
     fn accepts_writes(&self, status: &Status) -> bool {
-        working_leader(status)
-            .is_some_and(|leader| self.on_follower == OnFollower::Forward || leader == status.node)
+        self.can_serve()
+            && (self.on_follower == OnFollower::Forward || status.role == RoleName::Leader)
+    }
+
+    /// The address of the leader, if this replica can vouch for it. One that cannot serve may still
+    /// remember a leader of the past.
+    fn leader_address(&self, status: &Status) -> Option<String> {
+        self.client_address(status, status.leader.filter(|_| self.can_serve())?)
     }
 
     /// Sends `+switch-master` to the subscribers of this replica whenever the leader changes.
-    pub(crate) async fn announce_leaders(self, name: String) {
+    async fn announce_leaders(&self, name: &str) {
         let mut known: Option<String> = None;
         loop {
             tokio::time::sleep(ANNOUNCEMENT_INTERVAL).await;
@@ -175,21 +212,18 @@ impl ReplicaBackend {
                 drop(self.handle.barrier());
             }
 
-            let status = self.handle.status();
-            let leader =
-                working_leader(&status).and_then(|leader| self.client_address(&status, leader));
-            let Some(new) = leader else { continue };
+            let Some(new) = self.leader_address(&self.handle.status()) else { continue };
             // The first leader is announced too: a client may have seen one before it.
             let old = known.replace(new.clone());
             if old.as_ref() != Some(&new) {
                 let old = old.as_ref().unwrap_or(&new);
-                quorate_resp::announce_leader(&self.broker, &name, old, &new);
+                quorate_resp::announce_leader(&self.broker, name, old, &new);
             }
         }
     }
 
     /// Lets all replicas count the subscribers of this one.
-    pub(crate) async fn report_subscriptions(self) {
+    async fn report_subscriptions(&self) {
         let propose = |command: Bytes| {
             let outcome = self.handle.propose(&command);
             async { outcome.await.is_ok() }
@@ -208,6 +242,7 @@ impl ReplicaBackend {
             Failure::Rejected(Reason::Busy) => SubmitError::Busy,
             Failure::Rejected(Reason::NoCluster) => SubmitError::NoCluster,
             Failure::Rejected(Reason::NoLeader) => SubmitError::NoLeader,
+            Failure::Rejected(Reason::Unavailable) => SubmitError::Unavailable,
             Failure::Rejected(Reason::Stopped) => SubmitError::ShuttingDown,
             Failure::Rejected(Reason::TooLarge { length, limit }) => {
                 SubmitError::TooLarge { bytes: length, limit }
@@ -215,12 +250,6 @@ impl ReplicaBackend {
             Failure::Rejected(reason) => SubmitError::Rejected(reason.to_string()),
         }
     }
-}
-
-/// The leader for which this replica can vouch. One that was removed, or has failed, may still
-/// remember a leader of the past.
-fn working_leader(status: &Status) -> Option<NodeId> {
-    status.leader.filter(|_| !status.problem.as_ref().is_some_and(Problem::stops_updates))
 }
 
 /// The error code of a rejected membership change.
@@ -234,6 +263,9 @@ fn rejection_code(reason: &Reason) -> &'static str {
 
 impl Backend for ReplicaBackend {
     async fn write(&self, count: usize, commands: Commands) -> Result<Bytes, SubmitError> {
+        if self.health.pauses.is_aftermath() {
+            return Err(SubmitError::Unavailable);
+        }
         self.check_loaded().await?;
         self.check_leader()?;
         if !self.knows_settings() {
@@ -245,7 +277,7 @@ impl Backend for ReplicaBackend {
         if self.health.keyspace.low_disk().is_some() && only_add_data(&commands) {
             Box::pin(self.check_disk()).await?;
         }
-        let outcome = quorate_resp::propose_items(&self.handle, count as u32, commands).await;
+        let outcome = self.relay.propose_items(count as u32, commands).await;
         outcome.map_err(Self::submit_error)
     }
 
@@ -267,8 +299,16 @@ impl Backend for ReplicaBackend {
                 Consistency::Linearizable
             }
         };
-        let outcome = self.handle.query_items(count as u32, queries, consistency).await;
+        let outcome = self.relay.query_items(count as u32, queries, consistency).await;
         outcome.map_err(Self::submit_error)
+    }
+
+    fn is_unavailable(&self) -> bool {
+        self.handle.availability() == Availability::Unavailable || self.health.pauses.is_aftermath()
+    }
+
+    fn has_leader(&self) -> bool {
+        self.handle.leader().is_some()
     }
 
     fn cluster_protocol(&self) -> ClusterProtocol {
@@ -341,7 +381,7 @@ impl Backend for ReplicaBackend {
         let others = members.into_iter().filter(|node| *node != status.node);
         Topology {
             others: others.filter_map(|node| self.client_address(&status, node)).collect(),
-            leader: working_leader(&status).and_then(|leader| self.client_address(&status, leader)),
+            leader: self.leader_address(&status),
             epoch: status.ballot.round,
             accepts_writes: self.accepts_writes(&status),
         }

@@ -6,9 +6,10 @@
 //! none, they start one, a *probe*.
 
 use super::machine::Keyspace;
+use super::pause::Pauses;
 use crate::advice;
 use bytes::BytesMut;
-use quorate::{Handle, MediumKind, Problem, Slot, Status};
+use quorate::{Availability, Handle, MediumKind, Problem, Slot, Status};
 use quorate_resp::pubsub::Broker;
 use quorate_resp::tls::Certificates;
 use quorate_resp::users::Users;
@@ -29,8 +30,6 @@ pub(crate) const EVIDENCE_INTERVAL: Duration = Duration::from_millis(25);
 /// Minimum time between two probes. Any user may request them.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// Subscribers are disconnected after this many intervals without updates: longer than a failover.
-const INTERVALS_WITHOUT_UPDATES_MAX: u32 = 4;
 
 /// What a server checks besides its replica. The default is nothing.
 #[derive(Debug, Default)]
@@ -56,6 +55,7 @@ pub struct Health {
     probed_at: Mutex<Option<Instant>>,
     /// The most data that the disk of this replica has room for.
     pub(super) disk_limit: AtomicU64,
+    pub(super) pauses: Pauses,
 }
 
 impl Health {
@@ -70,6 +70,7 @@ impl Health {
             directory_id,
             probed_at: Mutex::default(),
             disk_limit: u64::MAX.into(),
+            pauses: Pauses::new(),
         })
     }
 
@@ -122,8 +123,9 @@ impl Health {
         }
     }
 
-    /// Checks that this replica serves reads and writes, and counts for a majority: it votes, and
-    /// has applied and made durable a recent write. With `of_cluster`, so has every voter.
+    /// Checks that this replica serves reads and writes, and counts for a majority: it votes, a
+    /// command of its own has just come back, and it has made a recent write durable. With
+    /// `of_cluster`, so has every voter.
     ///
     /// # Errors
     /// Why it is not safe to stop another replica.
@@ -149,7 +151,11 @@ impl Health {
             let missing = missing_evidence(&status, slot)
                 .into_iter()
                 .find(|problem| of_cluster || matches!(problem, Problem::NoCommit { .. }));
-            match missing.or((!is_current).then_some(own)) {
+            // The commits of other replicas show nothing about the way from this one to the leader.
+            let has_reply = status.availability == Availability::Serving
+                && status.last_reply_ms.is_some_and(|age| age <= RECENT_MS);
+            let no_reply = Problem::NoReply { seconds: EVIDENCE_TIMEOUT.as_secs() };
+            match missing.or((!is_current).then_some(own)).or((!has_reply).then_some(no_reply)) {
                 None => return Ok(()),
                 Some(problem) if Instant::now() >= deadline => {
                     return Err(advice::for_problem(&problem));
@@ -160,13 +166,13 @@ impl Health {
         }
     }
 
-    /// Logs the problems of the server when they begin, and disconnects the subscribers of a
-    /// replica that gets no updates. They would wait forever, and take the silence for no change.
-    pub async fn watch(self: Arc<Self>, broker: Arc<Broker>) {
+    /// Logs the problems of the server when they begin. While the replica cannot serve, it also
+    /// disconnects the subscribers and wakes the blocked commands, which then fail. They would wait
+    /// forever, and take the silence for no change.
+    pub(super) async fn watch(&self, broker: &Broker) {
         let mut logged = Vec::new();
-        let mut intervals_without_updates = 0;
-        let mut applied_slot = Slot::ZERO;
         while !self.replica.is_stopped() {
+            self.pauses.tick();
             sleep(WATCH_INTERVAL).await;
             let status = self.replica.status();
             let mut problems = self.own_problems(&status);
@@ -180,14 +186,7 @@ impl Health {
             }
             logged = problems.iter().map(kind).collect();
 
-            // Without a link to the leader, updates still arrive through other followers.
-            let has_applied = applied_slot < status.applied_slot;
-            applied_slot = status.applied_slot;
-            let is_cut_off =
-                status.leader.is_none() || status.problem.is_some_and(|it| it.stops_updates());
-            let is_stale = is_cut_off && !has_applied;
-            intervals_without_updates = if is_stale { intervals_without_updates + 1 } else { 0 };
-            if intervals_without_updates >= INTERVALS_WITHOUT_UPDATES_MAX {
+            if self.replica.availability() == Availability::Unavailable {
                 broker.disconnect_all();
             }
         }

@@ -7,6 +7,7 @@ pub mod http;
 pub mod machine;
 pub mod memory;
 pub mod metrics;
+mod pause;
 #[cfg(feature = "rdma")]
 mod rdma_clients;
 pub mod serve;

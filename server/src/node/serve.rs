@@ -4,11 +4,11 @@ use crate::config::{ClientConfig, Config, RdmaConfig, ReplicaConfig, TransportKi
 use crate::node::backend::ReplicaBackend;
 use crate::node::health::{Checked, Health};
 use crate::node::http;
-use crate::node::machine::{Keyspace, KvMachine};
+use crate::node::machine::KvMachine;
 use crate::node::memory::default_limit;
 use crate::node::metrics::Monitored;
 use anyhow::{Context, Result, bail};
-use quorate::{Builder, BytesMut, Handle, NodeId, Replica};
+use quorate::{Builder, BytesMut, NodeId, Replica};
 use quorate_replica::random;
 use quorate_resp::pubsub::{self, Broker, Publisher};
 use quorate_resp::tls::{CertificateFiles, Certificates};
@@ -35,8 +35,6 @@ const BACKLOG: u32 = 4096;
 const SECRET_BYTES_MIN: usize = quorate::Secret::BYTES_MIN;
 /// How long a replica that stops waits for a command that is still running.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two attempts to set the parameters of a new store.
-const INITIALIZE_PAUSE: Duration = Duration::from_millis(100);
 
 /// Runs a replica until a signal, the end of standard input or a defect stops it.
 ///
@@ -102,13 +100,13 @@ async fn run(config: &Config, stop_with_stdin: bool) -> Result<()> {
     let handle = replica.handle();
     let memory_max =
         config.limits.memory_max.unwrap_or_else(|| default_limit(1, config.client.connections_max));
-    tokio::spawn(initialize_store(handle.clone(), Arc::clone(&health.keyspace), memory_max));
+    let mut initialize = BytesMut::new();
+    Command::Initialize { hash_key: [random(), random()], memory_max }.encode(&mut initialize);
     tokio::spawn(super::disk::watch(Arc::clone(&health)));
-    tokio::spawn(Arc::clone(&health).watch(Arc::clone(&broker)));
     let backend = backend(config, health, broker);
-    tokio::spawn(backend.clone().learn_settings());
-    tokio::spawn(backend.clone().report_subscriptions());
-    tokio::spawn(backend.clone().announce_leaders(settings.sentinel_name.clone()));
+    tokio::spawn(
+        backend.clone().run_background(settings.sentinel_name.clone(), initialize.freeze()),
+    );
     let stop = async {
         tokio::select! {
             _ = stop => {}
@@ -193,20 +191,6 @@ fn backend(config: &Config, health: Arc<Health>, broker: Arc<Broker>) -> Replica
     let members = config.members.iter();
     let members = members.map(|member| (NodeId(member.node), member.client.clone())).collect();
     ReplicaBackend::new(health, on_follower, members, broker)
-}
-
-/// Sets the parameters of the store in a new cluster. Each replica proposes its own; the first ones
-/// count.
-async fn initialize_store(handle: Handle, keyspace: Arc<Keyspace>, memory_max: u64) {
-    let mut command = BytesMut::new();
-    Command::Initialize { hash_key: [random(), random()], memory_max }.encode(&mut command);
-
-    while !keyspace.initialized.load(Ordering::Relaxed) && !handle.is_stopped() {
-        // Without a quorum this fails.
-        if handle.propose(&command).await.is_err() {
-            tokio::time::sleep(INITIALIZE_PAUSE).await;
-        }
-    }
 }
 
 /// Stops the replica.

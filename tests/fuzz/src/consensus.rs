@@ -111,6 +111,7 @@ fn put_group(out: &mut BytesMut, (session, first): (u64, u64), count: u32, comma
         session,
         first_sequence: first,
         acknowledged_below: first,
+        deadline_ms: u64::MAX,
         count,
         length,
         is_one_request: false,

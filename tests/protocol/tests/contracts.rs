@@ -326,6 +326,7 @@ fn groups_are_applied_once(groups: &[(u64, u64, u32)], stamps: &[u64]) {
             first_sequence: first,
             count: *count,
             acknowledged_below: 0,
+            deadline_ms: u64::MAX,
             length: 0,
             is_one_request: false,
         };

@@ -4,7 +4,8 @@
 use clap::Parser;
 use quorate_consensus::trace::Trace;
 use quorate_sim::{
-    Coverage, CoveredBy, Focus, Outcome, Point, Remedy, Row, RunKind, run_as, run_recorded, shrink,
+    Coverage, CoveredBy, Focus, Outcome, Point, Remedy, Row, RunKind, parse_seeds, run_as,
+    run_recorded, shrink,
 };
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -127,8 +128,7 @@ fn try_main(arguments: &Arguments) -> Result<bool, String> {
     let mut fresh = 0..0;
     if let Some(minutes) = arguments.minutes {
         deadline = Some(Instant::now() + Duration::from_secs(minutes * 60));
-        let start = clock_seed();
-        fresh = start..u64::MAX;
+        fresh = parse_seeds("fresh:1")?.start..u64::MAX;
     } else if let Some(text) = &arguments.seeds {
         fresh = parse_seeds(text)?;
     } else if seeds.is_empty() {
@@ -182,23 +182,6 @@ fn is_covered(sum: &Sum) -> bool {
         println!("MISSED: {remedy:?}");
     }
     rows.is_empty() && points.is_empty() && remedies.is_empty() && sum.store_commands > 0
-}
-
-fn clock_seed() -> u64 {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    since.unwrap_or_default().as_nanos() as u64 / 1_000 % 1_000_000_000_000
-}
-
-fn parse_seeds(text: &str) -> Result<std::ops::Range<u64>, String> {
-    let bad = || format!("'{text}' is not a range of seeds: use A..B or fresh:N");
-    if let Some(count) = text.strip_prefix("fresh:") {
-        let start = clock_seed();
-        return Ok(start..start + count.parse::<u64>().map_err(|_| bad())?);
-    }
-    let (from, to) = text.split_once("..").ok_or_else(bad)?;
-    let from: u64 = from.parse().map_err(|_| bad())?;
-    let to = to.parse().map_err(|_| bad())?;
-    if from < to { Ok(from..to) } else { Err(bad()) }
 }
 
 fn print_steps(seed: u64, run_kind: RunKind) -> Result<bool, String> {

@@ -6,12 +6,11 @@ use crate::front_end::{Proposal, item};
 use crate::machine::{APPLICATION_KEY, Act, Command, LOCK_KEY, Ledger, decode_answer, key_name};
 use crate::random::{Random, mix};
 use crate::service::Epochs;
-use crate::sessions::Sessions;
 use crate::shape::Shape;
 use bytes::{Buf, Bytes, BytesMut};
 use quorate_consensus::batch::{put_item, take_item};
 use quorate_linearizability::{KvInput, KvOutput, Operation, Return};
-use quorate_replica::{Consistency, Failure, Handle, Pending};
+use quorate_replica::{Consistency, Failure, Handle, Pending, Reason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::pin::Pin;
@@ -100,6 +99,8 @@ pub(crate) struct Clients {
     pub(crate) rejected: Vec<u32>,
     /// Numbers of commands with an unknown outcome.
     pub(crate) unknown: BTreeSet<u32>,
+    /// Those that have timed out, each with the replicated time of its sender at that moment.
+    pub(crate) expired: Vec<(u32, u64)>,
     /// Number of writes with an unknown outcome, by key.
     unknown_of_key: BTreeMap<u8, u32>,
     /// Linearizable reads sent to deposed leaders and to replicas that are behind: sent, and
@@ -108,8 +109,6 @@ pub(crate) struct Clients {
     pub(crate) behind_reads: (u64, u64),
     /// The same for leaders with a lease.
     pub(crate) leased_reads: (u64, u64),
-    /// Clients with their own sessions.
-    pub(crate) sessions: Sessions,
     pub(crate) epochs: Epochs,
     pub(crate) limits: crate::limits::LimitChanges,
     /// The last random request, if it is for the front end of its replica and not for the handle.
@@ -152,9 +151,6 @@ impl Clients {
                 clients.add(node);
             }
         }
-        if let Some(sessions) = &shape.sessions {
-            clients.add_sessions(sessions);
-        }
         clients
     }
 
@@ -164,12 +160,12 @@ impl Clients {
         self.history.clear();
         self.acknowledged.clear();
         self.unknown.clear();
+        self.expired.clear();
         self.epochs = Epochs::default();
-        self.sessions = Sessions::default();
         self.limits = crate::limits::LimitChanges::default();
     }
 
-    fn fresh_key(&self) -> u8 {
+    pub(crate) fn fresh_key(&self) -> u8 {
         if self.is_successor { SUCCESSOR_KEY } else { FRESH_KEY }
     }
 
@@ -278,7 +274,12 @@ impl Clients {
     /// Proposes through the handle or the front end. The choice uses no random stream.
     fn propose(&mut self, handle: &Handle, count: u32, items: Bytes) -> Pending {
         if mix(self.tick).is_multiple_of(2) {
-            return handle.propose_items(count, items);
+            let short = std::time::Duration::from_millis(mix(self.tick) % 97);
+            return match mix(self.tick) / 2 % 8 {
+                0 => handle.with_timeout(short).propose_items(count, items),
+                1 | 2 => handle.for_relay().propose_items(count, items),
+                _ => handle.propose_items(count, items),
+            };
         }
         let (proposal, pending) = Proposal::new(count, items);
         self.local_proposal = Some(proposal);
@@ -351,7 +352,7 @@ impl Clients {
 
     /// Draws a key. Keys with many unknown outcomes are replaced, because each such write may take
     /// effect at any later time and makes the history expensive to check.
-    fn draw_key(&self, shape: &Shape, random: &mut Random) -> u8 {
+    pub(crate) fn draw_key(&self, shape: &Shape, random: &mut Random) -> u8 {
         let mut key = random.below(u64::from(shape.keys)) as u8;
         while self.unknown_of_key.get(&key).is_some_and(|unknown| *unknown >= UNKNOWN_MAX) {
             let Some(next) = key.checked_add(shape.keys).filter(|next| *next < FRESH_KEY) else {
@@ -396,8 +397,9 @@ impl Clients {
         Command { number, key, act }
     }
 
-    /// Completes the requests of the clients of `node`. Returns the clients that are idle again.
-    pub(crate) fn poll(&mut self, node: usize, ledger: &Ledger) -> Vec<usize> {
+    /// Completes the requests of the clients of `node`, whose replicated time is `stamp_ms`.
+    /// Returns the clients that are idle again.
+    pub(crate) fn poll(&mut self, node: usize, stamp_ms: u64, ledger: &Ledger) -> Vec<usize> {
         let mut free = Vec::new();
         let mut context = Context::from_waker(Waker::noop());
         for index in 0..self.all.len() {
@@ -414,6 +416,11 @@ impl Clients {
                 let is_fenced = matches!(&in_flight.what,
                     Request::Writes(commands) if self.epochs.fenced.contains_key(&commands[0].number));
                 let outcome = outcome.map(|reply| if is_fenced { item(&reply) } else { reply });
+                if let Request::Writes(commands) = &in_flight.what
+                    && outcome == Err(Failure::Unknown(Reason::TimedOut))
+                {
+                    self.expired.extend(commands.iter().map(|command| (command.number, stamp_ms)));
+                }
                 self.settle(index, in_flight, outcome, ledger);
                 free.push(index);
             }
@@ -548,7 +555,7 @@ impl Clients {
         self.known_slots.push((at, newest.max(slot)));
     }
 
-    fn on_read(
+    pub(crate) fn on_read(
         &mut self,
         client: u32,
         call: u64,

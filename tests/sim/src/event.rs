@@ -28,8 +28,8 @@ pub(crate) enum WorldEvent {
     Restart(usize),
     /// Checks the leader some time after a fault ended.
     CheckReturn(usize),
-    /// A client with its own session acts.
-    Session(usize),
+    /// A remote client acts: by its timer, or because bytes arrive.
+    Remote { index: usize, is_tick: bool },
     /// The operator begins or continues a backup.
     Backup,
     /// The operator acts.

@@ -30,6 +30,7 @@ impl World {
 
     /// Asks the leader, if there is one, to set replicated time back to the clocks.
     pub(crate) fn reset_time(&mut self) {
+        self.was_time_reset = true;
         let Some((_, node)) = leader(self) else { return };
         if let Some(process) = &self.replicas[node].process {
             drop(process.handle.reset_time());

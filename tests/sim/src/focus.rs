@@ -12,7 +12,7 @@ use quorate_pmem_log::{MediumKind, Profile};
 pub struct Focus {
     /// Membership changes.
     pub(crate) members: bool,
-    /// Clients with their own sessions.
+    /// Remote clients.
     pub(crate) sessions: bool,
     /// Leader leases.
     leases: bool,
@@ -177,7 +177,7 @@ impl Focus {
     }
 
     /// Leaves only partitions, in a cluster with the default timers.
-    fn quieten(shape: &mut Shape) {
+    pub(crate) fn quieten(shape: &mut Shape) {
         shape.nodes = shape.initial_members.max(3);
         shape.initial_members = shape.nodes;
         (shape.members, shape.sessions) = (None, None);

@@ -20,8 +20,8 @@
 //!
 //! In a third of the runs an operator changes the members (`operator.rs`). Each slot must be chosen
 //! by the configuration that decides it (`members.rs`), and the core is a quorum of every
-//! configuration that may still decide a slot. In 30 % of the runs some clients have their own
-//! sessions (`sessions.rs`).
+//! configuration that may still decide a slot. In 30 % of the runs there are remote clients, the
+//! library's own (`remote.rs`).
 //!
 //! [`run_application`] runs an application's state machine beside the simulator's own
 //! (`application.rs`). In a tenth of the runs, that is the server's key-value store
@@ -33,6 +33,8 @@
 //!
 //! [`RunKind::Shards`] runs three hosts with many shards each, in a smaller world (`shards`).
 //!
+//! [`Cluster`] lends the replicas, the network and the disks to the simulation of the server.
+//!
 //! The simulator cannot find defects of the real transports and media, of threads, or of anything
 //! that depends on real time.
 #![forbid(unsafe_code)]
@@ -42,6 +44,7 @@ mod backup;
 mod budget;
 mod checks;
 mod clients;
+mod cluster;
 mod coverage;
 mod disaster;
 mod event;
@@ -62,10 +65,11 @@ mod passive;
 mod plan;
 mod process;
 mod random;
+mod remote;
 mod restart;
 mod run;
+mod seeds;
 mod service;
-mod sessions;
 mod shape;
 mod shards;
 mod shrink;
@@ -80,8 +84,10 @@ mod workers;
 mod world;
 
 pub use application::{Application, Requests, attempt, serialize};
+pub use cluster::{Cluster, Machines, Outage};
 pub use coverage::{Coverage, CoveredBy, Row};
 pub use focus::Focus;
 pub use quorate_consensus::buggify::Point;
 pub use run::{Outcome, Remedy, RunKind, run, run_application, run_as, run_disaster, run_recorded};
+pub use seeds::parse_seeds;
 pub use shrink::shrink;

@@ -166,6 +166,8 @@ pub(crate) struct Ledger {
     pub(crate) effects: BTreeMap<(u64, usize), Effect>,
     /// Slot of each applied command.
     pub(crate) applied: BTreeMap<u32, u64>,
+    /// Replicated time when each command was applied.
+    pub(crate) applied_at_ms: BTreeMap<u32, u64>,
     /// Newest replicated time, in milliseconds.
     pub(crate) time_ms: u64,
     /// Process epochs at which the lock is held.
@@ -373,6 +375,7 @@ impl StateMachine for SimMachine {
         };
         self.change(context.time_ms, &command, reply);
         self.record(context.slot.0, &command);
+        lock(&self.ledger).applied_at_ms.insert(command.number, context.time_ms);
 
         if let (Some(application), Act::Application(bytes)) = (&mut self.application, &command.act)
         {

@@ -179,7 +179,10 @@ impl World {
         let former = self.former.as_ref().filter(|_| self.replicas[node].is_former);
         let ledger = former.map_or(&self.ledger, |former| &former.ledger);
         let machine = SimMachine::new(epoch, Arc::clone(ledger), application);
-        let machine = self.with_storage(node, machine, epoch);
+        let machine = match &mut self.machines {
+            Some(machines) => machines(node),
+            None => self.with_storage(node, machine, epoch),
+        };
         let mut options =
             options(&self.replicas[node], &self.shape, self.random.word(), &self.buggify);
         options.consensus.trace = self.steps.clone();

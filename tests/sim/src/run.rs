@@ -21,6 +21,7 @@ use quorate_consensus::trace::Trace;
 use quorate_consensus::{Ballot, RowFlags};
 use quorate_linearizability::{History, Kv, Limits, Verdict, check};
 use quorate_pmem_log::MediumKind;
+use quorate_replica::Availability;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -264,13 +265,10 @@ fn finish(seed: u64, faults: u64, mut world: World) -> Outcome {
         }
     }
 
-    let sessions = &world.clients.sessions;
     let reads = [
         (Row::F85, world.clients.deposed_reads),
         (Row::F86, world.clients.behind_reads),
         (Row::F87, world.clients.leased_reads),
-        (Row::F82, sessions.retried),
-        (Row::F89, sessions.cut),
     ];
     for (row, (sent, completed)) in reads {
         (0..sent).for_each(|_| world.coverage.inject(row));
@@ -330,6 +328,9 @@ fn end_faults(world: &mut World) {
     }
     world.heal(core);
     wait_for_convergence(world);
+    if world.violation.is_none() && !world.remotes.is_empty() {
+        world.await_remote_clients();
+    }
 
     // A rebuild needs checkpoints, which the state machine of a user may lack.
     let has_checkpoints = world.clients.application.is_none() || world.shape.with_store;
@@ -582,6 +583,11 @@ fn unconverged(world: &World, written: &[Option<u32>]) -> Option<String> {
         if is_served && !world.clients.acknowledged.contains(&number) {
             return Some(format!("a fresh write at replica {name} is not acknowledged"));
         }
+        let process = world.replicas[*node].process.as_ref();
+        if is_served && process.is_some_and(|it| it.handle.availability() != Availability::Serving)
+        {
+            return Some(format!("replica {name} serves, and does not report it (rule S16)"));
+        }
         if subject.core.applied_slot().0 != world.checks.committed {
             return Some(format!(
                 "replica {name} has applied {} of {} slots",
@@ -609,8 +615,7 @@ pub(crate) fn check_history(world: &mut World) {
         world.after_clients(free);
     }
 
-    let ledger = Arc::clone(&world.ledger);
-    world.clients.end_sessions(&lock(&ledger));
+    world.end_remote_clients();
     world.after_clients(Vec::new());
 
     // No fault changes a state, and the ledger has compared the commands.
@@ -632,10 +637,18 @@ pub(crate) fn check_history(world: &mut World) {
                 world.coverage.observe(Row::F83);
             }
         }
+        // A caller that sends another command after the timeout gets a later time stamp for it, so
+        // this is why an unknown write cannot overtake that one. A reset lowers the time of a
+        // replica, which `docs/guarantees.md` counts among the faults of clocks. The published time
+        // of a replica is up to a millisecond old.
+        let is_late = |(number, end_ms): &&(u32, u64)| {
+            ledger.applied_at_ms.get(number).is_some_and(|at_ms| *at_ms > end_ms + 1)
+        };
+        let late = clients.expired.iter().find(is_late).filter(|_| !world.was_time_reset);
         match (lost, applied_rejected) {
             (Some(number), _) => Some(format!("I13: acknowledged command {number} is lost")),
             (_, Some(number)) => Some(format!("rejected command {number} took effect")),
-            _ => None,
+            _ => late.map(|(number, _)| format!("S15: command {number} outlived its caller")),
         }
     };
 

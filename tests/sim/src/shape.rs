@@ -131,19 +131,33 @@ pub(crate) struct MembersShape {
     pub(crate) transfers_ppm: u64,
 }
 
-/// Clients with their own sessions.
+/// Remote clients, and the faults of their connections. Times in nanoseconds.
 #[derive(Clone, Debug)]
 pub(crate) struct SessionsShape {
     /// Number of clients.
     pub(crate) clients: usize,
     /// Idle timeout of a session, in milliseconds.
     pub(crate) idle_ms: u64,
-    /// Mean time until an attempt is abandoned and the group is sent again.
-    pub(crate) patience_mean: u64,
-    /// Retries that are delayed beyond the session timeout, per million.
+    /// See `ClientOptions`.
+    pub(crate) response_timeout: u64,
+    /// Mean delay of a connection.
+    pub(crate) latency_mean: u64,
+    /// Writes that are delayed for about two response timeouts, per million.
+    pub(crate) stalls_ppm: u64,
+    /// Writes after which the connection breaks, per million.
+    pub(crate) breaks_ppm: u64,
+    /// Requests during which the client sleeps beyond the session timeout, per million.
     pub(crate) sleeps_ppm: u64,
-    /// Groups during which the client closes the session, per million.
+    /// Groups that enter the log twice, per million.
+    pub(crate) copies_ppm: u64,
+    /// Groups during which the session is closed, per million.
     pub(crate) cuts_ppm: u64,
+}
+
+impl SessionsShape {
+    pub(crate) fn without_faults(self) -> Self {
+        Self { stalls_ppm: 0, breaks_ppm: 0, sleeps_ppm: 0, copies_ppm: 0, cuts_ppm: 0, ..self }
+    }
 }
 
 /// Random stream for passive followers.
@@ -250,8 +264,12 @@ impl Shape {
         self.sessions = Some(SessionsShape {
             clients: random.between(1, 3) as usize,
             idle_ms: random.pick(&[100, 500, 2_000, 60_000]),
-            patience_mean: random.pick(&[20, 100, 500]) * MS,
-            sleeps_ppm: random.pick(&[0, 50_000, 300_000]),
+            response_timeout: random.pick(&[20, 100, 500]) * MS,
+            latency_mean: random.pick(&[50_000, MS, 5 * MS]),
+            stalls_ppm: random.pick(&[0, 10_000, 100_000]),
+            breaks_ppm: random.pick(&[0, 20_000, 200_000]),
+            sleeps_ppm: random.pick(&[0, 10_000, 50_000]),
+            copies_ppm: random.pick(&[0, 300_000]),
             cuts_ppm: random.pick(&[0, 20_000, 100_000]),
         });
     }

@@ -4,6 +4,7 @@ use crate::application::attempt;
 use crate::backup::{Backup, Download};
 use crate::checks::{Checks, Subject};
 use crate::clients::{Clients, ReplicaState};
+use crate::cluster::Machines;
 use crate::coverage::{Coverage, Row, note_checkpoints};
 use crate::event::Scheduled;
 use crate::machine::Ledger;
@@ -14,6 +15,7 @@ use crate::overload::Burst;
 use crate::plan::Item;
 use crate::process::Replica;
 use crate::random::{Random, mix};
+use crate::remote::Remote;
 use crate::run::Remedy;
 use crate::shape::{MS, Shape};
 use crate::successor::Former;
@@ -99,7 +101,12 @@ pub(crate) struct World {
     pub(crate) hit: Vec<Option<usize>>,
     pub(crate) random: Random,
     pub(crate) client_random: Random,
-    session_random: Random,
+    /// The remote clients. One is `None` while it acts.
+    pub(crate) remotes: Vec<Option<Remote>>,
+    /// The state machines, if they are not those of the simulator.
+    pub(crate) machines: Option<Machines>,
+    /// Whether an operator has asked to set replicated time back.
+    pub(crate) was_time_reset: bool,
     /// Fault injection points of the product.
     pub(crate) buggify: Buggify,
     /// The operator that changes the members.
@@ -152,7 +159,9 @@ impl World {
             clients_active: true,
             random: Random::split(seed, 4),
             client_random: Random::split(seed, 5),
-            session_random: Random::split(seed, 14),
+            remotes: Vec::new(),
+            machines: None,
+            was_time_reset: false,
             buggify: Buggify::new(Random::split(seed, 7).word(), shape.buggify),
             operator: Operator::new(Random::split(seed, 11)),
             acts: crate::init::Acts::new(Random::split(seed, 47)),
@@ -169,9 +178,13 @@ impl World {
         }
         world.schedule(0, WorldEvent::Init);
 
-        for client in 0..world.clients.sessions_count() {
-            let at = world.session_random.below(300 * MS);
-            world.schedule(at, WorldEvent::Session(client));
+        if let Some(sessions) = world.shape.sessions.clone() {
+            let random = &mut Random::split(seed, 14);
+            for index in 0..sessions.clients {
+                let remote = Remote::new(world.shape.nodes, &sessions, Random::new(random.word()));
+                world.remotes.push(Some(remote));
+                world.schedule(random.below(300 * MS), WorldEvent::Remote { index, is_tick: true });
+            }
         }
         if world.shape.members.is_some() {
             world.schedule(200 * MS, WorldEvent::Operate);
@@ -240,7 +253,7 @@ impl World {
             WorldEvent::Burst => self.continue_burst(),
             WorldEvent::Restart(node) => self.restart(node),
             WorldEvent::CheckReturn(index) => self.check_return(index),
-            WorldEvent::Session(client) => self.session(client),
+            WorldEvent::Remote { index, is_tick } => self.step_remote(index, is_tick),
             WorldEvent::Init => self.init(),
             WorldEvent::Backup => self.continue_backup(),
             WorldEvent::Operate => self.operate(),
@@ -358,11 +371,7 @@ impl World {
         if self.shape.is_service && !self.replicas[node].is_former {
             self.poll_service(node);
         }
-        if self.clients.sessions_count() > 0 {
-            let ledger = Arc::clone(&self.ledger);
-            self.clients.poll_sessions(&lock(&ledger));
-            self.after_clients(Vec::new());
-        }
+        self.poll_remotes(node);
 
         self.schedule_sync(node);
         self.schedule_checkpoint(node);
@@ -604,7 +613,8 @@ impl World {
 
     fn poll_clients(&mut self, node: usize) {
         let ledger = Arc::clone(&self.ledger);
-        let free = self.clients.poll(node, &lock(&ledger));
+        let stamp_ms = self.replicas[node].process.as_ref().map_or(0, |it| it.handle.stamp_ms());
+        let free = self.clients.poll(node, stamp_ms, &lock(&ledger));
         self.after_clients(free);
     }
 
@@ -640,21 +650,6 @@ impl World {
         self.wake(node);
         // A request that is rejected at once has its answer already.
         self.poll_clients(node);
-    }
-
-    /// A client with its own session contacts a random replica.
-    fn session(&mut self, client: usize) {
-        if !self.clients_active || self.clients.requests >= self.shape.requests_max {
-            return;
-        }
-        let node = self.session_random.below(self.shape.nodes as u64) as usize;
-        let handle = self.replicas[node].process.as_ref().map(|process| process.handle.clone());
-        let ledger = Arc::clone(&self.ledger);
-        let random = &mut self.session_random;
-        let wait = self.clients.act(client, handle.as_ref(), &self.shape, random, &lock(&ledger));
-        self.after_clients(Vec::new());
-        self.schedule(self.now + wait, WorldEvent::Session(client));
-        self.wake(node);
     }
 
     /// State of a replica when a client sends it a request.

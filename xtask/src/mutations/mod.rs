@@ -88,7 +88,7 @@ pub(crate) fn broken_rules() -> Result<BTreeMap<String, bool>, String> {
     let mut broken = BTreeMap::new();
     for Mutation { rules, found_by, .. } in catalogue()? {
         let mut suites = found_by.iter().filter_map(|command| running::suite(command));
-        let is_simulated = suites.any(|(suite, _)| suite == "sim");
+        let is_simulated = suites.any(|(suite, _)| matches!(suite, "sim" | "redis"));
         for rule in rules {
             *broken.entry(rule).or_default() |= is_simulated;
         }

@@ -21,16 +21,19 @@ const COPY: &str = "target/mutations";
 const VARIABLE: &str = "QUORATE_MUTATION";
 
 /// Suites, with the package and the program of each.
-const SUITES: [(&str, &str, &str); 5] = [
+const SUITES: [(&str, &str, &str); 6] = [
     ("contracts", "quorate-tests", "contracts"),
     ("scripts", "quorate-tests", "scripts"),
     ("walks", "quorate-tests", "random_walk"),
     ("sim", "quorate-sim", "quorate-sim"),
+    ("redis", "quorate-sim-redis", "quorate-sim-redis"),
     ("conform", "quorate-tests", "steps"),
 ];
 
 /// Last seed to search for a failure.
 const SEED_MAX: u64 = 3_000;
+/// The same for the simulator of Redis clients, whose runs are ten times as long.
+const REDIS_SEED_MAX: u64 = 100;
 
 /// Time limits. A suite that exceeds its limit counts as failed. The simulator searches many seeds,
 /// and ends by itself.
@@ -189,7 +192,7 @@ fn build() -> Result<BTreeMap<&'static str, PathBuf>, String> {
     build.env("RUSTFLAGS", "--cap-lints=allow");
     let format = "--message-format=json-render-diagnostics";
     build.args(["build", "-q", "--locked", "--profile=search", format, "--bins"]);
-    for package in ["quorate-tests", "quorate-sim"] {
+    for package in ["quorate-tests", "quorate-sim", "quorate-sim-redis"] {
         build.args(["-p", package]);
     }
     for test in ["contracts", "scripts", "random_walk"] {
@@ -226,8 +229,10 @@ impl Suites {
             options.extend(["--no-scripts", "--fail-fast", "--programs", directory]);
             program = &replay;
         }
-        if suite == "sim" {
-            return simulate(program, &options, name);
+        match suite {
+            "sim" => return simulate(program, &options, name, SEED_MAX),
+            "redis" => return simulate(program, &options, name, REDIS_SEED_MAX),
+            _ => {}
         }
         let mut passed = self.passed.lock().unwrap_or_else(PoisonError::into_inner);
         if !passed.contains_key(command) {
@@ -244,16 +249,16 @@ impl Suites {
 }
 
 /// The first seed that fails with the mutation `name` and passes without.
-fn simulate(program: &Path, options: &[&str], name: &str) -> Result<String, String> {
+fn simulate(program: &Path, options: &[&str], name: &str, last: u64) -> Result<String, String> {
     let run = |first: u64, end: u64, name| {
         let seeds = format!("{first}..{end}");
         let options = [&["--fail-fast", "--seeds", &seeds], options].concat();
         fails(program, &options, name, SEARCH_TIMEOUT)
     };
     let mut first = 1;
-    while first <= SEED_MAX {
-        let printed = run(first, SEED_MAX + 1, Some(name))?;
-        let printed = printed.ok_or_else(|| format!("no failure up to seed {SEED_MAX}"))?;
+    while first <= last {
+        let printed = run(first, last + 1, Some(name))?;
+        let printed = printed.ok_or_else(|| format!("no failure up to seed {last}"))?;
         let failure = printed.lines().find_map(|line| {
             let (seed, what) = line.strip_prefix("seed ")?.split_once(" FAILED: ")?;
             Some((seed.parse::<u64>().ok()?, what))

@@ -482,12 +482,7 @@ impl Checkpointer<'_> {
     /// session table.
     fn complete_restored_commands(&mut self) {
         let Some(ReplicatedState { sessions, .. }) = self.application.state() else { return };
-        if !self.clients.local.on_restored(sessions, self.env.now()) {
-            self.metrics.counters.requests_failed += self.clients.local.on_closed();
-        }
-        self.clients.proxy.on_restored(sessions);
-        // The checkpoint may cover commands of the epoch. The next check begins another session.
-        self.clients.epochs.end(&Reason::Restoring);
+        self.clients.sessions.on_restored(sessions, self.env.now());
     }
 }
 

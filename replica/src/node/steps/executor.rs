@@ -4,26 +4,24 @@
 //! reads whose slot has been applied.
 
 use crate::checkpoint::{Contents, Job, StoredPosition};
-use crate::node::application::{Application, Outcome, Running, Task};
+use crate::node::application::{ActiveTask, Application, Task};
 use crate::node::application::{Fault, Frozen, Machine, Work};
+use crate::node::batcher::Batcher;
 use crate::node::checkpoints::Checkpoints;
 use crate::node::clients::Clients;
 use crate::node::divergence::{Agreement, Divergence};
 use crate::node::environment::Environment;
 use crate::node::log::ReplicaLog;
-use crate::node::outbox::{Held, Outbox};
 use crate::node::reads::Read;
 use crate::node::report::Metrics;
+use crate::node::sessions::Moment;
 use crate::node::storage::SnapshotState;
-use crate::options::nanos;
 use crate::state::digests::Sample;
 use crate::state::replicated_state::is_supported;
 use crate::state::replicated_time::ReplicatedTime;
 use crate::status::Problem;
 use crate::status::stages::Stage;
-use quorate_consensus::batch::SessionCommand;
 use quorate_consensus::buggify::Point;
-use quorate_consensus::session::SessionTable;
 use quorate_consensus::{BootstrapRecord, Paxos, Slot, Value};
 use std::sync::atomic::Ordering;
 
@@ -37,7 +35,7 @@ pub(crate) struct Executor<'a> {
     pub(crate) time: &'a mut ReplicatedTime,
     pub(crate) checkpoints: &'a mut Checkpoints,
     pub(crate) divergence: &'a mut Divergence,
-    pub(crate) outbox: &'a mut Outbox,
+    pub(crate) batcher: &'a mut Batcher,
     pub(crate) clients: &'a mut Clients,
     pub(crate) metrics: &'a mut Metrics,
 }
@@ -61,7 +59,7 @@ impl Executor<'_> {
         if let Some(slot) = slot {
             self.checkpoints.replay_time.begin_slot(slot, || self.env.precise_now());
         }
-        self.application.task = Some(Running { slot, since: self.env.now() });
+        self.application.task = Some(ActiveTask { slot, since: self.env.now() });
         Some(Task { machine, work, result: Ok(self.application.summary) })
     }
 
@@ -108,23 +106,17 @@ impl Executor<'_> {
             }
         }
 
-        let timeout = nanos(self.env.options.request_timeout);
-        self.clients.reads.begin_task(&mut machine.reads, now, timeout);
+        self.clients.reads.begin_task(&mut machine.reads, now);
         machine.clock_start = self.env.shared.clock_start.get().copied();
+        self.env.shared.is_querying.store(true, Ordering::Relaxed);
         Some(Work::Read { slot: self.core.applied_slot(), time_ms: self.time.at(self.env.now()) })
     }
 
     /// Takes the batch that the leader holds back, once all earlier slots are applied (rule S13).
     fn next_resolution(&mut self, value: &mut Value) -> Option<Work> {
-        if !self.outbox.is_resolution_due(self.core) {
-            return None;
-        }
-        if let Some(Held::Waiting(batch)) = self.outbox.held.take() {
-            *value = batch.clone();
-            self.outbox.held = Some(Held::Resolving(batch));
-        }
+        *value = self.batcher.begin_resolution(self.core.has_applied_all())?;
         let slot = self.core.applied_slot().next();
-        Some(Work::Resolve { slot, bytes_max: self.env.shared.command_bytes_max() })
+        Some(Work::Resolve { slot, bytes_max: self.env.shared.quota.command_bytes_max() })
     }
 
     /// The barrier of a leader follows all slots that were chosen before its start. If it does not
@@ -195,19 +187,16 @@ impl Executor<'_> {
                 }
             }
             Work::Resolve { slot, .. } => {
-                let resolved = std::mem::replace(&mut machine.value, Value::noop());
-                // A change of the leader has dropped it otherwise.
-                if let Some(Held::Resolving(original)) = &self.outbox.held {
-                    let original = original.clone();
-                    self.outbox.held = Some(Held::Resolved { original, resolved, slot });
-                }
+                self.batcher
+                    .on_resolved(std::mem::replace(&mut machine.value, Value::noop()), slot);
             }
             Work::Read { .. } => {
+                self.env.shared.is_querying.store(false, Ordering::Relaxed);
                 self.metrics.counters.requests_failed +=
                     self.clients.reads.end_task(&mut machine.reads, self.env.now());
             }
             Work::Apply(slot) => {
-                if let Some(Running { since, .. }) = running {
+                if let Some(ActiveTask { since, .. }) = running {
                     let by_turns = self.env.now().since(since);
                     self.checkpoints.replay_time.end_slot(by_turns, || self.env.precise_now());
                 }
@@ -220,10 +209,13 @@ impl Executor<'_> {
                     .digests
                     .push(Sample { slot, digest: machine.state.digest }, self.env.now());
                 self.metrics.sample(&[Stage::Applied], self.core, self.env);
+                let sessions = &mut self.clients.sessions;
+                let at = Moment { now: self.env.now(), stamp_ms: self.time.at(self.env.now()) };
+                let leads = self.core.own_ballot();
                 for outcome in machine.outcomes.drain(..) {
-                    self.deliver(outcome, &machine.state.sessions);
+                    sessions.deliver(outcome, &machine.state.sessions, leads, at, self.metrics);
                 }
-                self.clients.proxy.measure(self.env.now());
+                sessions.proxy.measure(at.now);
                 if let Some(view) = machine.compared.take()
                     && let Some(format) = self.application.checkpoint_format
                 {
@@ -248,75 +240,6 @@ impl Executor<'_> {
         };
         self.application.fail(problem, self.clients, self.checkpoints);
         self.application.report_to(self.core, self.env, self.divergence, self.log);
-    }
-
-    /// Replies to the clients of this replica.
-    fn deliver(&mut self, outcome: Outcome, sessions: &SessionTable) {
-        let clients = &mut self.clients;
-        let now = self.env.now();
-        let counters = &mut self.metrics.counters;
-        let is_local = |session| session == clients.local.id();
-
-        match outcome {
-            Outcome::Applied { session, first, count, duplicates, replies } => {
-                counters.commands_applied += u64::from(count);
-                counters.commands_deduplicated += u64::from(duplicates);
-                if is_local(session) {
-                    let latencies = &mut self.metrics.histograms.request;
-                    clients.local.on_applied(first, count, &replies, now, |micros| {
-                        latencies.record(micros);
-                    });
-                } else if let Some(epoch) = clients.epochs.session(session) {
-                    epoch.on_applied(first, count, &replies, now, |_| {});
-                }
-            }
-            Outcome::Duplicate(count) => counters.commands_deduplicated += u64::from(count),
-            Outcome::Recorded(session, kept) => {
-                if !is_local(session) && !clients.proxy.is_empty() {
-                    clients.proxy.on_applied(session, kept.as_deref().unwrap_or(sessions));
-                }
-            }
-            Outcome::Gap(group, expected) => {
-                counters.session_gaps += 1;
-                clients.proxy.on_gap(&group, expected);
-                if group.session == clients.local.id() {
-                    clients.local.on_gap(&group, now);
-                } else if let Some(epoch) = clients.epochs.session(group.session) {
-                    epoch.on_gap(&group, now);
-                }
-            }
-            Outcome::Deferred(group, expected, kept) => {
-                if is_local(group.session) {
-                    clients.local.on_deferred(now);
-                } else if let Some(epoch) = clients.epochs.session(group.session) {
-                    epoch.on_deferred(now);
-                } else {
-                    clients.proxy.on_deferred(
-                        &group,
-                        expected,
-                        kept.as_deref().unwrap_or(sessions),
-                    );
-                }
-            }
-            Outcome::NoSession(session) => {
-                clients.proxy.on_no_session(session);
-                if session == clients.local.id() {
-                    counters.requests_failed += clients.local.on_closed();
-                } else if let Some(epoch) = clients.epochs.session(session) {
-                    counters.requests_failed += epoch.on_closed();
-                }
-            }
-            Outcome::SessionCommand(command) => {
-                let (SessionCommand::Open { session, .. } | SessionCommand::Close { session }) =
-                    command;
-                clients.proxy.on_session_command(session);
-                match command {
-                    SessionCommand::Open { .. } if is_local(session) => clients.local.on_opened(),
-                    SessionCommand::Open { .. } => clients.epochs.on_opened(session, self.core),
-                    SessionCommand::Close { .. } => {}
-                }
-            }
-        }
     }
 }
 
@@ -351,7 +274,7 @@ impl Executor<'_> {
         let short = self.env.buggify(Point::ShortApply);
         let bytes = if short { usize::MAX } else { value.bytes.len().max(VALUE_BYTES_MIN) };
         self.application.bytes_left = self.application.bytes_left.saturating_sub(bytes);
-        while let Some(proposed_at) = self.outbox.take_proposed(slot) {
+        while let Some((_, proposed_at)) = self.metrics.proposed.pop_front_if(|it| it.0 <= slot) {
             let micros = self.env.now().since(proposed_at).0 / 1_000;
             self.metrics.histograms.commit.record(micros);
         }
@@ -424,7 +347,8 @@ impl Executor<'_> {
         // Rule T5. A barrier reads nothing.
         let outdated_at_ms = self.application.summary.outdated_at_ms();
         let is_current = |read: &Read| {
-            read.count == 0 || outdated_at_ms.is_none_or(|at| self.time.at(read.arrived_at) < at)
+            read.queries.count == 0
+                || outdated_at_ms.is_none_or(|at| self.time.at(read.terms.arrived_at) < at)
         };
         self.metrics.counters.reads += self.clients.reads.release_linearizable(applied, is_current);
     }

@@ -1,6 +1,7 @@
 //! `CLIENT`.
 
 use crate::clients::{Client, address_text};
+use crate::sequel::Sequel;
 use crate::session::{ReplyMode, Session};
 use crate::users::Access;
 use crate::users::permissions::Call;
@@ -21,7 +22,11 @@ pub(super) fn is_valid_name(name: &[u8]) -> bool {
     name.len() <= MAX_NAME_BYTES && name.iter().all(u8::is_ascii_graphic)
 }
 
-pub(super) fn run(session: &mut Session, args: Args<'_>, writer: &mut Writer<'_>) {
+pub(super) fn run(
+    session: &mut Session,
+    args: Args<'_>,
+    writer: &mut Writer<'_>,
+) -> Option<Sequel> {
     let word = String::from_utf8_lossy(args.at(1)).to_ascii_lowercase();
     session.update_client(std::time::Instant::now());
     match word.as_str() {
@@ -39,7 +44,10 @@ pub(super) fn run(session: &mut Session, args: Args<'_>, writer: &mut Writer<'_>
             Ok(text) => writer.verbatim(&text),
             Err(text) => writer.error(&text),
         },
-        "kill" => kill(session, args.from(2), writer).unwrap_or_else(|text| writer.error(&text)),
+        "kill" => match kill(session, args.from(2), writer) {
+ Ok(sequel) => return sequel,
+ Err(text) => writer.error(&text),
+},
         "reply" => set_reply_mode(session, args.at(2), writer),
         "no-evict" if is(args.at(2), "on") => writer.error(
             "ERR no connection is exempt from the limit of memory for clients: read replies promptly",
@@ -48,6 +56,7 @@ pub(super) fn run(session: &mut Session, args: Args<'_>, writer: &mut Writer<'_>
         _ if is(args.at(2), "on") || is(args.at(2), "off") => writer.ok(),
         _ => writer.error(&SYNTAX_ERROR),
     }
+    None
 }
 
 /// Keeps the connections that satisfy a filter.
@@ -108,7 +117,7 @@ fn kill(
     session: &mut Session,
     filters: Args<'_>,
     writer: &mut Writer<'_>,
-) -> Result<(), ErrorText> {
+) -> Result<Option<Sequel>, ErrorText> {
     let mut clients = session.statistics.clients.all();
     if filters.len() == 1 {
         retain(&mut clients, b"addr", filters.at(0))?;
@@ -128,14 +137,12 @@ fn kill(
         writer.int(clients.len() as i64);
     }
 
+    // Its own connection receives this reply first.
+    let own = clients.extract_if(.., |client| client.id == session.client.id).next();
     for client in clients {
-        match client.id == session.client.id {
-            // It receives this reply first.
-            true => session.closing = true,
-            false => session.statistics.clients.kill(&client),
-        }
+        session.statistics.clients.kill(&client);
     }
-    Ok(())
+    Ok(own.map(|_| Sequel::CLOSE))
 }
 
 fn set_info(session: &mut Session, args: Args<'_>, writer: &mut Writer<'_>) {

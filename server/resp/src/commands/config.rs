@@ -1,8 +1,8 @@
 //! `CONFIG`: the Redis settings that tools read, and those that can be changed.
 
-use super::quorate_command::Deferred;
 use crate::backend::Backend;
 use crate::pubsub::Notifications;
+use crate::sequel::{Deferred, Sequel};
 use crate::session::Session;
 use crate::slow_log::LEN_MAX;
 use crate::wire::errors::{ErrorText, SYNTAX_ERROR};
@@ -24,25 +24,24 @@ pub(super) fn run(
     args: Args<'_>,
     backend: &impl Backend,
     writer: &mut Writer<'_>,
-) {
+) -> Option<Sequel> {
     if is(args.at(1), "get") {
-        return get(session, args.from(2), backend, writer);
-    }
-    if is(args.at(1), "resetstat") {
+        get(session, args.from(2), backend, writer);
+    } else if is(args.at(1), "resetstat") {
         session.statistics.reset(backend.expired_keys());
-        return writer.ok();
-    }
-    if sets_max_bulk_bytes(args) {
+        writer.ok();
+    } else if sets_max_bulk_bytes(args) {
         match super::arguments::memory_bytes(args.at(3)) {
-            Some(bytes) => session.deferred = Some(Deferred::MaxBulkBytes(bytes)),
+            Some(bytes) => return Some(Sequel::Operate(Deferred::MaxBulkBytes(bytes))),
             None => writer.error("ERR CONFIG SET failed - argument must be a memory value"),
         }
-        return;
+    } else {
+        match set(session, args.from(2), backend) {
+            Ok(()) => writer.ok(),
+            Err(text) => writer.error(&text),
+        }
     }
-    match set(session, args.from(2), backend) {
-        Ok(()) => writer.ok(),
-        Err(text) => writer.error(&text),
-    }
+    None
 }
 
 /// Changes all settings or none.

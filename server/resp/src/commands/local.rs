@@ -8,9 +8,10 @@ use crate::commands::info;
 use crate::commands::quorate_command;
 use crate::commands::subscriptions;
 use crate::commands::{Local, Spec, lookup, sentinel, subcommands, table};
+use crate::sequel::Sequel;
 use crate::session::Session;
 use crate::users::{DEFAULT_USER, User};
-use crate::wire::errors::{NOT_AN_INTEGER, SYNTAX_ERROR, wrong_arity};
+use crate::wire::errors::{ErrorText, NOT_AN_INTEGER, SYNTAX_ERROR, wrong_arity};
 use crate::wire::keyword::is;
 use crate::wire::writer::{Protocol, Writer};
 use bytes::BytesMut;
@@ -24,7 +25,7 @@ pub(crate) fn run<B: Backend>(
     args: Args<'_>,
     backend: &B,
     out: &mut BytesMut,
-) {
+) -> Option<Sequel> {
     let mut writer = Writer::new(out, session.protocol);
     let container = match local {
         Local::Acl => "acl",
@@ -39,7 +40,8 @@ pub(crate) fn run<B: Backend>(
         _ => "",
     };
     if !container.is_empty() && args.get(1).is_some_and(|word| is(word, "help")) {
-        return help(container, &mut writer);
+        help(container, &mut writer);
+        return None;
     }
 
     match local {
@@ -51,16 +53,16 @@ pub(crate) fn run<B: Backend>(
             writer.bulk(session.user().map_or("", User::name).as_bytes());
         }
         Local::Acl => session.settings.users.run(args, super::exists, &mut writer),
-        Local::Auth => auth(session, args, &mut writer),
-        Local::Hello => hello(session, args, backend.topology().accepts_writes, out),
-        Local::Client => client::run(session, args, &mut writer),
+        Local::Auth => return auth(session, args, &mut writer),
+        Local::Hello => return hello(session, args, backend.topology().accepts_writes, out),
+        Local::Client => return client::run(session, args, &mut writer),
         Local::Cluster => writer.error("ERR This instance has cluster support disabled"),
         Local::Command => command(args, &mut writer),
-        Local::Config => config::run(session, args, backend, &mut writer),
+        Local::Config => return config::run(session, args, backend, &mut writer),
         Local::Info => {
             writer.verbatim(&info::text(session, args.from(1), backend));
         }
-        Local::Quorate => quorate_command::run(session, args, backend, &mut writer),
+        Local::Quorate => return quorate_command::run(session, args, backend, &mut writer),
         Local::ReadOnly => {
             session.freshness = Freshness::Stale;
             writer.ok();
@@ -83,6 +85,7 @@ pub(crate) fn run<B: Backend>(
         }
         Local::Wait => wait(args, backend.acknowledged_replicas(), &mut writer),
     }
+    None
 }
 
 /// `HELP` of a command with subcommands.
@@ -113,35 +116,59 @@ fn time(writer: &mut Writer<'_>) {
 }
 
 /// `AUTH [user] password`.
-fn auth(session: &mut Session, args: Args<'_>, writer: &mut Writer<'_>) {
-    let result = match args.len() {
+fn auth(session: &mut Session, args: Args<'_>, writer: &mut Writer<'_>) -> Option<Sequel> {
+    let attempt = match args.len() {
         2 if session.settings.users.of_new_connection().is_some() => {
-            let text = "ERR AUTH <password> called without any password configured for the \
-                        default user. Are you sure your configuration is correct?";
-            return writer.error(text);
+            writer.error(
+                "ERR AUTH <password> called without any password configured for the default user. \
+                 Are you sure your configuration is correct?",
+            );
+            return None;
         }
         2 => session.authenticate(DEFAULT_USER.as_bytes(), args.at(1)),
         3 => session.authenticate(args.at(1), args.at(2)),
-        _ => Err(SYNTAX_ERROR),
+        _ => {
+            writer.error(&SYNTAX_ERROR);
+            return None;
+        }
     };
-    match result {
-        Ok(()) => writer.ok(),
-        Err(error) => writer.error(&error),
+    match attempt.error {
+        None => writer.ok(),
+        Some(error) => writer.error(error),
     }
+    attempt.sequel
 }
 
 /// `HELLO [protover [AUTH user password] [SETNAME name]]`.
-fn hello(session: &mut Session, args: Args<'_>, accepts_writes: bool, out: &mut BytesMut) {
-    let mut writer = Writer::new(out, session.protocol);
+fn hello(
+    session: &mut Session,
+    args: Args<'_>,
+    accepts_writes: bool,
+    out: &mut BytesMut,
+) -> Option<Sequel> {
+    let mut sequel = None;
+    match negotiate(session, args, &mut sequel) {
+        Ok(()) => describe_server(session, accepts_writes, out),
+        Err(text) => Writer::new(out, session.protocol).error(&text),
+    }
+    sequel
+}
+
+/// Applies the options of `HELLO`. A login may have a `sequel`, whether or not the rest succeeds.
+fn negotiate(
+    session: &mut Session,
+    args: Args<'_>,
+    sequel: &mut Option<Sequel>,
+) -> Result<(), ErrorText> {
     let mut protocol = session.protocol;
     if let Some(version) = args.get(1) {
         protocol = match parse_integer(version) {
             Some(2) => Protocol::Resp2,
             Some(3) => Protocol::Resp3,
-            Some(_) => return writer.error("NOPROTO unsupported protocol version"),
+            Some(_) => return Err("NOPROTO unsupported protocol version".into()),
             None => {
                 let text = "ERR Protocol version is not an integer or out of range";
-                return writer.error(text);
+                return Err(text.into());
             }
         };
     }
@@ -153,13 +180,15 @@ fn hello(session: &mut Session, args: Args<'_>, accepts_writes: bool, out: &mut 
             name = Some(args.at(at + 1));
             at += 2;
         } else if is(option, "auth") && at + 2 < args.len() {
-            if let Err(error) = session.authenticate(args.at(at + 1), args.at(at + 2)) {
-                return writer.error(&error);
+            let attempt = session.authenticate(args.at(at + 1), args.at(at + 2));
+            *sequel = attempt.sequel;
+            if let Some(error) = attempt.error {
+                return Err(error.into());
             }
             at += 3;
         } else {
             let option = String::from_utf8_lossy(option);
-            return writer.error(&format!("ERR Syntax error in HELLO option '{option}'"));
+            return Err(format!("ERR Syntax error in HELLO option '{option}'").into());
         }
     }
 
@@ -167,16 +196,20 @@ fn hello(session: &mut Session, args: Args<'_>, accepts_writes: bool, out: &mut 
         let text = "NOAUTH HELLO must be called with the client already authenticated, otherwise \
                     the HELLO <proto> AUTH <user> <pass> option can be used to authenticate the \
                     client and select the RESP protocol version at the same time";
-        return writer.error(text);
+        return Err(text.into());
     }
     if let Some(name) = name {
         if !is_valid_name(name) {
-            return writer.error(INVALID_NAME);
+            return Err(INVALID_NAME.into());
         }
         session.name = name.to_vec();
     }
     session.protocol = protocol;
+    Ok(())
+}
 
+fn describe_server(session: &Session, accepts_writes: bool, out: &mut BytesMut) {
+    let protocol = session.protocol;
     let mut writer = Writer::new(out, protocol);
     writer.map(7);
     for (key, value) in [("server", "redis"), ("version", REDIS_VERSION)] {

@@ -1,6 +1,7 @@
 //! The `QUORATE` command: cluster status and administration over the client port.
 
 use crate::backend::{Backend, Freshness, Grace};
+use crate::sequel::{Deferred, Sequel};
 use crate::session::Session;
 use crate::wire::keyword::is;
 use crate::wire::writer::Writer;
@@ -8,28 +9,19 @@ use bytes::BytesMut;
 use quorate_store::{Args, parse_integer};
 use std::sync::atomic::Ordering;
 
-/// A command that waits for the replica, and is therefore the last request of its batch.
-#[derive(Debug)]
-pub(crate) enum Deferred {
-    Members(String),
-    /// The value of `CONFIG SET proto-max-bulk-len`.
-    MaxBulkBytes(u64),
-    Init(Grace),
-}
-
 /// Executes a subcommand. The command table has checked its name and the number of arguments.
 pub(crate) fn run<B: Backend>(
     session: &mut Session,
     args: Args<'_>,
     backend: &B,
     writer: &mut Writer<'_>,
-) {
+) -> Option<Sequel> {
     match args.at(1) {
         word if is(word, "slot") => {
             writer.int(i64::try_from(backend.applied_slot()).unwrap_or(i64::MAX));
         }
         word if is(word, "backup") => match backend.backup() {
-            Ok(reply) => session.stream = Some(reply),
+            Ok(reply) => return Some(Sequel::SendBackup(reply)),
             Err(reason) => writer.error(&format!("ERR {reason}")),
         },
         word if is(word, "probe") => {
@@ -43,20 +35,27 @@ pub(crate) fn run<B: Backend>(
         word if is(word, "transfer") => transfer(args, backend, writer),
         word if is(word, "members") => {
             let change = String::from_utf8_lossy(args.at(2)).into_owned();
-            session.deferred = Some(Deferred::Members(change));
+            return Some(Sequel::Operate(Deferred::Members(change)));
         }
         word if is(word, "init") => match args.len() {
-            2 => session.deferred = Some(Deferred::Init(Grace::Wait)),
-            3 if is(args.at(2), "nowait") => session.deferred = Some(Deferred::Init(Grace::Skip)),
+            2 => return Some(Sequel::Operate(Deferred::Init(Grace::Wait))),
+            3 if is(args.at(2), "nowait") => {
+                return Some(Sequel::Operate(Deferred::Init(Grace::Skip)));
+            }
             _ => writer.error("ERR QUORATE INIT takes no argument, or NOWAIT"),
         },
         _ => writer.bulk(backend.status_json().as_bytes()),
     }
+    None
 }
 
 /// Completes a [`Deferred`] command.
-pub(crate) async fn complete<B: Backend>(session: &mut Session, backend: &B, out: &mut BytesMut) {
-    let Some(deferred) = session.deferred.take() else { return };
+pub(crate) async fn complete<B: Backend>(
+    deferred: Deferred,
+    session: &Session,
+    backend: &B,
+    out: &mut BytesMut,
+) {
     let mut discarded = BytesMut::new();
     let out = if session.muted { &mut discarded } else { out };
     let protocol = session.protocol;

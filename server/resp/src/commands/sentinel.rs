@@ -1,9 +1,9 @@
 //! `SENTINEL` and `ROLE`: each replica answers as a Sentinel that monitors the leader.
 //!
-//! Clients are sent to the leader, where a write saves a hop. A former leader keeps forwarding, so
-//! a client that misses a change loses nothing.
+//! Clients are sent to the leader, where a write saves a hop. A former leader keeps forwarding for
+//! as long as it can serve, and closes the connection when it cannot.
 //!
-//! A replica without a leader cannot distinguish an election from a partition. It answers as a
+//! A replica that has no leader or cannot serve has no answer that it could vouch for. It acts as a
 //! Sentinel that does not monitor the service, so that the client asks the next one. The flag
 //! `s_down` would need an address to go with it, and `get-master-addr-by-name` has no flags.
 
@@ -15,8 +15,8 @@ use quorate_store::Args;
 use sha1::{Digest, Sha1};
 
 /// It begins with the text of Sentinel.
-const NO_MASTER: &str =
-    "ERR No such master with that name: this replica has no leader, ask another Sentinel";
+const NO_MASTER: &str = "ERR No such master with that name: this replica has no leader or cannot serve, ask another Sentinel";
+const OTHER_NAME: &str = "ERR No such master with that name";
 
 /// The host, without the brackets of IPv6, and the port of an address.
 fn split(address: &str) -> (&str, &str) {
@@ -40,9 +40,15 @@ pub(crate) fn role(backend: &impl Backend, writer: &mut Writer<'_>) {
     writer.int(backend.applied_slot() as i64);
 }
 
-/// `SENTINEL`. `name` is that of the service for `MASTERS`; the other subcommands accept any.
+/// `SENTINEL`. `name` is that of the service. The name is what keeps a client from a cluster that
+/// has taken over the address of its own, so any other one gets no address.
 pub(crate) fn run(name: &str, args: Args<'_>, topology: &Topology, writer: &mut Writer<'_>) {
-    let name = args.get(2).unwrap_or(name.as_bytes());
+    let name = name.as_bytes();
+    if args.get(2).is_some_and(|asked| asked != name) {
+        let wants_address = is(args.at(1), "get-master-addr-by-name");
+        return if wants_address { writer.nil_array() } else { writer.error(OTHER_NAME) };
+    }
+
     let primary = topology.leader.as_deref();
     let describe = |address, flags, writer: &mut Writer<'_>| {
         put_instance(name, address, flags, topology, writer);

@@ -6,7 +6,8 @@
 use crate::backend::{Backend, Freshness, SubmitError};
 use crate::batch::{Batch, Slot};
 use crate::pubsub::{Broker, Compacted, Delivery, Kind, Request, Subscriber};
-use crate::session::{Flow, RequestedChanges, Session, receives_only_messages};
+use crate::sequel::RequestedChanges;
+use crate::session::{Flow, Session, receives_only_messages};
 use crate::users::permissions::Call;
 use crate::users::{Access, User};
 use crate::wire::keyword::is;
@@ -128,12 +129,13 @@ impl Session {
     }
 
     /// Completes `QUORATE WATCH` after its command was applied.
-    pub(crate) async fn watch_changes(&mut self, broker: &Arc<Broker>, out: &mut BytesMut) {
-        let Some(RequestedChanges { prefix, after, revision }) = self.requested_changes.take()
-        else {
-            return;
-        };
-
+    pub(crate) async fn watch_changes(
+        &mut self,
+        changes: RequestedChanges,
+        broker: &Arc<Broker>,
+        out: &mut BytesMut,
+    ) {
+        let RequestedChanges { prefix, after, revision } = changes;
         let after = after.unwrap_or(revision);
         let subscriber = self.subscriber.get_or_insert_with(|| Subscriber::new(Arc::clone(broker)));
         let result = match after <= revision {
@@ -188,19 +190,19 @@ impl Session {
 
     /// Appends the next confirmations and messages, after those of the last call were sent.
     ///
+    /// # Errors
     /// A subscriber that would miss some, or may no longer receive them, is closed without an
     /// error, as in Redis. No request would belong to that reply, and ioredis ends its process
     /// then.
-    pub(crate) fn put_messages(&mut self, out: &mut BytesMut) {
-        let Some(mut subscriber) = self.subscriber.take() else { return };
+    pub(crate) fn put_messages(&mut self, out: &mut BytesMut) -> io::Result<()> {
+        let Some(mut subscriber) = self.subscriber.take() else { return Ok(()) };
         let may_receive = self.user().is_some_and(|user| may_receive(user, &subscriber));
         if !may_receive {
             tracing::warn!(
                 peer = ?self.client.peer,
                 "subscriber disconnected because its user has lost the permission"
             );
-            self.closing = true;
-            return;
+            return Err(io::ErrorKind::PermissionDenied.into());
         }
 
         let mut writer = Writer::new(out, self.protocol);
@@ -211,12 +213,7 @@ impl Session {
             }
         }
 
-        let Ok(messages) = subscriber.take_messages() else {
-            self.missed_messages();
-            self.closing = true;
-            return;
-        };
-
+        let messages = subscriber.take_messages().map_err(|_| self.missed_messages())?;
         for delivery in messages {
             match delivery {
                 Delivery::Message { pattern, channel, message, .. } => {
@@ -234,17 +231,18 @@ impl Session {
             self.end_empty_subscriber();
             self.update_client(Instant::now());
         }
+        Ok(())
     }
 }
 
 /// A linearizable read that outlasts the restart of this replica, or a full queue.
 async fn read_patiently<B: Backend>(backend: B, query: Bytes) -> Option<Bytes> {
-    let started = Instant::now();
+    let started = tokio::time::Instant::now();
     loop {
         match backend.read(1, query.clone(), Freshness::Linearizable).await {
             Ok(replies) => return Some(replies),
             Err(SubmitError::ShuttingDown) => return None,
-            Err(_) if started.elapsed() >= RETRY_TIME => return None,
+            Err(_) if backend.is_unavailable() || started.elapsed() >= RETRY_TIME => return None,
             Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
     }

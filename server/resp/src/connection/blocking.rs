@@ -1,13 +1,13 @@
 //! Blocking commands: the connection repeats one until the store's reply is not nil.
 //!
-//! A proposed write cannot be withdrawn. During an outage, clients time out and retry. Each of
-//! those pops would commit afterwards and remove a job that no client receives. Each attempt to
-//! pop therefore begins with a linearizable read, which has no effect after a timeout.
+//! Between its attempts a blocked command exists only in its connection, so an outage has nothing
+//! of it to lose. A replica that cannot serve wakes all waiters, and rejects their next attempt.
 
-use super::{Connection, Outcome};
-use crate::backend::{Backend, Freshness, SubmitError};
+use super::Connection;
+use super::calls::{Call, INPUT_BYTES_MAX, Outcome};
+use crate::backend::{Backend, SubmitError};
 use crate::pubsub::{Competitors, Waiter};
-use crate::session::Blocking;
+use crate::sequel::Blocking;
 use crate::wire::owned_args::OwnedArgs;
 use bytes::{Bytes, BytesMut};
 use quorate_store::frame::{put_framed, take_bytes};
@@ -16,18 +16,10 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep_until};
 
 /// A longer timeout is shortened to this one, about 30 years.
 const TIMEOUT_MAX: Duration = Duration::from_secs(1 << 30);
-
-/// Further requests beyond this length end the wait as a timeout does. The end of the stream is
-/// behind them, so the connection must not stop reading.
-const INPUT_BYTES_MAX: usize = 1 << 20;
-
-/// After a read that took longer, the client may have left. Otherwise the end of its stream is not
-/// looked for: a program such as `nc` closes its half at once, and still expects the reply.
-const SLOW_READ: Duration = Duration::from_millis(100);
 
 /// A waiting command exists as its arguments, in its batch, encoded, and in the waiter.
 const COPIES: usize = 4;
@@ -65,6 +57,8 @@ where
     /// Executes a blocking command, the only request of its batch.
     pub(super) async fn block(&mut self, blocking: Blocking) -> io::Result<Outcome> {
         let Blocking { spec, operation, args, timeout_ms } = blocking;
+        self.session.update_client(std::time::Instant::now());
+        self.session.client.state().is_blocked = true;
         let timeout = Some(Duration::from_millis(timeout_ms)).filter(|it| !it.is_zero());
         let deadline = Instant::now() + timeout.unwrap_or(TIMEOUT_MAX).min(TIMEOUT_MAX);
 
@@ -97,15 +91,9 @@ where
 
         let command = encode(database, operation, &words);
         let bytes = COPIES * command.len() + KEY_BYTES * keys.len();
+        let call = if operation.is_write() { Call::Pop } else { Call::Reads };
         loop {
-            // Being woken is no evidence of a majority: a replica that is cut off wakes all
-            // waiters, and one that fails wakes the next.
-            if operation.is_write()
-                && let Some(outcome) = self.reach_majority(bytes).await?
-            {
-                return Ok(outcome);
-            }
-            let outcome = self.call(1, operation.is_write(), &command).await?;
+            let outcome = self.call(call, 1, &command).await?;
             if !matches!(outcome.tokens().next(), Some(Token::Nil | Token::NilArray)) {
                 return Ok(outcome);
             }
@@ -116,19 +104,6 @@ where
             if let Err(text) = self.session.authorize(spec, args.args()) {
                 return Ok(Outcome::of(Token::Error(text.as_bytes())));
             }
-        }
-    }
-
-    /// Waits until a majority answers. Otherwise the same as [`Connection::wait`].
-    async fn reach_majority(&mut self, bytes: usize) -> io::Result<Option<Outcome>> {
-        let mut query = BytesMut::new();
-        Command::DbSize.encode_framed(0, &mut query);
-        let started = Instant::now();
-        match self.backend.read(1, query.freeze(), Freshness::Linearizable).await {
-            Ok(_) if started.elapsed() < SLOW_READ => Ok(None),
-            // The runtime needs a turn to notice what has arrived.
-            Ok(_) => self.wait(sleep(Duration::from_millis(1)), started + TIMEOUT_MAX, bytes).await,
-            failed => Ok(Some(failed.into())),
         }
     }
 
@@ -155,7 +130,14 @@ where
         deadline: Instant,
         bytes: usize,
     ) -> io::Result<Option<Outcome>> {
-        let mut due = std::pin::pin!(due);
+        // A task that yields continues after the runtime has polled its sockets. So the end of the
+        // stream comes first, also if both have happened during a pause of this process.
+        let mut due = std::pin::pin!(async {
+            due.await;
+            tokio::task::yield_now().await;
+        });
+        // Further requests beyond this length end the wait as a timeout does: the connection could
+        // no longer notice that its client has gone.
         while self.input.len() < INPUT_BYTES_MAX {
             let held = self.held_bytes() + bytes;
             self.account.hold(held);
@@ -175,16 +157,11 @@ where
                     self.account.set(held);
                     return Ok(None);
                 }
-                () = self.session.has_messages() => self.session.put_messages(&mut self.output),
+                () = self.session.has_messages() => {}
             }
 
             // With RESP3 a client that waits can be a subscriber.
-            if !self.output.is_empty() {
-                self.write_output().await?;
-            }
-            if self.session.closing {
-                return Err(io::ErrorKind::ConnectionAborted.into());
-            }
+            self.send_replies().await?;
         }
         Ok(Some(Outcome::of(Token::NilArray)))
     }

@@ -1,9 +1,9 @@
 //! The event loop for connections that are served on the replica's thread (decision 36).
 //!
 //! Each connection is a task. A socket event or a reply puts it into a queue, which the replica's
-//! thread empties between two turns. What that thread has no time for runs on the runtime.
+//! thread empties between two turns. Their requests use a `Handle`, as on any other thread.
+//! While that thread is held by a slow state machine, they run on the runtime.
 
-use super::local_writes::LocalWrites;
 use async_task::{Runnable, Task};
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Registry, Token};
@@ -29,8 +29,6 @@ const READ_BYTES_MAX: usize = 256 << 10;
 const WAKER: Token = Token(usize::MAX);
 /// Time for connections between two turns of the replica.
 const TIME_SLICE: Duration = Duration::from_millis(1);
-/// The same if other cores can take the rest: about the cost of two thread switches.
-const SHARED_TIME_SLICE: Duration = Duration::from_micros(30);
 
 thread_local! {
     /// Whether this thread polls the event loop before it blocks.
@@ -48,8 +46,6 @@ pub struct EventLoop {
     /// Tasks that can continue, at most one per connection.
     ready: Mutex<VecDeque<Runnable>>,
     runtime: Handle,
-    /// Whether the runtime has several threads.
-    has_spare_cores: bool,
 }
 
 #[derive(Debug)]
@@ -69,7 +65,7 @@ struct Readiness {
     task: Option<Waker>,
 }
 
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -87,7 +83,6 @@ impl EventLoop {
             poller: Mutex::new(Poller { poll, events, has_more: false }),
             sockets: Mutex::default(),
             ready: Mutex::default(),
-            has_spare_cores: runtime.metrics().num_workers() > 1,
             runtime,
         }))
     }
@@ -95,7 +90,7 @@ impl EventLoop {
     /// The front end with which a replica runs this loop.
     #[must_use]
     pub fn front_end(self: Arc<Self>) -> impl FrontEnd {
-        Connections { event_loop: self, writes: LocalWrites::default(), is_standby: false }
+        Connections { event_loop: self, is_standby: false }
     }
 
     /// Runs `future` in this loop, until it ends or the result is dropped.
@@ -165,17 +160,13 @@ impl EventLoop {
     /// Runs tasks for one time slice.
     fn run(&self) {
         let _timers = self.runtime.enter();
-        let slice = if self.has_spare_cores { SHARED_TIME_SLICE } else { TIME_SLICE };
-        let end = Instant::now() + slice;
+        let end = Instant::now() + TIME_SLICE;
 
         while let Some(task) = self.next_task() {
             task.run();
             if Instant::now() >= end {
                 break;
             }
-        }
-        if self.has_spare_cores {
-            self.delegate();
         }
     }
 
@@ -191,7 +182,6 @@ impl EventLoop {
 /// An event loop as the front end of the replica's thread, or of its standby thread.
 struct Connections {
     event_loop: Arc<EventLoop>,
-    writes: LocalWrites,
     is_standby: bool,
 }
 
@@ -204,25 +194,23 @@ impl FrontEnd for Connections {
         self.event_loop.poll(is_readable)
     }
 
-    fn run(&mut self, client: &mut LocalClient) {
-        self.writes.deliver(client);
+    fn run(&mut self, _: &mut LocalClient) {
         if self.is_standby {
             self.event_loop.delegate();
         } else {
-            self.writes.collect(client, || self.event_loop.run());
+            self.event_loop.run();
         }
     }
 
     fn standby(&self) -> Option<Box<dyn FrontEnd>> {
         let event_loop = Arc::clone(&self.event_loop);
-        Some(Box::new(Self { event_loop, writes: self.writes.clone(), is_standby: true }))
+        Some(Box::new(Self { event_loop, is_standby: true }))
     }
 }
 
 impl Drop for Connections {
     /// The replica has stopped. The runtime sends the errors of the writes that were waiting.
     fn drop(&mut self) {
-        self.writes.abandon();
         self.event_loop.delegate();
     }
 }

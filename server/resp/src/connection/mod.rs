@@ -5,24 +5,26 @@
 //! does not read its replies occupies the memory of one batch and its replies.
 
 mod blocking;
+mod calls;
 pub(crate) mod event_loop;
 pub(crate) mod handshake;
 pub(crate) mod listener;
-pub(crate) mod local_writes;
 mod tally;
 
-use crate::backend::{Backend, SubmitError, skip_frames};
+use crate::backend::{Backend, Freshness, skip_frames};
 use crate::batch::{Batch, Slot};
 use crate::commands::{local, quorate_command};
 use crate::connection::event_loop::Socket;
 use crate::memory::Account;
 use crate::renderer::Renderer;
+use crate::sequel::Sequel;
 use crate::session::{Flow, Session};
 use crate::settings::Settings;
 use crate::wire::parser::Parser;
-use bytes::{Buf, Bytes, BytesMut};
-use quorate_store::repeatable_from;
+use bytes::{Buf, BytesMut};
+use calls::Call;
 use std::io;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -30,7 +32,7 @@ use tally::Tally;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::time::{sleep, sleep_until, timeout};
+use tokio::time::{Sleep, sleep, sleep_until, timeout};
 
 /// Read buffer of an idle connection.
 const IDLE_BUFFER_BYTES: usize = 2 * 1024;
@@ -40,8 +42,6 @@ const BUSY_BUFFER_BYTES: usize = 64 * 1024;
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 * 1024;
 /// Maximum time to read from a closing connection.
 const LINGER: Duration = Duration::from_secs(1);
-/// How long a script is sent again while those of other clients fill the log entries.
-const REPEAT_TIME: Duration = Duration::from_secs(10);
 /// With more connections than this, an idle one keeps no larger buffers than a new one.
 const BUFFERED_CONNECTIONS_MAX: u64 = 256;
 
@@ -63,20 +63,9 @@ pub struct Connection<S, B> {
     account: Account,
     /// Whether the last read filled the buffer, so that more input is likely.
     has_more_input: bool,
+    /// Ends the time in which a write does not look for the end of the stream.
+    watch_timer: Option<Pin<Box<Sleep>>>,
     shutdown: watch::Receiver<bool>,
-}
-
-/// The replies to a batch, or the error in their place.
-struct Outcome {
-    replies: Bytes,
-    error: Option<String>,
-}
-
-impl From<Result<Bytes, SubmitError>> for Outcome {
-    fn from(result: Result<Bytes, SubmitError>) -> Self {
-        let error = result.as_ref().err().map(SubmitError::to_string);
-        Self { replies: result.unwrap_or_default(), error }
-    }
 }
 
 impl<B: Backend> Connection<TcpStream, B> {
@@ -119,6 +108,7 @@ where
             batch: Batch::default(),
             tally: Tally::default(),
             has_more_input: false,
+            watch_timer: None,
             shutdown,
         }
     }
@@ -138,61 +128,102 @@ where
             // A request takes more memory once it is parsed.
             self.account.wait_for_room().await?;
             let started = Instant::now();
-            let needs_input = self.fill_batch();
-            let is_blocking = self.session.blocking.is_some();
-            if is_blocking {
-                self.session.update_client(started);
-            }
+            let sequel = self.fill_batch();
+            let unparsed = self.input.len();
+            let is_blocking = matches!(sequel, Sequel::Block(_));
             if self.batch.has_commands() && self.session.subscriber.is_none() {
                 self.batch.extend_streak();
             }
             if self.session.is_confirming() {
                 self.session.submit_subscriptions(&self.backend);
-                if !needs_input || !self.batch.slots.is_empty() {
+                // Further changes of subscriptions may follow without waiting, but no other reply.
+                if !matches!(sequel, Sequel::ReadInput) || !self.batch.slots.is_empty() {
                     Box::pin(self.send_confirmations()).await?;
                 }
             }
-            self.execute_batch().await?;
+            let sequel = self.execute_batch(sequel).await?;
             self.tally.finish(&mut self.session, (!is_blocking).then_some(started));
-            if std::mem::take(&mut self.session.awaits_report) {
-                Box::pin(self.backend.broker().reported()).await;
-            }
-            if let Some(delay) = self.session.login_delay.take() {
-                sleep(delay).await;
-            }
-            quorate_command::complete(&mut self.session, &self.backend, &mut self.output).await;
-            self.session.watch_changes(self.backend.broker(), &mut self.output).await;
-            self.session.put_messages(&mut self.output);
-            self.write_output().await?;
 
-            if let Some(mut stream) = self.session.stream.take() {
-                while let Some(piece) = stream.recv().await {
-                    self.output.extend_from_slice(&piece);
-                    self.write_output().await?;
+            // Boxed, since every connection would otherwise take the memory of the rare sequels.
+            let is_open = match sequel {
+                // A slow write may have read further requests.
+                Sequel::ReadInput if self.input.len() == unparsed => {
+                    self.send_replies().await?;
+                    self.shrink();
+                    let has_input = self.read_input().await?;
+                    if !has_input {
+                        Box::pin(self.send_confirmations()).await?;
+                    }
+                    has_input
                 }
-                self.session.closing = true;
-            }
-            if self.session.closing {
-                self.input = BytesMut::new();
-                close(&mut self.stream, self.backend.size_limits().max_request_bytes).await;
+                Sequel::ReadInput | Sequel::NextBatch => {
+                    self.send_replies().await.map(|()| true)?
+                }
+                sequel => Box::pin(self.carry_out(sequel)).await?,
+            };
+            if !is_open {
                 return Ok(false);
-            }
-            if needs_input {
-                self.shrink();
-                if !self.read_input().await? {
-                    Box::pin(self.send_confirmations()).await?;
-                    return Ok(false);
-                }
             }
         }
         Ok(true)
     }
 
+    /// Carries out a sequel, and sends the replies. Returns whether the connection is still open.
+    async fn carry_out(&mut self, sequel: Sequel) -> io::Result<bool> {
+        let Self { session, backend, output, .. } = self;
+        match sequel {
+            Sequel::NextBatch | Sequel::ReadInput | Sequel::Block(_) => {}
+            Sequel::AwaitReport => backend.broker().reported().await,
+            Sequel::Delay(delay) => sleep(delay).await,
+            Sequel::Operate(deferred) => {
+                quorate_command::complete(deferred, session, backend, output).await
+            }
+            Sequel::WatchChanges(changes) => {
+                session.watch_changes(changes, backend.broker(), output).await
+            }
+            Sequel::SendBackup(mut pieces) => {
+                self.send_replies().await?;
+                while let Some(piece) = pieces.recv().await {
+                    self.output.extend_from_slice(&piece);
+                    self.write_output().await?;
+                }
+                self.close().await;
+                return Ok(false);
+            }
+            Sequel::Close(delay) => {
+                if !delay.is_zero() {
+                    sleep(delay).await;
+                }
+                self.send_replies().await?;
+                self.close().await;
+                return Ok(false);
+            }
+        }
+        self.send_replies().await.map(|()| true)
+    }
+
+    /// Sends the replies so far, and behind them the messages of a subscriber.
+    ///
+    /// # Errors
+    /// Also if the subscriber would miss messages. The connection is closed then.
+    async fn send_replies(&mut self) -> io::Result<()> {
+        let is_subscribed = self.session.put_messages(&mut self.output);
+        self.write_output().await?;
+        if is_subscribed.is_err() {
+            Box::pin(self.close()).await;
+        }
+        is_subscribed
+    }
+
+    async fn close(&mut self) {
+        self.input = BytesMut::new();
+        close(&mut self.stream, self.backend.size_limits().max_request_bytes).await;
+    }
+
     /// Waits until all changes of the subscriptions are confirmed, and sends messages meanwhile.
     async fn send_confirmations(&mut self) -> io::Result<()> {
         while self.session.is_confirming() {
-            self.session.put_messages(&mut self.output);
-            self.write_output().await?;
+            self.send_replies().await?;
             if self.session.is_confirming() {
                 self.session.has_messages().await;
             }
@@ -214,18 +245,19 @@ where
             tally: self.tally,
             account: self.account,
             has_more_input: self.has_more_input,
+            watch_timer: self.watch_timer,
             shutdown: self.shutdown,
         })
     }
 
-    /// Parses the input into the batch. Returns whether the next request needs more input.
-    fn fill_batch(&mut self) -> bool {
+    /// Parses the input into the batch. Returns what has ended it.
+    fn fill_batch(&mut self) -> Sequel {
         let Connection { session, batch, parser, backend, .. } = self;
         parser.set_limits(backend.size_limits().parser_limits());
         let mut consumed = 0;
-        let needs_input = loop {
-            if batch.requests >= self.settings.max_batch_commands || session.is_interrupted() {
-                break false;
+        let sequel = loop {
+            if batch.requests >= self.settings.max_batch_commands {
+                break Sequel::NextBatch;
             }
 
             let input = &self.input[consumed..];
@@ -234,29 +266,27 @@ where
                 Ok(None) => {
                     let length = input.len().max(parser.expected_bytes());
                     if length > UNAUTHENTICATED_BYTES_MAX && session.user().is_none() {
-                        session.protocol_error("unauthenticated request is too long", batch);
-                        break false;
+                        break session.protocol_error("unauthenticated request is too long", batch);
                     }
-                    break true;
+                    break Sequel::ReadInput;
                 }
-                Err(violation) => {
-                    session.protocol_error(&violation.to_string(), batch);
-                    break false;
-                }
+                Err(violation) => break session.protocol_error(&violation.to_string(), batch),
             };
 
             let args = parser.args(input);
             batch.arguments += args.len();
             let work = batch.work;
             let flow = session.accept(args, batch, backend, local::run);
-            if flow != Flow::Defer {
+            if !matches!(flow, Flow::Defer) {
                 consumed += length;
                 if let Some(spec) = session.command {
                     self.tally.add(spec, args, batch.work - work);
                 }
             }
-            if flow != Flow::Continue {
-                break false;
+            match flow {
+                Flow::Continue => {}
+                Flow::Execute | Flow::Defer => break Sequel::NextBatch,
+                Flow::Then(sequel) => break sequel,
             }
         };
 
@@ -268,14 +298,15 @@ where
             // The rest would keep the whole buffer alive.
             self.input = BytesMut::from(&self.input[..]);
         }
-        needs_input
+        sequel
     }
 
-    /// Executes the batch and writes all replies into the output buffer.
+    /// Executes the batch and writes all replies into the output buffer. Returns what is left of
+    /// `sequel`, with what the replies add to it.
     ///
     /// The backend ends a call when its replies are long, and has not executed the commands behind
     /// them. These follow in another call, after the client has received the replies so far.
-    async fn execute_batch(&mut self) -> io::Result<()> {
+    async fn execute_batch(&mut self, mut sequel: Sequel) -> io::Result<Sequel> {
         let Batch { count, through_writes, .. } = self.batch;
         let mut commands = self.batch.commands.split().freeze();
         let request_bytes = commands.len()
@@ -284,10 +315,13 @@ where
             + self.batch.slots.len() * size_of::<Slot>()
             + self.batch.arguments * ARGUMENT_BYTES;
         self.account.set(self.held_bytes() + request_bytes);
-        let mut outcome = match self.session.blocking.take() {
+        let call_from = |first| if first < through_writes { Call::Writes } else { Call::Reads };
+        let mut outcome = if let Sequel::Block(blocking) = sequel {
+            sequel = Sequel::NextBatch;
             // Boxed, since every connection would otherwise take the memory of this future.
-            Some(blocking) => Box::pin(self.block(*blocking)).await?,
-            None => self.call(count, through_writes > 0, &commands).await?,
+            Box::pin(self.block(*blocking)).await?
+        } else {
+            self.call(call_from(0), count, &commands).await?
         };
 
         // `first` is the first command of the last call, `next` the next one to answer.
@@ -301,7 +335,7 @@ where
                     drop(outcome);
                     self.write_output().await?;
                     commands = skip_frames(&commands, next - first);
-                    outcome = self.call(count - next, next < through_writes, &commands).await?;
+                    outcome = self.call(call_from(next), count - next, &commands).await?;
                     first = next;
                 }
                 next += 1;
@@ -316,7 +350,9 @@ where
                 backend: &self.backend,
                 out: &mut self.output,
             };
-            renderer.slot(slot, &mut self.batch.locals);
+            if let Some(later) = renderer.slot(slot, &mut self.batch.locals) {
+                sequel = sequel.and(later);
+            }
             outcome.replies.advance(outcome.replies.len() - renderer.replies.len());
             errors += u64::from(is_command && self.output.get(start) == Some(&b'-'));
         }
@@ -325,75 +361,14 @@ where
         self.batch.slots = slots;
         self.batch.clear();
         self.batch.shrink(self.kept_bytes());
-        Ok(())
-    }
 
-    /// Passes commands of the batch to the backend.
-    async fn call(&mut self, count: usize, writes: bool, commands: &Bytes) -> io::Result<Outcome> {
-        if count == 0 {
-            return Ok(Ok(Bytes::new()).into());
+        // Rule S16. Stock clients look for another master only when their connection ends. One that
+        // has asked for stale reads can still use this replica.
+        let has_failed = outcome.error.is_some() && self.session.freshness != Freshness::Stale;
+        if has_failed && self.backend.is_unavailable() {
+            return Ok(sequel.and(Sequel::CLOSE));
         }
-        if !writes {
-            return self.read(count, commands).await;
-        }
-        if let Some(large) = self.batch.large.take() {
-            return Ok(self.backend.write(count, large).await.into());
-        }
-
-        // A script that had no room in its log entry counts as not answered, and is sent again:
-        // queues take any error for a failure of the job.
-        let mut outcome: Outcome = self.backend.write(count, commands.clone().into()).await.into();
-        if repeatable_from(commands, &outcome.replies).is_some() {
-            outcome = Box::pin(self.repeat(count, commands, outcome)).await;
-        }
-        Ok(outcome)
-    }
-
-    /// Sends commands again until the first one is executed, and drops the replies of those that
-    /// can follow in another call.
-    ///
-    /// The connections take turns, the oldest first. Otherwise the leader would run all waiting
-    /// scripts for each log entry, and keep only a few.
-    async fn repeat(&mut self, count: usize, commands: &Bytes, mut outcome: Outcome) -> Outcome {
-        let is_refused = |outcome: &Outcome| repeatable_from(commands, &outcome.replies) == Some(0);
-        let started = Instant::now();
-        if is_refused(&outcome)
-            && let Ok(_turn) = timeout(REPEAT_TIME, self.session.statistics.repetition.lock()).await
-        {
-            while is_refused(&outcome) && started.elapsed() < REPEAT_TIME {
-                outcome = self.backend.write(count, commands.clone().into()).await.into();
-            }
-        }
-
-        if let Some(length @ 1..) = repeatable_from(commands, &outcome.replies) {
-            outcome.replies.truncate(length);
-        }
-        outcome
-    }
-
-    /// Answers reads. If there is no memory for the replies, they are repeated when there is. They
-    /// are also repeated, once, if they may have overtaken a subscription (`pubsub/position.rs`).
-    async fn read(&mut self, count: usize, queries: &Bytes) -> io::Result<Outcome> {
-        let freshness = self.session.freshness;
-        let mut starts = Some(self.backend.broker().starts());
-        loop {
-            let result = self.backend.read(count, queries.clone(), freshness).await;
-            if let Some(starts) = starts.take()
-                && result.is_ok()
-                && self.backend.broker().has_overtaken(starts).await
-            {
-                continue;
-            }
-
-            let bytes = self.held_bytes() + result.as_ref().map_or(0, Bytes::len);
-            if self.account.fits(bytes) {
-                return Ok(result.into());
-            }
-
-            drop(result);
-            self.account.wait_for(bytes).await?;
-            self.account.set(bytes);
-        }
+        Ok(sequel)
     }
 
     /// What the connection holds between two batches.

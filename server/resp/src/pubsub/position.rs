@@ -20,8 +20,9 @@ use bytes::{Bytes, BytesMut};
 use quorate_store::frame::{put_varint, take_bytes, take_varint};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::task::yield_now;
+use tokio::time::Instant;
 
 /// The read of a position: one frame without content. No command of the store is empty.
 pub const POSITION_QUERY: &[u8] = &[0];

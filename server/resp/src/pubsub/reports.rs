@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
-use tokio::sync::{Notify, watch};
+use tokio::sync::Notify;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 /// How often the reports are checked while there are any.
@@ -39,12 +39,20 @@ pub(super) struct Reports {
     /// There may be something to report or to check.
     pub(super) wake: Notify,
     /// The number of changes of the registry that are reported, or whose report has failed.
-    reported: watch::Sender<u64>,
+    reported: AtomicU64,
+    /// Wakes its waiters in the order of their arrival, so that a simulation repeats. A channel of
+    /// tokio's `watch` would not.
+    on_reported: Notify,
 }
 
 impl Reports {
     fn stored(&self) -> MutexGuard<'_, Subscriptions> {
         self.stored.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn set_reported(&self, changes: u64) {
+        self.reported.store(changes, Ordering::Release);
+        self.on_reported.notify_waiters();
     }
 
     /// A clone of the reports, and the replica whose own ones must be left out.
@@ -108,10 +116,20 @@ impl Broker {
     /// Resolves when the changes of subscriptions so far are reported, or cannot be.
     pub(crate) async fn reported(&self) {
         let changes = self.registry().changes;
-        if self.reports.replica.get().is_some() {
-            let mut reported = self.reports.reported.subscribe();
-            let _ = timeout(REPORT_TIMEOUT, reported.wait_for(|it| *it >= changes)).await;
-        }
+        let reports = &self.reports;
+        let reported = async {
+            loop {
+                // Created before the check, so that no notification is missed.
+                let notified = reports.on_reported.notified();
+                if reports.replica.get().is_none()
+                    || reports.reported.load(Ordering::Acquire) >= changes
+                {
+                    return;
+                }
+                notified.await;
+            }
+        };
+        let _ = timeout(REPORT_TIMEOUT, reported).await;
     }
 
     /// Reports the subscriptions of `replica`, this one, for as long as it is polled. `propose`
@@ -137,17 +155,18 @@ impl Broker {
             // Until its first report, a replica may have numbers of its last run in the log.
             is_reset = has_failed || (is_reset && !is_needed);
             if has_failed {
-                reports.reported.send_replace(self.registry().changes);
+                reports.set_reported(self.registry().changes);
                 sleep(RETRY_DELAY).await;
                 continue;
             }
             let Some((changes, name_counts)) = report.completes else { continue };
-            reports.reported.send_replace(changes);
+            reports.set_reported(changes);
 
             let has_reports = name_counts != [0, 0] || reports.stored().replicas().next().is_some();
             tokio::select! {
-                () = reports.wake.notified() => continue,
+                biased;
                 _ = checks.tick(), if has_reports => {}
+                () = reports.wake.notified() => continue,
             }
             is_reset |= stored_counts() != name_counts;
             let others: BTreeSet<u16> = reports.stored().replicas().collect();

@@ -323,12 +323,3 @@ async fn other_clients_get_turns_during_a_pipeline_of_costly_commands() {
         assert_eq!(backend.take_calls(), (5, 0), "{command}");
     }
 }
-
-#[tokio::test]
-async fn a_blocking_pop_is_not_proposed_without_a_majority() {
-    let backend = Single::new(1);
-    let mut c = Client::connect(&backend);
-    *backend.0.failure.lock().expect("not poisoned") = Some(SubmitError::NoLeader);
-    c.check("BRPOP jobs 0", &format!("-{}\r\n", SubmitError::NoLeader)).await;
-    assert_eq!(backend.take_calls().0, 0);
-}

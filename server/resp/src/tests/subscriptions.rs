@@ -164,7 +164,7 @@ async fn resp3_client_receives_messages_between_replies() {
     }
 
     backend.take_calls();
-    c.send(b"BLPOP jobs 0\r\n").await;
+    c.send(b"XREAD BLOCK 0 STREAMS jobs 0\r\n").await;
     backend.expect_reads(1).await;
     Client::connect(&backend).check("PUBLISH a up", ":1\r\n").await;
     c.expect(">3\r\n$7\r\nmessage\r\n$1\r\na\r\n$2\r\nup\r\n").await;

@@ -9,10 +9,11 @@
 //! (rule P6), so the log has a barrier before each of their commands. When the command that opens
 //! the session is applied, everything earlier is, too.
 
+use super::local::LocalSession;
 use crate::client::leadership::EpochState;
-use crate::client::local_session::LocalSession;
+use crate::client::local_client::Callers;
 use crate::client::outcome::Reason;
-use quorate_consensus::{Ballot, Nanos, Paxos, prng};
+use quorate_consensus::{Ballot, Nanos, prng};
 use tokio::sync::watch;
 
 /// The epoch of this replica, while it leads and its application asks for epochs.
@@ -29,11 +30,6 @@ struct Epoch {
     session: LocalSession,
 }
 
-/// The ballot under which `core` leads.
-fn own_ballot(core: &Paxos) -> Option<Ballot> {
-    if core.is_leader() { core.leader_ballot() } else { None }
-}
-
 impl Epochs {
     pub(crate) fn new(
         seed: u64,
@@ -43,65 +39,55 @@ impl Epochs {
         Self { current: None, seed, request_timeout, published }
     }
 
-    /// Whether `core` leads without an epoch.
-    pub(crate) fn can_begin(&self, core: &Paxos) -> bool {
-        core.is_leader() && self.current.is_none()
+    /// The ballot of the current epoch.
+    pub(crate) fn ballot(&self) -> Option<Ballot> {
+        self.current.as_ref().map(|epoch| epoch.ballot)
     }
 
-    /// Begins the epoch of the leadership of `core`.
-    pub(crate) fn begin(&mut self, core: &Paxos) {
-        let Some(ballot) = own_ballot(core) else { return };
+    /// Begins the epoch of the leadership under `ballot`.
+    pub(crate) fn begin(&mut self, ballot: Ballot) {
         self.seed = prng::mix(self.seed.wrapping_add(prng::INCREMENT));
         let session = LocalSession::of_epoch(self.seed | 1, self.request_timeout);
         self.current = Some(Box::new(Epoch { ballot, session }));
     }
 
     /// Ends the epoch, and fails its commands in flight.
-    pub(crate) fn end(&mut self, reason: &Reason) {
+    pub(crate) fn end(&mut self, reason: &Reason, callers: &mut Callers) {
         if let Some(mut epoch) = self.current.take() {
             self.published.send_replace(EpochState::None);
-            epoch.session.abandon(reason);
+            epoch.session.abandon(reason, callers);
         }
     }
 
-    /// The session of the epoch, if it has this ID.
-    pub(crate) fn session(&mut self, id: u64) -> Option<&mut LocalSession> {
-        let epoch = self.current.as_mut()?;
-        (epoch.session.id() == id).then_some(&mut epoch.session)
+    /// The session of the current epoch.
+    pub(crate) fn session(&self) -> Option<&LocalSession> {
+        self.current.as_ref().map(|epoch| &epoch.session)
     }
 
-    /// The session of the epoch, if `core` still leads under its ballot.
-    pub(crate) fn leading(&mut self, core: &Paxos) -> Option<(Ballot, &mut LocalSession)> {
+    /// The same, whether or not this replica still leads.
+    pub(crate) fn session_mut(&mut self) -> Option<&mut LocalSession> {
+        self.current.as_mut().map(|epoch| &mut epoch.session)
+    }
+
+    /// The session of the epoch, if this replica still `leads` under its ballot.
+    pub(crate) fn leading(&mut self, leads: Option<Ballot>) -> Option<&mut LocalSession> {
         let Epoch { ballot, session } = &mut **self.current.as_mut()?;
-        (own_ballot(core) == Some(*ballot)).then_some((*ballot, session))
+        (leads == Some(*ballot)).then_some(session)
     }
 
     /// The session `id` was opened. If it is that of the epoch, the application may use it now.
-    pub(crate) fn on_opened(&mut self, id: u64, core: &Paxos) {
-        if let Some((ballot, session)) = self.leading(core)
+    pub(crate) fn on_opened(&mut self, id: u64, leads: Option<Ballot>, now: Nanos) {
+        if let Some(ballot) = leads
+            && let Some(session) = self.leading(leads)
             && session.id() == id
         {
-            session.on_opened();
+            session.on_opened(now);
             self.published.send_replace(EpochState::Leading(ballot));
         }
     }
 
-    /// Whether a command for the epoch of `ballot` must wait for room.
-    pub(crate) fn is_full(&self, ballot: Ballot) -> bool {
-        self.current.as_ref().is_some_and(|it| it.ballot == ballot && !it.session.has_room())
-    }
-
     #[inline]
     pub(crate) fn is_due(&self) -> bool {
-        self.current.as_ref().is_some_and(|epoch| epoch.session.is_due())
-    }
-
-    pub(crate) fn in_flight(&self) -> u64 {
-        self.current.as_ref().map_or(0, |epoch| epoch.session.in_flight())
-    }
-
-    /// See [`LocalSession::on_time`].
-    pub(crate) fn on_time(&mut self, now: Nanos) -> u64 {
-        self.current.as_mut().map_or(0, |epoch| epoch.session.on_time(now))
+        self.session().is_some_and(LocalSession::is_due)
     }
 }

@@ -5,9 +5,11 @@
 //! table when this replica applies them. It keeps nothing that a client depends on: without a reply
 //! the client retries, here or at another replica, with the same sequence numbers.
 
-use crate::client::local_session::{command_window, window_bytes};
+use super::expiry::Expiry;
+use super::local::{command_window, window_bytes};
 use crate::client::outcome::{Failure, GroupOutcome, Reason};
 use crate::client::pending::ReplySender;
+use crate::client::request::Terms;
 use bytes::Bytes;
 use quorate_consensus::Nanos;
 use quorate_consensus::batch::{
@@ -27,7 +29,7 @@ struct PendingGroup {
     /// The group with its header.
     bytes: Bytes,
     reply: ReplySender<GroupOutcome>,
-    arrived_at: Nanos,
+    terms: Terms,
     /// Whether the group left this replica, so that it may take effect.
     sent: bool,
 }
@@ -124,13 +126,18 @@ impl SessionProxy {
         self.pending.is_empty()
     }
 
+    /// The arrival of the oldest group.
+    pub(crate) fn waiting_since(&self) -> Option<Nanos> {
+        self.pending.values().next().map(|group| group.terms.arrived_at)
+    }
+
     /// Takes a group; `bytes` is the group with its header.
     pub(crate) fn submit(
         &mut self,
         group: &Group,
         bytes: Bytes,
         reply: ReplySender<GroupOutcome>,
-        arrived_at: Nanos,
+        terms: Terms,
         now: Nanos,
     ) {
         if self.is_empty() {
@@ -141,7 +148,7 @@ impl SessionProxy {
         self.keys.insert(Key::of(group, self.arrivals), ());
         self.due.push_back(self.arrivals);
         let header = group.header;
-        let pending = PendingGroup { header, bytes, reply, arrived_at, sent: false };
+        let pending = PendingGroup { header, bytes, reply, terms, sent: false };
         self.pending.insert(self.arrivals, pending);
     }
 
@@ -283,16 +290,21 @@ impl SessionProxy {
         }
     }
 
-    /// Fails groups that have waited for `timeout`. Returns their number.
-    pub(crate) fn expire(&mut self, now: Nanos, timeout: Nanos, reason: &Reason) -> u64 {
-        let mut failed = 0;
-        while let Some((&arrival, oldest)) = self.pending.first_key_value()
-            && now.since(oldest.arrived_at) >= timeout
-        {
-            self.fail(arrival, reason);
-            failed += 1;
+    /// Fails the groups that have expired, also those that were sent: their client can find out the
+    /// outcome at another replica. Returns their number.
+    pub(crate) fn expire(&mut self, expiry: &Expiry) -> u64 {
+        let verdict = |(arrival, group): (&u64, &PendingGroup)| {
+            Some((*arrival, expiry.of(&group.terms, || group.reply.is_closed())?))
+        };
+        let expired: Vec<_> = self.pending.iter().filter_map(verdict).collect();
+        for (arrival, reason) in &expired {
+            self.fail(*arrival, reason);
         }
-        failed
+        // Without a leader nothing else takes them off this queue.
+        if !expired.is_empty() {
+            self.due.retain(|arrival| self.pending.contains_key(arrival));
+        }
+        expired.len() as u64
     }
 
     /// Fails all groups: this replica will apply no further commands.
@@ -316,25 +328,15 @@ impl SessionProxy {
 #[allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 mod tests {
     use super::*;
+    use crate::node::sessions::fixtures::{expiry, items};
     use bytes::{BufMut, BytesMut};
     use quorate_consensus::Slot;
-    use quorate_consensus::batch::put_item;
     use quorate_consensus::session::Admission;
     use tokio::sync::oneshot;
 
     fn group(session: u64, first: u64, texts: &[&str]) -> (Group<'static>, Bytes) {
-        let mut commands = BytesMut::new();
-        for text in texts {
-            put_item(&mut commands, text.as_bytes());
-        }
-        let header = GroupHeader {
-            session,
-            first_sequence: first,
-            acknowledged_below: 0,
-            count: texts.len() as u32,
-            length: commands.len() as u32,
-            is_one_request: false,
-        };
+        let commands = items(texts);
+        let header = GroupHeader::new(session, first, texts.len() as u32, commands.len() as u32);
         let mut out = BytesMut::new();
         header.encode(&mut out);
         out.put_slice(&commands);
@@ -353,16 +355,8 @@ mod tests {
     ) -> Receiver {
         let (reply, receiver) = oneshot::channel();
         let (group, bytes) = group(session, first, texts);
-        proxy.submit(&group, bytes, reply, Nanos::from_millis(at), Nanos(0));
+        proxy.submit(&group, bytes, reply, Terms::new(Nanos::from_millis(100 + at)), Nanos(0));
         receiver
-    }
-
-    fn items(texts: &[&str]) -> Bytes {
-        let mut out = BytesMut::new();
-        for text in texts {
-            put_item(&mut out, text.as_bytes());
-        }
-        out.freeze()
     }
 
     fn apply(table: &mut SessionTable, session: u64, first: u64, texts: &[&str]) {
@@ -460,7 +454,7 @@ mod tests {
         let mut lost = submit(&mut proxy, 8, 5, &["e"], 0);
         let open = SessionCommand::Open { session: 8, owner: 0, idle_ms: 5 }.to_group();
         let (reply, mut opened) = oneshot::channel();
-        proxy.submit(&parse(&open).unwrap(), open.clone(), reply, Nanos(0), Nanos(0));
+        proxy.submit(&parse(&open).unwrap(), open.clone(), reply, Terms::new(Nanos(0)), Nanos(0));
         proxy.on_no_session(8);
         assert_eq!(lost.try_recv().unwrap().unwrap(), GroupOutcome::NoSession);
         assert!(opened.try_recv().is_err());
@@ -477,9 +471,7 @@ mod tests {
         proxy.next_due();
         proxy.on_sent();
 
-        let limit = Nanos::from_millis(100);
-        assert_eq!(proxy.expire(Nanos::from_millis(99), limit, &Reason::TimedOut), 0);
-        assert_eq!(proxy.expire(Nanos::from_millis(101), limit, &Reason::NoLeader), 2);
+        assert_eq!([99, 101].map(|ms| proxy.expire(&expiry(ms))), [0, 2]);
         let failed = |receiver: &mut Receiver| receiver.try_recv().unwrap().unwrap_err();
         assert_eq!(failed(&mut sent), Failure::Unknown(Reason::NoLeader));
         assert_eq!(failed(&mut kept), Failure::Rejected(Reason::NoLeader));

@@ -1,0 +1,356 @@
+//! [`ClientState`]: all decisions of a [`super::Client`], without I/O and clocks.
+//!
+//! Requests, bytes and time go in; bytes, outcomes and the choice of a replica come out. The thread
+//! of a client (`driver.rs`) only moves these between it and a socket. The simulator moves them
+//! over its own network, so it runs the retries and the failover of production.
+
+use super::request::{ClientOptions, REQUESTS_MAX, Request, nanos};
+use super::session::{ClientSession, RETRY_AFTER};
+use super::wire::{ClientMessage, ReplicaMessage, VERSION, take_replica_message};
+use bytes::BytesMut;
+use quorate_consensus::flow::RetryTimeout;
+use quorate_consensus::{Nanos, NodeId};
+use quorate_replica::{Consistency, Failure, GroupOutcome, Reason};
+use std::collections::BTreeMap;
+
+/// Pause after all addresses have failed.
+const ROUND_PAUSE: Nanos = Nanos::from_millis(50);
+/// Minimum time between two switches to the leader.
+const MOVE_INTERVAL: Nanos = Nanos::from_millis(1_000);
+/// Maximum number of queries in flight.
+const QUERIES_IN_FLIGHT_MAX: usize = 512;
+/// Requests are encoded while fewer bytes than this are waiting for the socket.
+const OUT_BYTES: usize = 1 << 20;
+
+#[derive(Debug)]
+struct Query {
+    request: Request,
+    consistency: Consistency,
+    is_sent: bool,
+}
+
+/// Why a connection ends.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Disconnect {
+    /// The connection broke or the replica cannot serve: the next address follows.
+    Next(Reason),
+    /// The leader is, or may be, at the address with this index.
+    To(usize),
+    /// Another connection to the same replica takes over.
+    Upgrade,
+    /// The client is closed, and all requests are complete.
+    Close,
+}
+
+/// A client of a cluster. It has at most one connection, to the leader if that is known.
+///
+/// Its owner connects to [`ClientState::address`], and passes the greeting of the replica to
+/// [`ClientState::on_greeting`]. It then exchanges bytes until a method returns a [`Disconnect`],
+/// and calls [`ClientState::on_time`] every few milliseconds throughout.
+#[derive(Debug)]
+pub struct ClientState {
+    addresses: Vec<String>,
+    session: ClientSession,
+    /// By the ID of their message.
+    queries: BTreeMap<u64, Query>,
+    /// Limit of the queries in flight. It is halved by each that a replica rejects.
+    queries_max: usize,
+    /// No query is sent before this time. Every replica may reject them at once.
+    queries_from: Nanos,
+    /// Queries in flight whose callers have gone. The replica is yet to be told.
+    cancelled: Vec<u64>,
+    next_id: u64,
+    /// Replica ID at each address, once known.
+    nodes: Vec<Option<NodeId>>,
+    /// Index of the current address.
+    address: usize,
+    /// Number of connections in a row that have failed before their greeting.
+    failed_greetings: usize,
+    leader: Option<NodeId>,
+    moved_at: Option<Nanos>,
+    command_bytes_max: usize,
+    last_error: Reason,
+    /// The last input, or the first message in flight after it.
+    received_at: Nanos,
+    response_timeout: RetryTimeout,
+    is_closing: bool,
+}
+
+impl ClientState {
+    /// `session` is random. `options` must have an address.
+    #[must_use]
+    pub fn new(options: &ClientOptions, session: u64) -> Self {
+        let count = options.addresses.len();
+        Self {
+            addresses: options.addresses.clone(),
+            session: ClientSession::new(session, nanos(options.session_idle)),
+            queries: BTreeMap::new(),
+            queries_max: QUERIES_IN_FLIGHT_MAX,
+            queries_from: Nanos(0),
+            cancelled: Vec::new(),
+            next_id: 1,
+            nodes: vec![None; count],
+            address: session as usize % count,
+            failed_greetings: 0,
+            leader: None,
+            moved_at: None,
+            command_bytes_max: usize::MAX,
+            last_error: Reason::Remote("no replica is reachable".into()),
+            received_at: Nanos(0),
+            response_timeout: RetryTimeout::new(nanos(options.response_timeout)),
+            is_closing: false,
+        }
+    }
+
+    /// Takes a request, or rejects it if too many wait.
+    pub fn submit(&mut self, request: Request) {
+        if self.session.len() + self.queries.len() >= REQUESTS_MAX {
+            return request.end(Err(Failure::Rejected(Reason::Busy)));
+        }
+        match request.query {
+            None => self.session.submit(request),
+            Some(consistency) => {
+                self.queries.insert(self.next_id, Query { request, consistency, is_sent: false });
+                self.next_id += 1;
+            }
+        }
+    }
+
+    /// No further request will come.
+    pub fn close(&mut self) {
+        self.is_closing = true;
+    }
+
+    /// Whether the client is closed, and all requests are complete.
+    #[must_use]
+    pub fn is_done(&self) -> bool {
+        self.is_closing && self.session.len() == 0 && self.queries.is_empty()
+    }
+
+    /// The address of the current connection, or of the next one.
+    #[must_use]
+    pub fn address(&self) -> &str {
+        &self.addresses[self.address]
+    }
+
+    /// Takes the last message of a greeting, or the error in its place.
+    ///
+    /// # Errors
+    /// The connection is useless. The next one is due after this pause.
+    pub fn on_greeting(&mut self, greeting: Result<&ReplicaMessage, String>) -> Result<(), Nanos> {
+        let error = match greeting {
+            Ok(&ReplicaMessage::Welcome {
+                version: VERSION,
+                node,
+                leader,
+                command_bytes_max,
+                ..
+            }) => {
+                self.nodes[self.address] = Some(node);
+                self.leader = leader.or(self.leader);
+                self.command_bytes_max = command_bytes_max as usize;
+                self.failed_greetings = 0;
+                return Ok(());
+            }
+            Ok(ReplicaMessage::Outcome { outcome: Err(Failure::Rejected(why)), .. }) => {
+                why.to_string()
+            }
+            Ok(_) => "it has another version of the client protocol".into(),
+            Err(error) => error,
+        };
+
+        self.last_error = Reason::Remote(format!("{}: {error}", self.address()));
+        self.address = (self.address + 1) % self.nodes.len();
+        self.failed_greetings += 1;
+        let has_tried_all = self.failed_greetings.is_multiple_of(self.nodes.len());
+        Err(if has_tried_all { ROUND_PAUSE } else { Nanos(0) })
+    }
+
+    /// Appends the messages that are due to `out`, which holds the bytes that are not sent yet.
+    /// Returns whether the connection should end. With [`Disconnect::Close`], `out` is sent first.
+    pub fn poll_transmit(&mut self, out: &mut BytesMut, now: Nanos) -> Option<Disconnect> {
+        if self.is_done() {
+            // If this is lost, the session expires.
+            ClientMessage::Group { id: self.next_id, group: self.session.close() }.encode(out);
+            return Some(Disconnect::Close);
+        }
+        if !self.is_in_flight() {
+            // The response timeout starts with the first request in flight.
+            self.received_at = now;
+        }
+
+        for id in self.cancelled.drain(..) {
+            ClientMessage::Cancel { id }.encode(out);
+        }
+        while out.len() < OUT_BYTES
+            && let Some(group) = self.session.next_group(self.next_id, self.command_bytes_max, now)
+        {
+            ClientMessage::Group { id: self.next_id, group }.encode(out);
+            self.next_id += 1;
+        }
+        if now >= self.queries_from {
+            self.put_queries(out, now);
+        }
+
+        if !self.is_in_flight() {
+            return self.leader_address(now).map(Disconnect::To);
+        }
+        if now.since(self.received_at) < self.response_timeout.get() {
+            return None;
+        }
+        // The next replica gets all requests again. If the cluster is slow, that makes it slower.
+        self.response_timeout.back_off();
+        Some(Disconnect::Next(Reason::TimedOut))
+    }
+
+    fn put_queries(&mut self, out: &mut BytesMut, now: Nanos) {
+        let in_flight = self.queries.values().filter(|query| query.is_sent).count();
+        let waiting = self.queries.iter_mut().filter(|(_, query)| !query.is_sent);
+        for (&id, query) in waiting.take(self.queries_max.saturating_sub(in_flight)) {
+            if out.len() >= OUT_BYTES {
+                break;
+            }
+            query.is_sent = true;
+            let Query { request, consistency, .. } = query;
+            let left_ms = request.deadline.since(now).0.div_ceil(1_000_000);
+            let timeout_ms = u32::try_from(left_ms).unwrap_or(u32::MAX);
+            let item = request.item.clone();
+            ClientMessage::Query { id, consistency: *consistency, timeout_ms, item }.encode(out);
+        }
+    }
+
+    /// Where an idle client should look for the leader; `None` if it should stay.
+    fn leader_address(&self, now: Nanos) -> Option<usize> {
+        let leader = self.leader?;
+        let has_just_moved = self.moved_at.is_some_and(|at| now.since(at) < MOVE_INTERVAL);
+        if has_just_moved || self.nodes[self.address] == Some(leader) {
+            return None;
+        }
+        let known = self.nodes.iter().position(|node| *node == Some(leader));
+        // Otherwise the leader may be at an address that has not replied yet. The search continues
+        // behind the current one, since some never reply: hosts without the shard, for example.
+        let mut others = (self.address..self.nodes.len()).chain(0..self.address);
+        known.or_else(|| others.find(|other| self.nodes[*other].is_none()))
+    }
+
+    fn is_in_flight(&self) -> bool {
+        self.session.is_in_flight() || self.queries.values().any(|query| query.is_sent)
+    }
+
+    /// Further bytes have arrived. Takes the whole messages off `incoming`, and returns whether the
+    /// connection should end.
+    pub fn on_input(&mut self, incoming: &mut BytesMut, now: Nanos) -> Option<Disconnect> {
+        self.response_timeout.on_reply(now.since(self.received_at));
+        self.received_at = now;
+        loop {
+            let failed = match take_replica_message(incoming) {
+                Ok(None) => return None,
+                Ok(Some(ReplicaMessage::Outcome { id, leader, stamp_ms, outcome })) => {
+                    self.leader = leader;
+                    if outcome.is_ok() {
+                        self.last_error = Reason::TimedOut;
+                    }
+                    if self.queries.contains_key(&id) {
+                        self.on_query_outcome(id, outcome, now)
+                    } else {
+                        self.session.on_outcome(id, outcome, stamp_ms, now)
+                    }
+                }
+                Ok(Some(ReplicaMessage::Welcome { command_bytes_max, .. })) => {
+                    self.command_bytes_max = command_bytes_max as usize;
+                    None
+                }
+                Ok(Some(_)) | Err(_) => Some(Reason::Malformed),
+            };
+            match failed {
+                None => {}
+                // Every other replica would answer the same.
+                Some(reason @ (Reason::Busy | Reason::Privileged)) => self.last_error = reason,
+                Some(reason) => return Some(Disconnect::Next(reason)),
+            }
+        }
+    }
+
+    /// Queries have no side effects: one that this replica could not run is retried until its
+    /// deadline. Returns the reason for that.
+    fn on_query_outcome(
+        &mut self,
+        id: u64,
+        outcome: Result<GroupOutcome, Failure>,
+        now: Nanos,
+    ) -> Option<Reason> {
+        let query = self.queries.get_mut(&id)?;
+        let length = query.request.item.len();
+        let limit = self.command_bytes_max;
+        let outcome = match outcome {
+            Ok(GroupOutcome::Applied(items)) => {
+                self.queries_max = QUERIES_IN_FLIGHT_MAX.min(self.queries_max + 1);
+                Ok(items)
+            }
+            // The reply is too long for a frame, and would be again.
+            Ok(_) => Err(Failure::Rejected(Reason::ReplyDropped)),
+            // It would fail at each other replica, too, and cost each the same work.
+            Err(failure @ Failure::Rejected(Reason::QueryFailed(_))) => Err(failure),
+            Err(_) if length > limit => Err(Failure::Rejected(Reason::TooLarge { length, limit })),
+            Err(Failure::Rejected(reason) | Failure::Unknown(reason)) => {
+                query.is_sent = false;
+                self.queries_from = now + RETRY_AFTER;
+                self.queries_max = (self.queries_max / 2).max(1);
+                return Some(reason);
+            }
+        };
+        self.queries.remove(&id)?.request.end(outcome);
+        None
+    }
+
+    /// The connection has ended. What was in flight is sent again over the next one.
+    pub fn on_disconnect(&mut self, disconnect: Disconnect, now: Nanos) {
+        self.session.on_connection_lost();
+        self.cancelled.clear();
+        for query in self.queries.values_mut() {
+            query.is_sent = false;
+        }
+        match disconnect {
+            Disconnect::Next(reason) => {
+                self.last_error = reason;
+                self.address = (self.address + 1) % self.nodes.len();
+            }
+            Disconnect::To(address) => {
+                self.moved_at = Some(now);
+                self.address = address;
+            }
+            Disconnect::Upgrade | Disconnect::Close => {}
+        }
+    }
+
+    /// Fails the requests whose deadline has come, and forgets queries without a caller.
+    pub fn on_time(&mut self, now: Nanos) {
+        let why = match &self.last_error {
+            Reason::Busy | Reason::TimedOut => Reason::TimedOut,
+            reason => reason.clone(),
+        };
+        self.session.expire(now, &why);
+
+        // A reply that arrives later is ignored.
+        let has_ended =
+            |query: &Query| now >= query.request.deadline || query.request.is_abandoned();
+        for (id, query) in self.queries.extract_if(.., |_, query| has_ended(query)) {
+            self.cancelled.extend(query.is_sent.then_some(id));
+            query.request.end(Err(Failure::Rejected(why.clone())));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_search_for_the_leader_passes_an_address_that_never_replies() {
+        let options = ClientOptions::new(["without the shard", "follower", "leader"]);
+        let mut state = ClientState::new(&options, 1);
+        state.nodes[1] = Some(NodeId(2));
+        state.leader = Some(NodeId(3));
+        assert_eq!(state.leader_address(Nanos(0)), Some(2));
+    }
+}

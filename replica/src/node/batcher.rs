@@ -1,0 +1,343 @@
+//! [`Batcher`] builds the values that a leader proposes.
+//!
+//! It reads no other part of the replica. The turn states what may be proposed, and proposes what
+//! it gets (`proposals.rs`).
+
+use super::sessions::{Moment, Sessions};
+use crate::arena;
+use crate::state::resolution::count_unresolved;
+use bytes::{Bytes, BytesMut};
+use quorate_consensus::batch::{BATCH_HEADER_BYTES, take_group};
+use quorate_consensus::{Ballot, Payload, Slot, Value, ValueKind};
+use quorate_transport::integrity::crc32c;
+use std::collections::VecDeque;
+
+/// Maximum size of all forwarded commands: the windows of several followers. Further ones are
+/// dropped; their follower detects the gap and sends them again.
+const FORWARDED_BYTES_MAX: usize = 96 << 20;
+
+/// The commands that wait at a leader, and its batch under construction.
+#[derive(Default)]
+pub(crate) struct Batcher {
+    /// Groups that followers have forwarded, and their size.
+    forwarded: VecDeque<Bytes>,
+    forwarded_bytes: usize,
+    buffer: BytesMut,
+    /// Newest time stamp that this replica assigned as leader, in milliseconds since 1970.
+    stamp_ms: u64,
+    /// Recognizes commands that the leader resolves before it proposes them (rule S13).
+    is_unresolved: Option<fn(&[u8]) -> bool>,
+    /// The next batch, if it has such a command. No other may overtake it.
+    held: Option<Held>,
+    /// Whether the last batch was held.
+    was_held: bool,
+    /// Whether the last batch was one of the epoch.
+    was_of_epoch: bool,
+    /// Number of batches for which sources have competed.
+    turns: usize,
+}
+
+/// What the next batch may contain.
+pub(super) struct Allowance<'a> {
+    pub(super) at: Moment,
+    /// The ballot under which this replica leads.
+    pub(super) leads: Option<Ballot>,
+    /// The batch is about this long at most. With 0 it has only its time stamp.
+    pub(super) bytes_max: usize,
+    /// Groups that precede all others.
+    pub(super) prefix: &'a [u8],
+}
+
+/// A batch that was built.
+pub(super) struct Batch {
+    /// `None` if it is held.
+    pub(super) value: Option<Value>,
+    pub(super) commands: u64,
+}
+
+/// Where commands wait for a batch.
+#[derive(Clone, Copy)]
+enum Source {
+    Local,
+    Followers,
+    Proxy,
+}
+
+/// A batch that is not proposed yet. It is lost with the leadership, as a proposed one may be.
+enum Held {
+    /// It waits until all earlier slots are applied.
+    Waiting(Value),
+    /// A task has a copy of it.
+    Resolving(Value),
+    /// `resolved` may be proposed for `slot`, and for no other one.
+    Resolved { original: Value, resolved: Value, slot: Slot },
+}
+
+impl Batcher {
+    pub(super) fn new(is_unresolved: Option<fn(&[u8]) -> bool>) -> Self {
+        Self { is_unresolved, ..Self::default() }
+    }
+
+    /// Takes whole groups of another sender. Returns false if there is no room for them.
+    pub(super) fn take_forwarded(&mut self, groups: Bytes) -> bool {
+        let has_room = self.forwarded_bytes + groups.len() <= FORWARDED_BYTES_MAX;
+        if has_room {
+            self.forwarded_bytes += groups.len();
+            self.forwarded.push_back(groups);
+        }
+        has_room
+    }
+
+    #[inline]
+    pub(super) fn has_forwarded(&self) -> bool {
+        !self.forwarded.is_empty()
+    }
+
+    #[inline]
+    pub(super) fn stamp_ms(&self) -> u64 {
+        self.stamp_ms
+    }
+
+    /// Drops what belongs to a leadership: forwarded commands are their senders' to send again. A
+    /// time stamp above `applied_ms` may be lost, and must not count as covering a deadline.
+    pub(super) fn on_leader_change(&mut self, applied_ms: u64) {
+        self.forwarded.clear();
+        self.forwarded_bytes = 0;
+        self.held = None;
+        self.stamp_ms = self.stamp_ms.min(applied_ms);
+    }
+
+    /// Builds a batch. Its commands count as sent from now on.
+    #[inline]
+    pub(super) fn next(&mut self, sessions: &mut Sessions, allowed: &Allowance<'_>) -> Batch {
+        // Rule T1.
+        self.stamp_ms = self.stamp_ms.max(allowed.at.stamp_ms);
+        let at = Moment { stamp_ms: self.stamp_ms, ..allowed.at };
+        // The commands of the epoch have batches of their own, and take turns with the others.
+        let has_others =
+            || sessions.local.is_due() || sessions.proxy.is_due() || self.has_forwarded();
+        self.was_of_epoch = sessions.epochs.is_due() && !(self.was_of_epoch && has_others());
+
+        let (mut bytes, commands) = if allowed.bytes_max == 0 {
+            (self.finish(), 0)
+        } else if self.was_of_epoch
+            && let Some(session) = sessions.epochs.leading(allowed.leads)
+        {
+            self.put(&[]);
+            let taken = session.take_due(&mut self.buffer, allowed.bytes_max, at);
+            session.on_sent(taken, at.now);
+            (self.finish(), taken.commands.into())
+        } else {
+            self.gather(sessions, allowed.bytes_max, at)
+        };
+        if !allowed.prefix.is_empty() {
+            let (stamp, groups) = bytes.split_at(BATCH_HEADER_BYTES);
+            bytes = [stamp, allowed.prefix, groups].concat().into();
+        }
+
+        let value = Value { kind: ValueKind::Commands, checksum: crc32c(&bytes), bytes };
+        self.was_held = self.is_unresolved.is_some_and(|it| count_unresolved(&value, it) > 0);
+        if self.was_held {
+            self.held = Some(Held::Waiting(value));
+            return Batch { value: None, commands };
+        }
+        Batch { value: Some(value), commands }
+    }
+
+    /// Collects groups of the local session, of followers and of remote clients. The three take
+    /// turns to be first, so that none starves. Returns the batch and its number of commands.
+    #[inline]
+    fn gather(&mut self, sessions: &mut Sessions, bytes_max: usize, at: Moment) -> (Payload, u64) {
+        let Sessions { local, proxy, .. } = sessions;
+        let mut all = [Source::Local, Source::Followers, Source::Proxy];
+        let mut sources = &all[..1];
+        if self.has_forwarded() || proxy.is_due() {
+            self.turns += 1;
+            all.rotate_left(self.turns % 3);
+            sources = &all;
+        }
+
+        let mut commands = 0;
+        for source in sources {
+            match source {
+                Source::Local if !local.is_due() => {}
+                Source::Local => {
+                    if self.buffer.is_empty()
+                        && let Some((bytes, taken)) = local.take_in_place(at)
+                    {
+                        local.on_sent(taken, at.now);
+                        return (bytes.into(), taken.commands.into());
+                    }
+                    if self.has_room(local.due_bytes(), bytes_max) {
+                        let room = bytes_max.saturating_sub(self.buffer.len());
+                        self.put(&[]);
+                        let taken = local.take_due(&mut self.buffer, room, at);
+                        local.on_sent(taken, at.now);
+                        commands += u64::from(taken.commands);
+                    }
+                }
+                Source::Followers => {
+                    while self
+                        .forwarded
+                        .front()
+                        .is_some_and(|it| self.has_room(it.len(), bytes_max))
+                        && let Some(groups) = self.forwarded.pop_front()
+                    {
+                        self.forwarded_bytes -= groups.len();
+                        self.put(&groups);
+                        let mut rest = &groups[..];
+                        while let Some(group) = take_group(&mut rest) {
+                            commands += u64::from(group.header.count);
+                        }
+                    }
+                }
+                Source::Proxy => {
+                    while let Some((group, count)) = proxy.next_due()
+                        && self.has_room(group.len(), bytes_max)
+                    {
+                        self.put(&group);
+                        proxy.on_sent();
+                        commands += u64::from(count);
+                    }
+                }
+            }
+        }
+        (self.finish(), commands)
+    }
+
+    /// Appends groups to the batch, behind its time stamp.
+    #[inline(always)]
+    fn put(&mut self, groups: &[u8]) {
+        let is_first = self.buffer.is_empty();
+        arena::reserve(&mut self.buffer, usize::from(is_first) * BATCH_HEADER_BYTES + groups.len());
+        if is_first {
+            self.buffer.extend_from_slice(&self.stamp_ms.to_le_bytes());
+        }
+        self.buffer.extend_from_slice(groups);
+    }
+
+    #[inline]
+    fn finish(&mut self) -> Payload {
+        if self.buffer.is_empty() {
+            self.put(&[]);
+        }
+        arena::take_payload(&mut self.buffer)
+    }
+
+    /// Whether `length` more bytes fit the batch. An empty batch accepts any length.
+    fn has_room(&self, length: usize, bytes_max: usize) -> bool {
+        self.buffer.len() <= BATCH_HEADER_BYTES || self.buffer.len() + length <= bytes_max
+    }
+}
+
+/// Rule S13. `is_caught_up` states whether this replica has applied all slots that it has proposed.
+impl Batcher {
+    #[inline]
+    pub(super) fn is_holding(&self) -> bool {
+        self.held.is_some()
+    }
+
+    /// Whether a batch may be built. One held batch is usually followed by another, which would
+    /// wait for the earlier slots anyway, and could take no later commands.
+    #[inline]
+    pub(super) fn can_build(&self, is_caught_up: bool) -> bool {
+        self.held.is_none() && (!self.was_held || is_caught_up)
+    }
+
+    /// Whether the state machine can resolve the held batch now.
+    #[inline]
+    pub(super) fn is_resolution_due(&self, is_caught_up: bool) -> bool {
+        matches!(self.held, Some(Held::Waiting(_))) && is_caught_up
+    }
+
+    /// A copy of the held batch for the state machine, if its resolution is due.
+    pub(super) fn begin_resolution(&mut self, is_caught_up: bool) -> Option<Value> {
+        let is_due = self.is_resolution_due(is_caught_up);
+        let Held::Waiting(batch) = self.held.take_if(|_| is_due)? else { return None };
+        self.held = Some(Held::Resolving(batch.clone()));
+        Some(batch)
+    }
+
+    /// The state machine has resolved the batch for `slot`.
+    pub(super) fn on_resolved(&mut self, resolved: Value, slot: Slot) {
+        // A change of the leader has dropped it otherwise.
+        if let Some(Held::Resolving(original)) = &self.held {
+            self.held = Some(Held::Resolved { original: original.clone(), resolved, slot });
+        }
+    }
+
+    #[inline]
+    pub(super) fn has_resolved(&self) -> bool {
+        matches!(self.held, Some(Held::Resolved { .. }))
+    }
+
+    /// The resolved batch, if it was resolved for `next_slot`.
+    #[cold]
+    pub(super) fn take_resolved(&mut self, next_slot: Slot) -> Option<Value> {
+        let has_resolved = self.has_resolved();
+        let Held::Resolved { original, resolved, slot } = self.held.take_if(|_| has_resolved)?
+        else {
+            return None;
+        };
+        if next_slot == slot {
+            return Some(resolved);
+        }
+        // A configuration has taken the slot. Until that is chosen, a later leader could put
+        // something else before the batch.
+        self.held = Some(Held::Waiting(original));
+        None
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a failed unwrap is a failed test")]
+mod tests {
+    use super::*;
+    use crate::node::sessions::fixtures::{self, at, items};
+    use quorate_consensus::Nanos;
+    use quorate_consensus::batch::GroupHeader;
+
+    /// A group of 42 bytes with one command.
+    fn group(command: &str) -> Bytes {
+        let mut group = BytesMut::new();
+        GroupHeader::new(7, 1, 1, 2).encode(&mut group);
+        group.extend_from_slice(&items(&[command]));
+        group.freeze()
+    }
+
+    fn next(batcher: &mut Batcher, ms: u64, bytes_max: usize) -> Option<Value> {
+        let mut sessions = fixtures::sessions();
+        sessions.local.on_opened(Nanos(0));
+        let allowed = Allowance { at: at(ms), leads: None, bytes_max, prefix: &[] };
+        batcher.next(&mut sessions, &allowed).value
+    }
+
+    // Rule T1.
+    #[test]
+    fn batches_have_increasing_time_stamps_and_respect_the_size_limit() {
+        let mut batcher = Batcher::default();
+        assert!(["a", "b", "c"].map(group).into_iter().all(|it| batcher.take_forwarded(it)));
+
+        let batches = [(700, 100), (700, 0), (600, 1)];
+        let batches = batches.map(|(ms, bytes)| next(&mut batcher, ms, bytes).unwrap().bytes);
+        assert_eq!(batches.each_ref().map(|batch| batch.len()), [8 + 84, 8, 8 + 42]);
+        assert!(batches.iter().all(|batch| batch[..8] == 700u64.to_le_bytes()));
+        assert!(!batcher.has_forwarded());
+    }
+
+    // Rule S13.
+    #[test]
+    fn a_batch_is_resolved_again_if_its_slot_was_taken() {
+        let mut batcher = Batcher::new(Some(|command| command == b"s"));
+        batcher.take_forwarded(group("s"));
+        assert!(next(&mut batcher, 1, 100).is_none() && !batcher.can_build(true));
+        assert!(batcher.begin_resolution(false).is_none());
+
+        for (slot, is_proposed) in [(5, false), (6, true)] {
+            let batch = batcher.begin_resolution(true).unwrap();
+            batcher.on_resolved(batch, Slot(slot));
+            assert_eq!(batcher.take_resolved(Slot(6)).is_some(), is_proposed);
+        }
+        assert!(batcher.can_build(true));
+    }
+}

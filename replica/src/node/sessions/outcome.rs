@@ -1,0 +1,68 @@
+//! What a task collects while it applies a value, for the sessions of this replica.
+
+use crate::state::replicated_state::{AppliedCommands, Outcomes};
+use quorate_consensus::ReplyPayload;
+use quorate_consensus::batch::{GroupHeader, SessionCommand};
+use quorate_consensus::session::SessionTable;
+
+/// What clients learn of an applied value.
+pub(crate) enum Outcome {
+    Applied {
+        session: u64,
+        first: u64,
+        count: u32,
+        duplicates: u32,
+        replies: ReplyPayload,
+    },
+    /// All commands of the group had been applied before, or it is a probe behind such commands.
+    Duplicate(GroupHeader),
+    /// The session table contains the replies, or this one does, if the session may be closed.
+    Recorded(u64, Option<Box<SessionTable>>),
+    /// Commands from this sequence number on were deferred. The table is as for `Recorded`.
+    Deferred(GroupHeader, u64, Option<Box<SessionTable>>),
+    Gap(GroupHeader, u64),
+    NoSession(u64),
+    SessionCommand(SessionCommand),
+}
+
+impl Outcomes for Vec<Outcome> {
+    fn on_applied(&mut self, commands: &AppliedCommands<'_>) {
+        let AppliedCommands { session, first, count, duplicates, replies } = *commands;
+        let replies = replies.clone();
+        self.push(Outcome::Applied { session, first, count, duplicates, replies });
+    }
+
+    fn on_duplicate(&mut self, group: &GroupHeader) {
+        self.push(Outcome::Duplicate(*group));
+    }
+
+    fn on_recorded(&mut self, session: u64, _: &SessionTable) {
+        self.push(Outcome::Recorded(session, None));
+    }
+
+    fn before_session_commands(&mut self, sessions: &SessionTable) {
+        for outcome in self {
+            if let Outcome::Recorded(session, kept @ None)
+            | Outcome::Deferred(GroupHeader { session, .. }, _, kept @ None) = outcome
+            {
+                *kept = Some(Box::new(sessions.only([*session])));
+            }
+        }
+    }
+
+    fn on_gap(&mut self, group: &GroupHeader, expected: u64) {
+        self.push(Outcome::Gap(*group, expected));
+    }
+
+    fn on_deferred(&mut self, group: &GroupHeader, expected: u64) {
+        self.push(Outcome::Deferred(*group, expected, None));
+    }
+
+    fn on_no_session(&mut self, session: u64) {
+        self.push(Outcome::NoSession(session));
+    }
+
+    fn on_session_command(&mut self, command: SessionCommand) {
+        self.push(Outcome::SessionCommand(command));
+    }
+}

@@ -1,0 +1,142 @@
+//! Job queues. A pop that takes effect without a reply loses its job. `docs/queues.md` allows that
+//! only for one that was sent before its replica noticed a fault. So a worker may lose one job at a
+//! replica, and another only after that replica has answered somebody: it may just be slow.
+
+use crate::client::{Client, Outcome, Reply};
+use crate::counters::PATIENCE;
+use crate::world::World;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// The jobs of one list.
+pub(crate) struct Queue {
+    key: String,
+    next_job: Cell<i64>,
+    /// Jobs whose push was acknowledged, and those whose push was rejected.
+    pushed: RefCell<BTreeSet<i64>>,
+    rejected: RefCell<BTreeSet<i64>>,
+    received: RefCell<BTreeSet<i64>>,
+    /// When a worker last received one.
+    received_at: Cell<Duration>,
+    /// The workers that may have lost a job, each with its [`Client::asked`].
+    excuses: RefCell<BTreeSet<(usize, (usize, u64))>>,
+}
+
+impl Queue {
+    pub(crate) fn new(key: String) -> Self {
+        let [pushed, rejected, received] = Default::default();
+        Self {
+            key,
+            next_job: Cell::new(0),
+            pushed,
+            rejected,
+            received,
+            received_at: Cell::default(),
+            excuses: RefCell::default(),
+        }
+    }
+
+    async fn push(&self, client: &mut Client, count: i64) {
+        let first = self.next_job.replace(self.next_job.get() + count);
+        let jobs: Vec<_> = (first..first + count).map(|job| job.to_string()).collect();
+        match client.ask(&format!("LPUSH {} {}", self.key, jobs.join(" "))).await {
+            Outcome::Reply(_) => self.pushed.borrow_mut().extend(first..first + count),
+            Outcome::Rejected => self.rejected.borrow_mut().extend(first..first + count),
+            Outcome::Unknown | Outcome::Lost => {}
+        }
+    }
+
+    fn receive(&self, world: &World, job: i64) {
+        self.received_at.set(world.now());
+        if !self.received.borrow_mut().insert(job) {
+            world.fail(format!("job {job} of {} was delivered twice", self.key));
+        }
+    }
+
+    /// Keeps a backlog, so that every pop finds a job.
+    pub(crate) async fn keep_full(&self, world: &Rc<World>) {
+        let mut client = Client::new(world, "producer".into(), PATIENCE);
+        self.push(&mut client, 100).await;
+        while world.think(500).await {
+            self.push(&mut client, 10).await;
+        }
+    }
+
+    /// Pops all the time. It gives up a pop after two seconds, as redis-py does, and tries again.
+    pub(crate) async fn work_busily(&self, world: &Rc<World>, index: usize) {
+        let mut client = Client::new(world, format!("busy worker {index}"), Duration::from_secs(2));
+        while world.think(200).await {
+            let pop = world.pick(&["BRPOP K 1", "RPOP K"]).replace("K", &self.key);
+            match client.ask(&pop).await {
+                Outcome::Reply(reply) if let Some(job) = reply.number() => self.receive(world, job),
+                Outcome::Reply(_) | Outcome::Rejected => {}
+                Outcome::Unknown | Outcome::Lost => {
+                    self.excuses.borrow_mut().insert((index, client.asked));
+                }
+            }
+        }
+    }
+
+    /// Pushes jobs only during outages, after they have begun and just before they end. The worker
+    /// of this queue has nothing in flight when one begins.
+    pub(crate) async fn fill_during_outages(&self, world: &Rc<World>) {
+        let mut done = BTreeSet::new();
+        while world.think(20).await {
+            let Some(outage) = world.outages.borrow().last().cloned() else { continue };
+            let times =
+                [outage.from + Duration::from_secs(1), outage.until - Duration::from_millis(300)];
+            let is_due = times.into_iter().any(|at| at <= world.now() && done.insert(at));
+            if is_due && outage.spares_a_majority() {
+                let mut client = Client::new(world, "producer for idle workers".into(), PATIENCE);
+                client.begin_at(outage.victims[0] + 1);
+                self.push(&mut client, 2).await;
+            }
+
+            // A job that is pushed a second into the outage must not wait for its end.
+            let waits = !self.pushed.borrow().is_subset(&self.received.borrow());
+            let is_quiet = self.received_at.get() < outage.from;
+            if waits && is_quiet && world.is_overdue(outage.from + Duration::from_secs(1)) {
+                world.fail(format!("the worker of {} has not found the majority", self.key));
+            }
+        }
+    }
+
+    /// Waits for jobs without any timeout, and takes a second for each.
+    pub(crate) async fn work_idly(&self, world: &Rc<World>) {
+        let mut client =
+            Client::new(world, format!("worker of {}", self.key), Duration::from_secs(3_600));
+        loop {
+            let outcome = client.ask(&format!("BRPOP {} 0", self.key)).await;
+            if let Outcome::Reply(reply) = outcome
+                && let Some(job) = reply.number()
+            {
+                self.receive(world, job);
+                world.count("jobs of idle workers");
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        }
+    }
+
+    /// Accounts for every job, after all workers have ended.
+    pub(crate) async fn check(&self, world: &Rc<World>) {
+        let mut client = Client::new(world, "checker".into(), PATIENCE);
+        let left = client.insist(&format!("LRANGE {} 0 -1", self.key)).await;
+        for job in left.elements().iter().filter_map(Reply::number) {
+            self.receive(world, job);
+        }
+
+        let received = self.received.take();
+        if let Some(job) = self.rejected.take().intersection(&received).next() {
+            world.fail(format!("job {job} of {} was rejected, and exists", self.key));
+        }
+        let lost = self.pushed.take().difference(&received).count();
+        let allowed = self.excuses.take().len();
+        (0..lost).for_each(|_| world.count("jobs lost by pops in flight"));
+        if lost > allowed {
+            world
+                .fail(format!("{lost} jobs of {} are lost, by {allowed} pops in flight", self.key));
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! One process of the server, put together as `quorate serve` does, but without sockets.
+
+use quorate::{BytesMut, Handle, NodeId, StateMachine};
+use quorate_resp::pubsub::{self, Broker, Dispatcher};
+use quorate_resp::scripts::Runner;
+use quorate_resp::{Connection, Session, Settings, Statistics};
+use quorate_server::config::OnFollower;
+use quorate_server::node::backend::ReplicaBackend;
+use quorate_server::node::health::{Checked, Health};
+use quorate_server::node::machine::{Keyspace, KvMachine};
+use quorate_sim::Cluster;
+use quorate_store::{Command, Limits};
+use std::sync::Arc;
+use tokio::io::DuplexStream;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+/// The name of the service for Sentinel.
+pub(crate) const NAME: &str = "mymaster";
+
+/// What a process has before its replica runs.
+pub(crate) struct Parts {
+    keyspace: Arc<Keyspace>,
+    broker: Arc<Broker>,
+    dispatcher: Dispatcher,
+}
+
+/// The state machine of a new process, and the other ends of it.
+pub(crate) fn machine() -> (Box<dyn StateMachine>, Parts) {
+    let (publisher, dispatcher) = pubsub::new();
+    let broker = publisher.broker();
+    let runner = Runner::new(&Settings::default(), Arc::clone(&broker), &[crate::SCRIPT_WORKER]);
+    let machine = KvMachine::new(Limits::default()).with_publisher(publisher).with_runner(runner);
+    let parts = Parts { keyspace: machine.keyspace(), broker, dispatcher };
+    (Box::new(machine), parts)
+}
+
+/// A process that runs. Dropping it ends its tasks, as a crash would.
+pub(crate) struct Server {
+    /// The number of the process in the [`Cluster`].
+    pub(crate) process: u64,
+    backend: ReplicaBackend,
+    settings: Arc<Settings>,
+    statistics: Arc<Statistics>,
+    /// They are dropped before `shutdown`, which would wake them in a random order.
+    tasks: JoinSet<()>,
+    shutdown: watch::Sender<bool>,
+    accepted: u64,
+}
+
+impl Server {
+    pub(crate) fn start(process: u64, handle: Handle, parts: Parts) -> Self {
+        // The port of a client address is the index of its replica.
+        let address = |index: usize| (NodeId(index as u16 + 1), format!("host:{index}"));
+        let members = (0..Cluster::REPLICAS).map(address).collect();
+        let health = Health::new(handle, parts.keyspace, Checked::default());
+        let backend = ReplicaBackend::new(health, OnFollower::Forward, members, parts.broker);
+
+        let mut initialize = BytesMut::new();
+        Command::Initialize { hash_key: [process, 1], memory_max: 0 }.encode(&mut initialize);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(parts.dispatcher.run());
+        tasks.spawn(backend.clone().run_background(NAME.into(), initialize.freeze()));
+        Self {
+            process,
+            backend,
+            settings: Arc::default(),
+            statistics: Arc::default(),
+            shutdown: watch::Sender::new(false),
+            tasks,
+            accepted: 0,
+        }
+    }
+
+    /// Opens a connection that carries at most `buffer_bytes` at a time.
+    pub(crate) fn accept(&mut self, buffer_bytes: usize) -> DuplexStream {
+        let (client, socket) = tokio::io::duplex(buffer_bytes);
+        self.accepted += 1;
+        let statistics = Arc::clone(&self.statistics);
+        let session = Session::new(self.accepted, None, statistics, Arc::clone(&self.settings));
+        let backend = self.backend.clone();
+        let connection = Connection::new(socket, backend, session, self.shutdown.subscribe());
+        self.tasks.spawn(async { drop(connection.serve().await) });
+        client
+    }
+
+    /// Whether one of its tasks has panicked.
+    pub(crate) fn has_panicked(&mut self) -> bool {
+        std::iter::from_fn(|| self.tasks.try_join_next()).any(|ended| ended.is_err())
+    }
+}

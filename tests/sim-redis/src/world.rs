@@ -1,0 +1,125 @@
+//! What the clients of a run share: the servers, the outages so far, and the verdict.
+
+use crate::server::Server;
+use quorate_sim::Cluster;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hasher};
+use std::time::Duration;
+use tokio::io::DuplexStream;
+use tokio::time::Instant;
+
+/// A client must get service again this soon, if a majority can give it.
+pub(crate) const RESUMED_WITHIN: Duration = Duration::from_secs(10);
+
+/// An outage, in time since the start of the run.
+#[derive(Clone, Debug)]
+pub(crate) struct Period {
+    pub(crate) from: Duration,
+    pub(crate) until: Duration,
+    /// The replicas that it hits.
+    pub(crate) victims: Vec<usize>,
+}
+
+impl Period {
+    pub(crate) fn spares_a_majority(&self) -> bool {
+        self.victims.len() == 1
+    }
+}
+
+/// The shared state of a run.
+pub(crate) struct World {
+    start: Instant,
+    pub(crate) servers: RefCell<[Option<Server>; Cluster::REPLICAS]>,
+    /// The number of commands that each replica has answered with a result.
+    pub(crate) results: [Cell<u64>; Cluster::REPLICAS],
+    /// The outages that have begun.
+    pub(crate) outages: RefCell<Vec<Period>>,
+    /// Whether the clients begin further requests.
+    pub(crate) is_active: Cell<bool>,
+    random: RefCell<fastrand::Rng>,
+    pub(crate) violation: RefCell<Option<String>>,
+    /// How often things have happened that a search should reach.
+    pub(crate) counts: RefCell<BTreeMap<&'static str, u64>>,
+    pub(crate) hasher: RefCell<DefaultHasher>,
+    is_traced: bool,
+}
+
+impl World {
+    pub(crate) fn new(seed: u64, is_traced: bool) -> Self {
+        Self {
+            start: Instant::now(),
+            servers: RefCell::default(),
+            results: Default::default(),
+            outages: RefCell::default(),
+            is_active: Cell::new(true),
+            random: RefCell::new(fastrand::Rng::with_seed(seed)),
+            violation: RefCell::default(),
+            counts: RefCell::default(),
+            hasher: RefCell::default(),
+            is_traced,
+        }
+    }
+
+    pub(crate) fn now(&self) -> Duration {
+        self.start.elapsed()
+    }
+
+    pub(crate) fn below(&self, bound: usize) -> usize {
+        self.random.borrow_mut().usize(..bound)
+    }
+
+    pub(crate) fn pick<T: Copy>(&self, choices: &[T]) -> T {
+        choices[self.below(choices.len())]
+    }
+
+    /// Waits for `mean_ms` on average. Returns whether the clients are still active.
+    pub(crate) async fn think(&self, mean_ms: usize) -> bool {
+        tokio::time::sleep(Duration::from_millis(self.below(2 * mean_ms) as u64)).await;
+        self.is_active.get()
+    }
+
+    pub(crate) fn log(&self, line: &str) {
+        let mut hasher = self.hasher.borrow_mut();
+        hasher.write(line.as_bytes());
+        hasher.write_u128(self.now().as_millis());
+        if self.is_traced {
+            println!("{:>7.3} {line}", self.now().as_secs_f64());
+        }
+    }
+
+    pub(crate) fn count(&self, name: &'static str) {
+        *self.counts.borrow_mut().entry(name).or_default() += 1;
+    }
+
+    pub(crate) fn fail(&self, what: String) {
+        self.log(&what);
+        self.violation.borrow_mut().get_or_insert(what);
+    }
+
+    /// A connection to `node`, if its process runs. Some of them split every request.
+    pub(crate) fn dial(&self, node: usize) -> Option<DuplexStream> {
+        let buffer_bytes = self.pick(&[23, 4 << 10, 4 << 10, 4 << 10]);
+        Some(self.servers.borrow_mut()[node].as_mut()?.accept(buffer_bytes))
+    }
+
+    /// A request has failed at `node`, or a connection to it has ended. That is a violation unless
+    /// an outage has hit that replica or a majority: an election must cost the others nothing.
+    pub(crate) fn on_failure(&self, node: usize, what: &str) {
+        let excuses = |outage: &Period| {
+            let is_hit = outage.victims.contains(&node) || !outage.spares_a_majority();
+            is_hit && self.now() < outage.until + RESUMED_WITHIN
+        };
+        if !self.outages.borrow().iter().any(excuses) {
+            self.fail(format!("replica {} could serve, but: {what}", node + 1));
+        }
+    }
+
+    /// Whether something that was due at `since` is overdue.
+    pub(crate) fn is_overdue(&self, since: Duration) -> bool {
+        let outages = self.outages.borrow();
+        let without_majority = outages.iter().filter(|outage| !outage.spares_a_majority());
+        let since = without_majority.map(|outage| outage.until).fold(since, Duration::max);
+        self.now() > since + RESUMED_WITHIN
+    }
+}

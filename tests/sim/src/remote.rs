@@ -1,0 +1,459 @@
+//! Remote clients: the library's own [`ClientState`] at one end of a simulated connection, and its
+//! [`Call`]s at the other.
+//!
+//! A connection delays its bytes, splits them anywhere, stalls and breaks. What a client has
+//! written to a connection that it has left may still arrive, much later. A client may sleep until
+//! its session has expired, and its session may be closed under it. The beginning of a session may
+//! arrive once more after its end.
+
+use crate::coverage::Row;
+use crate::machine::{Act, Command};
+use crate::random::Random;
+use crate::run::await_condition;
+use crate::shape::{MS, SessionsShape};
+use crate::transport::lock;
+use crate::world::{World, WorldEvent};
+use bytes::{Bytes, BytesMut};
+use quorate::ClientOptions;
+use quorate::client_protocol::{
+    Call, ClientMessage, ClientState, Disconnect, ReplicaMessage, Request, take_client_message,
+};
+use quorate_consensus::Nanos;
+use quorate_consensus::batch::{CONTROL_SESSION, SessionCommand, take_group};
+use quorate_replica::{Consistency, Failure, Handle, Pending, Reason};
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+/// The interval of [`ClientState::on_time`], as in the thread of a client.
+const TICK: u64 = 10 * MS;
+/// After this time a client gives up a replica that does not greet it.
+const CONNECT_TIMEOUT: u64 = 1_000 * MS;
+/// Requests that a client has in flight at most.
+const IN_FLIGHT_MAX: usize = 4;
+
+/// One direction of a connection: pieces, each with the time of its arrival.
+#[derive(Default)]
+struct Pipe {
+    pieces: VecDeque<(u64, Bytes)>,
+    arrived: BytesMut,
+}
+
+impl Pipe {
+    /// Returns whether further bytes have arrived.
+    fn advance(&mut self, now: u64) -> bool {
+        let before = self.arrived.len();
+        while let Some((_, piece)) = self.pieces.pop_front_if(|(at, _)| *at <= now) {
+            self.arrived.extend_from_slice(&piece);
+        }
+        self.arrived.len() > before
+    }
+}
+
+struct Connection {
+    node: usize,
+    /// The process that has accepted it.
+    epoch: u64,
+    requests: Pipe,
+    replies: Pipe,
+    calls: Vec<Call>,
+}
+
+enum Asked {
+    Write(Command),
+    Read(u8),
+}
+
+struct InFlight {
+    asked: Asked,
+    pending: Pending,
+    call: u64,
+    /// By the clock of the client.
+    deadline: Nanos,
+    /// Whether a connection has ended since it was submitted.
+    is_retried: bool,
+}
+
+/// A process with a client.
+pub(crate) struct Remote {
+    state: ClientState,
+    random: Random,
+    connection: Option<Connection>,
+    /// Connections that it has left. The replica may still read from them.
+    abandoned: Vec<Connection>,
+    /// It does nothing before this time: it waits for a connection, or sleeps.
+    idle_until: u64,
+    next_request_at: u64,
+    in_flight: Vec<InFlight>,
+    /// The numbers of its commands, in the order in which it has proposed them.
+    proposed: Vec<u32>,
+    /// The command that has opened its session, and the first group behind it.
+    beginning: Vec<Bytes>,
+    /// The most by which a replica's time was ahead of its own clock, in milliseconds.
+    lead_ms: i64,
+    /// Whether its session was closed with a request in flight.
+    is_cut: bool,
+}
+
+impl Remote {
+    pub(crate) fn new(nodes: usize, shape: &SessionsShape, mut random: Random) -> Self {
+        let mut options = ClientOptions::new((0..nodes).map(|node| node.to_string()));
+        options.session_idle = Duration::from_millis(shape.idle_ms);
+        options.response_timeout = Duration::from_nanos(shape.response_timeout);
+        Self {
+            state: ClientState::new(&options, random.word()),
+            random,
+            connection: None,
+            abandoned: Vec::new(),
+            idle_until: 0,
+            next_request_at: 0,
+            in_flight: Vec::new(),
+            proposed: Vec::new(),
+            beginning: Vec::new(),
+            lead_ms: i64::MIN,
+            is_cut: false,
+        }
+    }
+}
+
+impl World {
+    /// The clock of the clients. It runs no faster than that of any replica, as rule S15 assumes.
+    fn client_clock(&self) -> Nanos {
+        let rate = self.shape.rates.iter().copied().min().unwrap_or(1_000_000);
+        Nanos((u128::from(self.now) * u128::from(rate) / 1_000_000) as u64)
+    }
+
+    /// Lets a client and its connections do all that is due.
+    pub(crate) fn step_remote(&mut self, index: usize, is_tick: bool) {
+        let (Some(shape), Some(mut remote)) =
+            (self.shape.sessions.clone(), self.remotes.get_mut(index).and_then(Option::take))
+        else {
+            return;
+        };
+        // The faults of its connections end with the safety phase.
+        let shape = if self.clients_active { shape } else { shape.without_faults() };
+
+        self.serve_connections(index, &mut remote, &shape);
+        if self.now >= remote.idle_until {
+            if is_tick {
+                remote.state.on_time(self.client_clock());
+                self.send_requests(&mut remote, &shape);
+            }
+            self.exchange_bytes(index, &mut remote, &shape);
+            self.take_outcomes(&mut remote);
+        }
+
+        if is_tick {
+            self.schedule(self.now + TICK, WorldEvent::Remote { index, is_tick });
+        }
+        self.remotes[index] = Some(remote);
+        self.after_clients(Vec::new());
+    }
+
+    /// Follows a turn of `node`, which may have answered calls.
+    pub(crate) fn poll_remotes(&mut self, node: usize) {
+        for index in 0..self.remotes.len() {
+            let connection = self.remotes[index].as_ref().and_then(|it| it.connection.as_ref());
+            if connection.is_some_and(|it| it.node == node && !it.calls.is_empty()) {
+                self.step_remote(index, false);
+            }
+        }
+    }
+
+    fn send_requests(&mut self, remote: &mut Remote, shape: &SessionsShape) {
+        if !self.clients_active
+            || self.clients.requests >= self.shape.requests_max
+            || self.now < remote.next_request_at
+        {
+            return;
+        }
+        let random = &mut remote.random;
+        remote.next_request_at = self.now + random.exponential(self.shape.think_mean.max(TICK));
+        if !remote.in_flight.is_empty() && random.chance(shape.sleeps_ppm) {
+            // It continues when its session may have expired.
+            remote.idle_until =
+                self.now + random.between(shape.idle_ms, 2 * shape.idle_ms).min(4_000) * MS;
+        }
+
+        let count = random.pick(&[1, 1, 2, 3]).min(IN_FLIGHT_MAX - remote.in_flight.len());
+        for _ in 0..count {
+            let random = &mut remote.random;
+            let timeout = random.pick(&[30 * MS, self.shape.request_timeout, 10_000 * MS]);
+            let asked = if random.chance(self.shape.reads_ppm / 2) {
+                Asked::Read(self.clients.draw_key(&self.shape, random))
+            } else {
+                Asked::Write(self.clients.draw(&self.shape, random, 1))
+            };
+            self.submit(remote, asked, timeout);
+        }
+    }
+
+    fn submit(&mut self, remote: &mut Remote, asked: Asked, timeout: u64) {
+        let deadline = self.client_clock() + Nanos(timeout);
+        let (request, pending) = match &asked {
+            Asked::Write(command) => {
+                remote.proposed.push(command.number);
+                Request::new(&command.encode(), None, deadline)
+            }
+            Asked::Read(key) => Request::new(&[*key], Some(Consistency::Linearizable), deadline),
+        };
+        remote.state.submit(request);
+        self.clients.requests += 1;
+        let call = self.clients.tick();
+        remote.in_flight.push(InFlight { asked, pending, call, deadline, is_retried: false });
+    }
+
+    /// The process at `node` and its handle, unless it is down or paused.
+    fn listener(&self, node: usize) -> Option<(u64, Handle)> {
+        let replica = &self.replicas[node];
+        let process = replica.process.as_ref().filter(|_| !replica.paused)?;
+        Some((process.epoch, process.handle.clone()))
+    }
+
+    fn has_ended(&self, connection: &Connection) -> bool {
+        let process = self.replicas[connection.node].process.as_ref();
+        process.is_none_or(|process| process.epoch != connection.epoch)
+    }
+
+    /// What the thread of a client does.
+    fn exchange_bytes(&mut self, index: usize, remote: &mut Remote, shape: &SessionsShape) {
+        let now = self.client_clock();
+        let Some(connection) = &mut remote.connection else { return self.connect(remote) };
+
+        let mut disconnect = None;
+        if connection.replies.advance(self.now) {
+            disconnect = remote.state.on_input(&mut connection.replies.arrived, now);
+        }
+        let mut out = BytesMut::new();
+        disconnect = disconnect.or_else(|| remote.state.poll_transmit(&mut out, now));
+        if !out.is_empty() {
+            self.write(index, &mut connection.requests, out.freeze(), shape, &mut remote.random);
+            if remote.random.chance(shape.breaks_ppm) {
+                disconnect = Some(Disconnect::Next(Reason::Remote("reset".into())));
+            }
+        }
+        if self.has_ended(connection) {
+            disconnect = Some(Disconnect::Next(Reason::Remote("closed".into())));
+        }
+
+        let Some(disconnect) = disconnect else { return };
+        self.log(|| format!("remote client {index} disconnects: {disconnect:?}"));
+        remote.state.on_disconnect(disconnect, now);
+        remote.abandoned.extend(remote.connection.take());
+        for request in &mut remote.in_flight {
+            request.is_retried = true;
+            self.coverage.inject(Row::F82);
+        }
+    }
+
+    fn connect(&mut self, remote: &mut Remote) {
+        let node = remote.state.address().parse().expect("an address is an index");
+        let listener = self.listener(node);
+        let welcome = listener.as_ref().map(|(_, handle)| ReplicaMessage::welcome(handle, None));
+        match remote.state.on_greeting(welcome.as_ref().ok_or_else(|| "no greeting".into())) {
+            Ok(()) => {
+                let epoch = listener.map_or(0, |(epoch, _)| epoch);
+                let [requests, replies] = Default::default();
+                remote.connection =
+                    Some(Connection { node, epoch, requests, replies, calls: vec![] });
+            }
+            Err(pause) => {
+                let waited = if self.replicas[node].paused { CONNECT_TIMEOUT } else { 0 };
+                remote.idle_until = remote.idle_until.max(self.now + waited + pause.0);
+            }
+        }
+    }
+
+    /// Writes `bytes` in two pieces, each with a delay of its own.
+    fn write(
+        &mut self,
+        index: usize,
+        pipe: &mut Pipe,
+        mut bytes: Bytes,
+        shape: &SessionsShape,
+        random: &mut Random,
+    ) {
+        let first =
+            bytes.split_to(random.below(4 * bytes.len() as u64).min(bytes.len() as u64) as usize);
+        for piece in [first, bytes].into_iter().filter(|piece| !piece.is_empty()) {
+            let is_stalled = random.chance(shape.stalls_ppm);
+            let mean = if is_stalled { 2 * shape.response_timeout } else { shape.latency_mean };
+            let earliest = pipe.pieces.back().map_or(0, |(at, _)| *at);
+            let at = earliest.max(self.now + 1 + random.exponential(mean));
+            pipe.pieces.push_back((at, piece));
+            self.schedule(at, WorldEvent::Remote { index, is_tick: false });
+        }
+    }
+
+    /// What the port of a replica does, for all connections of a client.
+    fn serve_connections(&mut self, index: usize, remote: &mut Remote, shape: &SessionsShape) {
+        for mut connection in std::mem::take(&mut remote.abandoned) {
+            self.read_requests(&mut connection, remote, shape);
+            connection.calls.retain_mut(|call| !call.is_query() && poll(call).is_pending());
+            let is_empty = connection.requests.pieces.is_empty() && connection.calls.is_empty();
+            if !is_empty && !self.has_ended(&connection) {
+                remote.abandoned.push(connection);
+            }
+        }
+
+        let Some(mut connection) = remote.connection.take() else { return };
+        if let Some(handle) = self.read_requests(&mut connection, remote, shape) {
+            let mut out = BytesMut::new();
+            connection.calls.retain_mut(|call| {
+                let Poll::Ready(outcome) = poll(call) else { return true };
+                ReplicaMessage::outcome(&handle, call.id, outcome).encode(&mut out);
+                false
+            });
+            if !out.is_empty() {
+                let clock_ms = self.client_clock().0 / MS;
+                remote.lead_ms = remote.lead_ms.max(handle.stamp_ms() as i64 - clock_ms as i64);
+                self.write(index, &mut connection.replies, out.freeze(), shape, &mut remote.random);
+            }
+        }
+        remote.connection = Some(connection);
+    }
+
+    /// Submits the requests that have arrived. Returns the handle of the replica, if it is reading.
+    fn read_requests(
+        &mut self,
+        connection: &mut Connection,
+        remote: &mut Remote,
+        shape: &SessionsShape,
+    ) -> Option<Handle> {
+        let (_, handle) = self.listener(connection.node).filter(|_| !self.has_ended(connection))?;
+        connection.requests.advance(self.now);
+        while let Ok(Some(message)) = take_client_message(&mut connection.requests.arrived, 1 << 20)
+        {
+            if let ClientMessage::Group { group, .. } = &message {
+                self.disturb_session(remote, &handle, group, shape);
+            }
+            if let ClientMessage::Cancel { id } = message {
+                connection.calls.retain(|call| call.id != id);
+            }
+            connection.calls.extend(Call::submit(&handle, message));
+            self.wake(connection.node);
+        }
+        Some(handle)
+    }
+
+    /// Adds what slow replicas and other clients can do to the session of `group`.
+    fn disturb_session(
+        &mut self,
+        remote: &mut Remote,
+        handle: &Handle,
+        group: &Bytes,
+        shape: &SessionsShape,
+    ) {
+        let Some(session) = take_group(&mut &group[..]).map(|it| it.header.session) else { return };
+        if session == CONTROL_SESSION {
+            if remote.beginning.first() != Some(group) {
+                // Rule S10: these late copies must neither open the session nor be applied again.
+                for copy in std::mem::replace(&mut remote.beginning, vec![group.clone()]) {
+                    drop(handle.propose_group(copy));
+                }
+            }
+            return;
+        }
+
+        if remote.beginning.len() == 1 {
+            remote.beginning.push(group.clone());
+        }
+        // A replica sends a group again after a change of the leader, perhaps in the same batch.
+        if remote.random.chance(shape.copies_ppm) {
+            drop(handle.propose_group(group.clone()));
+        }
+        if remote.random.chance(shape.cuts_ppm) {
+            // As when the table is full. The copy makes the group precede the end of its session.
+            drop(handle.propose_group(group.clone()));
+            drop(handle.propose_group(SessionCommand::Close { session }.to_group()));
+            remote.is_cut = true;
+            self.coverage.inject(Row::F89);
+        }
+    }
+
+    fn take_outcomes(&mut self, remote: &mut Remote) {
+        for mut request in std::mem::take(&mut remote.in_flight) {
+            let Poll::Ready(outcome) = poll(&mut request.pending) else {
+                remote.in_flight.push(request);
+                continue;
+            };
+            if std::mem::take(&mut remote.is_cut) {
+                self.coverage.observe(Row::F89);
+            }
+            if request.is_retried && outcome.is_ok() {
+                self.coverage.observe(Row::F82);
+            }
+
+            let InFlight { asked, call, deadline, .. } = request;
+            let clients = &mut self.clients;
+            let name = clients.next_name();
+            clients.log(|| format!("remote client {name} receives {outcome:?}"));
+            match (asked, outcome) {
+                (Asked::Read(key), Ok(answer)) => {
+                    clients.on_read(name, call, key, false, &answer, &lock(&self.ledger));
+                }
+                (Asked::Read(_), Err(_)) => {}
+                (Asked::Write(command), Ok(reply)) => {
+                    let replies = crate::front_end::item(&reply);
+                    clients.on_written(name, call, vec![command], &replies, &lock(&self.ledger));
+                }
+                (Asked::Write(command), Err(Failure::Rejected(_))) => {
+                    clients.rejected.push(command.number);
+                }
+                (Asked::Write(command), Err(Failure::Unknown(_))) => {
+                    let end_ms = remote.lead_ms.saturating_add((deadline.0 / MS) as i64);
+                    clients.expired.push((command.number, end_ms.max(0) as u64));
+                    clients.note_unknown(name, call, vec![command]);
+                }
+            }
+        }
+    }
+
+    /// Checks that each client finds the replicas that serve, while the others remain broken.
+    pub(crate) fn await_remote_clients(&mut self) {
+        let mut written = vec![None; self.remotes.len()];
+        await_condition(self, |world| {
+            let mut lacking = None;
+            for (index, number) in written.iter_mut().enumerate() {
+                if number.is_some_and(|number| world.clients.acknowledged.contains(&number)) {
+                    continue;
+                }
+                lacking = Some(format!("remote client {index} has no write acknowledged"));
+                let Some(mut remote) = world.remotes[index].take() else { continue };
+                if remote.in_flight.is_empty() {
+                    let number = *number.insert(world.clients.next_number());
+                    let act = Act::Set(number.to_le_bytes().into());
+                    let command = Command { number, key: world.clients.fresh_key(), act };
+                    world.submit(&mut remote, Asked::Write(command), 10_000 * MS);
+                }
+                world.remotes[index] = Some(remote);
+            }
+            lacking
+        });
+    }
+
+    /// Ends the clients, and checks that the commands of each took effect in its order (rule S1).
+    pub(crate) fn end_remote_clients(&mut self) {
+        for mut remote in std::mem::take(&mut self.remotes).into_iter().flatten() {
+            self.take_outcomes(&mut remote);
+            for InFlight { asked, call, .. } in remote.in_flight {
+                if let Asked::Write(command) = asked {
+                    let name = self.clients.next_name();
+                    self.clients.note_unknown(name, call, vec![command]);
+                }
+            }
+
+            let applied: Vec<u32> =
+                lock(&self.ledger).commands_in(0..u64::MAX).map(|it| it.1).collect();
+            let own = applied.into_iter().filter(|it| remote.proposed.binary_search(it).is_ok());
+            if !own.is_sorted() {
+                self.fail("S1: a command of a remote client has overtaken an earlier one".into());
+            }
+        }
+    }
+}
+
+fn poll<F: Future + Unpin>(future: &mut F) -> Poll<F::Output> {
+    Pin::new(future).poll(&mut Context::from_waker(Waker::noop()))
+}
