@@ -4,11 +4,13 @@
 
 use crate::client::{Client, Outcome, Reply};
 use crate::counters::PATIENCE;
-use crate::world::World;
+use crate::world::{Period, World};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
+
+type Excuse = (usize, usize, (usize, u64));
 
 /// The jobs of one list.
 pub(crate) struct Queue {
@@ -20,8 +22,8 @@ pub(crate) struct Queue {
     received: RefCell<BTreeSet<i64>>,
     /// When a worker last received one.
     received_at: Cell<Duration>,
-    /// The workers that may have lost a job, each with its [`Client::asked`].
-    excuses: RefCell<BTreeSet<(usize, (usize, u64))>>,
+    /// The workers that may have lost a job, each with the outage and its [`Client::asked`].
+    excuses: RefCell<BTreeSet<Excuse>>,
 }
 
 impl Queue {
@@ -55,6 +57,10 @@ impl Queue {
         }
     }
 
+    fn excuse(&self, world: &World, worker: usize, client: &Client) {
+        self.excuses.borrow_mut().insert((worker, world.outages.borrow().len(), client.asked));
+    }
+
     /// Keeps a backlog, so that every pop finds a job.
     pub(crate) async fn keep_full(&self, world: &Rc<World>) {
         let mut client = Client::new(world, "producer".into(), PATIENCE);
@@ -72,9 +78,7 @@ impl Queue {
             match client.ask(&pop).await {
                 Outcome::Reply(reply) if let Some(job) = reply.number() => self.receive(world, job),
                 Outcome::Reply(_) | Outcome::Rejected => {}
-                Outcome::Unknown | Outcome::Lost => {
-                    self.excuses.borrow_mut().insert((index, client.asked));
-                }
+                Outcome::Unknown | Outcome::Lost => self.excuse(world, index, &client),
             }
         }
     }
@@ -109,6 +113,14 @@ impl Queue {
             Client::new(world, format!("worker of {}", self.key), Duration::from_secs(3_600));
         loop {
             let outcome = client.ask(&format!("BRPOP {} 0", self.key)).await;
+            // A replica whose disk hangs works for a while longer, and hands out jobs. Its fault
+            // begins for the worker only when that ends.
+            let (node, _) = client.asked;
+            let has_worked = |outage: &Period| world.results[node] > outage.results[node];
+            if outcome == Outcome::Unknown && world.outages.borrow().last().is_some_and(has_worked)
+            {
+                self.excuse(world, 0, &client);
+            }
             if let Outcome::Reply(reply) = outcome
                 && let Some(job) = reply.number()
             {

@@ -154,6 +154,7 @@ fn begin_outage(world: &World, cluster: &mut Cluster) -> Duration {
         cluster.inject(outage, *node, duration);
     }
     let from = world.now();
-    world.outages.borrow_mut().push(Period { from, until: from + duration, victims });
+    let results = world.results.clone();
+    world.outages.borrow_mut().push(Period { from, until: from + duration, victims, results });
     duration
 }

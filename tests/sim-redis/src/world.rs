@@ -19,6 +19,8 @@ pub(crate) struct Period {
     pub(crate) until: Duration,
     /// The replicas that it hits.
     pub(crate) victims: Vec<usize>,
+    /// [`World::results`] at its beginning.
+    pub(crate) results: [Cell<u64>; Cluster::REPLICAS],
 }
 
 impl Period {
