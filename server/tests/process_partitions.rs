@@ -75,12 +75,18 @@ fn long_requests_that_have_waited_in_a_paused_process_take_no_effect() {
     });
     observer.insist("SET key first");
 
+    let process = cluster.report(paused).unwrap().process;
     cluster.pause(paused);
-    // The signal takes a moment to reach all threads.
-    std::thread::sleep(Duration::from_secs(1));
+    // The signal takes a moment to reach all threads. A stopped one has the state `T`.
+    cluster.wait("the pause", || {
+        let threads = std::fs::read_dir(format!("/proc/{process}/task")).unwrap().flatten();
+        let mut states = threads.flat_map(|it| std::fs::read_to_string(it.path().join("stat")));
+        states.all(|state| state.contains(") T ")).then_some(())
+    });
     writer.write_all(b"SET key old\r\n").unwrap();
     drop((worker, writer));
-    std::thread::sleep(Duration::from_secs(5));
+    // The length of the fault: the server takes more than 5 s for a pause.
+    std::thread::sleep(Duration::from_secs(6));
     client.insist("SET key new");
     client.insist("LPUSH jobs job");
     cluster.resume(paused);

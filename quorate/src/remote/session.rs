@@ -135,6 +135,7 @@ impl ClientSession {
             Phase::Open if self.flights.len() < self.groups_max => self.group(id, limit, now)?,
             Phase::Opening if !self.is_in_flight() => {
                 self.flights.insert(id, Flight::Open);
+                // The highest value marks the session of an epoch, which a new leader would end.
                 let idle_ms = (self.idle.0 / 1_000_000).min(EPOCH_IDLE_MS - 1);
                 SessionCommand::Open { session: self.id, owner: 0, idle_ms }.to_group()
             }
@@ -228,6 +229,8 @@ impl ClientSession {
                 self.active_at = now;
             }
             (_, Ok(GroupOutcome::NoSession)) => self.phase = Phase::Closed,
+            // The other outcomes concern sequence numbers, which this command does not have.
+            // Opening again is harmless.
             (Flight::Open, Ok(_)) => self.pause = Some(now),
             (Flight::Group(numbers), Ok(GroupOutcome::Applied(items))) => {
                 let mut rest = &items[..];
@@ -322,6 +325,8 @@ impl ClientSession {
                 self.submit(request);
             }
         }
+        // A step of a linear congruential generator: the ID stays as random as the first, without
+        // a source of randomness here. An odd ID is never 0, which is the control session.
         self.id = self.id.wrapping_mul(0xd134_2543_de82_ef95).wrapping_add(12) | 1;
         self.phase = Phase::Opening;
         self.next = 1;

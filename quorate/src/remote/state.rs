@@ -248,6 +248,7 @@ impl ClientState {
                 Ok(Some(ReplicaMessage::Outcome { id, leader, stamp_ms, outcome })) => {
                     self.leader = leader;
                     if outcome.is_ok() {
+                        // A request that expires from now on must not report an older error.
                         self.last_error = Reason::TimedOut;
                     }
                     if self.queries.contains_key(&id) {

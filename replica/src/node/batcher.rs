@@ -162,6 +162,8 @@ impl Batcher {
             match source {
                 Source::Local if !local.is_due() => {}
                 Source::Local => {
+                    // A large submission becomes a batch in its own buffer, without a copy. It
+                    // cannot be split, and the other sources come first in later batches.
                     if self.buffer.is_empty()
                         && let Some((bytes, taken)) = local.take_in_place(at)
                     {
@@ -205,7 +207,8 @@ impl Batcher {
         (self.finish(), commands)
     }
 
-    /// Appends groups to the batch, behind its time stamp.
+    /// Appends groups to the batch, behind its time stamp. Without groups it only begins the batch,
+    /// for a session that then writes into the buffer itself.
     #[inline(always)]
     fn put(&mut self, groups: &[u8]) {
         let is_first = self.buffer.is_empty();
