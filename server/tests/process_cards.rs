@@ -183,7 +183,19 @@ impl Fault {
 /// Every error status that a request can complete with: `ibv_wc_status`.
 const STATUSES: std::ops::RangeInclusive<u32> = 1..=23;
 
-fn faults() -> Vec<Fault> {
+/// Writes a value that is too long for one request of a card, and deletes it.
+///
+/// A write that wakes its peer is never late, and the last write of a chain does so whenever the
+/// peer sleeps. On a busy machine followers always sleep, so short values alone may never give a
+/// card the occasion for a late write. This value makes a chain of several requests.
+fn write_long_value(address: &str) {
+    let mut client = Client::new(address).timeout(PATIENCE);
+    assert!(client.insist(&format!("SET long {}", "v".repeat(5 << 20))).is_ok());
+    client.insist("DEL long");
+}
+
+/// `address` is that of any replica.
+fn faults(address: String) -> Vec<Fault> {
     let forever = |status| {
         let name = format!("all requests fail with status {status}");
         Fault::new(
@@ -215,11 +227,14 @@ fn faults() -> Vec<Fault> {
             |card| card.reorder_packets(Duration::ZERO),
         ),
         Fault {
-            // Only long writes without a wake-up are delayed. A follower may never post one.
+            // The card may have lost the leadership, and a follower posts no long write.
             has_occurred: |card| card.late_writes() > 0,
             ..Fault::new(
                 "writes visible late",
-                |card| card.delay_writes(Duration::from_millis(2)),
+                move |card| {
+                    card.delay_writes(Duration::from_millis(2));
+                    write_long_value(&address);
+                },
                 |card| card.delay_writes(Duration::ZERO),
             )
         },
@@ -262,7 +277,7 @@ fn survives_all_faults(name: &str) {
     let clients =
         Clients::start(&[cluster.addresses(), over_rdma.clone()].concat(), CLIENTS, PACE, 7);
     let mut longest = Duration::ZERO;
-    for (index, fault) in faults().iter().enumerate() {
+    for (index, fault) in faults(cluster.address(1)).iter().enumerate() {
         let gap = wait(&fault.name, PATIENCE, || {
             // The leader may change at any time, after an earlier fault.
             let card = cards.card(usize::from(cluster.leader()));

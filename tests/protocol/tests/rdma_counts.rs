@@ -279,6 +279,7 @@ fn counted(fabric: &'static Fabric, passive: bool) -> (Cluster, usize) {
         cluster.commit(leader, &command, 400);
         let before = cluster.seen();
         let device_before = fabric.counts();
+        let begun = std::time::Instant::now();
         cluster.commit(leader, &command, BATCHES);
         let after = cluster.seen();
         let device_after = fabric.counts();
@@ -338,9 +339,11 @@ fn counted(fabric: &'static Fabric, passive: bool) -> (Cluster, usize) {
             }
         }
         // The device counted the same operations and no others.
-        // After 10 ms without a signaled request, a link writes its state.
+        // After 10 ms without a signaled request, each of the six links writes its state. On a busy
+        // machine that happens in every batch.
+        let states_max = 6 * (begun.elapsed().as_millis() as u64 / 10 + 1);
         let states = device_after.writes - device_before.writes - total;
-        assert!(states <= BATCHES / 4, "{states} further writes");
+        assert!(states <= states_max.max(BATCHES / 4), "{states} further writes");
         assert_eq!(device_after.immediates, device_before.immediates);
         let counts =
             cluster.driven.node(leader).status().peers.iter().filter(|peer| peer.passive).count();

@@ -258,6 +258,16 @@ impl SimMedium {
         Arc::new(Self { profile: self.profile, control: Arc::default(), areas: Mutex::new(areas) })
     }
 
+    /// Whether the two copies of the superblock have the same bytes, as after each complete write.
+    pub(crate) fn has_equal_superblocks(&self) -> bool {
+        lock(&self.areas).get(SUPERBLOCK).is_none_or(|contents| {
+            let contents = lock(contents);
+            let (first, second) = contents.seen.split_at(contents.seen.len() / 2);
+            // The watermark is at the end of the second half.
+            second.starts_with(&first[..first.len() / 2])
+        })
+    }
+
     /// Damages durable data, and that of the newest sync only if `is_end_known`: after a power
     /// failure, damage there cannot be distinguished from a torn tail. Returns a description.
     pub(crate) fn damage(

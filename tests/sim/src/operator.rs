@@ -456,9 +456,14 @@ impl World {
             return;
         }
         let Some(core) = process.node.core() else { return };
+        // A replica that repairs its log has not read the entries behind the damage yet. A change
+        // among them is still on its disk, and a later leader may adopt it.
+        let mut unread = std::mem::take(&mut self.replicas[node].known);
+        let read_through = core.configurations().latest_slot().max(core.commit_slot());
+        unread.retain(|(slot, _)| core.is_repairing() && *slot > read_through);
         let known = core.configurations().iter();
-        self.replicas[node].known =
-            known.map(|(slot, configuration)| (slot, configuration.clone())).collect();
+        let known = known.map(|(slot, configuration)| (slot, configuration.clone()));
+        self.replicas[node].known = known.chain(unread).collect();
         self.replicas[node].known_durable = core.durable_slot();
         let open = !core.configurations().latest().finalized
             || core.configurations().latest_slot() > core.commit_slot();

@@ -120,11 +120,14 @@ impl World {
         if keeps_power {
             replica.medium.write_back();
         }
+        // The other copy of the superblock may be unusable already: damaged earlier, or torn by a
+        // crash. Only a complete start repairs it. The disk then loses its superblock, which the
+        // page of guarantees counts as a failed disk.
+        let has_spare_copy = !replica.lost_data && replica.medium.has_equal_superblocks();
         let done = replica.medium.damage(kind, keeps_power, &mut Random::new(seed));
         let Some(what) = done else { return false };
 
-        // The other copy of the superblock may be damaged already.
-        replica.may_refuse |= kind == Damage::Superblock && replica.lost_data;
+        replica.may_refuse |= kind == Damage::Superblock && !has_spare_copy;
         replica.crash_rows = vec![row];
         self.coverage.inject(row);
         self.mark_data_lost(node);
