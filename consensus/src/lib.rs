@@ -88,8 +88,8 @@ pub use buggify::Buggify;
 pub use configuration::{Address, Configuration, ConfigurationError, Configurations, Member};
 pub use message::{Accept, Message, Row, RowFlags, Run};
 pub use paxos::{
-    Change, Gap, LATE_SLOTS, Lag, LogRead, Notice, Paxos, ReadReady, ReconfigurationError, Repair,
-    Restored, Shipment, State, TransferError, chosen_by_finalization,
+    Change, Gap, LATE_SLOTS, Lag, LogRead, MemberChange, Notice, Paxos, ReadReady,
+    ReconfigurationError, Repair, Restored, Shipment, State, TransferError, chosen_by_finalization,
 };
 pub use payload::{Payload, ReplyPayload};
 pub use protocol_version::{PROTOCOL_FIRST, PROTOCOL_NEWEST};

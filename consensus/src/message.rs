@@ -5,7 +5,8 @@
 //! in order.
 
 use crate::protocol_version::PROTOCOL_FIRST;
-use crate::{Ballot, Entry, Incarnation, NodeId, Origin, Slot, Value};
+use crate::{Ballot, Entry, Incarnation, MemberChange, NodeId, Origin, Slot, Value};
+use alloc::boxed::Box;
 use alloc::vec::Vec;
 use bytes::Bytes;
 
@@ -336,12 +337,8 @@ pub enum Message {
     MembersRequest {
         /// The ID of the sender's newest configuration. The request is void in any other.
         configuration: u64,
-        /// The new voter; 0 for none.
-        add: NodeId,
-        /// The member that leaves; 0 for none.
-        remove: NodeId,
-        /// The address of the new voter, in UTF-8.
-        address: Bytes,
+        /// What the steps are to reach. It is boxed, so that it does not enlarge other messages.
+        change: Box<MemberChange>,
     },
     /// The leader has not proposed that step.
     MembersRefusal {

@@ -56,7 +56,7 @@ pub enum StartError {
 pub struct Builder {
     pub(crate) node: NodeId,
     pub(crate) members: Vec<(NodeId, String)>,
-    directory: Option<PathBuf>,
+    pub(crate) directory: Option<PathBuf>,
     medium: MediumKind,
     min_durability: Option<Durability>,
     pub(crate) segment_bytes: Option<u64>,
@@ -451,10 +451,7 @@ impl Builder {
     /// # Errors
     /// If the backup is damaged, or the directory cannot be used. That is empty again then.
     pub fn restore(&self, backup: impl std::io::Read) -> Result<RestoredBackup, StartError> {
-        if self.directory.is_none() {
-            return Err(StartError::Options("a backup is restored into a `directory`".into()));
-        }
-        Ok(quorate_replica::restore(backup, &[self.log_options()?], crate::random)?)
+        crate::backup::restore(backup, std::slice::from_ref(self))
     }
 
     /// Whether connections prove a secret or a certificate.

@@ -110,7 +110,10 @@
 // On docs.rs, an item shows the feature that it needs.
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+pub mod backup;
 mod builder;
+#[cfg(feature = "tokio")]
+mod executor;
 #[cfg(feature = "client")]
 mod remote;
 #[cfg(feature = "shards")]
@@ -122,22 +125,23 @@ pub mod typed;
 
 pub use builder::{Builder, Replica, SEGMENT_BYTES, StartError};
 pub use bytes::{Bytes, BytesMut};
+#[cfg(feature = "tokio")]
+pub use executor::Executor;
 pub use quorate_consensus::{
-    Address, Ballot, Change, Configuration, ConfigurationError, Incarnation, Member, Nanos, NodeId,
-    PROTOCOL_NEWEST, ReconfigurationError, RoleName, Settings, Slot,
+    Address, Ballot, Change, Configuration, ConfigurationError, Incarnation, Member, MemberChange,
+    Nanos, NodeId, PROTOCOL_FIRST, PROTOCOL_NEWEST, ReconfigurationError, RoleName, Settings, Slot,
 };
 pub use quorate_pmem_log::{
     CheckpointError, Durability, Fault, LogError, LogStatistics, MediumKind, OpenError,
 };
-use quorate_replica::random;
 pub use quorate_replica::{
     Availability, BUCKET_BOUNDS, BackupError, Buckets, CheckpointStatus, CheckpointTaken,
     CheckpointView, Commands, Committed, Consistency, Context, Counters, Durable,
-    DurableStateMachine, Failure, FrontEnd, Handle, Initialized, Latencies, LeaderEligibility,
-    Leadership, LocalClient, NodeError, NodeOptions, Notification, PeerStatus, Pending, Problem,
-    Quantiles, Reason, ReceivedFiles, Receiving, RecoverError, RecoveredCluster, Recovery, Reply,
-    RestoreError, RestoredBackup, Skip, Snapshot, SnapshotFile, Stage, StageLatency, StateMachine,
-    Status, Subscription,
+    DurableStateMachine, Failure, FrontEnd, Handle, INIT_GRACE, Initialized, Latencies,
+    LeaderEligibility, Leadership, LocalClient, NodeError, NodeOptions, Notification, PeerStatus,
+    Pending, Problem, Quantiles, Reason, ReceivedFiles, Receiving, RecoverError, RecoveredCluster,
+    Recovery, Reply, RestoreError, RestoredBackup, Skip, Snapshot, SnapshotFile, Stage,
+    StageLatency, StateMachine, Status, Subscription, random,
 };
 #[cfg(feature = "tcp")]
 pub use quorate_transport_tcp::Secret;
@@ -165,6 +169,22 @@ pub use typed::{Typed, TypedClient, TypedPending, TypedStateMachine};
 /// ```
 pub mod metrics {
     pub use quorate_replica::metrics::{Kind, Page};
+}
+
+/// Applies the log of a stopped replica to a state machine, slot by slot, to find out how its state
+/// came about.
+pub mod replay {
+    pub use quorate_replica::{Replay, ReplayError, Replayed};
+}
+
+/// For a port of the application beside a replica: it listens where the replica would, and its
+/// clients leave the replica the file descriptors that it needs.
+#[cfg(feature = "tcp")]
+pub mod sockets {
+    pub use quorate_transport_tcp::connections::{
+        descriptors_for_clients, prepare, takes_reserved_descriptor,
+    };
+    pub use quorate_transport_tcp::listen_addresses;
 }
 
 /// Encryption between replicas, with rustls.

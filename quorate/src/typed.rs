@@ -412,6 +412,17 @@ enum Requests {
 }
 
 impl<M: TypedStateMachine> TypedClient<M> {
+    /// A clone whose requests have this timeout: see [`Handle::with_timeout`].
+    #[must_use]
+    pub fn with_timeout(&self, timeout: std::time::Duration) -> Self {
+        let requests = match &self.requests {
+            Requests::Local(handle) => Requests::Local(handle.with_timeout(timeout)),
+            #[cfg(feature = "client")]
+            Requests::Remote(client) => Requests::Remote(client.with_timeout(timeout)),
+        };
+        Self { requests, machine: PhantomData }
+    }
+
     /// Executes a command. Resolves to its reply when it is committed and applied.
     #[must_use]
     pub fn execute(&self, command: &M::Command) -> TypedPending<M::Reply> {

@@ -8,8 +8,8 @@ mod millis;
 pub use millis::Millis;
 
 use clap::ValueEnum;
+use quorate::PROTOCOL_FIRST;
 use quorate::{Address, MediumKind, Nanos, NodeId, NodeOptions, PROTOCOL_NEWEST, Settings};
-use quorate_consensus::PROTOCOL_FIRST;
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -323,8 +323,8 @@ fn default_durability() -> MediumKind {
 
 /// The default of [`ReplicaConfig::spin_us`].
 #[must_use]
-pub const fn default_spin_us() -> u64 {
-    quorate_replica::SPIN.as_micros() as u64
+pub fn default_spin_us() -> u64 {
+    NodeOptions::new(NodeId(1), Vec::new(), 1).spin.as_micros() as u64
 }
 
 fn default_segment_bytes() -> u64 {

@@ -94,8 +94,8 @@ fn protocol_version_rises_with_the_last_upgrade_and_never_falls() {
         !add.status.success() && printed.contains(&format!("version {NEW} is active")),
         "{printed}"
     );
-    let mut client = Client::new(&leader);
-    let rejected = client.call(&[b"QUORATE", b"MEMBERS", b"voters=1,2,3,4"]);
+    let mut client = Client::new(&leader).timeout(PATIENCE);
+    let rejected = client.call(&[b"QUORATE", b"MEMBERS", b"voter 4@@"]);
     let Outcome::Reply(Reply::Error(rejected)) = rejected else { panic!("{rejected:?}") };
     assert!(rejected.contains("supports the protocol up to version 1"), "{rejected}");
     account.check(&leader);

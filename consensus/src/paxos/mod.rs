@@ -66,7 +66,7 @@ pub use follower::Gap;
 pub use leadership_transfer::TransferError;
 pub use outbox::{LogRead, Notice};
 pub use read_index::ReadReady;
-pub use reconfiguration::{Change, ReconfigurationError};
+pub use reconfiguration::{Change, MemberChange, ReconfigurationError};
 pub use replication::{Lag, Shipment};
 
 pub use state::{Repair, Restored, State, chosen_by_finalization};

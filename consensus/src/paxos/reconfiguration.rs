@@ -25,6 +25,52 @@ pub struct Change {
     pub readmit: Vec<NodeId>,
 }
 
+/// What is to become of one member. It may take several [`Change`]s to get there.
+///
+/// An empty `peer` or `client` of an address keeps the one that the configuration has.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum MemberChange {
+    /// The replica receives the log without voting, unless it is a voter already.
+    Learner(Address),
+    /// The replica votes. A new one first catches up as a learner.
+    Voter(Address),
+    /// As `Voter`, and `old` leaves in the change in which `new` becomes a voter. With equal IDs, a
+    /// voter that has lost its disk votes again with the new one.
+    Replace {
+        /// The member that leaves.
+        old: NodeId,
+        /// The new voter.
+        new: Address,
+    },
+    /// The member is reached at other addresses.
+    Move(Address),
+    /// The member leaves.
+    Remove(NodeId),
+}
+
+impl MemberChange {
+    /// The replica that is a member afterwards.
+    #[must_use]
+    pub const fn staying(&self) -> Option<&Address> {
+        match self {
+            Self::Learner(at)
+            | Self::Voter(at)
+            | Self::Replace { new: at, .. }
+            | Self::Move(at) => Some(at),
+            Self::Remove(_) => None,
+        }
+    }
+
+    /// The member that leaves, or whose disk does.
+    #[must_use]
+    pub const fn leaving(&self) -> Option<NodeId> {
+        match self {
+            Self::Replace { old, .. } | Self::Remove(old) => Some(*old),
+            Self::Learner(_) | Self::Voter(_) | Self::Move(_) => None,
+        }
+    }
+}
+
 /// Why a membership change was not proposed. The membership is unchanged.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]

@@ -50,12 +50,12 @@ type Threads = (Pin<Box<dyn Future<Output = ()> + Send>>, Option<Arc<dyn Waiting
 
 fn divide_work(driver: Driver) -> Threads {
     #[cfg(feature = "rdma")]
-    if let Some(executor) = driver.dialer.as_ref().map(|dialer| dialer.executor.clone()) {
-        let guest = super::guests::CallerGuest::new(executor.clone());
+    if let Some(tasks) = driver.dialer.as_ref().map(|dialer| dialer.tasks.clone()) {
+        let guest = super::guests::CallerGuest::new(tasks.clone());
         let run = async move {
             tokio::select! {
-                () = executor.run() => {}
-                () = executor.spawn(driver.run()) => {}
+                () = tasks.run() => {}
+                () = tasks.executor().spawn(driver.run()) => {}
             }
         };
         return (Box::pin(run), Some(guest));

@@ -1,6 +1,8 @@
 //! The port of a replica for [`super::Client`]s.
 
 use super::call::Call;
+#[cfg(feature = "rdma")]
+use super::guests::StreamTasks;
 use super::handshake::{Duplex, Greeting, Guard};
 #[cfg(feature = "rdma")]
 use super::upgrade::StreamPort;
@@ -10,8 +12,6 @@ use super::wire::{
 use bytes::BytesMut;
 use quorate_consensus::batch::take_item;
 use quorate_replica::{Failure, FrontEnd, GroupOutcome, Handle, Reason};
-#[cfg(feature = "rdma")]
-use quorate_transport_rdma::stream::Executor;
 use quorate_transport_tcp::connections::{self, takes_reserved_descriptor};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -91,22 +91,22 @@ impl StreamPort {
 #[derive(Clone, Debug, Default)]
 struct Spawner {
     #[cfg(feature = "rdma")]
-    executor: Option<Executor>,
+    tasks: Option<StreamTasks>,
 }
 
 impl Spawner {
     fn of(_streams: Option<&StreamPort>) -> Self {
         Self {
             #[cfg(feature = "rdma")]
-            executor: _streams.map(|streams| streams.executor.clone()),
+            tasks: _streams.map(|streams| streams.tasks.clone()),
         }
     }
 
     /// Never ends.
     async fn run(self) {
         #[cfg(feature = "rdma")]
-        if let Some(executor) = &self.executor {
-            executor.run().await;
+        if let Some(tasks) = &self.tasks {
+            tasks.run().await;
         }
         std::future::pending().await
     }
@@ -114,8 +114,8 @@ impl Spawner {
     /// The task ends with the runtime.
     fn spawn_connection(&self, connection: impl Future<Output = ()> + Send + 'static) {
         #[cfg(feature = "rdma")]
-        if let Some(executor) = &self.executor {
-            return drop(tokio::spawn(executor.spawn(connection)));
+        if let Some(tasks) = &self.tasks {
+            return drop(tokio::spawn(tasks.executor().spawn(connection)));
         }
         tokio::spawn(connection);
     }
@@ -123,8 +123,8 @@ impl Spawner {
     /// The task ends with the outcome of the request.
     fn spawn_request(&self, request: impl Future<Output = ()> + Send + 'static) {
         #[cfg(feature = "rdma")]
-        if let Some(executor) = &self.executor {
-            return executor.spawn(request).detach();
+        if let Some(tasks) = &self.tasks {
+            return tasks.executor().spawn_detached(request);
         }
         tokio::spawn(request);
     }
@@ -186,8 +186,8 @@ impl Listener {
     /// The front end with which a replica's thread serves the streams of this port, if it has any.
     pub(crate) fn front_end(&self) -> Option<Box<dyn FrontEnd>> {
         #[cfg(feature = "rdma")]
-        if let Some(executor) = &self.spawner.executor {
-            return Some(Box::new(super::guests::PortGuest(executor.clone())));
+        if let Some(tasks) = &self.spawner.tasks {
+            return Some(Box::new(super::guests::PortGuest(tasks.clone())));
         }
         None
     }

@@ -353,6 +353,20 @@ impl ClientSession {
         }
     }
 
+    /// Rejects the commands with a deadline before `time` whose attempts were all refused. Nothing
+    /// is rejected while an outcome is outstanding.
+    pub(super) fn reject_refused(&mut self, time: Nanos, why: &Reason) {
+        let is_refused =
+            |it: &Submission| it.number.is_some() && !it.is_uncertain && it.request.deadline < time;
+        while !self.is_in_flight()
+            && let Some(index) = self.submissions.iter().position(is_refused)
+            && let Some(Submission { request, .. }) = self.submissions.remove(index)
+        {
+            self.sent -= usize::from(index < self.sent);
+            request.end(Err(Failure::Rejected(why.clone())));
+        }
+    }
+
     /// The message that closes the session.
     pub(super) fn close(&self) -> Bytes {
         SessionCommand::Close { session: self.id }.to_group()

@@ -17,6 +17,12 @@ use std::collections::BTreeMap;
 const ROUND_PAUSE: Nanos = Nanos::from_millis(50);
 /// Minimum time between two switches to the leader.
 const MOVE_INTERVAL: Nanos = Nanos::from_millis(1_000);
+/// How long a client waits for the other outcomes of a replica that has refused a request. Whatever
+/// is in flight when it leaves may have been executed, for all that it knows.
+const LEAVING_TIME: Nanos = Nanos::from_millis(50);
+/// After all replicas have refused, a command with less time than this is not sent again. A replica
+/// holds it for 200 ms before it refuses, and at its deadline it would be *unknown*.
+const LAST_ATTEMPT: Nanos = Nanos::from_millis(400);
 /// Maximum number of queries in flight.
 const QUERIES_IN_FLIGHT_MAX: usize = 512;
 /// Requests are encoded while fewer bytes than this are waiting for the socket.
@@ -66,6 +72,12 @@ pub struct ClientState {
     address: usize,
     /// Number of connections in a row that have failed before their greeting.
     failed_greetings: usize,
+    /// Number of replicas in a row that have refused a request.
+    refusals: usize,
+    /// Why the connection is about to end, and when at the latest.
+    leaving: Option<(Reason, Nanos)>,
+    /// Bytes that were waiting for the socket after the last transmission.
+    unsent_bytes: usize,
     leader: Option<NodeId>,
     moved_at: Option<Nanos>,
     command_bytes_max: usize,
@@ -92,6 +104,9 @@ impl ClientState {
             nodes: vec![None; count],
             address: session as usize % count,
             failed_greetings: 0,
+            refusals: 0,
+            leaving: None,
+            unsent_bytes: 0,
             leader: None,
             moved_at: None,
             command_bytes_max: usize::MAX,
@@ -174,8 +189,15 @@ impl ClientState {
             ClientMessage::Group { id: self.next_id, group: self.session.close() }.encode(out);
             return Some(Disconnect::Close);
         }
-        if !self.is_in_flight() {
-            // The response timeout starts with the first request in flight.
+        if let Some((reason, at)) = &self.leaving {
+            return (now >= *at || !self.is_in_flight()).then(|| Disconnect::Next(reason.clone()));
+        }
+        if self.refusals >= self.nodes.len() {
+            self.session.reject_refused(now + LAST_ATTEMPT, &self.last_error);
+        }
+        // The response timeout starts with the first request in flight, and does not run while a
+        // long one is on its way. A socket takes short ones also if its peer is dead.
+        if !self.is_in_flight() || (1..self.unsent_bytes).contains(&out.len()) {
             self.received_at = now;
         }
 
@@ -191,6 +213,7 @@ impl ClientState {
         if now >= self.queries_from {
             self.put_queries(out, now);
         }
+        self.unsent_bytes = out.len();
 
         if !self.is_in_flight() {
             return self.leader_address(now).map(Disconnect::To);
@@ -250,6 +273,7 @@ impl ClientState {
                     if outcome.is_ok() {
                         // A request that expires from now on must not report an older error.
                         self.last_error = Reason::TimedOut;
+                        self.refusals = 0;
                     }
                     if self.queries.contains_key(&id) {
                         self.on_query_outcome(id, outcome, now)
@@ -261,13 +285,17 @@ impl ClientState {
                     self.command_bytes_max = command_bytes_max as usize;
                     None
                 }
-                Ok(Some(_)) | Err(_) => Some(Reason::Malformed),
+                Ok(Some(_)) | Err(_) => return Some(Disconnect::Next(Reason::Malformed)),
             };
             match failed {
                 None => {}
                 // Every other replica would answer the same.
                 Some(reason @ (Reason::Busy | Reason::Privileged)) => self.last_error = reason,
-                Some(reason) => return Some(Disconnect::Next(reason)),
+                Some(reason) if self.leaving.is_none() => {
+                    self.refusals += 1;
+                    self.leaving = Some((reason, now + LEAVING_TIME));
+                }
+                Some(_) => {}
             }
         }
     }
@@ -308,6 +336,8 @@ impl ClientState {
     pub fn on_disconnect(&mut self, disconnect: Disconnect, now: Nanos) {
         self.session.on_connection_lost();
         self.cancelled.clear();
+        self.leaving = None;
+        self.unsent_bytes = 0;
         for query in self.queries.values_mut() {
             query.is_sent = false;
         }
@@ -345,6 +375,64 @@ impl ClientState {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::remote::wire::take_client_message;
+
+    /// Exchanges the messages that are due at `now_ms`, with a replica that answers each group so.
+    fn exchange(state: &mut ClientState, now_ms: u64, outcome: Result<GroupOutcome, Failure>) {
+        let mut out = BytesMut::new();
+        let now = Nanos::from_millis(now_ms);
+        assert_eq!(state.poll_transmit(&mut out, now), None);
+        while let Ok(Some(ClientMessage::Group { id, .. })) = take_client_message(&mut out, 1 << 20)
+        {
+            let mut reply = BytesMut::new();
+            let outcome = outcome.clone();
+            ReplicaMessage::Outcome { id, leader: None, stamp_ms: 0, outcome }.encode(&mut reply);
+            assert_eq!(state.on_input(&mut reply, now), None);
+        }
+    }
+
+    fn opened() -> ClientState {
+        let mut state = ClientState::new(&ClientOptions::new(["a", "b"]), 1);
+        exchange(&mut state, 0, Ok(GroupOutcome::Applied(bytes::Bytes::new())));
+        state
+    }
+
+    #[test]
+    fn commands_that_all_replicas_refuse_are_rejected_and_not_unknown() {
+        let mut state = opened();
+        // Their deadlines put them into two groups, which are in flight together.
+        let pendings = [1_000, 1_100].map(|deadline_ms| {
+            let (request, pending) = Request::new(b"x", None, Nanos::from_millis(deadline_ms));
+            state.submit(request);
+            pending
+        });
+        for now_ms in [100, 400] {
+            exchange(&mut state, now_ms, Err(Failure::Rejected(Reason::Unavailable)));
+            let now = Nanos::from_millis(now_ms);
+            assert!(state.poll_transmit(&mut BytesMut::new(), now).is_some());
+            state.on_disconnect(Disconnect::Next(Reason::Unavailable), now);
+        }
+
+        state.poll_transmit(&mut BytesMut::new(), Nanos::from_millis(900));
+        state.on_time(Nanos::from_millis(1_100));
+        for pending in pendings {
+            assert_eq!(pending.wait(), Err(Failure::Rejected(Reason::Unavailable)));
+        }
+    }
+
+    #[test]
+    fn a_replica_that_takes_a_long_command_slowly_is_not_left() {
+        let mut state = opened();
+        let (request, _pending) = Request::new(&[0; 100_000], None, Nanos::from_millis(600_000));
+        state.submit(request);
+        let mut out = BytesMut::new();
+        for second in 0..60 {
+            assert_eq!(state.poll_transmit(&mut out, Nanos::from_millis(1_000 * second)), None);
+            drop(out.split_to(1_000));
+        }
+        assert_eq!(state.poll_transmit(&mut out, Nanos::from_millis(60_000)), None);
+        assert!(state.poll_transmit(&mut out, Nanos::from_millis(120_000)).is_some(), "it stopped");
+    }
 
     #[test]
     fn the_search_for_the_leader_passes_an_address_that_never_replies() {

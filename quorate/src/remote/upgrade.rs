@@ -5,11 +5,12 @@
 //! switch, as after a broken connection. A device that fails therefore delays no command until a
 //! stream exists, and nothing is less protected than over TCP.
 
+use super::guests::StreamTasks;
 use super::handshake::{Duplex, Greeting};
 use super::request::{ClientNetwork, ClientOptions};
 use super::wire::{ReplicaMessage, StreamOffer};
 use crate::builder::Device;
-use quorate_transport_rdma::stream::{Acceptor, Endpoint, EndpointOptions, Executor, TokioStream};
+use quorate_transport_rdma::stream::{Acceptor, Endpoint, EndpointOptions, TokioStream};
 use quorate_transport_rdma::verbs::Library;
 use quorate_transport_tcp::connections::descriptors_for_clients;
 use std::io;
@@ -28,7 +29,7 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 pub(crate) struct StreamPort {
     acceptor: Acceptor,
     token: u64,
-    pub(super) executor: Executor,
+    pub(super) tasks: StreamTasks,
 }
 
 impl StreamPort {
@@ -42,7 +43,7 @@ impl StreamPort {
         Some(Self {
             acceptor: acceptor.ok()?,
             token: quorate_transport_tcp::nonce().ok()?,
-            executor: Executor::new(spin),
+            tasks: StreamTasks::new(spin),
         })
     }
 
@@ -60,7 +61,7 @@ impl StreamPort {
             }
         };
         let peer = stream.peer_addr().ok_or(io::ErrorKind::NotConnected)?;
-        Ok((Box::new(TokioStream::new(stream, Some(self.executor.clone()))?), peer))
+        Ok((Box::new(TokioStream::new(stream, Some(self.tasks.poller()))?), peer))
     }
 }
 
@@ -69,7 +70,7 @@ impl StreamPort {
 pub(super) struct Dialer {
     endpoint: Endpoint,
     carrier: &'static str,
-    pub(super) executor: Executor,
+    pub(super) tasks: StreamTasks,
 }
 
 impl Dialer {
@@ -85,7 +86,7 @@ impl Dialer {
             let mut endpoint = EndpointOptions::default();
             endpoint.connect.traffic_class = options.traffic_class;
             let endpoint = Endpoint::start(&library, endpoint)?;
-            Ok(Self { endpoint, carrier: library.medium(), executor: Executor::new(options.spin) })
+            Ok(Self { endpoint, carrier: library.medium(), tasks: StreamTasks::new(options.spin) })
         };
         let dialer = device.verbs().map_err(io::Error::other).and_then(start);
         dialer.inspect_err(|error| tracing::warn!(%error, "this client uses only TCP")).ok()
@@ -120,7 +121,7 @@ impl Dialer {
     ) -> io::Result<Box<dyn Duplex>> {
         let token = offer.token.to_le_bytes();
         let stream = self.endpoint.connect(None, (ip, offer.port).into(), &token, CONNECT_TIMEOUT);
-        let stream = Box::new(TokioStream::new(stream.await?, Some(self.executor.clone()))?);
+        let stream = Box::new(TokioStream::new(stream.await?, Some(self.tasks.poller()))?);
         match timeout(CONNECT_TIMEOUT, Greeting::open(stream, address, options)).await?? {
             (stream, ReplicaMessage::Welcome { streams, .. }) if streams == Some(offer) => {
                 Ok(stream)

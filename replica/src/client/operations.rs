@@ -6,7 +6,7 @@ use crate::client::pending::{Pending, ReplySender};
 use crate::options::COMMAND_BYTES_LIMIT;
 use crate::status::CheckpointTaken;
 use bytes::{Buf, Bytes};
-use quorate_consensus::{Change, Configuration, NodeId, Slot};
+use quorate_consensus::{Address, Change, Configuration, MemberChange, NodeId, Slot};
 use quorate_pmem_log::{BLOCK_BYTES, BlockStream};
 use std::io::{self, Read, Write};
 use std::time::Duration;
@@ -50,7 +50,7 @@ pub(crate) enum Operation {
     ResetTime { reply: ReplySender<()> },
     Blocks { slot: Slot, first: u64, reply: ReplySender },
     Transfer { to: Option<NodeId>, reply: ReplySender<NodeId> },
-    Members { goal: Goal, reply: ReplySender<Configuration> },
+    Members { goal: MemberChange, reply: ReplySender<Configuration> },
     Limit { bytes: usize, reply: ReplySender<()> },
     Change { change: Change, reply: ReplySender<Slot> },
 }
@@ -70,14 +70,6 @@ impl Operation {
             Self::Change { reply, .. } => drop(reply.send(Err(failure))),
         }
     }
-}
-
-/// The members that a caller wants. With both, one voter replaces the other in one change.
-#[derive(Clone, Debug)]
-pub(crate) struct Goal {
-    /// A new voter, and its address for peers.
-    pub(crate) add: Option<(NodeId, String)>,
-    pub(crate) remove: Option<NodeId>,
 }
 
 /// The request to create a cluster.
@@ -113,7 +105,6 @@ impl Handle {
     /// [`Handle::init`] with other periods. A shorter `grace` is only for addresses that no cluster
     /// can have.
     #[must_use]
-    #[doc(hidden)]
     pub fn init_with(&self, grace: Duration, timeout: Duration) -> Pending<Initialized> {
         self.operate(|reply| Operation::Init(Init { grace, timeout, reply }))
     }
@@ -122,14 +113,14 @@ impl Handle {
     /// up as a learner first. Resolves to the new configuration when that is the only one in force.
     ///
     /// It waits for as long as that replica is connected, has not failed, and has not caught up.
-    /// Any other obstacle fails it after two request timeouts, as
+    /// Any other obstacle fails it after twice the timeout of this handle, as
     /// [`Failure::Unknown`] with the leader's reason. The replica may then remain a learner: call
     /// this again, or remove that member. Dropping the future gives up, too, and so does
     /// [`Handle::remove_member`] of that replica. Any other call at this replica meanwhile fails
     /// with [`Reason::Busy`].
     #[must_use]
     pub fn add_member(&self, node: u16, address: impl Into<String>) -> Pending<Configuration> {
-        self.pursue(Goal { add: Some((NodeId(node), address.into())), remove: None })
+        self.change_member(MemberChange::Voter(peer_address(node, address)))
     }
 
     /// As [`Handle::add_member`], and member `old` leaves in the change in which `new` becomes a
@@ -142,16 +133,21 @@ impl Handle {
         new: u16,
         address: impl Into<String>,
     ) -> Pending<Configuration> {
-        self.pursue(Goal { add: Some((NodeId(new), address.into())), remove: Some(NodeId(old)) })
+        let new = peer_address(new, address);
+        self.change_member(MemberChange::Replace { old: NodeId(old), new })
     }
 
     /// Removes a member, as [`Handle::add_member`] adds one. It can be shut down afterwards.
     #[must_use]
     pub fn remove_member(&self, node: u16) -> Pending<Configuration> {
-        self.pursue(Goal { add: None, remove: Some(NodeId(node)) })
+        self.change_member(MemberChange::Remove(NodeId(node)))
     }
 
-    fn pursue(&self, goal: Goal) -> Pending<Configuration> {
+    /// The general form of [`Handle::add_member`], which also adds a learner, moves a member, and
+    /// publishes an address for clients. A learner is complete when it is a member, however far it
+    /// is behind.
+    #[must_use]
+    pub fn change_member(&self, goal: MemberChange) -> Pending<Configuration> {
         self.operate(|reply| Operation::Members { goal, reply })
     }
 
@@ -199,6 +195,10 @@ impl Handle {
         blocks.out.flush()?;
         Ok(taken)
     }
+}
+
+fn peer_address(node: u16, peer: impl Into<String>) -> Address {
+    Address { node: NodeId(node), peer: peer.into(), client: String::new() }
 }
 
 /// Reads the blocks of a checkpoint, and copies them to `out`. Errors contain a [`BackupError`].

@@ -1,20 +1,23 @@
 //! When to take a checkpoint, and how the state is restored.
 
 use super::application::Application;
+use super::fetch::Fetch;
 use super::replay_time::ReplayTime;
 use super::space::Space;
 use super::storage::{MembershipSnapshot, Storage};
-use super::transfer::Transfer;
 use crate::checkpoint::{CheckpointSteps, Head, Job, READER_TIMEOUT, Source};
 use crate::client::outcome::Failure;
 use crate::client::pending::ReplySender;
 use crate::options::CheckpointPolicy;
 use crate::state::replicated_state::ReplicatedState;
 use crate::state::state_machine::{Absent, StateMachine};
-use crate::status::{CheckpointStatus, CheckpointTaken, Receiving};
+use crate::status::{CheckpointStatus, CheckpointTaken};
 use quorate_consensus::{Nanos, NodeId, Paxos, PersistNumber, RowFlags, Slot};
 use quorate_pmem_log::{Checkpoint, CheckpointId, Log};
 use std::sync::Arc;
+
+/// Delay after a checkpoint, own or fetched, could not be written.
+pub(super) const RETRY_DELAY: Nanos = Nanos::from_millis(10_000);
 
 /// The checkpoints of a replica, and the work in progress on them.
 pub(crate) struct Checkpoints {
@@ -52,9 +55,7 @@ pub(crate) struct Checkpoints {
     pub(super) retry_at: Nanos,
     pub(super) replay_time: ReplayTime,
     pub(super) space: Space,
-    /// The checkpoint that is being fetched from a peer.
-    pub(super) transfer: Option<Transfer>,
-    pub(super) retry_transfer_at: Nanos,
+    pub(super) fetch: Fetch,
     pub(super) totals: Totals,
     /// Why the last checkpoint failed; empty if it succeeded.
     pub(super) error: String,
@@ -119,8 +120,7 @@ impl Checkpoints {
             retry_at: Nanos(0),
             replay_time: ReplayTime::default(),
             space: Space::default(),
-            transfer: None,
-            retry_transfer_at: Nanos(0),
+            fetch: Fetch::default(),
             totals: Totals::default(),
             error: String::new(),
         }
@@ -203,7 +203,7 @@ impl Checkpoints {
     pub(super) fn is_idle(&self, applied: Slot) -> bool {
         !self.is_taking()
             && !self.restoring
-            && self.transfer.is_none()
+            && !self.fetch.is_active()
             && self.requests.is_empty()
             && self.storage.as_ref().is_none_or(|storage| storage.is_idle(applied))
     }
@@ -257,7 +257,7 @@ impl Checkpoints {
         let is_installed =
             || self.steps.summary().installed.iter().any(|found| found.id == newest.id);
         // A transfer from a peer removes it, too, and brings its own replacement.
-        let is_needed = self.is_wanted || self.transfer.is_none();
+        let is_needed = self.is_wanted || !self.fetch.is_active();
         newest.id.cluster != cluster || (is_needed && !is_installed())
     }
 
@@ -275,7 +275,7 @@ impl Checkpoints {
         let has_copy = self.storage.as_ref().is_some_and(|storage| storage.has_copy);
         let is_needed =
             self.is_wanted || has_copy || is_old && !(self.policy.on_demand && self.supported);
-        self.transfer.is_none() && (is_needed || after(slots, slot.0 - self.newest_slot().0))
+        !self.fetch.is_active() && (is_needed || after(slots, slot.0 - self.newest_slot().0))
     }
 
     /// A peer requests blocks. Returns the oldest slot at which a checkpoint is of use: the log,
@@ -371,7 +371,6 @@ impl Checkpoints {
 
     pub(super) fn status(&self, log_first: Slot, log_disk_bytes: u64) -> CheckpointStatus {
         let summary = self.steps.summary();
-        let transfer = self.transfer.as_ref().and_then(Transfer::progress);
         CheckpointStatus {
             supported: self.supported,
             kept: summary.installed.len(),
@@ -381,7 +380,7 @@ impl Checkpoints {
             oldest_slot: summary.installed.first().map_or(Slot::ZERO, |oldest| oldest.id.slot),
             taking_bytes: self.is_taking().then_some(summary.taken_bytes),
             restoring: self.is_restoring(),
-            receiving: transfer.map(|(slot, next, blocks)| Receiving { slot, next, blocks }),
+            receiving: self.fetch.progress(),
             taken: self.totals.taken,
             failed: self.totals.failed,
             received: self.totals.received,

@@ -1,7 +1,6 @@
 //! How a running replica handles messages from its peers and notices from the consensus core.
 
 use super::parts::Running;
-use crate::client::operations::Goal;
 use crate::client::outcome::Reason;
 use crate::client::request::Notification;
 use crate::state::digests::Sample;
@@ -33,7 +32,7 @@ impl Running<'_> {
 
         match message {
             Message::VoteSeen { incarnation, ballot, slot } => {
-                self.comparer().on_vote_seen(from, incarnation, (ballot, slot));
+                self.on_vote_seen(from, incarnation, (ballot, slot));
             }
             // The bootstrap record precedes everything else on each connection (rule N6).
             _ if !self.parts.links.is_identified(from) => {
@@ -50,16 +49,13 @@ impl Running<'_> {
                 let confirmed = Sample { slot: confirmed_slot, digest: confirmed_digest };
                 let state = Sample { slot: state_slot, digest: state_digest };
                 self.parts.divergence.digests.states.on_sample(from, state, self.parts.env.now());
-                self.comparer().on_digests(from, Sample { slot, digest }, confirmed);
+                self.on_digests(from, Sample { slot, digest }, confirmed);
             }
             // Rule D3: the peer asks another replica after a timeout.
             Message::SnapshotRequest { .. } if !self.parts.divergence.is_trusted() => {}
             Message::CatchUpRequest { first, .. } if self.parts.divergence.is_suspect(first) => {}
-            Message::MembersRequest { configuration, add, remove, address } => {
-                let address = String::from_utf8_lossy(&address).into_owned();
-                let add = (add.0 != 0).then_some((add, address));
-                let goal = Goal { add, remove: (remove.0 != 0).then_some(remove) };
-                self.on_members_request(from, configuration, &goal);
+            Message::MembersRequest { configuration, change } => {
+                self.on_members_request(from, configuration, &change);
             }
             Message::MembersRefusal { configuration, is_catching_up, reason } => {
                 if let Some(request) = &mut self.parts.clients.members {
@@ -71,17 +67,11 @@ impl Running<'_> {
             Message::SnapshotRequest { at_least, slot, digest, first, bytes_max } => {
                 // The peer takes a source without heartbeats for failed (rule E11).
                 self.core.wake_up(self.parts.env.now());
-                self.fetcher().on_snapshot_request(
-                    from,
-                    at_least,
-                    (slot, digest),
-                    first,
-                    bytes_max,
-                );
+                self.on_snapshot_request(from, at_least, (slot, digest), first, bytes_max);
             }
             Message::SnapshotReply { slot, digest, blocks, first, ballot, bytes } => {
-                if self.fetcher().promise_for_snapshot(from, ballot) {
-                    self.fetcher().on_snapshot_reply(from, (slot, digest), blocks, first, bytes);
+                if self.promise_for_snapshot(from, ballot) {
+                    self.on_snapshot_reply((slot, digest), blocks, first, bytes);
                 }
             }
             message => {
@@ -145,7 +135,7 @@ impl Running<'_> {
             Notice::LogRepaired => {
                 tracing::info!("the log is repaired: this replica votes again");
                 if let Err(error) = self.parts.log.log.mark_repaired() {
-                    self.parts.log.fail(&error, &mut self.parts.clients, self.core);
+                    self.fail_log(&error);
                 }
                 None
             }

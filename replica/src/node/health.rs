@@ -98,7 +98,7 @@ impl Parts {
     }
 
     fn scrub_problem(&self) -> Option<Problem> {
-        let is_replaced = self.scrub.damaged_slot <= self.checkpoints.newest_slot();
+        let is_replaced = self.scrub.damaged_slot() <= self.checkpoints.newest_slot();
         (!is_replaced).then_some(Problem::ScrubFoundDamage)
     }
 
@@ -129,9 +129,8 @@ impl Parts {
 
     /// Whether a durable state machine is older than the log, and no peer sends a snapshot.
     fn missing_state(&self, core: &Paxos) -> Option<Problem> {
-        let Checkpoints { storage: Some(storage), transfer: None, .. } = &self.checkpoints else {
-            return None;
-        };
+        let Checkpoints { storage, fetch, .. } = &self.checkpoints;
+        let storage = storage.as_ref().filter(|_| !fetch.is_active())?;
         let stored = storage.committed.max(core.applied_slot());
         let log_first = core.log_first();
         (stored.next() < log_first).then_some(Problem::StateMissing { stored, log_first })
@@ -153,10 +152,10 @@ impl Parts {
         }
         let node = core.node();
         if !latest.names(node) {
-            let is_fetching = self.checkpoints.transfer.is_some();
+            let is_fetching = self.checkpoints.fetch.is_active();
             return Some(if is_fetching { Problem::Restoring } else { Problem::NotMember });
         }
-        Some(match self.divergence.rollback.found {
+        Some(match self.divergence.rollback.found() {
             Some((peer, slot)) => Problem::RolledBack { node, peer, slot },
             None => Problem::VoteLost { node },
         })

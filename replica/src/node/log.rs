@@ -104,12 +104,6 @@ impl ReplicaLog {
         core.is_durable() && self.is_idle()
     }
 
-    /// The log failed: this replica does not vote until its restart.
-    pub(super) fn fail(&mut self, error: &LogError, clients: &mut Clients, core: &mut Paxos) {
-        tracing::error!(%error, "the log failed");
-        self.leave_quorum(&error.to_string(), clients, core);
-    }
-
     /// Stops voting until the restart of this replica, and fails all requests.
     pub(super) fn leave_quorum(&mut self, reason: &str, clients: &mut Clients, core: &mut Paxos) {
         self.stop_serving(reason, clients);

@@ -5,13 +5,12 @@
 //! of the leader therefore loses no request. Each repetition names the configuration that it has
 //! seen, so that a delayed one cannot undo a later change.
 
-use crate::client::operations::Goal;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
 use bytes::Bytes;
 use quorate_consensus::ReconfigurationError;
 use quorate_consensus::{
-    Address, Change, Configuration, ConfigurationError, Member, Nanos, NodeId,
+    Address, Change, Configuration, ConfigurationError, Member, MemberChange, Nanos, NodeId,
 };
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
@@ -22,86 +21,93 @@ fn nodes(members: &[Member]) -> Vec<NodeId> {
     members.iter().map(|member| member.node).collect()
 }
 
-impl Goal {
-    /// The voter that is to continue with another disk.
-    pub(super) fn readmitted(&self) -> Option<NodeId> {
-        let (node, _) = self.add.as_ref()?;
-        self.remove.filter(|old| old == node)
+/// The voter that is to continue with another disk.
+pub(super) fn readmitted(goal: &MemberChange) -> Option<NodeId> {
+    goal.leaving().filter(|old| goal.staying().is_some_and(|new| new.node == *old))
+}
+
+/// The replica that is to become a voter.
+fn promoted(goal: &MemberChange) -> Option<NodeId> {
+    match goal {
+        MemberChange::Voter(new) | MemberChange::Replace { new, .. } => Some(new.node),
+        MemberChange::Learner(_) | MemberChange::Move(_) | MemberChange::Remove(_) => None,
+    }
+}
+
+/// `given`, with what `latest` knows in the place of its empty parts.
+fn completed(given: &Address, latest: &Configuration) -> Address {
+    let Some(known) = latest.address(given.node) else { return given.clone() };
+    let or = |given: &String, known| if given.is_empty() { known } else { given }.clone();
+    let (peer, client) = (or(&given.peer, &known.peer), or(&given.client, &known.client));
+    Address { node: given.node, peer, client }
+}
+
+/// Rejects what no step can reach from `latest`, and what looks like a mistake.
+fn check_goal(
+    goal: &MemberChange,
+    latest: &Configuration,
+    is_connected: impl Fn(Member) -> bool,
+) -> Result<(), Reason> {
+    let invalid = |error| Err(Reason::Members(ReconfigurationError::Invalid(error)));
+    let Some(address) = goal.staying() else {
+        let is_last = latest.voters.iter().all(|voter| Some(voter.node) == goal.leaving());
+        return if is_last { invalid(ConfigurationError::NoVoters) } else { Ok(()) };
+    };
+    let node = address.node;
+    if node.0 == 0 {
+        return invalid(ConfigurationError::Members);
+    }
+    if address.peer.len().max(address.client.len()) > Configuration::ADDRESS_BYTES_MAX {
+        return invalid(ConfigurationError::TooLarge);
+    }
+    if matches!(goal, MemberChange::Move(_)) || readmitted(goal).is_some() {
+        return if latest.names(node) { Ok(()) } else { Err(Reason::NotMember(node)) };
     }
 
-    fn is_readmission(&self) -> bool {
-        self.readmitted().is_some()
+    // The repetition of a call that has succeeded finds the new voter, and not the old one.
+    let peer = completed(address, latest).peer;
+    let is_elsewhere = latest.address(node).is_some_and(|known| known.peer != peer);
+    let has_old = goal.leaving().is_some_and(|old| latest.names(old));
+    match (latest.voters.iter().find(|voter| voter.node == node), goal.leaving()) {
+        (Some(_), _) if is_elsewhere || has_old => Err(Reason::AlreadyVoter(node)),
+        (Some(voter), _) if !is_connected(*voter) => Err(Reason::VoterAbsent(node)),
+        (None, Some(old)) if !has_old => Err(Reason::NotMember(old)),
+        _ => Ok(()),
+    }
+}
+
+/// The address that the next change must publish, if the goal begins with one.
+///
+/// The first configuration has no addresses, since each replica uses its own list then. That is no
+/// difference, except for a caller who asks for nothing else.
+fn due_address(goal: &MemberChange, latest: &Configuration) -> Option<Address> {
+    let address = completed(goal.staying()?, latest);
+    let is_due = match latest.address(address.node) {
+        Some(known) if latest.names(address.node) => *known != address,
+        _ => !latest.names(address.node) || matches!(goal, MemberChange::Move(_)),
+    };
+    is_due.then_some(address)
+}
+
+/// The next change towards `goal`. A new voter first catches up as a learner.
+pub(super) fn next_step(goal: &MemberChange, latest: &Configuration) -> Change {
+    let mut change = Change {
+        voters: nodes(&latest.voters),
+        learners: nodes(&latest.learners),
+        ..Change::default()
+    };
+    if let Some(address) = due_address(goal, latest) {
+        change.learners.extend((!latest.names(address.node)).then_some(address.node));
+        change.addresses.push(address);
+        return change;
     }
 
-    /// Whether this removes the replica that `other` is to add.
-    pub(super) fn cancels(&self, other: &Self) -> bool {
-        self.add.is_none() && other.add.as_ref().map(|(node, _)| *node) == self.remove
+    for list in [&mut change.voters, &mut change.learners] {
+        list.retain(|node| ![goal.leaving(), promoted(goal)].contains(&Some(*node)));
     }
-
-    /// Rejects what no step can reach from `latest`, and what looks like a mistake.
-    fn check(
-        &self,
-        latest: &Configuration,
-        is_connected: impl Fn(Member) -> bool,
-    ) -> Result<(), Reason> {
-        let invalid = |error| Err(Reason::Members(ReconfigurationError::Invalid(error)));
-        let voters = nodes(&latest.voters);
-        let Some((node, address)) = &self.add else {
-            let is_last = voters.iter().all(|voter| Some(*voter) == self.remove);
-            return if is_last { invalid(ConfigurationError::NoVoters) } else { Ok(()) };
-        };
-        if node.0 == 0 {
-            return invalid(ConfigurationError::Members);
-        }
-        if address.len() > Configuration::ADDRESS_BYTES_MAX {
-            return invalid(ConfigurationError::TooLarge);
-        }
-
-        // The repetition of a call that has succeeded finds the new voter, and not the old one.
-        let is_elsewhere = latest.address(*node).is_some_and(|known| known.peer != *address);
-        let has_old = self.remove.is_some_and(|old| latest.names(old));
-        match (latest.voters.iter().find(|voter| voter.node == *node), self.remove) {
-            (Some(_), _) if (is_elsewhere || has_old) && !self.is_readmission() => {
-                Err(Reason::AlreadyVoter(*node))
-            }
-            (Some(voter), _) if !self.is_readmission() && !is_connected(*voter) => {
-                Err(Reason::VoterAbsent(*node))
-            }
-            (None, Some(old)) if !has_old => Err(Reason::NotMember(old)),
-            _ => Ok(()),
-        }
-    }
-
-    /// The next change. A new voter first catches up as a learner.
-    pub(super) fn step(&self, latest: &Configuration) -> Change {
-        let mut change = Change {
-            voters: nodes(&latest.voters),
-            learners: nodes(&latest.learners),
-            ..Change::default()
-        };
-        if let Some((node, peer)) = &self.add {
-            let is_member = latest.members().any(|member| member.node == *node);
-            let known = latest.address(*node);
-            if !is_member || known.is_some_and(|known| known.peer != *peer) {
-                let client = known.map(|known| known.client.clone()).unwrap_or_default();
-                change.addresses.push(Address { node: *node, peer: peer.clone(), client });
-                if !is_member {
-                    change.learners.push(*node);
-                }
-                return change;
-            }
-        }
-
-        let added = self.add.as_ref().map(|(node, _)| *node);
-        for list in [&mut change.voters, &mut change.learners] {
-            list.retain(|node| Some(*node) != self.remove && Some(*node) != added);
-        }
-        change.voters.extend(added);
-        if self.is_readmission() {
-            change.readmit.extend(added);
-        }
-        change
-    }
+    change.voters.extend(promoted(goal));
+    change.readmit.extend(readmitted(goal));
+    change
 }
 
 /// The outcome of a linearizable read without queries.
@@ -109,7 +115,7 @@ pub(super) type Barrier = Receiver<Result<Bytes, Failure>>;
 
 /// The request of a caller at this replica. There is at most one.
 pub(crate) struct MembersRequest {
-    pub(super) goal: Goal,
+    pub(super) goal: MemberChange,
     reply: ReplySender<Configuration>,
     /// Until it has passed, the configuration of this replica may be outdated.
     barrier: Option<Barrier>,
@@ -118,13 +124,20 @@ pub(crate) struct MembersRequest {
     /// The newest configuration so far.
     configuration: u64,
     progressed_at: Nanos,
+    /// The request fails after this time without progress.
+    patience: Nanos,
     repeat_at: Nanos,
     /// Why the last step was not proposed.
     obstacle: Reason,
 }
 
 impl MembersRequest {
-    pub(super) fn new(goal: Goal, reply: ReplySender<Configuration>, barrier: Barrier) -> Self {
+    pub(super) fn new(
+        goal: MemberChange,
+        reply: ReplySender<Configuration>,
+        barrier: Barrier,
+        timeout: Nanos,
+    ) -> Self {
         Self {
             goal,
             reply,
@@ -132,9 +145,15 @@ impl MembersRequest {
             leaving: None,
             configuration: 0,
             progressed_at: Nanos(0),
+            patience: Nanos(timeout.0.saturating_mul(2)),
             repeat_at: Nanos(0),
             obstacle: Reason::NoLeader,
         }
+    }
+
+    /// Whether `other` removes the replica that this request is to add.
+    pub(super) fn is_cancelled_by(&self, other: &MemberChange) -> bool {
+        self.goal.staying().is_some_and(|at| *other == MemberChange::Remove(at.node))
     }
 
     /// Whether the request has begun: its barrier has passed, and `latest` admits it.
@@ -151,20 +170,21 @@ impl MembersRequest {
             Err(TryRecvError::Closed) => return Err(Reason::Stopped),
         }
         self.leaving =
-            latest.voters.iter().copied().find(|member| Some(member.node) == self.goal.remove);
-        self.goal.check(latest, is_connected).map(|()| true)
+            latest.voters.iter().copied().find(|member| Some(member.node) == self.goal.leaving());
+        check_goal(&self.goal, latest, is_connected).map(|()| true)
     }
 
     fn is_reached(&self, latest: &Configuration) -> bool {
-        let is_added = |(node, _): &(NodeId, String)| nodes(&latest.voters).contains(node);
-        let has_left = match self.goal.is_readmission() {
-            true => latest.voters.iter().all(|member| Some(*member) != self.leaving),
-            false => latest.members().all(|member| Some(member.node) != self.goal.remove),
+        let goal = &self.goal;
+        let has_left = match readmitted(goal) {
+            Some(_) => latest.voters.iter().all(|member| Some(*member) != self.leaving),
+            None => goal.leaving().is_none_or(|old| !latest.names(old)),
         };
-        self.goal.add.as_ref().is_none_or(is_added) && has_left
+        let votes = promoted(goal).is_none_or(|node| nodes(&latest.voters).contains(&node));
+        has_left && votes && due_address(goal, latest).is_none()
     }
 
-    /// Replies if the goal is reached, or after `patience` without progress. Returns the request
+    /// Replies if the goal is reached, or after a long time without progress. Returns the request
     /// otherwise. `is_final` states whether `latest` is the only configuration in force.
     pub(super) fn check(
         mut self,
@@ -172,7 +192,6 @@ impl MembersRequest {
         is_connected: impl Fn(Member) -> bool,
         is_final: bool,
         now: Nanos,
-        patience: Nanos,
     ) -> Option<Self> {
         match self.begin(latest, is_connected) {
             Ok(true) => {}
@@ -190,7 +209,7 @@ impl MembersRequest {
         }
         let outcome = if is_final && self.is_reached(latest) {
             Ok(latest.clone())
-        } else if self.reply.is_closed() || now.since(self.progressed_at) >= patience {
+        } else if self.reply.is_closed() || now.since(self.progressed_at) >= self.patience {
             Err(Failure::Unknown(self.obstacle))
         } else {
             return Some(self);
@@ -226,5 +245,52 @@ impl MembersRequest {
 
     pub(super) fn fail(self, reason: Reason) {
         let _ = self.reply.send(Err(Failure::Unknown(reason)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn address(node: u16, peer: &str, client: &str) -> Address {
+        Address { node: NodeId(node), peer: peer.into(), client: client.into() }
+    }
+
+    /// The voters 1 to 3, and the learner 4 with its addresses.
+    fn members() -> Configuration {
+        let member = |node| Member { node: NodeId(node), ..Member::default() };
+        Configuration {
+            learners: vec![member(4)],
+            addresses: vec![address(4, "d:1", "d:2")],
+            ..Configuration::of_voters(1, (1..=3).map(member).collect())
+        }
+    }
+
+    #[test]
+    fn a_replacement_makes_a_learner_first_and_keeps_the_other_members() {
+        let replace = |new| next_step(&MemberChange::Replace { old: NodeId(2), new }, &members());
+        let first = replace(address(5, "e:1", "e:2"));
+        assert_eq!(first.voters, [1, 2, 3].map(NodeId));
+        assert_eq!(first.learners, [4, 5].map(NodeId));
+        assert_eq!(first.addresses, [address(5, "e:1", "e:2")]);
+
+        let second = replace(address(4, "", ""));
+        assert_eq!(second, Change { voters: [1, 3, 4].map(NodeId).into(), ..Change::default() });
+    }
+
+    #[test]
+    fn a_move_keeps_what_it_does_not_name_and_adds_no_member() {
+        let moved = next_step(&MemberChange::Move(address(4, "x:1", "")), &members());
+        assert_eq!(moved.addresses, [address(4, "x:1", "d:2")]);
+        assert_eq!(moved.learners, [NodeId(4)]);
+
+        let stranger = MemberChange::Move(address(9, "x:1", ""));
+        assert_eq!(check_goal(&stranger, &members(), |_| true), Err(Reason::NotMember(NodeId(9))));
+    }
+
+    #[test]
+    fn a_voter_is_not_demoted_to_a_learner() {
+        let step = next_step(&MemberChange::Learner(address(2, "b:1", "")), &members());
+        assert_eq!(step.voters, [1, 2, 3].map(NodeId));
     }
 }

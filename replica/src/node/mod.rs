@@ -8,8 +8,8 @@
 //! `Node` only coordinates. `turn.rs` has the order of the steps and its reasons. A request passes
 //! `inbox.rs`, then `sessions` or `reads.rs`, and at a leader `batcher.rs`; `availability.rs`
 //! states whether that works. Each of these owns its data, and is tested without a log and a
-//! transport. The work on the log and the state is in `steps`, which borrow their data: see
-//! `parts.rs`.
+//! transport. So do the parts that decide about the log and the state; `steps` connects them to
+//! the core, the log and the links.
 
 mod application;
 mod availability;
@@ -22,6 +22,7 @@ mod divergence;
 mod environment;
 mod error;
 mod events;
+mod fetch;
 mod health;
 mod inbox;
 mod log;
@@ -41,7 +42,6 @@ mod startup;
 mod steps;
 mod storage;
 mod throttle;
-mod transfer;
 mod turn;
 
 pub use application::Task;
@@ -287,7 +287,7 @@ impl Node {
     #[inline]
     pub fn next_task(&mut self) -> Option<Task> {
         self.parts.application.unattended_since = None;
-        self.running().filter(Running::has_task)?.executor().next_task()
+        self.running().filter(Running::has_task)?.next_task()
     }
 
     /// Takes the state machine back after [`Task::run`], and replies to clients.
@@ -297,9 +297,9 @@ impl Node {
     pub fn complete(&mut self, task: Task) {
         self.parts.application.unattended_since = None;
         let mut running = self.running().expect("only a running replica has tasks");
-        match running.executor().complete(task) {
-            Some(Frozen::View(view)) => running.checkpointer().on_view(view),
-            Some(Frozen::Snapshot(snapshot)) => running.checkpointer().on_snapshot(snapshot),
+        match running.complete(task) {
+            Some(Frozen::View(view)) => running.on_view(view),
+            Some(Frozen::Snapshot(snapshot)) => running.on_snapshot(snapshot),
             None => {}
         }
     }

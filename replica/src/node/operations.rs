@@ -3,18 +3,19 @@
 
 use super::command_limit::LimitRequest;
 use super::inbox::Conditions;
-use super::members::{Barrier, MembersRequest};
+use super::members::{Barrier, MembersRequest, next_step, readmitted};
 use super::parts::{Parts, Running};
 use super::reads::Read;
 use crate::checkpoint::Job;
-use crate::client::operations::{Goal, Initialized, Operation};
+use crate::client::operations::{Initialized, Operation};
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
 use crate::client::request::{Body, Consistency, Queries, Request, Terms};
 use crate::status::Availability;
 use bytes::Bytes;
 use quorate_consensus::{
-    Address, Change, Configuration, Member, Message, NodeId, ReconfigurationError, Slot,
+    Address, Change, Configuration, Member, MemberChange, Message, NodeId, ReconfigurationError,
+    Slot,
 };
 use tokio::sync::oneshot;
 
@@ -81,11 +82,11 @@ impl Running<'_> {
             Operation::ReadLog { first, reply } => {
                 self.parts.clients.log_reads.push(first, reply, terms.deadline());
             }
-            Operation::Checkpoint { reply } => self.checkpointer().request_checkpoint(reply),
+            Operation::Checkpoint { reply } => self.request_checkpoint(reply),
             Operation::Init(init) => {
                 init.reply(Ok(Initialized { cluster: self.record.cluster, is_new: false }));
             }
-            Operation::Rebuild { reply } => self.comparer().rebuild(reply),
+            Operation::Rebuild { reply } => self.rebuild(reply),
             Operation::ResetTime { reply } => drop(reply.send(self.reset_time())),
             Operation::Blocks { slot, first, reply } => {
                 if let Some(storage) = &mut self.parts.checkpoints.storage {
@@ -174,15 +175,22 @@ impl Running<'_> {
         Ok(slot)
     }
 
-    fn begin_members(&mut self, goal: Goal, reply: ReplySender<Configuration>, terms: Terms) {
-        if let Some(other) = self.parts.clients.members.take_if(|other| goal.cancels(&other.goal)) {
+    fn begin_members(
+        &mut self,
+        goal: MemberChange,
+        reply: ReplySender<Configuration>,
+        terms: Terms,
+    ) {
+        if let Some(other) =
+            self.parts.clients.members.take_if(|other| other.is_cancelled_by(&goal))
+        {
             other.fail(Reason::Busy);
         }
         if self.parts.clients.members.is_some() {
             return drop(reply.send(Err(Failure::Rejected(Reason::Busy))));
         }
         let barrier = self.begin_barrier(terms);
-        self.parts.clients.members = Some(MembersRequest::new(goal, reply, barrier));
+        self.parts.clients.members = Some(MembersRequest::new(goal, reply, barrier, terms.timeout));
     }
 
     fn begin_barrier(&mut self, terms: Terms) -> Barrier {
@@ -215,12 +223,10 @@ impl Running<'_> {
         let is_removed = latest.members().all(|member| member.node != self.core.node());
         let is_chosen = configurations.latest_slot() <= self.core.commit_slot();
         let is_final = is_chosen && (latest.finalized || is_removed);
-        let patience =
-            self.parts.env.shared.request_timeout + self.parts.env.shared.request_timeout;
         let request = self.parts.clients.members.take();
         let is_connected = |member| self.is_connected(member);
         self.parts.clients.members =
-            request.and_then(|it| it.check(latest, is_connected, is_final, now, patience));
+            request.and_then(|it| it.check(latest, is_connected, is_final, now));
 
         let Some(request) = &mut self.parts.clients.members else { return };
         if !is_final || !request.begin_repetition(now) {
@@ -240,17 +246,18 @@ impl Running<'_> {
                 );
             }
         } else if let Some(leader) = self.core.leader() {
-            let (add, address) = goal.add.unwrap_or_default();
-            let remove = goal.remove.unwrap_or_default();
-            let address = address.into();
-            self.parts
-                .links
-                .post(leader, &Message::MembersRequest { configuration, add, remove, address });
+            let request = Message::MembersRequest { configuration, change: Box::new(goal) };
+            self.parts.links.post(leader, &request);
         }
     }
 
     /// A peer asks for the step after `configuration`.
-    pub(super) fn on_members_request(&mut self, from: NodeId, configuration: u64, goal: &Goal) {
+    pub(super) fn on_members_request(
+        &mut self,
+        from: NodeId,
+        configuration: u64,
+        goal: &MemberChange,
+    ) {
         if configuration == self.core.configurations().latest().id
             && let Err(error) = self.propose_step(goal)
         {
@@ -262,15 +269,15 @@ impl Running<'_> {
         }
     }
 
-    fn propose_step(&mut self, goal: &Goal) -> Result<Slot, ReconfigurationError> {
+    fn propose_step(&mut self, goal: &MemberChange) -> Result<Slot, ReconfigurationError> {
         self.core.wake_up(self.parts.env.now());
         // The first step would publish another address for a voter that works at the known one.
         let mut voters = self.core.configurations().latest().voters.iter();
-        let is_readmitted = |voter: &&Member| Some(voter.node) == goal.readmitted();
+        let is_readmitted = |voter: &&Member| Some(voter.node) == readmitted(goal);
         if voters.find(is_readmitted).is_some_and(|voter| self.is_connected(*voter)) {
             return Err(ReconfigurationError::Unchanged);
         }
-        self.change_members(goal.step(self.core.configurations().latest()))
+        self.change_members(next_step(goal, self.core.configurations().latest()))
     }
 
     /// Whether `member` is this replica or a connected peer, with the disk that it names.

@@ -1,4 +1,4 @@
-//! The data of a replica, and how each step of a turn borrows it.
+//! The parts of a replica. Each owns its data; only a turn sees them all.
 
 use super::application::Application;
 use super::availability::Monitor;
@@ -11,17 +11,11 @@ use super::inbox::Inbox;
 use super::log::ReplicaLog;
 use super::report::Metrics;
 use super::scrub::Scrub;
-use super::steps::appender::Appender;
-use super::steps::checkpointer::Checkpointer;
-use super::steps::comparer::Comparer;
-use super::steps::executor::Executor;
-use super::steps::fetcher::Fetcher;
-use super::steps::scrubber::Scrubber;
-use super::steps::trimmer::Trimmer;
 use super::throttle::Throttle;
 use crate::links::Links;
 use crate::state::replicated_time::ReplicatedTime;
 use quorate_consensus::{BootstrapRecord, Nanos, Paxos};
+use quorate_pmem_log::LogError;
 
 /// What a replica has from its start on, also before the bootstrap of its cluster.
 pub(super) struct Parts {
@@ -47,7 +41,7 @@ pub(super) struct Parts {
     pub(super) checked_at: Nanos,
 }
 
-/// A replica of a cluster, for one call. It coordinates all steps below: see `turn.rs`.
+/// A replica of a cluster, for one call. Its methods are the steps of a turn: see `turn.rs`.
 pub(super) struct Running<'a> {
     pub(super) parts: &'a mut Parts,
     pub(super) core: &'a mut Paxos,
@@ -55,97 +49,16 @@ pub(super) struct Running<'a> {
 }
 
 impl Running<'_> {
-    pub(super) fn appender(&mut self) -> Appender<'_> {
-        Appender {
-            env: &self.parts.env,
-            core: self.core,
-            links: &mut self.parts.links,
-            log: &mut self.parts.log,
-            application: &mut self.parts.application,
-            checkpoints: &mut self.parts.checkpoints,
-            clients: &mut self.parts.clients,
-            metrics: &mut self.parts.metrics,
-        }
+    /// The log failed: this replica does not vote until its restart.
+    #[cold]
+    pub(super) fn fail_log(&mut self, error: &LogError) {
+        tracing::error!(%error, "the log failed");
+        self.parts.log.leave_quorum(&error.to_string(), &mut self.parts.clients, self.core);
     }
 
-    pub(super) fn checkpointer(&mut self) -> Checkpointer<'_> {
-        Checkpointer {
-            env: &self.parts.env,
-            record: self.record,
-            core: self.core,
-            links: &mut self.parts.links,
-            log: &mut self.parts.log,
-            application: &mut self.parts.application,
-            checkpoints: &mut self.parts.checkpoints,
-            scrub: &mut self.parts.scrub,
-            divergence: &mut self.parts.divergence,
-            clients: &mut self.parts.clients,
-            metrics: &mut self.parts.metrics,
-        }
-    }
-
-    pub(super) fn comparer(&mut self) -> Comparer<'_> {
-        Comparer {
-            env: &self.parts.env,
-            core: self.core,
-            links: &mut self.parts.links,
-            log: &mut self.parts.log,
-            application: &mut self.parts.application,
-            checkpoints: &mut self.parts.checkpoints,
-            divergence: &mut self.parts.divergence,
-            clients: &mut self.parts.clients,
-        }
-    }
-
-    pub(super) fn executor(&mut self) -> Executor<'_> {
-        Executor {
-            env: &self.parts.env,
-            record: self.record,
-            core: self.core,
-            log: &mut self.parts.log,
-            application: &mut self.parts.application,
-            time: &mut self.parts.time,
-            checkpoints: &mut self.parts.checkpoints,
-            divergence: &mut self.parts.divergence,
-            batcher: &mut self.parts.batcher,
-            clients: &mut self.parts.clients,
-            metrics: &mut self.parts.metrics,
-        }
-    }
-
-    pub(super) fn fetcher(&mut self) -> Fetcher<'_> {
-        Fetcher {
-            env: &self.parts.env,
-            record: self.record,
-            core: self.core,
-            links: &mut self.parts.links,
-            log: &mut self.parts.log,
-            application: &mut self.parts.application,
-            checkpoints: &mut self.parts.checkpoints,
-            divergence: &mut self.parts.divergence,
-            clients: &mut self.parts.clients,
-        }
-    }
-
-    pub(super) fn scrubber(&mut self) -> Scrubber<'_> {
-        Scrubber {
-            env: &self.parts.env,
-            core: self.core,
-            log: &mut self.parts.log,
-            checkpoints: &mut self.parts.checkpoints,
-            scrub: &mut self.parts.scrub,
-            metrics: &mut self.parts.metrics,
-        }
-    }
-
-    pub(super) fn trimmer(&mut self) -> Trimmer<'_> {
-        Trimmer {
-            env: &self.parts.env,
-            core: self.core,
-            links: &mut self.parts.links,
-            log: &mut self.parts.log,
-            checkpoints: &mut self.parts.checkpoints,
-            clients: &mut self.parts.clients,
-        }
+    /// Tells the core whether the state machine is fit for a leader.
+    pub(super) fn report_application(&mut self) {
+        let Parts { application, env, divergence, log, .. } = self.parts;
+        application.report_to(self.core, env, divergence, log);
     }
 }

@@ -187,8 +187,8 @@ impl Parts {
         self.links.follow_membership(&mut core, self.env.now());
 
         let mut running = Running { parts: self, core: &mut core, record: &record };
-        running.trimmer().record_log_start();
-        running.comparer().restore_divergence();
+        running.record_log_start();
+        running.restore_divergence();
         running.resume(stored);
         Ok(Phase::Running { core: Box::new(core), record })
     }
@@ -358,7 +358,7 @@ impl Running<'_> {
             let limit = stored.head.limit;
             application.change(|state| state.resume(stored));
             self.parts.env.shared.publish_limit(limit);
-            self.comparer().on_state_replaced(Sample { slot, digest });
+            self.on_state_replaced(Sample { slot, digest });
         }
         if let Some(slot) = uninstalled {
             self.parts.checkpoints.restore(&mut self.parts.application, slot);

@@ -1,7 +1,7 @@
 //! [`Storage`] schedules the commits and snapshots of a [`crate::DurableStateMachine`] (rules K11
 //! to K14).
 
-use super::transfer::RETRY_DELAY;
+use super::checkpoints::RETRY_DELAY;
 use crate::checkpoint::{READER_TIMEOUT, StoredPosition};
 use crate::client::outcome::Failure;
 use crate::client::pending::ReplySender;

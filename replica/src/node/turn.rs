@@ -54,13 +54,13 @@ impl Running<'_> {
 
         // The log comes before the checkpoints: one of them may wait for this fsync (rule K9).
         if self.parts.log.has_sync_thread() && !self.parts.log.is_settled(self.core) {
-            busy |= self.appender().poll_durable();
+            busy |= self.poll_durable();
         }
         if self.parts.checkpoints.is_poll_due() {
-            busy |= self.checkpointer().poll_checkpoints();
+            busy |= self.poll_checkpoints();
         }
         if self.core.next_to_salvage().is_some() {
-            busy |= self.appender().salvage();
+            busy |= self.salvage();
         }
         busy
     }
@@ -85,9 +85,8 @@ impl Running<'_> {
     fn run_checks(&mut self) {
         let now = self.parts.env.now();
         // An idle log can fail, too: its sync thread also removes segments.
-        self.appender().poll_durable();
-        let Parts { application, env, divergence, log, .. } = self.parts;
-        application.report_to(self.core, env, divergence, log);
+        self.poll_durable();
+        self.report_application();
         self.parts.check_requests(Some(self.core));
         if self.parts.clients.sessions.local.silent_since().is_some() {
             // The quiescent leader may have failed.
@@ -97,16 +96,16 @@ impl Running<'_> {
         self.follow_leadership();
         self.pursue_members();
         self.pursue_limit();
-        self.trimmer().preserve_space();
-        self.checkpointer().consider_checkpoint();
-        self.trimmer().limit_log();
-        self.trimmer().trim_volatile_log();
+        self.preserve_space();
+        self.consider_checkpoint();
+        self.limit_log();
+        self.trim_volatile_log();
         let Parts { throttle, log, checkpoints, env, links, .. } = self.parts;
         throttle.update(self.core, links.peers(), &log.log, checkpoints, env);
-        self.fetcher().fetch_snapshot();
-        self.trimmer().record_log_start();
-        self.scrubber().continue_scrub();
-        self.comparer().exchange_digests();
+        self.fetch_snapshot();
+        self.record_log_start();
+        self.continue_scrub();
+        self.exchange_digests();
         self.request_comparison();
         self.parts.links.reset_unidentified(now);
     }
@@ -196,8 +195,8 @@ impl Running<'_> {
 
         // Records were shipped first, so that the followers' logs work in parallel with this one.
         if !self.parts.log.is_settled(self.core) {
-            busy |= self.appender().append();
-            busy |= self.appender().flush();
+            busy |= self.append();
+            busy |= self.flush();
         } else {
             // The next record may carry the commit slot of this turn.
             self.core.poll_persist();
@@ -401,11 +400,8 @@ impl Parts {
     /// A part of a long record or message of `peer` arrived.
     pub(super) fn on_receiving(&mut self, peer: NodeId, channel: Channel) {
         let now = self.env.now();
-        let transfer = self.checkpoints.transfer.as_mut().filter(|it| it.source == peer);
         if channel == Channel::Control {
-            if let Some(transfer) = transfer {
-                transfer.extend_timeout(now);
-            }
+            self.checkpoints.fetch.on_receiving(peer, now);
             if self.throttle.is_catching_up(now) {
                 self.throttle.on_own_progress(now);
             }

@@ -137,6 +137,13 @@ pub struct Status {
 }
 
 impl Status {
+    /// Whether the state is thousands of slots behind the log, as after a restart. A command would
+    /// wait until all those are applied.
+    #[must_use]
+    pub fn is_replaying(&self) -> bool {
+        self.applied_slot.0 + quorate_consensus::LATE_SLOTS < self.commit_slot.0
+    }
+
     /// The text of [`Status::problem`], for people; empty if the replica is healthy.
     #[must_use]
     pub fn unhealthy_reason(&self) -> String {

@@ -126,7 +126,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
     /// status shows whether it commits, and which replicas make it durable.
     fn probe(&self) {}
 
-    /// Changes the cluster membership (`QUORATE MEMBERS`) and returns the slot of the change.
+    /// Changes the cluster membership (`QUORATE MEMBERS`) and returns the ID of the configuration.
     /// The backend defines the format.
     ///
     /// # Errors

@@ -17,7 +17,7 @@ use crate::wire::owned_args::OwnedArgs;
 use crate::wire::writer::{Protocol, Writer};
 use bytes::BytesMut;
 use quorate::Commands;
-use quorate_consensus::PROTOCOL_FIRST;
+use quorate::PROTOCOL_FIRST;
 use quorate_store::{Args, Command, Items, Operation, PackedItems, TRANSACTION_OVERHEAD_BYTES};
 use std::net::SocketAddr;
 use std::sync::Arc;

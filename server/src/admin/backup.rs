@@ -23,8 +23,8 @@ use crate::cli::BackupArgs;
 use crate::node::machine::KvMachine;
 use crate::progress::{Progress, megabytes};
 use anyhow::{Context, Result, bail};
+use quorate::backup::{self, Source};
 use quorate::{Bytes, Handle};
-use quorate_pmem_log::{BlockStream, CheckpointId};
 use quorate_resp::files;
 use quorate_store::{Limits, rdb};
 use std::fs::{self, File};
@@ -164,7 +164,7 @@ fn check_links(path: &Path, depth: u32) -> Result<()> {
     Ok(())
 }
 
-fn fetch_into_file(args: &BackupArgs, path: &Path) -> Result<(CheckpointId, u64)> {
+fn fetch_into_file(args: &BackupArgs, path: &Path) -> Result<(Source, u64)> {
     let file = files::create(path).with_context(|| format!("cannot write {}", path.display()))?;
     let fetched = fetch(args, &file).and_then(|fetched| {
         files::finish(path, &file)?;
@@ -178,7 +178,7 @@ fn fetch_into_file(args: &BackupArgs, path: &Path) -> Result<(CheckpointId, u64)
 }
 
 /// Writes a backup to `file`, and verifies it. Returns its size.
-fn fetch(args: &BackupArgs, file: &File) -> Result<(CheckpointId, u64)> {
+fn fetch(args: &BackupArgs, file: &File) -> Result<(Source, u64)> {
     let address = &args.addr;
     let reply = admin::backup(address).with_context(|| format!("cannot reach {address}"))?;
     let input = Blocks { reply, left: 0, progress: Progress::new("received") };
@@ -186,19 +186,17 @@ fn fetch(args: &BackupArgs, file: &File) -> Result<(CheckpointId, u64)> {
     copied.with_context(|| format!("the transfer from {address} failed"))
 }
 
-fn copy(input: impl Read, file: &File) -> Result<(CheckpointId, u64)> {
+fn copy(input: impl Read, file: &File) -> Result<(Source, u64)> {
     let mut tee = Tee { input, output: file }.take(u64::MAX);
-    let mut blocks = BlockStream::new(&mut tee)?;
-    io::copy(&mut blocks, &mut io::sink())?;
-    let id = blocks.id();
+    let id = backup::verify(&mut tee)?;
     Ok((id, u64::MAX - tee.limit()))
 }
 
 /// Writes a backup as an RDB file. The size is that of the backup.
-fn convert(input: impl Read, file: &File) -> Result<(CheckpointId, u64)> {
+fn convert(input: impl Read, file: &File) -> Result<(Source, u64)> {
     let mut input = input.take(u64::MAX);
     let mut machine = KvMachine::new(Limits::default());
-    let id = quorate_replica::check_backup(&mut input, &mut machine)?;
+    let id = backup::load(&mut input, &mut machine)?;
     rdb::export(machine.store(), io::BufWriter::new(file))?;
     Ok((id, u64::MAX - input.limit()))
 }

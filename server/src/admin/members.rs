@@ -1,7 +1,8 @@
 //! `quorate member`: shows the members of a cluster and changes them.
 //!
-//! Each subcommand is a sequence of changes that the leader accepts or rejects, with a wait after
-//! each. All of them can be run again after an interruption: steps that are complete are skipped.
+//! The steps of a change are those of the library ([`quorate::Handle::change_member`]), and run in
+//! the leader's process. A command only repeats its request until that is complete, and explains
+//! the wait. So each can be run again after an interruption.
 
 pub mod request;
 
@@ -9,8 +10,8 @@ use crate::admin::{self, ChangeReply};
 use crate::advice;
 use crate::cli::{MemberArgs, MemberCommand};
 use crate::config::{Config, MemberConfig};
-use anyhow::{Context, Result, bail};
-use quorate::{Address, Change, Configuration, Member, NodeId, PeerStatus, Status};
+use anyhow::{Result, bail};
+use quorate::{Address, Configuration, Member, MemberChange, NodeId, PeerStatus, Status};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -19,8 +20,8 @@ use std::time::{Duration, Instant};
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
-/// A new voter may be this far behind. The leader has a limit of its own and rejects the change if
-/// that one is exceeded.
+/// A learner that is this far behind is reported as caught up. The leader permits twice as much for
+/// a new voter.
 const CAUGHT_UP_SLOTS: u64 = 512;
 
 /// Runs the command.
@@ -35,97 +36,93 @@ pub fn run(command: &MemberCommand) -> Result<ExitCode> {
         }
         MemberCommand::Add { node, peer, client, args } => {
             let mut cluster = Client::new(args)?;
-            let node = NodeId(*node);
-            cluster.add_learner(node, Some(peer), client.as_deref())?;
+            let new = address(*node, Some(peer), client.as_ref());
+            let members = cluster.change(&MemberChange::Learner(new))?;
+            if is_voter(&members, NodeId(*node)) {
+                println!("nothing to do: replica {node} is a voter");
+                return Ok(ExitCode::SUCCESS);
+            }
+            println!("replica {node} is a learner (configuration {})", members.id);
+            while let Some(reason) = obstacle(&cluster.leader()?.1, NodeId(*node))? {
+                cluster.wait(|| reason)?;
+            }
+            println!("replica {node} has caught up");
             println!("it does not vote yet: run `quorate member promote {node}`");
         }
         MemberCommand::Promote { node, args } => {
-            let mut cluster = Client::new(args)?;
-            let node = NodeId(*node);
-            cluster.add_learner(node, None, None)?;
-            let members = cluster.change(|members| promote(members, None, node))?;
+            let goal = MemberChange::Voter(address(*node, None, None));
+            let members = Client::new(args)?.change(&goal)?;
             println!("replica {node} is a voter (configuration {})", members.id);
         }
         MemberCommand::Remove { node, args } => {
-            let node = NodeId(*node);
-            let members = Client::new(args)?.change(|members| remove(members, node))?;
-            println!("{}", removal_notice(&members, node));
+            let members = Client::new(args)?.change(&MemberChange::Remove(NodeId(*node)))?;
+            println!("{}", removal_notice(&members, NodeId(*node)));
         }
         MemberCommand::Replace { old, new, args, .. } if old == new => {
             readmit(&mut Client::new(args)?, NodeId(*new))?;
         }
         MemberCommand::Replace { old, new, peer, client, args } => {
-            let mut cluster = Client::new(args)?;
             let old = NodeId(*old);
-            let new = NodeId(*new);
-            cluster.add_learner(new, peer.as_deref(), client.as_deref())?;
-            let members = cluster.change(|members| promote(members, Some(old), new))?;
+            let at = address(*new, peer.as_ref(), client.as_ref());
+            let members = Client::new(args)?.change(&MemberChange::Replace { old, new: at })?;
             println!("replica {new} replaced replica {old}");
             println!("{}", removal_notice(&members, old));
         }
         MemberCommand::Ensure { file, args } => ensure(file, args)?,
         MemberCommand::Move { node, peer, client, args } => {
-            let address = address(*node, peer, client.as_deref().unwrap_or_default());
-            let members = Client::new(args)?.change(|members| set_address(members, &address))?;
+            let goal = MemberChange::Move(address(*node, Some(peer), client.as_ref()));
+            let members = Client::new(args)?.change(&goal)?;
             println!("replica {node} is reached at {peer} (configuration {})", members.id);
         }
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// A change that keeps the members as they are: the base of all others.
-fn keep(members: &Configuration) -> Change {
-    let nodes = |members: &[Member]| members.iter().map(|member| member.node).collect();
-    Change {
-        voters: nodes(&members.voters),
-        learners: nodes(&members.learners),
-        ..Change::default()
+fn address(node: u16, peer: Option<&String>, client: Option<&String>) -> Address {
+    let text = |address: Option<&String>| address.cloned().unwrap_or_default();
+    Address { node: NodeId(node), peer: text(peer), client: text(client) }
+}
+
+fn is_voter(members: &Configuration, node: NodeId) -> bool {
+    members.voters.iter().any(|member| member.node == node)
+}
+
+/// Why `node` cannot vote yet, as its leader sees it; `None` if it is connected and has nearly all
+/// chosen slots.
+///
+/// # Errors
+/// If waiting would not help.
+fn obstacle(leader: &Status, node: NodeId) -> Result<Option<String>> {
+    if leader.node == node {
+        return Ok(None);
     }
-}
+    let absent = format!("replica {node} is not connected; is it running?");
+    let Some(peer) = leader.peers.iter().find(|peer| peer.node == node) else {
+        return Ok(Some(absent));
+    };
 
-/// `change`, unless it keeps the members as they are.
-fn differing(members: &Configuration, change: Change) -> Option<Change> {
-    (change != keep(members)).then_some(change)
-}
-
-fn address(node: u16, peer: &str, client: &str) -> Address {
-    Address { node: NodeId(node), peer: peer.to_owned(), client: client.to_owned() }
-}
-
-fn add_learner(members: &Configuration, address: &Address) -> Option<Change> {
-    if members.names(address.node) {
-        return None;
+    // Outdated fields may come from an earlier process that had more state.
+    if !peer.link.data_up || peer.outdated {
+        return Ok(Some(match advice::for_text(&peer.link.last_error).as_str() {
+            "" => absent,
+            error => format!("the leader has no connection to replica {node}: {error}"),
+        }));
     }
-    let mut next = keep(members);
-    next.learners.push(address.node);
-    next.addresses.push(address.clone());
-    Some(next)
-}
-
-/// Makes `new` a voter, in the place of `old` if there is one.
-fn promote(members: &Configuration, old: Option<NodeId>, new: NodeId) -> Option<Change> {
-    let mut next = keep(members);
-    let is_leaving = |node: &NodeId| *node == new || Some(*node) == old;
-
-    next.voters.retain(|node| !is_leaving(node));
-    next.voters.push(new);
-    next.voters.sort_unstable();
-    next.learners.retain(|node| !is_leaving(node));
-
-    differing(members, next)
-}
-
-fn remove(members: &Configuration, node: NodeId) -> Option<Change> {
-    let mut next = keep(members);
-    for nodes in [&mut next.voters, &mut next.learners] {
-        nodes.retain(|member| *member != node);
+    if peer.supported_protocol < leader.protocol {
+        bail!(
+            "replica {node} supports protocol versions up to {}, but version {} is active: \
+             upgrade it",
+            peer.supported_protocol,
+            leader.protocol
+        );
     }
-    differing(members, next)
-}
-
-fn set_address(members: &Configuration, address: &Address) -> Option<Change> {
-    let next = Change { addresses: vec![address.clone()], ..keep(members) };
-    (members.address(address.node) != Some(address)).then_some(next)
+    Ok(match peer.lag {
+        Some(lag) if lag <= CAUGHT_UP_SLOTS => None,
+        Some(lag) => {
+            Some(format!("replica {node} is {} slots behind", slots_behind(leader, peer, lag)))
+        }
+        None => Some(format!("the leader does not replicate to {node} yet")),
+    })
 }
 
 /// Slots that `peer` lacks. `lag` counts the votes that are missing under the current leader; a
@@ -199,114 +196,47 @@ impl Client {
         }
     }
 
-    /// Waits for a status that the leader made after this call. It renews its status every 50 ms.
-    fn renewed_status(&mut self) -> Result<()> {
-        let version = |status: &Status| (status.process, status.counters.steps);
-        let (_, first, _) = self.leader()?;
+    /// Waits until the leader reports a finalized configuration with at least this ID.
+    fn finalized(&mut self, id: u64) -> Result<Configuration> {
         loop {
-            self.wait(|| "the leader does not renew its status".into())?;
-            let (_, status, _) = self.leader()?;
-            if version(&status) != version(&first) {
-                return Ok(());
-            }
-        }
-    }
-
-    /// Waits until the last change is finalized.
-    fn finalized(&mut self) -> Result<(String, Status, Configuration)> {
-        loop {
-            let (address, status, members) = self.leader()?;
-            if members.finalized {
-                return Ok((address, status, members));
+            let (_, _, members) = self.leader()?;
+            if members.finalized && members.id >= id {
+                return Ok(members);
             }
             self.wait(|| format!("the change to configuration {} is in progress", members.id))?;
         }
     }
 
-    /// Proposes the change that `plan` returns for the current members, and waits until it is
-    /// finalized. Returns at once if `plan` returns none.
-    fn change(&mut self, plan: impl Fn(&Configuration) -> Option<Change>) -> Result<Configuration> {
-        let mut proposed_at = None;
-        loop {
-            let (address, _, members) = self.finalized()?;
-            if proposed_at.is_some_and(|id| members.id > id) {
-                return Ok(members);
-            }
-            let Some(change) = plan(&members) else { return Ok(members) };
-
-            match admin::change_members(&address, &change) {
-                Ok(ChangeReply::Proposed) => proposed_at = Some(members.id),
-                // The status is slightly older than the configuration.
-                Ok(ChangeReply::Unchanged) => {
-                    self.wait(|| "the status does not show the change yet".into())?;
-                }
-                Ok(ChangeReply::TryAgain(reason)) => self.wait(|| reason)?,
-                Ok(ChangeReply::Rejected(reason)) => bail!("the leader rejected it: {reason}"),
-                // The change may have been proposed: the next status shows it.
-                Err(error) => self.wait(|| format!("{address} does not reply: {error}"))?,
-            }
+    /// Asks for `goal` until it is reached, and returns the finalized configuration.
+    fn change(&mut self, goal: &MemberChange) -> Result<Configuration> {
+        let (_, _, members) = self.leader()?;
+        if let Some(Address { node, peer, .. }) = goal.staying()
+            && peer.is_empty()
+            && !members.names(*node)
+        {
+            bail!("replica {node} is not a member: add its peer address, HOST:PORT");
         }
-    }
 
-    /// Waits until `node` is connected to the leader and has nearly all chosen slots.
-    fn caught_up(&mut self, node: NodeId) -> Result<()> {
         loop {
-            let (_, leader, _) = self.leader()?;
-            if leader.node == node {
-                return Ok(());
-            }
-            let Some(peer) = leader.peers.iter().find(|peer| peer.node == node) else {
-                self.wait(|| format!("replica {node} is not connected; is it running?"))?;
-                continue;
+            let (address, _, _) = self.leader()?;
+            let (is_unchanged, reason) = match admin::change_member(&address, goal) {
+                // A leader that removes itself replies before its successor has finalized that.
+                Ok(ChangeReply::Reached(id)) => return self.finalized(id),
+                Ok(ChangeReply::Rejected(reason)) => bail!("the leader rejected it: {reason}"),
+                Ok(ChangeReply::TryAgain(reason)) => (false, reason),
+                Ok(ChangeReply::Unchanged) => (true, "the leader finds nothing to change".into()),
+                Err(error) => (false, format!("{address} does not reply: {error}")),
             };
 
-            // Outdated fields may come from an earlier process that had more state.
-            if !peer.link.data_up || peer.outdated {
-                self.wait(|| match advice::for_text(&peer.link.last_error).as_str() {
-                    "" => format!("replica {node} is not connected; is it running?"),
-                    error => format!("the leader has no connection to replica {node}: {error}"),
-                })?;
-                continue;
-            }
-            if peer.supported_protocol < leader.protocol {
-                bail!(
-                    "replica {node} supports protocol versions up to {}, but version {} is active: \
-                     upgrade it",
-                    peer.supported_protocol,
-                    leader.protocol
-                );
-            }
-            match peer.lag {
-                Some(lag) if lag <= CAUGHT_UP_SLOTS => return Ok(()),
-                Some(lag) => {
-                    let behind = slots_behind(&leader, peer, lag);
-                    self.wait(|| format!("replica {node} is {behind} slots behind"))?;
-                }
-                None => self.wait(|| format!("the leader does not replicate to {node} yet"))?,
+            // The status says more about a new member than the reply does.
+            let (_, leader, _) = self.leader()?;
+            let explained = goal.staying().map(|at| obstacle(&leader, at.node)).transpose()?;
+            match explained.flatten() {
+                // A voter is connected with the disk that the configuration names.
+                None if is_unchanged => return self.finalized(0),
+                explained => self.wait(|| explained.unwrap_or(reason))?,
             }
         }
-    }
-
-    /// Makes `node` a learner, unless it is a member, and waits until it has caught up.
-    fn add_learner(
-        &mut self,
-        node: NodeId,
-        peer: Option<&str>,
-        client: Option<&str>,
-    ) -> Result<()> {
-        let (_, _, members) = self.finalized()?;
-        if !members.names(node) {
-            let peer = peer.with_context(|| {
-                format!("replica {node} is not a member: add its peer address, HOST:PORT")
-            })?;
-            let address = address(node.0, peer, client.unwrap_or_default());
-            let members = self.change(|members| add_learner(members, &address))?;
-            println!("replica {node} is a learner (configuration {})", members.id);
-        }
-
-        self.caught_up(node)?;
-        println!("replica {node} has caught up");
-        Ok(())
     }
 }
 
@@ -325,7 +255,7 @@ fn ensure(file: &Path, args: &MemberArgs) -> Result<()> {
         changed += u32::from(ensure_member(&mut cluster, member)?);
     }
 
-    let (_, _, members) = cluster.finalized()?;
+    let members = cluster.finalized(0)?;
     let is_wanted = |node: NodeId| wanted.iter().any(|member| member.node == node.0);
     for member in members.voters.iter().chain(&members.learners) {
         if !is_wanted(member.node) {
@@ -341,20 +271,18 @@ fn ensure(file: &Path, args: &MemberArgs) -> Result<()> {
 /// Returns whether a change was necessary.
 fn ensure_member(cluster: &mut Client, wanted: &MemberConfig) -> Result<bool> {
     let MemberConfig { node, peer, client } = wanted;
-    let wanted = address(*node, peer, client);
-    let (_, _, members) = cluster.finalized()?;
-    let is_in = |members: &[Member]| members.iter().any(|member| member.node.0 == *node);
+    let wanted = address(*node, Some(peer), Some(client));
+    let members = cluster.finalized(0)?;
 
-    if !is_in(&members.voters) {
-        cluster.add_learner(wanted.node, Some(peer), Some(client))?;
-        let members = cluster.change(|members| promote(members, None, wanted.node))?;
+    if !is_voter(&members, wanted.node) {
+        let members = cluster.change(&MemberChange::Voter(wanted))?;
         println!("replica {node} is a voter (configuration {})", members.id);
         return Ok(true);
     }
 
     // Without an address in the configuration, each replica uses the one in its own file.
     if members.address(wanted.node).is_some_and(|current| *current != wanted) {
-        let members = cluster.change(|members| set_address(members, &wanted))?;
+        let members = cluster.change(&MemberChange::Move(wanted))?;
         println!("replica {node} is reached at {peer} (configuration {})", members.id);
         return Ok(true);
     }
@@ -363,34 +291,18 @@ fn ensure_member(cluster: &mut Client, wanted: &MemberConfig) -> Result<bool> {
 
 /// Lets a replica with a new disk vote again.
 fn readmit(cluster: &mut Client, node: NodeId) -> Result<()> {
-    // The replica may have been started a moment ago, and the status still describe its old disk.
-    cluster.renewed_status()?;
-    let (members, votes) = loop {
-        cluster.caught_up(node)?;
-        let (_, leader, members) = cluster.finalized()?;
-        if leader.node == node {
-            break (members, true);
-        }
-        let peer = leader.peers.iter().find(|peer| peer.node == node && !peer.outdated);
-        if let Some(peer) = peer {
-            break (members, peer.votes);
-        }
-    };
-
-    if votes {
-        println!("nothing to do: replica {node} votes");
-        return Ok(());
-    }
-    if !members.voters.iter().any(|member| member.node == node) {
+    let before = cluster.finalized(0)?;
+    if !is_voter(&before, node) {
         bail!("replica {node} is not a voter: run `quorate member promote {node}`");
     }
 
-    let before = members.id;
-    let members = cluster.change(|members| {
-        let change = Change { readmit: vec![node], ..keep(members) };
-        (members.id == before).then_some(change)
-    })?;
-    println!("replica {node} votes again, with its new disk (configuration {})", members.id);
+    let new = address(node.0, None, None);
+    let members = cluster.change(&MemberChange::Replace { old: node, new })?;
+    if members.voters == before.voters {
+        println!("nothing to do: replica {node} votes");
+    } else {
+        println!("replica {node} votes again, with its new disk (configuration {})", members.id);
+    }
     Ok(())
 }
 
@@ -442,35 +354,4 @@ fn progress(leader: &Status, node: NodeId) -> String {
         return "not connected".to_owned();
     }
     peer.lag.map_or("-".to_owned(), |lag| slots_behind(leader, peer, lag).to_string())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn members(voters: &[u16], learners: &[u16]) -> Configuration {
-        let list = |nodes: &[u16]| {
-            nodes.iter().map(|node| Member { node: NodeId(*node), ..Member::default() }).collect()
-        };
-        Configuration { learners: list(learners), ..Configuration::of_voters(1, list(voters)) }
-    }
-
-    #[test]
-    fn replacement_keeps_the_other_members() {
-        let next = promote(&members(&[1, 2, 3], &[4]), Some(NodeId(2)), NodeId(4)).unwrap();
-        assert_eq!(next.voters, [NodeId(1), NodeId(3), NodeId(4)]);
-        assert!(next.learners.is_empty());
-
-        let done = members(&[1, 3, 4], &[]);
-        assert!(promote(&done, Some(NodeId(2)), NodeId(4)).is_none(), "it is complete");
-    }
-
-    #[test]
-    fn address_changes_only_if_it_differs() {
-        let address = address(1, "a:1", "a:2");
-        let mut members = members(&[1], &[]);
-        assert!(set_address(&members, &address).is_some());
-        members.addresses.push(address.clone());
-        assert!(set_address(&members, &address).is_none());
-    }
 }

@@ -12,7 +12,7 @@ pub mod top;
 pub mod transfer;
 
 use anyhow::{Result, bail};
-use quorate::{Change, RoleName, Status};
+use quorate::{MemberChange, RoleName, Status};
 use quorate_resp::TLS_REQUIRED;
 use quorate_resp::tls::client::{
     self, CA_VARIABLE, CERTIFICATE_VARIABLE, KEY_VARIABLE, LOGIN_VARIABLE, Stream,
@@ -29,6 +29,9 @@ const TIMEOUT: Duration = Duration::from_millis(1_000);
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Timeout for the next part of a backup. The replica reports its progress every second.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a replica works on `QUORATE MEMBERS`. The limit keeps a change from going on long after
+/// its command was interrupted.
+pub const CHANGE_TIME_MAX: Duration = Duration::from_secs(5);
 /// Maximum length of a reply of one line.
 const LINE_BYTES_MAX: u64 = 4096;
 /// A status is a few kilobytes.
@@ -42,14 +45,12 @@ pub mod code {
     pub const CREATED: &str = "CREATED";
     /// The cluster existed, and the request had no effect.
     pub const EXISTS: &str = "EXISTS";
-    /// The cluster already has the requested configuration.
+    /// The voter that was to continue with a new disk has no other one.
     pub const UNCHANGED: &str = "UNCHANGED";
-    /// The change may be accepted later.
+    /// The change is not complete, and may be later.
     pub const TRY_AGAIN: &str = "TRYAGAIN";
     /// The change is not possible.
     pub const REJECTED: &str = "REJECTED";
-    /// The outcome is unknown: the change may have been proposed.
-    pub const UNKNOWN: &str = "UNKNOWN";
     /// The request is malformed.
     pub const ERROR: &str = "ERR";
 }
@@ -103,11 +104,11 @@ impl From<io::Error> for AdminError {
 /// Reply to a membership change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ChangeReply {
-    /// The leader proposed the change.
-    Proposed,
-    /// The cluster already has this configuration.
+    /// The change is complete, in the configuration with this ID.
+    Reached(u64),
+    /// The voter that was to continue with a new disk has no other one.
     Unchanged,
-    /// The change may be accepted later, for this reason.
+    /// The change is not complete, and may be later, for this reason.
     TryAgain(String),
     /// The change was rejected, for this reason.
     Rejected(String),
@@ -116,10 +117,10 @@ pub enum ChangeReply {
 impl ChangeReply {
     /// `line` is a RESP integer or a RESP error.
     fn parse(line: &str) -> Result<Self, AdminError> {
-        if line.starts_with(':') {
-            return Ok(Self::Proposed);
-        }
         let unexpected = || AdminError::Reply(line.to_owned());
+        if let Some(id) = line.strip_prefix(':') {
+            return id.parse().map(Self::Reached).map_err(|_| unexpected());
+        }
         let error = line.strip_prefix('-').ok_or_else(unexpected)?;
         let (code, reason) = error.split_once(' ').unwrap_or((error, ""));
         let reason = reason.to_owned();
@@ -127,7 +128,6 @@ impl ChangeReply {
         match code {
             code::UNCHANGED => Ok(Self::Unchanged),
             code::TRY_AGAIN => Ok(Self::TryAgain(reason)),
-            code::UNKNOWN => Err(AdminError::Reply(reason)),
             _ => Ok(Self::Rejected(reason)),
         }
     }
@@ -209,13 +209,13 @@ pub fn transfer(address: &str, to: Option<u16>) -> Result<(), AdminError> {
     request_ok(address, &words)
 }
 
-/// Requests a membership change from the leader at `address`.
+/// Has the replica at `address` work on a membership change, for at most [`CHANGE_TIME_MAX`].
 ///
 /// # Errors
-/// [`AdminError`]: the change may have been proposed.
-pub fn change_members(address: &str, change: &Change) -> Result<ChangeReply, AdminError> {
-    let text = members::request::format(change);
-    ChangeReply::parse(&request_line(address, &["QUORATE", "MEMBERS", &text])?)
+/// [`AdminError`]: any part of the change may have been made.
+pub fn change_member(address: &str, change: &MemberChange) -> Result<ChangeReply, AdminError> {
+    let words = ["QUORATE", "MEMBERS", &members::request::format(change)];
+    ChangeReply::parse(&read_line(&mut request(address, &words, CHANGE_TIME_MAX + TIMEOUT)?)?)
 }
 
 /// Starts a checkpoint at the replica at `address`.
@@ -399,7 +399,7 @@ mod tests {
     #[test]
     fn membership_replies_are_classified_by_their_code_alone() {
         let parse = |line: &str| ChangeReply::parse(line).ok();
-        assert_eq!(parse(":17"), Some(ChangeReply::Proposed));
+        assert_eq!(parse(":17"), Some(ChangeReply::Reached(17)));
         assert_eq!(parse("-UNCHANGED any text"), Some(ChangeReply::Unchanged));
         assert_eq!(parse("-TRYAGAIN soon"), Some(ChangeReply::TryAgain("soon".into())));
         assert_eq!(parse("-REJECTED no"), Some(ChangeReply::Rejected("no".into())));

@@ -1,16 +1,14 @@
 //! Connects the Redis front end to the replica in the same process.
 
-use crate::admin::code;
+use crate::admin::{CHANGE_TIME_MAX, code};
 use crate::advice;
 use crate::config::{COMMAND_OVERHEAD_BYTES, OnFollower, VALUE_BYTES_RANGE};
 use crate::node::disk::{is_too_long, only_add_data};
 use crate::node::health::Health;
 use quorate::{
-    Availability, Bytes, Commands, Consistency, Failure, Handle, NodeId, Reason,
+    Availability, Bytes, Commands, Consistency, Failure, Handle, INIT_GRACE, NodeId, Reason,
     ReconfigurationError, RoleName, Slot, Status,
 };
-use quorate_consensus::LATE_SLOTS;
-use quorate_replica::INIT_GRACE;
 use quorate_resp::pubsub::{Broker, POSITION_QUERY};
 use quorate_resp::{
     Backend, ClusterProtocol, Freshness, Grace, Memory, SizeLimits, SubmitError, Topology,
@@ -21,8 +19,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Timeout for a membership change to be proposed or rejected. The replica's thread needs one
-/// iteration of its loop.
+/// The timeout of the requests of a membership change. After twice this time without progress the
+/// library states the obstacle, which is in time for [`CHANGE_TIME_MAX`].
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long `QUORATE INIT` waits besides its grace period. It is short, so that the request does
@@ -127,8 +125,7 @@ impl ReplicaBackend {
 
     /// Whether commands get `-LOADING`. `INFO` must agree: ioredis waits for that.
     fn is_loading(&self, status: &Status) -> bool {
-        !self.is_loaded.load(Ordering::Relaxed)
-            && status.applied_slot.0 + LATE_SLOTS < status.commit_slot.0
+        !self.is_loaded.load(Ordering::Relaxed) && status.is_replaying()
     }
 
     /// Waits until this replica knows the settings of the cluster.
@@ -252,12 +249,20 @@ impl ReplicaBackend {
     }
 }
 
-/// The error code of a rejected membership change.
-fn rejection_code(reason: &Reason) -> &'static str {
+/// The error code of a membership change that has failed. It can be repeated in any case, so that
+/// only a mistake in the request is final.
+fn failure_code(reason: &Reason) -> &'static str {
     match reason {
         Reason::Members(ReconfigurationError::Unchanged) => code::UNCHANGED,
-        Reason::Members(error) if error.is_temporary() => code::TRY_AGAIN,
-        _ => code::REJECTED,
+        Reason::Members(
+            ReconfigurationError::Invalid(_)
+            | ReconfigurationError::ProtocolTooOld { .. }
+            | ReconfigurationError::QuorumUnavailable { .. },
+        )
+        | Reason::NotMember(_)
+        | Reason::AlreadyVoter(_)
+        | Reason::VoterAbsent(_) => code::REJECTED,
+        _ => code::TRY_AGAIN,
     }
 }
 
@@ -401,18 +406,14 @@ impl Backend for ReplicaBackend {
     async fn change_members(&self, what: &str) -> Result<u64, String> {
         let change = crate::admin::members::request::parse(what)
             .map_err(|error| format!("{} {error}", code::ERROR))?;
-        let pending = self.handle.change_members(change);
-        let failure = match tokio::time::timeout(CHANGE_TIMEOUT, pending).await {
-            Ok(Ok(slot)) => return Ok(slot.0),
-            Ok(Err(failure)) => failure,
-            Err(_) => return Err(format!("{} the replica did not reply in time", code::UNKNOWN)),
-        };
-
-        let (code, reason) = match failure {
-            Failure::Rejected(reason) => (rejection_code(&reason), reason),
-            Failure::Unknown(reason) => (code::UNKNOWN, reason),
-        };
-        Err(format!("{code} {reason}"))
+        let pending = self.handle.with_timeout(CHANGE_TIMEOUT).change_member(change);
+        match tokio::time::timeout(CHANGE_TIME_MAX, pending).await {
+            Ok(Ok(configuration)) => Ok(configuration.id),
+            Ok(Err(Failure::Rejected(reason) | Failure::Unknown(reason))) => {
+                Err(format!("{} {reason}", failure_code(&reason)))
+            }
+            Err(_) => Err(format!("{} the change is in progress", code::TRY_AGAIN)),
+        }
     }
 
     async fn init(&self, grace: Grace) -> Result<String, String> {

@@ -39,7 +39,7 @@ pub type Started = Arc<OnceLock<Monitored>>;
 /// When the address is invalid or in use.
 pub async fn listen(address: &str) -> Result<TcpListener> {
     let listen =
-        async { TcpListener::bind(&quorate_transport_tcp::listen_addresses(address)?[..]).await };
+        async { TcpListener::bind(&quorate::sockets::listen_addresses(address)?[..]).await };
     listen.await.with_context(|| {
         format!(
             "cannot listen for metrics on {address}: metrics.listen is HOST:PORT; choose another \

@@ -2,10 +2,10 @@
 
 use crate::config::ClientConfig;
 use anyhow::{Context as _, Result, ensure};
+use quorate::sockets::descriptors_for_clients;
 use quorate_resp::{Duplex, StreamListener};
 use quorate_transport_rdma::stream::{Acceptor, Endpoint, EndpointOptions, TokioStream};
 use quorate_transport_rdma::verbs::Library;
-use quorate_transport_tcp::connections::descriptors_for_clients;
 use std::io;
 use std::net::SocketAddr;
 use std::task::{Context, Poll, ready};
@@ -36,7 +36,7 @@ pub(crate) fn listen(address: &str, config: &ClientConfig) -> Result<Box<dyn Str
         "client.rdma_memory_max must be at least {stream_bytes}, the bytes of one connection"
     );
 
-    let addresses = quorate_transport_tcp::listen_addresses(address)?;
+    let addresses = quorate::sockets::listen_addresses(address)?;
     let address = *addresses.first().context("the name has no address")?;
     let acceptor = Endpoint::start(&Library::load()?, options)?.listen(address)?;
     Ok(Box::new(RdmaListener(acceptor)))

@@ -8,14 +8,14 @@ use crate::node::machine::KvMachine;
 use crate::node::memory::default_limit;
 use crate::node::metrics::Monitored;
 use anyhow::{Context, Result, bail};
+use quorate::random;
+use quorate::sockets::descriptors_for_clients;
 use quorate::{Builder, BytesMut, NodeId, Replica};
-use quorate_replica::random;
 use quorate_resp::pubsub::{self, Broker, Publisher};
 use quorate_resp::tls::{CertificateFiles, Certificates};
 use quorate_resp::users::Users;
 use quorate_resp::{self as resp, EventLoop};
 use quorate_store::{Command, Limits};
-use quorate_transport_tcp::connections::descriptors_for_clients;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use sd_notify::NotifyState;
 use std::io;
@@ -213,7 +213,7 @@ async fn finish(replica: Replica) -> Result<()> {
 /// Listens on the first usable IP address of `address`.
 fn listen(address: &str) -> io::Result<TcpListener> {
     let mut failure = io::Error::other("the name has no address");
-    for address in quorate_transport_tcp::listen_addresses(address)? {
+    for address in quorate::sockets::listen_addresses(address)? {
         let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
         // A restarted replica reuses the port at once.
         socket.set_reuseaddr(true)?;
@@ -327,7 +327,7 @@ fn check_exposure(config: &Config) -> Result<()> {
     };
     let is_exposed = |address: &&String| {
         // An address that is invalid has an error of its own.
-        let resolved = quorate_transport_tcp::listen_addresses(address);
+        let resolved = quorate::sockets::listen_addresses(address);
         resolved.is_ok_and(|all| !all.iter().all(|it| it.ip().to_canonical().is_loopback()))
     };
 

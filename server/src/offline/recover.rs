@@ -40,7 +40,7 @@ pub fn run(args: &RecoverArgs) -> Result<ExitCode> {
     }
 
     let node = plan.node();
-    let done = plan.carry_out(quorate_replica::random()).context("the recovery is incomplete")?;
+    let done = plan.carry_out(quorate::random()).context("the recovery is incomplete")?;
     println!(
         "Done: cluster {:016x} has replica {node} as its only member, with all entries up to slot \
          {}. Next:\n  1. Start replica {node} with its own configuration. It serves at once.\n  \

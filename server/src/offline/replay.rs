@@ -5,7 +5,7 @@ use crate::node::machine::KvMachine;
 use crate::offline::log_command::value_kind_name;
 use anyhow::{Context, Result};
 use quorate::Slot;
-use quorate_replica::Replay;
+use quorate::replay::Replay;
 use quorate_resp::files;
 use quorate_store::{Item, Limits, Store};
 use serde_json::{Map, Value, json};

@@ -8,9 +8,7 @@ use crate::node::machine::{KvMachine, KvView};
 use crate::progress::{Counted, Progress, megabytes};
 use crate::shell::quoted;
 use anyhow::{Context, Result, bail};
-use quorate::{MediumKind, NodeId};
-use quorate_pmem_log::LogOptions;
-use quorate_replica::random;
+use quorate::{Builder, MediumKind, Replica, random};
 use quorate_store::{Limits, rdb};
 use sha2::{Digest, Sha256};
 use std::fs::File;
@@ -63,8 +61,8 @@ fn restore_local(backup: &Path, directory: &Path) -> Result<ExitCode> {
 /// Writes the backup into the directories of these replicas.
 fn restore(backup: &Path, configs: &[Config]) -> Result<()> {
     let started = Instant::now();
-    let members: Vec<LogOptions> = configs.iter().map(log_options).collect();
-    if members.iter().any(|member| member.medium == MediumKind::Memory) {
+    let members: Vec<Builder> = configs.iter().map(builder).collect();
+    if configs.iter().any(|config| config.replica.durability == MediumKind::Memory) {
         bail!("durability = \"memory\" has no directory to restore to");
     }
 
@@ -83,7 +81,7 @@ fn restore(backup: &Path, configs: &[Config]) -> Result<()> {
             true => identity = identify(whole).with_context(failed)?,
             false => {
                 let machine = &mut KvMachine::new(Limits::default());
-                quorate_replica::check_backup(whole, machine).with_context(failed)?;
+                quorate::backup::load(whole, machine).with_context(failed)?;
             }
         }
         (&input).seek(io::SeekFrom::Start(header.len() as u64))?;
@@ -98,7 +96,7 @@ fn restore(backup: &Path, configs: &[Config]) -> Result<()> {
         return Ok(());
     }
 
-    let restored = quorate_replica::restore(&mut input, &members, random);
+    let restored = quorate::backup::restore(&mut input, &members);
     let restored = restored.with_context(failed)?;
 
     print(&format!(
@@ -128,22 +126,21 @@ fn identify(input: impl Read) -> io::Result<[u64; 3]> {
 fn import(
     input: impl Read,
     [digest, hash_key @ ..]: [u64; 3],
-    members: &[LogOptions],
+    members: &[Builder],
 ) -> Result<usize> {
     let input = BufReader::with_capacity(BUFFER_BYTES, input);
     let store = rdb::import(input, Limits::default(), hash_key)?;
     let view = Box::new(KvView(store.freeze().into_view()));
-    quorate_replica::import(view, digest, members, random)?;
+    quorate::backup::import(view, digest, members)?;
     Ok(store.len())
 }
 
-fn log_options(config: &Config) -> LogOptions {
-    LogOptions {
-        directory: config.replica.directory.clone(),
-        medium: config.replica.durability,
-        node: NodeId(config.replica.node),
-        segment_bytes: config.replica.segment_bytes,
-    }
+/// A replica with those options that its directory depends on.
+fn builder(config: &Config) -> Builder {
+    Replica::builder(config.replica.node)
+        .directory(&config.replica.directory)
+        .medium(config.replica.durability)
+        .segment_bytes(config.replica.segment_bytes)
 }
 
 /// The restore is complete, whether or not its result can be printed.

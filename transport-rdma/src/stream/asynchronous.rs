@@ -1,6 +1,6 @@
 //! [`TokioStream`]: a [`Stream`] for tokio.
 
-use super::{Executor, Stream, lock};
+use super::{Poller, Stream, lock};
 use quorate_ffi::verbs::CompletionChannel;
 use std::io::{self, IoSlice, Read, Write};
 use std::pin::Pin;
@@ -35,11 +35,11 @@ pub struct TokioStream {
     channel: AsyncFd<CompletionChannel>,
     stream: Stream,
     tasks: Arc<Tasks>,
-    executor: Option<Executor>,
+    poller: Option<Arc<Poller>>,
 }
 
 impl TokioStream {
-    /// Registers `stream` with the current runtime. An `executor` polls it after each read or
+    /// Registers `stream` with the current runtime. A `poller` polls it after each read or
     /// write, which saves the wake-up by the descriptor.
     ///
     /// # Errors
@@ -47,13 +47,13 @@ impl TokioStream {
     ///
     /// # Panics
     /// Outside of a runtime.
-    pub fn new(mut stream: Stream, executor: Option<Executor>) -> io::Result<Self> {
+    pub fn new(mut stream: Stream, poller: Option<Arc<Poller>>) -> io::Result<Self> {
         // Its successor is unsafe, and requires what holds here: the channel owns its descriptor.
         #[allow(deprecated, reason = "this crate forbids unsafe code")]
         let channel = AsyncFd::with_interest(stream.channel.clone(), Interest::READABLE)?;
         let tasks = Arc::<Tasks>::default();
         stream.set_waker(Arc::clone(&tasks).into());
-        Ok(Self { channel, stream, tasks, executor })
+        Ok(Self { channel, stream, tasks, poller })
     }
 
     fn poll<T>(
@@ -69,7 +69,7 @@ impl TokioStream {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 result => {
                     lock(&self.tasks.0)[task] = None;
-                    self.executor.iter().for_each(Executor::note_activity);
+                    self.poller.iter().for_each(|poller| poller.note_activity());
                     return Poll::Ready(result);
                 }
             }
@@ -83,8 +83,8 @@ impl TokioStream {
 
 impl Drop for TokioStream {
     fn drop(&mut self) {
-        if let Some(executor) = &self.executor {
-            executor.forget(&self.stream.connection);
+        if let Some(poller) = &self.poller {
+            poller.forget(&self.stream.connection);
         }
     }
 }
@@ -95,8 +95,8 @@ impl AsyncRead for TokioStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if let Some(executor) = &self.executor
-            && executor.watch(&self.stream.connection, context.waker())
+        if let Some(poller) = &self.poller
+            && poller.watch(&self.stream.connection, context.waker())
         {
             return Poll::Pending;
         }

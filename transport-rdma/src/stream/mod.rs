@@ -13,7 +13,7 @@ mod buffers;
 mod connection;
 mod endpoint;
 #[cfg(feature = "tokio")]
-mod executor;
+mod poller;
 pub mod protocol;
 mod send_ring;
 mod supervisor;
@@ -23,7 +23,7 @@ pub use asynchronous::TokioStream;
 pub use buffers::StreamOptions;
 pub use endpoint::{Acceptor, Connecting, Endpoint, EndpointOptions, REGISTERED_BYTES_MAX};
 #[cfg(feature = "tokio")]
-pub use executor::Executor;
+pub use poller::Poller;
 
 use buffers::Buffers;
 use connection::Connection;

@@ -6,7 +6,8 @@ use super::{
 use crate::integrity::{word32, word64};
 use bytes::Bytes;
 use quorate_consensus::{
-    Ballot, Entry, Incarnation, Message, NodeId, Origin, Run, Slot, Value, ValueKind,
+    Address, Ballot, Entry, Incarnation, MemberChange, Message, NodeId, Origin, Run, Slot, Value,
+    ValueKind,
 };
 
 /// Why bytes are not a valid message.
@@ -170,9 +171,7 @@ impl Cursor {
             },
             kind::MEMBERS_REQUEST => Message::MembersRequest {
                 configuration: self.u64()?,
-                add: self.node()?,
-                remove: self.node()?,
-                address: self.rest(),
+                change: Box::new(self.member_change()?),
             },
             kind::MEMBERS_REFUSAL => Message::MembersRefusal {
                 configuration: self.u64()?,
@@ -210,6 +209,28 @@ impl Cursor {
             },
             other => return Err(DecodeError::Kind(other)),
         })
+    }
+
+    fn member_change(&mut self) -> Result<MemberChange, DecodeError> {
+        let text = |bytes: &[u8]| {
+            String::from_utf8(bytes.to_vec()).map_err(|_| DecodeError::Malformed("an address"))
+        };
+        let kind = self.take(1)?[0];
+        let old = self.node()?;
+        let node = self.node()?;
+        let peer_bytes = self.u32()? as usize;
+        let peer = text(self.take(peer_bytes)?)?;
+        let address = Address { node, peer, client: text(&self.rest())? };
+
+        let has_address = node.0 != 0 || !address.peer.is_empty() || !address.client.is_empty();
+        match (kind, old.0) {
+            (1, 0) => Ok(MemberChange::Learner(address)),
+            (2, 0) => Ok(MemberChange::Voter(address)),
+            (3, _) => Ok(MemberChange::Replace { old, new: address }),
+            (4, 0) => Ok(MemberChange::Move(address)),
+            (5, _) if !has_address => Ok(MemberChange::Remove(old)),
+            _ => Err(DecodeError::Malformed("a change of a member")),
+        }
     }
 
     fn take(&mut self, length: usize) -> Result<&[u8], DecodeError> {

@@ -4,7 +4,7 @@ use super::{
     ENTRY_OVERHEAD_BYTES, MAGIC, MESSAGE_BYTES_MAX, PREFIX_BYTES, RUN_BYTES, VERSION, kind,
 };
 use bytes::{BufMut, BytesMut};
-use quorate_consensus::{Ballot, Entry, Message, Origin, Run};
+use quorate_consensus::{Ballot, Entry, MemberChange, Message, Origin, Run};
 
 /// The message is too long to be decoded: an error of the caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
@@ -67,7 +67,9 @@ pub fn encoded_len(message: &Message) -> usize {
         Message::ReadIndexReply { .. } => 25,
         Message::BootstrapRecord { document } => document.len(),
         Message::Goodbye { reason, .. } => 2 + reason.len(),
-        Message::MembersRequest { address, .. } => 12 + address.len(),
+        Message::MembersRequest { change, .. } => {
+            17 + change.staying().map_or(0, |at| at.peer.len() + at.client.len())
+        }
         Message::MembersRefusal { reason, .. } => 9 + reason.len(),
         Message::SnapshotRequest { .. } => 36,
         Message::SnapshotReply { bytes, .. } => 40 + bytes.len(),
@@ -200,11 +202,9 @@ fn put_fixed(message: &Message, into: &mut BytesMut) {
             }
             into.put_slice(bytes);
         }
-        Message::MembersRequest { configuration, add, remove, address } => {
+        Message::MembersRequest { configuration, change } => {
             into.put_u64_le(*configuration);
-            into.put_u16_le(add.0);
-            into.put_u16_le(remove.0);
-            into.put_slice(address);
+            put_member_change(change, into);
         }
         Message::MembersRefusal { configuration, is_catching_up, reason } => {
             into.put_u64_le(*configuration);
@@ -243,4 +243,23 @@ fn put_table(into: &mut BytesMut, entries: &[Entry]) {
         into.put_u32_le(entry.value.bytes.len() as u32);
         into.put_u32_le(entry.value.checksum);
     }
+}
+
+/// The kind, the member that leaves, the one that stays, the length of its peer address, and both
+/// addresses. What a kind does not have is 0 or empty.
+fn put_member_change(change: &MemberChange, into: &mut BytesMut) {
+    into.put_u8(match change {
+        MemberChange::Learner(_) => 1,
+        MemberChange::Voter(_) => 2,
+        MemberChange::Replace { .. } => 3,
+        MemberChange::Move(_) => 4,
+        MemberChange::Remove(_) => 5,
+    });
+    into.put_u16_le(change.leaving().unwrap_or_default().0);
+    let (node, peer, client) =
+        change.staying().map_or((0, "", ""), |at| (at.node.0, &at.peer, &at.client));
+    into.put_u16_le(node);
+    into.put_u32_le(peer.len() as u32);
+    into.put_slice(peer.as_bytes());
+    into.put_slice(client.as_bytes());
 }

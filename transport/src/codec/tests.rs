@@ -2,8 +2,22 @@ use super::*;
 use bytes::{Bytes, BytesMut};
 use proptest::prelude::*;
 use quorate_consensus::{
-    Ballot, Entry, Incarnation, Message, NodeId, Origin, Run, Slot, Value, ValueKind,
+    Address, Ballot, Entry, Incarnation, MemberChange, Message, NodeId, Origin, Run, Slot, Value,
+    ValueKind,
 };
+
+fn member_changes() -> impl Strategy<Value = MemberChange> {
+    (0..5, any::<(u16, u16, String, String)>()).prop_map(|(kind, (old, node, peer, client))| {
+        let address = Address { node: NodeId(node), peer, client };
+        match kind {
+            0 => MemberChange::Learner(address),
+            1 => MemberChange::Voter(address),
+            2 => MemberChange::Replace { old: NodeId(old), new: address },
+            3 => MemberChange::Move(address),
+            _ => MemberChange::Remove(NodeId(old)),
+        }
+    })
+}
 
 fn ballots() -> impl Strategy<Value = Ballot> {
     (0..=Ballot::ROUND_MAX, any::<u16>())
@@ -120,14 +134,8 @@ fn messages() -> impl Strategy<Value = Message> {
     let repairs = prop_oneof![
         slots().prop_map(|slot| Message::CopyRequest { slot }),
         entries().prop_map(|entries| Message::Copies { entries }),
-        any::<(u64, u16, u16, String)>().prop_map(|(configuration, add, remove, address)| {
-            let address = address.into();
-            Message::MembersRequest {
-                configuration,
-                add: NodeId(add),
-                remove: NodeId(remove),
-                address,
-            }
+        (any::<u64>(), member_changes()).prop_map(|(configuration, change)| {
+            Message::MembersRequest { configuration, change: Box::new(change) }
         }),
         any::<(u64, bool, String)>().prop_map(|(configuration, is_catching_up, reason)| {
             Message::MembersRefusal { configuration, is_catching_up, reason: reason.into() }

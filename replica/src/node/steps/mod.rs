@@ -1,18 +1,23 @@
 //! The steps of a turn that work on the log and the state. `turn.rs` has their order.
 //!
-//! Each step borrows what it needs for one call, so its fields list all that it can touch. A step
-//! can call only the steps that it can construct:
+//! A step has no data. It tells a part what the core and the log know, and carries out what that
+//! part answers: a message for a peer, a job for the worker, a call of the log. A decision that
+//! depends on earlier turns belongs to the part, where a unit test reaches it.
 //!
-//! ```text
-//! Appender     -> Trimmer
-//! Checkpointer -> Comparer, Fetcher, Scrubber, Trimmer
-//! Fetcher      -> Trimmer
-//! ```
+//! | step | the parts that decide |
+//! | --- | --- |
+//! | `append` | `ReplicaLog` |
+//! | `execute` | `Application`, `Reads`, `Sessions` |
+//! | `checkpoint` | `Checkpoints`, `Storage`, `ReplayTime` |
+//! | `trim` | `Checkpoints`, `Space` |
+//! | `fetch` | `Fetch` |
+//! | `scrub` | `Scrub` |
+//! | `compare` | `Divergence` |
 
-pub(super) mod appender;
-pub(super) mod checkpointer;
-pub(super) mod comparer;
-pub(super) mod executor;
-pub(super) mod fetcher;
-pub(super) mod scrubber;
-pub(super) mod trimmer;
+mod append;
+mod checkpoint;
+mod compare;
+mod execute;
+mod fetch;
+mod scrub;
+mod trim;

@@ -67,7 +67,7 @@ pub(crate) fn key_type(args: Args<'_>) -> Parsed<'_> {
 
 pub(crate) fn randomkey(_: Args<'_>) -> Parsed<'_> {
     // Pick the seed here: the state machine must be deterministic.
-    Ok(Command::RandomKey { seed: quorate_replica::random() })
+    Ok(Command::RandomKey { seed: quorate::random() })
 }
 
 pub(crate) fn keys(args: Args<'_>) -> Parsed<'_> {

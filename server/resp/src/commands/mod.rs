@@ -52,7 +52,7 @@ impl Parser {
             Parser::Function(parse) => parse(args),
             Parser::Collection(operation) => {
                 // The seed is drawn here: the state machine must be deterministic.
-                let seed = if operation.is_random { quorate_replica::random() } else { 0 };
+                let seed = if operation.is_random { quorate::random() } else { 0 };
                 Ok(Command::Collection { operation, seed, args: Items::Args(args.from(1)) })
             }
             Parser::Script(form) => scripts::parse_call(form, args, user, client, buffer),

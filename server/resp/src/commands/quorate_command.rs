@@ -61,7 +61,7 @@ pub(crate) async fn complete<B: Backend>(
     let protocol = session.protocol;
     let failure = match deferred {
         Deferred::Members(change) => match backend.change_members(&change).await {
-            Ok(slot) => return Writer::new(out, protocol).int(slot.try_into().unwrap_or(i64::MAX)),
+            Ok(id) => return Writer::new(out, protocol).int(id.try_into().unwrap_or(i64::MAX)),
             Err(error) => error,
         },
         Deferred::Init(grace) => match backend.init(grace).await {

@@ -1,22 +1,20 @@
 //! The event loop for connections that are served on the replica's thread (decision 36).
 //!
-//! Each connection is a task. A socket event or a reply puts it into a queue, which the replica's
-//! thread empties between two turns. Their requests use a `Handle`, as on any other thread.
-//! While that thread is held by a slow state machine, they run on the runtime.
+//! Each connection is a task of an [`Executor`]. A socket event or a reply wakes it, and the
+//! replica's thread runs it between two turns. Their requests use a `Handle`, as on any other
+//! thread. While that thread is held by a slow state machine, they run on the runtime.
 
-use async_task::{Runnable, Task};
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Registry, Token};
-use quorate::{FrontEnd, LocalClient};
+use quorate::{Executor, FrontEnd, LocalClient};
 use std::cell::Cell;
-use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll, Waker};
-use std::time::{Duration, Instant};
+use std::task::{Context, Poll, Wake, Waker};
+use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::runtime::Handle;
 
@@ -40,11 +38,9 @@ thread_local! {
 pub struct EventLoop {
     poller: Mutex<Poller>,
     registry: Registry,
-    waker: mio::Waker,
     /// Indexed by descriptor.
     sockets: Mutex<Vec<Readiness>>,
-    /// Tasks that can continue, at most one per connection.
-    ready: Mutex<VecDeque<Runnable>>,
+    pub(crate) executor: Executor,
     runtime: Handle,
 }
 
@@ -77,12 +73,12 @@ impl EventLoop {
     pub fn new(runtime: Handle) -> io::Result<Arc<Self>> {
         let poll = mio::Poll::new()?;
         let events = Events::with_capacity(EVENTS_MAX);
+        let waker = Arc::new(LoopWaker(mio::Waker::new(poll.registry(), WAKER)?));
         Ok(Arc::new(Self {
             registry: poll.registry().try_clone()?,
-            waker: mio::Waker::new(poll.registry(), WAKER)?,
             poller: Mutex::new(Poller { poll, events, has_more: false }),
             sockets: Mutex::default(),
-            ready: Mutex::default(),
+            executor: Executor::new(waker.into()),
             runtime,
         }))
     }
@@ -91,31 +87,6 @@ impl EventLoop {
     #[must_use]
     pub fn front_end(self: Arc<Self>) -> impl FrontEnd {
         Connections { event_loop: self, is_standby: false }
-    }
-
-    /// Runs `future` in this loop, until it ends or the result is dropped.
-    pub(crate) fn spawn<T: Send + 'static>(
-        self: &Arc<Self>,
-        future: impl Future<Output = T> + Send + 'static,
-    ) -> Task<T> {
-        let event_loop = Arc::clone(self);
-        // A panic ends the connection, not the replica.
-        let builder = async_task::Builder::new().propagate_panic(true);
-        let (runnable, task) = builder.spawn(|()| future, move |task| event_loop.schedule(task));
-        runnable.schedule();
-        task
-    }
-
-    fn schedule(&self, task: Runnable) {
-        lock(&self.ready).push_back(task);
-        if !POLLS.get() {
-            // Fails only if a wake-up is pending already.
-            let _ = self.waker.wake();
-        }
-    }
-
-    fn next_task(&self) -> Option<Runnable> {
-        lock(&self.ready).pop_front()
     }
 
     /// Takes a socket over from the runtime.
@@ -154,27 +125,22 @@ impl EventLoop {
                 socket.task.iter().for_each(Waker::wake_by_ref);
             }
         }
-        *has_more || !lock(&self.ready).is_empty()
+        *has_more || self.executor.has_tasks()
+    }
+}
+
+/// Ends the wait of the replica's thread when another thread has woken a task.
+struct LoopWaker(mio::Waker);
+
+impl Wake for LoopWaker {
+    fn wake(self: Arc<Self>) {
+        self.wake_by_ref();
     }
 
-    /// Runs tasks for one time slice.
-    fn run(&self) {
-        let _timers = self.runtime.enter();
-        let end = Instant::now() + TIME_SLICE;
-
-        while let Some(task) = self.next_task() {
-            task.run();
-            if Instant::now() >= end {
-                break;
-            }
-        }
-    }
-
-    /// Passes the tasks that can continue to the runtime.
-    fn delegate(&self) {
-        let count = lock(&self.ready).len();
-        for task in (0..count).map_while(|_| self.next_task()) {
-            self.runtime.spawn(async move { task.run() });
+    fn wake_by_ref(self: &Arc<Self>) {
+        if !POLLS.get() {
+            // Fails only if a wake-up is pending already.
+            let _ = self.0.wake();
         }
     }
 }
@@ -195,10 +161,12 @@ impl FrontEnd for Connections {
     }
 
     fn run(&mut self, _: &mut LocalClient) {
+        let EventLoop { executor, runtime, .. } = &*self.event_loop;
         if self.is_standby {
-            self.event_loop.delegate();
+            executor.pass_to(runtime);
         } else {
-            self.event_loop.run();
+            let _timers = runtime.enter();
+            executor.run_for(TIME_SLICE);
         }
     }
 
@@ -211,7 +179,7 @@ impl FrontEnd for Connections {
 impl Drop for Connections {
     /// The replica has stopped. The runtime sends the errors of the writes that were waiting.
     fn drop(&mut self) {
-        self.event_loop.delegate();
+        self.event_loop.executor.pass_to(&self.event_loop.runtime);
     }
 }
 

@@ -6,7 +6,7 @@ use crate::connection::handshake::{self, Accepted};
 use crate::session::Session;
 use crate::settings::Settings;
 use crate::statistics::Statistics;
-use quorate_transport_tcp::connections::{prepare, takes_reserved_descriptor};
+use quorate::sockets::{prepare, takes_reserved_descriptor};
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;

@@ -76,7 +76,7 @@ impl<B: Backend> Connection<TcpStream, B> {
 
         while self.serve_while(|batch| !batch.has_streak()).await? {
             let mut moved = self.convert(|stream| event_loop.adopt(stream))?;
-            let served = event_loop.spawn(async move {
+            let served = event_loop.executor.spawn(async move {
                 let is_open = moved.serve_while(Batch::has_streak).await?;
                 io::Result::Ok(is_open.then_some(moved))
             });

@@ -238,7 +238,7 @@ fn natives(lua: &Lua, limits: &Limits, execute: Execute) -> mlua::Result<Table> 
     natives.set("version", REDIS_VERSION)?;
     natives.set("execute", command_function(lua, limits.clone(), execute)?)?;
     natives.set("null", Value::NULL)?;
-    natives.set("seed", quorate_replica::random() as i32)?;
+    natives.set("seed", quorate::random() as i32)?;
     natives.set("sha1hex", lua.create_function(|_, it: LuaString| Ok(sha_of(&it.as_bytes())))?)?;
     for (name, reason) in [("over_memory", OVER_MEMORY), ("over_stack", OVER_STACK)] {
         let limits = limits.clone();

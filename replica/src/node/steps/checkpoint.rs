@@ -1,113 +1,36 @@
-//! [`Checkpointer`] takes checkpoints, and restores the state from them.
+//! The step that takes checkpoints, and restores the state from them.
 
-use super::comparer::Comparer;
-use super::fetcher::Fetcher;
-use super::scrubber::Scrubber;
-use super::trimmer::Trimmer;
 use crate::checkpoint::{Contents, Done, Job, Preamble, Source};
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
 use crate::client::request::Notification;
-use crate::links::Links;
-use crate::node::application::Application;
 use crate::node::application::View;
-use crate::node::checkpoints::{Checkpoints, Taking, Waiting};
-use crate::node::clients::Clients;
-use crate::node::divergence::{Agreement, Divergence};
-use crate::node::environment::Environment;
-use crate::node::log::ReplicaLog;
-use crate::node::report::Metrics;
-use crate::node::scrub::Scrub;
+use crate::node::checkpoints::{Checkpoints, RETRY_DELAY, Taking, Waiting};
+use crate::node::divergence::Agreement;
+use crate::node::parts::Running;
 use crate::node::storage::{MembershipSnapshot, SnapshotState};
-use crate::node::transfer::RETRY_DELAY;
 use crate::state::digests::Sample;
 use crate::state::durable::{Snapshot, empty_view};
 use crate::state::replicated_state::ReplicatedState;
 use crate::state::state_machine::CheckpointView;
 use crate::state::state_machine::{StateMachine, catch};
 use crate::status::{CheckpointTaken, Problem};
-use quorate_consensus::{BootstrapRecord, Message, Nanos, NodeId, Paxos};
+use quorate_consensus::{Message, Nanos, NodeId};
 use quorate_pmem_log::{BLOCK_BYTES, Checkpoint, CheckpointError};
 use std::sync::atomic::Ordering;
-
-/// Takes checkpoints, and restores the state from them.
-pub(crate) struct Checkpointer<'a> {
-    pub(crate) env: &'a Environment,
-    pub(crate) record: &'a BootstrapRecord,
-    pub(crate) core: &'a mut Paxos,
-    pub(crate) links: &'a mut Links,
-    pub(crate) log: &'a mut ReplicaLog,
-    pub(crate) application: &'a mut Application,
-    pub(crate) checkpoints: &'a mut Checkpoints,
-    pub(crate) scrub: &'a mut Scrub,
-    pub(crate) divergence: &'a mut Divergence,
-    pub(crate) clients: &'a mut Clients,
-    pub(crate) metrics: &'a mut Metrics,
-}
-
-impl Checkpointer<'_> {
-    pub(crate) fn comparer(&mut self) -> Comparer<'_> {
-        Comparer {
-            env: self.env,
-            core: self.core,
-            links: self.links,
-            log: self.log,
-            application: self.application,
-            checkpoints: self.checkpoints,
-            divergence: self.divergence,
-            clients: self.clients,
-        }
-    }
-
-    pub(crate) fn fetcher(&mut self) -> Fetcher<'_> {
-        Fetcher {
-            env: self.env,
-            record: self.record,
-            core: self.core,
-            links: self.links,
-            log: self.log,
-            application: self.application,
-            checkpoints: self.checkpoints,
-            divergence: self.divergence,
-            clients: self.clients,
-        }
-    }
-
-    pub(crate) fn scrubber(&mut self) -> Scrubber<'_> {
-        Scrubber {
-            env: self.env,
-            core: self.core,
-            log: self.log,
-            checkpoints: self.checkpoints,
-            scrub: self.scrub,
-            metrics: self.metrics,
-        }
-    }
-
-    pub(crate) fn trimmer(&mut self) -> Trimmer<'_> {
-        Trimmer {
-            env: self.env,
-            core: self.core,
-            links: self.links,
-            log: self.log,
-            checkpoints: self.checkpoints,
-            clients: self.clients,
-        }
-    }
-}
 
 /// A checkpoint waits this long for a log without space. It then replaces the log, which lets the
 /// log be trimmed.
 const FULL_LOG_TIMEOUT: Nanos = Nanos::from_millis(1_000);
 
-impl Checkpointer<'_> {
+impl Running<'_> {
     pub(crate) fn request_checkpoint(&mut self, reply: ReplySender<CheckpointTaken>) {
-        if self.application.checkpoint_format.is_some() {
-            self.divergence.digests.states.want();
+        if self.parts.application.checkpoint_format.is_some() {
+            self.parts.divergence.digests.states.want();
         }
-        match &mut self.checkpoints.storage {
+        match &mut self.parts.checkpoints.storage {
             Some(storage) => storage.requests.push(reply),
-            None => self.checkpoints.requests.push(reply),
+            None => self.parts.checkpoints.requests.push(reply),
         }
         self.consider_checkpoint();
     }
@@ -115,8 +38,8 @@ impl Checkpointer<'_> {
     /// Takes a checkpoint if one is due.
     pub(crate) fn consider_checkpoint(&mut self) {
         self.consider_storage();
-        let is_busy = self.checkpoints.is_taking() || self.checkpoints.is_restoring();
-        if is_busy || self.divergence.agreement == Agreement::Rebuilding {
+        let is_busy = self.parts.checkpoints.is_taking() || self.parts.checkpoints.is_restoring();
+        if is_busy || self.parts.divergence.agreement == Agreement::Rebuilding {
             return;
         }
         self.restore_membership_history();
@@ -127,38 +50,41 @@ impl Checkpointer<'_> {
         let slot = self.core.applied_slot();
         // Rule N7: the members of a recovered cluster are in the slot after those of the lost one.
         if self.record.recovered_from.is_some_and(|lost| slot <= lost.last) {
-            for reply in self.checkpoints.requests.drain(..) {
+            for reply in self.parts.checkpoints.requests.drain(..) {
                 let cause = "this replica has not yet applied the recovery of its cluster".into();
                 let _ = reply.send(Err(Failure::Rejected(Reason::CheckpointFailed(cause))));
             }
             return;
         }
         let cluster = self.record.cluster;
-        let newest = self.checkpoints.newest_slot();
-        self.checkpoints.is_wanted |= (newest.next()..=slot).contains(&self.scrub.damaged_slot);
+        let newest = self.parts.checkpoints.newest_slot();
+        self.parts.checkpoints.is_wanted |=
+            (newest.next()..=slot).contains(&self.parts.scrub.damaged_slot());
         // A damaged checkpoint is taken again at the same slot. A peer may need it before the
         // cluster can commit the next one.
-        let is_ours = self.checkpoints.newest.is_some_and(|newest| newest.id.cluster == cluster);
-        let is_damaged = slot == newest && is_ours && self.checkpoints.newest_is_useless(cluster);
+        let is_ours =
+            self.parts.checkpoints.newest.is_some_and(|newest| newest.id.cluster == cluster);
+        let is_damaged =
+            slot == newest && is_ours && self.parts.checkpoints.newest_is_useless(cluster);
         if slot <= newest && !is_damaged {
-            return self.checkpoints.answer_from_newest(slot);
+            return self.parts.checkpoints.answer_from_newest(slot);
         }
         // Entries that are applied again after a restart count, too: otherwise a replica that
         // crashes often would never take a checkpoint, and apply more with each start.
-        let bytes = self.log.log.bytes_between(self.checkpoints.newest_slot(), slot);
-        if !self.checkpoints.is_due(self.env.now(), slot, cluster, bytes) {
+        let bytes = self.parts.log.log.bytes_between(self.parts.checkpoints.newest_slot(), slot);
+        if !self.parts.checkpoints.is_due(self.parts.env.now(), slot, cluster, bytes) {
             return;
         }
-        self.checkpoints.needs_view = true;
+        self.parts.checkpoints.needs_view = true;
     }
 
     /// A durable state machine may be beyond a gap in the log, and then needs no snapshot of a
     /// peer. Its state closes the gap in the membership history, too (rule C11).
     fn restore_membership_history(&mut self) {
-        let is_at_applied_slot = self.core.applied_slot() >= self.checkpoints.stored_slot();
+        let is_at_applied_slot = self.core.applied_slot() >= self.parts.checkpoints.stored_slot();
         if !self.core.is_membership_history_complete()
             && is_at_applied_slot
-            && let Some(state) = self.application.state()
+            && let Some(state) = self.parts.application.state()
         {
             self.core.on_applied_configurations(&state.configurations(self.record));
         }
@@ -167,16 +93,16 @@ impl Checkpointer<'_> {
     /// Decides whether a durable state machine commits, and takes or drops a snapshot.
     fn consider_storage(&mut self) {
         // The membership as of earlier slots is not known.
-        let is_behind = self.core.applied_slot() < self.checkpoints.newest_slot();
-        let Checkpoints { storage: Some(storage), steps, .. } = &mut *self.checkpoints else {
+        let is_behind = self.core.applied_slot() < self.parts.checkpoints.newest_slot();
+        let Checkpoints { storage: Some(storage), steps, .. } = &mut self.parts.checkpoints else {
             return;
         };
-        let now = self.env.now();
+        let now = self.parts.env.now();
         let slot = self.core.applied_slot();
-        if self.application.has_failed() {
+        if self.parts.application.has_failed() {
             storage.abandon_tasks(slot);
         } else if slot > storage.committed {
-            storage.consider_commit(now, self.log.log.bytes_between(storage.committed, slot));
+            storage.consider_commit(now, self.parts.log.log.bytes_between(storage.committed, slot));
         }
         if !is_behind && storage.consider_snapshot(now, slot) {
             steps.submit(Job::CloseSnapshot);
@@ -186,13 +112,14 @@ impl Checkpointer<'_> {
     /// Writes a position above the commit slot as a marker that replaces the log, if the cluster
     /// may otherwise never commit that slot (rule K14). Returns whether it does.
     fn consider_position(&mut self) -> bool {
-        let now = self.env.now();
+        let now = self.parts.env.now();
         let commit_slot = self.core.commit_slot();
-        let may_write = now >= self.checkpoints.retry_at && !self.checkpoints.will_restore();
-        let Some(storage) = &mut self.checkpoints.storage else { return false };
+        let may_write =
+            now >= self.parts.checkpoints.retry_at && !self.parts.checkpoints.will_restore();
+        let Some(storage) = &mut self.parts.checkpoints.storage else { return false };
         storage.ahead.take_if(|ahead| ahead.membership.slot <= commit_slot);
         let Some(ahead) = &mut storage.ahead else { return false };
-        let Some(state) = self.application.state() else { return false };
+        let Some(state) = self.parts.application.state() else { return false };
         // Until the stored slots count as applied, the core takes a trimmed log for a gap.
         if self.core.applied_slot() < commit_slot {
             return false;
@@ -200,7 +127,7 @@ impl Checkpointer<'_> {
 
         // The log serves other peers more cheaply than snapshots do. So it is given up for a peer,
         // a campaign (C11) or a repair (A10) only after an election had time to commit the slot.
-        let patience = Nanos(4 * self.env.options.consensus.election_timeout_max.0);
+        let patience = Nanos(4 * self.parts.env.options.consensus.election_timeout_max.0);
         let is_awaited = storage.is_snapshot_wanted
             || !self.core.is_membership_history_complete()
             || self.core.is_repairing();
@@ -210,7 +137,7 @@ impl Checkpointer<'_> {
             return false;
         }
         let is_promised = self.core.on_snapshot_ballot(now, ahead.ballot);
-        self.links.serve_fences(self.core, now);
+        self.parts.links.serve_fences(self.core, now);
         if !is_promised {
             return false;
         }
@@ -220,19 +147,24 @@ impl Checkpointer<'_> {
         tracing::info!(%slot, %commit_slot, "the position of the state machine replaces the log");
         let preamble = state.preamble(slot, self.record, Contents::Marker);
         let id = preamble.head.id;
-        self.checkpoints.take_membership(membership, id, Source::new(preamble, empty_view()), now);
+        self.parts.checkpoints.take_membership(
+            membership,
+            id,
+            Source::new(preamble, empty_view()),
+            now,
+        );
         true
     }
 
     /// A task has asked a durable state machine for a snapshot at the applied slot.
     pub(crate) fn on_snapshot(&mut self, snapshot: Result<Box<dyn Snapshot>, String>) {
         let preamble = self.preamble(Contents::Files);
-        let Some(storage) = &mut self.checkpoints.storage else { return };
+        let Some(storage) = &mut self.parts.checkpoints.storage else { return };
         storage.snapshot = SnapshotState::Opening(std::mem::take(&mut storage.requests));
         match (snapshot, preamble) {
             (Err(error), _) => self.on_snapshot_opened(Err(error)),
             (Ok(snapshot), Some(preamble)) => {
-                self.checkpoints.steps.submit(Job::OpenSnapshot { preamble, snapshot });
+                self.parts.checkpoints.steps.submit(Job::OpenSnapshot { preamble, snapshot });
             }
             (Ok(_), None) => self.on_snapshot_opened(Err("the state machine is away".into())),
         }
@@ -242,44 +174,44 @@ impl Checkpointer<'_> {
         match &opened {
             Ok((CheckpointTaken { slot, bytes }, _)) => {
                 tracing::info!(%slot, bytes, "snapshot taken");
-                self.checkpoints.error.clear();
+                self.parts.checkpoints.error.clear();
             }
             Err(error) => {
                 tracing::error!(%error, "the snapshot failed");
-                self.checkpoints.totals.failed += 1;
-                self.checkpoints.error.clone_from(error);
+                self.parts.checkpoints.totals.failed += 1;
+                self.parts.checkpoints.error.clone_from(error);
             }
         }
         let opened = opened.map_err(|error| Failure::Rejected(Reason::CheckpointFailed(error)));
-        if let Some(storage) = &mut self.checkpoints.storage {
-            storage.on_opened(self.env.now(), opened);
+        if let Some(storage) = &mut self.parts.checkpoints.storage {
+            storage.on_opened(self.parts.env.now(), opened);
         }
     }
 
     /// The replicated state at the applied slot, without the state machine.
     fn preamble(&self, contents: Contents) -> Option<Preamble> {
-        let state = self.application.state()?;
+        let state = self.parts.application.state()?;
         Some(state.preamble(self.core.applied_slot(), self.record, contents))
     }
 
     /// A task has asked the state machine for a view of its state at the applied slot.
     pub(crate) fn on_view(&mut self, view: View) {
-        self.checkpoints.needs_view = false;
-        let is_busy = self.checkpoints.is_taking() || self.checkpoints.will_restore();
-        if is_busy || self.divergence.agreement == Agreement::Rebuilding {
+        self.parts.checkpoints.needs_view = false;
+        let is_busy = self.parts.checkpoints.is_taking() || self.parts.checkpoints.will_restore();
+        if is_busy || self.parts.divergence.agreement == Agreement::Rebuilding {
             return;
         }
 
         match view {
             Ok(Some(view)) => self.take_checkpoint(view),
             Ok(None) => {
-                self.checkpoints.supported = false;
-                self.checkpoints.retry_at = self.env.now() + RETRY_DELAY;
-                self.checkpoints.fail_requests(&Failure::Rejected(Reason::NoCheckpoints));
+                self.parts.checkpoints.supported = false;
+                self.parts.checkpoints.retry_at = self.parts.env.now() + RETRY_DELAY;
+                self.parts.checkpoints.fail_requests(&Failure::Rejected(Reason::NoCheckpoints));
             }
             Err(panic) => {
-                let requests = std::mem::take(&mut self.checkpoints.requests);
-                self.checkpoints.taking = Some(Taking { requests, ..Taking::default() });
+                let requests = std::mem::take(&mut self.parts.checkpoints.requests);
+                self.parts.checkpoints.taking = Some(Taking { requests, ..Taking::default() });
                 let what = format!("the state machine panicked: {panic}").into();
                 self.on_taken(Err(CheckpointError::Failed { what }));
             }
@@ -288,23 +220,26 @@ impl Checkpointer<'_> {
 
     /// Hands a view of the state to the worker, which writes the checkpoint.
     fn take_checkpoint(&mut self, view: Box<dyn CheckpointView>) {
-        let contents =
-            if self.checkpoints.storage.is_some() { Contents::Marker } else { Contents::View };
+        let contents = if self.parts.checkpoints.storage.is_some() {
+            Contents::Marker
+        } else {
+            Contents::View
+        };
         let Some(preamble) = self.preamble(contents) else { return };
         let id = preamble.head.id;
         let slot = id.slot;
         let source = Source::new(preamble, view);
 
         let waiting = Some(Waiting { barrier: self.core.checkpoint_barrier(), id, source });
-        let checkpoints = &mut self.checkpoints;
+        let checkpoints = &mut self.parts.checkpoints;
         let requests = std::mem::take(&mut checkpoints.requests);
         // Rule D4. A request has asked for the comparison already.
-        let is_comparable = self.application.checkpoint_format.is_some();
+        let is_comparable = self.parts.application.checkpoint_format.is_some();
         if is_comparable && self.core.is_leader() && requests.is_empty() {
-            self.divergence.digests.states.on_checkpoint(slot);
+            self.parts.divergence.digests.states.on_checkpoint(slot);
         }
         checkpoints.taking = Some(Taking { requests, membership: None, waiting });
-        checkpoints.started_at = self.env.now();
+        checkpoints.started_at = self.parts.env.now();
         checkpoints.replay_time.on_checkpoint_begun();
         checkpoints.supported = true;
         tracing::info!(%slot, "taking a checkpoint");
@@ -313,21 +248,21 @@ impl Checkpointer<'_> {
 
     /// Hands the checkpoint that waits for the log to the worker, if it may be written now.
     fn submit_waiting_checkpoint(&mut self) {
-        let Some(taking) = &mut self.checkpoints.taking else { return };
+        let Some(taking) = &mut self.parts.checkpoints.taking else { return };
         let Some(Waiting { barrier, .. }) = taking.waiting else { return };
-        let now = self.env.now();
+        let now = self.parts.env.now();
         let is_log_durable = barrier <= self.core.durable_through();
         // The slots in a checkpoint imply a promise (rule L7), so that must be durable in any case.
         let replaces_log = !is_log_durable
-            && self.log.is_full()
-            && now.since(self.checkpoints.started_at) >= FULL_LOG_TIMEOUT
+            && self.parts.log.is_full()
+            && now.since(self.parts.checkpoints.started_at) >= FULL_LOG_TIMEOUT
             && self.core.is_promise_durable();
 
         if let Some(Waiting { id, source, .. }) =
             taking.waiting.take_if(|_| is_log_durable || replaces_log)
         {
-            self.checkpoints.steps.submit(Job::Take { id, source, replaces_log, now });
-        } else if self.log.has_failed() {
+            self.parts.checkpoints.steps.submit(Job::Take { id, source, replaces_log, now });
+        } else if self.parts.log.has_failed() {
             self.on_taken(Err(CheckpointError::Failed { what: "the log failed".into() }));
         }
     }
@@ -336,21 +271,21 @@ impl Checkpointer<'_> {
     pub(crate) fn poll_checkpoints(&mut self) -> bool {
         self.submit_waiting_checkpoint();
         let mut busy = false;
-        while let Some(done) = self.checkpoints.steps.poll() {
+        while let Some(done) = self.parts.checkpoints.steps.poll() {
             busy = true;
             match done {
                 Done::Taken(taken) => self.on_taken(taken),
                 Done::Digested(sample) => {
-                    self.divergence.digests.states.on_computed(sample, self.env.now());
+                    self.parts.divergence.digests.states.on_computed(sample, self.parts.env.now());
                 }
-                Done::Written { id, next, result } => self.fetcher().on_written(id, next, result),
-                Done::ScrubbedLog(result) => self.scrubber().on_log_scrubbed(result),
+                Done::Written { id, next, result } => self.on_written(id, next, result),
+                Done::ScrubbedLog(result) => self.on_log_scrubbed(result),
                 Done::ScrubbedCheckpoint { next, is_damaged } => {
-                    self.scrubber().on_checkpoint_scrubbed(next, is_damaged);
+                    self.on_checkpoint_scrubbed(next, is_damaged);
                 }
                 Done::SnapshotOpened(opened) => self.on_snapshot_opened(opened),
                 Done::SnapshotClosed => {
-                    if let Some(storage) = &mut self.checkpoints.storage {
+                    if let Some(storage) = &mut self.parts.checkpoints.storage {
                         storage.on_closed();
                     }
                 }
@@ -366,24 +301,24 @@ impl Checkpointer<'_> {
         let Message::SnapshotReply { slot, blocks, first, ballot, bytes, .. } = &mut message else {
             return;
         };
-        match (&mut self.checkpoints.storage, *blocks) {
-            (None, 0) => self.checkpoints.is_wanted = true,
+        match (&mut self.parts.checkpoints.storage, *blocks) {
+            (None, 0) => self.parts.checkpoints.is_wanted = true,
             (Some(storage), 0) => storage.is_snapshot_wanted = true,
             (None, _) => {}
             (Some(storage), _) => {
                 let end = *first + bytes.len().div_ceil(BLOCK_BYTES) as u64;
-                storage.on_read(self.env.now(), to, *slot, end);
+                storage.on_read(self.parts.env.now(), to, *slot, end);
             }
         }
         if *blocks > 0 {
-            self.checkpoints.note_reader(to, *slot);
+            self.parts.checkpoints.note_reader(to, *slot);
             *ballot = self.core.snapshot_ballot();
         }
-        self.links.post(to, &message);
+        self.parts.links.post(to, &message);
     }
 
     fn on_taken(&mut self, taken: Result<Checkpoint, CheckpointError>) {
-        let checkpoints = &mut self.checkpoints;
+        let checkpoints = &mut self.parts.checkpoints;
         let Taking { requests, membership, .. } = checkpoints.taking.take().unwrap_or_default();
         checkpoints.is_wanted = false;
 
@@ -397,11 +332,11 @@ impl Checkpointer<'_> {
                 if let Some(storage) = &mut checkpoints.storage {
                     storage.has_copy = false;
                 }
-                self.trimmer().on_installed(checkpoint);
+                self.on_installed(checkpoint);
                 if let Some(membership) = membership {
                     self.adopt_membership(membership);
                 }
-                self.env.shared.notify(Notification::CheckpointTaken(slot));
+                self.parts.env.shared.notify(Notification::CheckpointTaken(slot));
                 Ok(CheckpointTaken { slot, bytes })
             }
             Err(error) => {
@@ -409,8 +344,8 @@ impl Checkpointer<'_> {
                 checkpoints.totals.failed += 1;
                 checkpoints.error = error.to_string();
                 checkpoints.space.on_checkpoint_ended(false);
-                checkpoints.retry_at = self.env.now() + RETRY_DELAY;
-                self.env.shared.notify(Notification::CheckpointFailed);
+                checkpoints.retry_at = self.parts.env.now() + RETRY_DELAY;
+                self.parts.env.shared.notify(Notification::CheckpointFailed);
                 Err(Failure::Rejected(Reason::CheckpointFailed(error.to_string())))
             }
         };
@@ -425,26 +360,30 @@ impl Checkpointer<'_> {
         machine: Box<dyn StateMachine>,
         result: Result<Option<Preamble>, String>,
     ) {
-        if self.checkpoints.storage.is_some()
+        if self.parts.checkpoints.storage.is_some()
             && let Err(cause) = result
         {
             // No method is called after an error, and the destructor may panic.
             let _ = catch(|| drop(machine));
-            self.checkpoints.restoring = false;
+            self.parts.checkpoints.restoring = false;
             let problem = Problem::StorageFailed { cause };
-            return self.application.fail(problem, self.clients, self.checkpoints);
+            return self.parts.application.fail(
+                problem,
+                &mut self.parts.clients,
+                &mut self.parts.checkpoints,
+            );
         }
 
-        self.application.change(|state| state.machine = machine);
+        self.parts.application.change(|state| state.machine = machine);
         match result {
             Ok(Some(restored)) => self.adopt(restored),
             // There is no valid checkpoint, and the state machine is unchanged. The log may reach
             // back to the first slot, or a peer has a checkpoint.
-            Ok(None) => self.checkpoints.restoring = false,
+            Ok(None) => self.parts.checkpoints.restoring = false,
             Err(error) => {
-                self.log.leave_quorum(
+                self.parts.log.leave_quorum(
                     &format!("the state machine could not be restored from {error}"),
-                    self.clients,
+                    &mut self.parts.clients,
                     self.core,
                 );
             }
@@ -457,43 +396,42 @@ impl Checkpointer<'_> {
         let sessions = restored.sessions.len();
         tracing::info!(%slot, sessions, "state restored from a checkpoint");
 
-        self.checkpoints.restoring = false;
-        self.application.change(|state| state.resume(restored));
-        self.env.shared.publish_limit(head.limit);
-        self.env.shared.applied.store(slot.0, Ordering::Release);
-        if let Some(storage) = &mut self.checkpoints.storage {
+        self.parts.checkpoints.restoring = false;
+        self.parts.application.change(|state| state.resume(restored));
+        self.parts.env.shared.publish_limit(head.limit);
+        self.parts.env.shared.applied.store(slot.0, Ordering::Release);
+        if let Some(storage) = &mut self.parts.checkpoints.storage {
             storage.ahead = None;
             storage.on_committed(slot, 0);
         }
         // A backup names the members of another cluster.
-        let configurations = self.application.state().map(|it| it.configurations(self.record));
+        let configurations =
+            self.parts.application.state().map(|it| it.configurations(self.record));
         self.core.on_checkpoint(
-            self.env.now(),
+            self.parts.env.now(),
             slot,
             configurations.unwrap_or(head.configurations),
         );
-        self.comparer().on_state_replaced(Sample { slot, digest: head.id.digest });
+        self.on_state_replaced(Sample { slot, digest: head.id.digest });
         self.complete_restored_commands();
-        self.trimmer().trim_log();
-        self.env.shared.notify(Notification::Restored(slot));
+        self.trim_log();
+        self.parts.env.shared.notify(Notification::Restored(slot));
     }
 
     /// Replies to commands in flight that the restored checkpoint covers: their outcomes are in its
     /// session table.
     fn complete_restored_commands(&mut self) {
-        let Some(ReplicatedState { sessions, .. }) = self.application.state() else { return };
-        self.clients.sessions.on_restored(sessions, self.env.now());
+        let Some(ReplicatedState { sessions, .. }) = self.parts.application.state() else { return };
+        self.parts.clients.sessions.on_restored(sessions, self.parts.env.now());
     }
-}
 
-impl Checkpointer<'_> {
     /// The membership at the position of a durable state machine is durable.
     pub(crate) fn adopt_membership(&mut self, membership: MembershipSnapshot) {
         let MembershipSnapshot { slot, configurations } = membership;
         if slot > self.core.applied_slot() {
-            self.application.change(|state| state.resume_configurations(&configurations));
-            self.core.on_checkpoint(self.env.now(), slot, configurations);
-            self.env.shared.applied.store(slot.0, Ordering::Release);
+            self.parts.application.change(|state| state.resume_configurations(&configurations));
+            self.core.on_checkpoint(self.parts.env.now(), slot, configurations);
+            self.parts.env.shared.applied.store(slot.0, Ordering::Release);
         }
     }
 }

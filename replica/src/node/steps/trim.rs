@@ -21,45 +21,32 @@
 //! the leader slows its writes during a transfer, so that they fit that limit (`throttle.rs`).
 
 use crate::checkpoint::{Job, READER_TIMEOUT};
-use crate::links::Links;
 use crate::node::checkpoints::Checkpoints;
-use crate::node::clients::Clients;
-use crate::node::environment::Environment;
-use crate::node::log::ReplicaLog;
+use crate::node::parts::Running;
 use crate::node::space::Stage;
-use quorate_consensus::{Paxos, Slot};
+use quorate_consensus::Slot;
 use quorate_pmem_log::{Checkpoint, LogError};
 use std::sync::atomic::Ordering;
 
-/// Removes the part of the log that checkpoints have replaced.
-pub(crate) struct Trimmer<'a> {
-    pub(crate) env: &'a Environment,
-    pub(crate) core: &'a mut Paxos,
-    pub(crate) links: &'a mut Links,
-    pub(crate) log: &'a mut ReplicaLog,
-    pub(crate) checkpoints: &'a mut Checkpoints,
-    pub(crate) clients: &'a mut Clients,
-}
-
-impl Trimmer<'_> {
+impl Running<'_> {
     /// Records in the log below which slot checkpoints have replaced it (rule K4). The certificate
     /// of the checkpoint states this too, but may be lost with it.
     pub(crate) fn record_log_start(&mut self) {
-        let first = self.checkpoints.log_from;
-        if first <= self.log.recovered.valid_from || self.log.has_failed() {
+        let first = self.parts.checkpoints.log_from;
+        if first <= self.parts.log.recovered.valid_from || self.parts.log.has_failed() {
             return;
         }
-        match self.log.log.supersede_below(first) {
-            Ok(()) => self.log.recovered.valid_from = first,
+        match self.parts.log.log.supersede_below(first) {
+            Ok(()) => self.parts.log.recovered.valid_from = first,
             // A later turn tries again.
             Err(LogError::Full { .. }) => {}
-            Err(error) => self.log.fail(&error, self.clients, self.core),
+            Err(error) => self.fail_log(&error),
         }
     }
 
     /// A checkpoint is valid and durable, taken here or fetched.
     pub(crate) fn on_installed(&mut self, checkpoint: Checkpoint) {
-        let checkpoints = &mut self.checkpoints;
+        let checkpoints = &mut self.parts.checkpoints;
         checkpoints.error.clear();
         checkpoints.space.on_checkpoint_ended(true);
         checkpoints.log_from = checkpoints.log_from.max(checkpoint.log_from);
@@ -72,21 +59,21 @@ impl Trimmer<'_> {
 
     /// Measures the disk, and frees what the next checkpoint may need (rule K15).
     pub(crate) fn preserve_space(&mut self) {
-        let now = self.env.now();
-        let checkpoints = &mut *self.checkpoints;
+        let now = self.parts.env.now();
+        let checkpoints = &mut self.parts.checkpoints;
         // The files of a checkpoint in progress are a part of the reserve, and must not count
         // twice.
         if !checkpoints.is_taking() && !checkpoints.policy.on_demand {
             let newest_bytes = checkpoints.newest_bytes();
             let newest = checkpoints.newest_slot();
-            checkpoints.space.measure(now, &self.log.log, newest, newest_bytes);
+            checkpoints.space.measure(now, &self.parts.log.log, newest, newest_bytes);
         }
 
         if !checkpoints.space.is_low() || checkpoints.will_restore() {
             return;
         }
-        if self.checkpoints.steps.summary().installed.len() > 1 {
-            self.checkpoints.steps.submit(Job::RemoveOlder { now });
+        if self.parts.checkpoints.steps.summary().installed.len() > 1 {
+            self.parts.checkpoints.steps.submit(Job::RemoveOlder { now });
         }
         self.trim_log();
     }
@@ -94,15 +81,15 @@ impl Trimmer<'_> {
     /// Keeps the log from taking the room of the next checkpoint (rule K15). This must follow the
     /// decision whether one is due.
     pub(crate) fn limit_log(&mut self) {
-        let checkpoints = &mut *self.checkpoints;
+        let checkpoints = &mut self.parts.checkpoints;
         let stage = match &checkpoints.taking {
             Some(taking) if taking.waiting.is_some() => Stage::AwaitsLog,
             None if !checkpoints.needs_view => Stage::NotDue,
             _ => Stage::Begun,
         };
-        let allowance = checkpoints.space.allowance(stage, self.log.log.disk_bytes());
-        self.log.allowance = usize::try_from(allowance).unwrap_or(usize::MAX);
-        self.log.is_awaited = stage == Stage::AwaitsLog;
+        let allowance = checkpoints.space.allowance(stage, self.parts.log.log.disk_bytes());
+        self.parts.log.allowance = usize::try_from(allowance).unwrap_or(usize::MAX);
+        self.parts.log.is_awaited = stage == Stage::AwaitsLog;
 
         // The limit on its bandwidth protects the writes of the log, which now wait for it.
         if stage == Stage::Begun && allowance == 0 {
@@ -112,8 +99,10 @@ impl Trimmer<'_> {
 
     /// The log has no space: removes the part that is kept for peers.
     pub(crate) fn trim_for_space(&mut self) {
-        if !self.checkpoints.readers.is_empty() || self.checkpoints.snapshot_slot().is_some() {
-            self.checkpoints.readers.clear();
+        if !self.parts.checkpoints.readers.is_empty()
+            || self.parts.checkpoints.snapshot_slot().is_some()
+        {
+            self.parts.checkpoints.readers.clear();
             self.trim_keeping_from(None);
         }
     }
@@ -121,71 +110,75 @@ impl Trimmer<'_> {
     /// Removes the part of the log that neither a checkpoint needs nor, within limits, a peer that
     /// is fetching one.
     pub(crate) fn trim_log(&mut self) {
-        let needed = self.checkpoints.slot_needed_by_readers(self.core, self.links.peers());
+        let needed =
+            self.parts.checkpoints.slot_needed_by_readers(self.core, self.parts.links.peers());
         self.trim_keeping_from(needed);
     }
 
     fn trim_keeping_from(&mut self, needed: Option<Slot>) {
-        let Some(mut below) = self.checkpoints.trim_slot() else { return };
-        if self.checkpoints.policy.on_demand {
+        let Some(mut below) = self.parts.checkpoints.trim_slot() else { return };
+        if self.parts.checkpoints.policy.on_demand {
             return self.report_log_start();
         }
 
-        let log = &self.log.log;
-        let log_bytes_max = self.checkpoints.log_bytes_max(log);
+        let log = &self.parts.log.log;
+        let log_bytes_max = self.parts.checkpoints.log_bytes_max(log);
         if let Some(needed) = needed
             && log.disk_bytes() <= log_bytes_max
-            && !self.checkpoints.space.is_exhausted()
+            && !self.parts.checkpoints.space.is_exhausted()
         {
             below = below.min(needed);
         }
 
-        self.trim_below(below, self.checkpoints.log_tail_bytes());
+        self.trim_below(below, self.parts.checkpoints.log_tail_bytes());
         self.report_log_start();
     }
 
     /// Removes the applied part of a volatile log, except for what lagging peers need, within a
     /// limit (rule K8).
     pub(crate) fn trim_volatile_log(&mut self) {
-        let Checkpoints { policy, supported, .. } = *self.checkpoints;
+        let Checkpoints { policy, supported, .. } = self.parts.checkpoints;
         if !policy.on_demand || !supported {
             // Without a checkpoint on demand, a peer could never replace the trimmed entries.
             return;
         }
 
         let applied = self.core.applied_slot();
-        let rows = self.links.peers().filter_map(|peer| self.core.peer_row(peer));
+        let rows = self.parts.links.peers().filter_map(|peer| self.core.peer_row(peer));
         let in_contact = rows.filter(|(_, age)| *age < READER_TIMEOUT);
         let everywhere = in_contact.map(|(row, _)| row.commit_slot).fold(applied, Slot::min);
 
-        let bytes_before = self.log.log.disk_bytes();
+        let bytes_before = self.parts.log.log.disk_bytes();
         self.trim_below(everywhere.next(), policy.log_tail_bytes);
-        self.trim_below(applied.next(), self.checkpoints.volatile_log_bytes_max(self.env.now()));
-        if self.log.log.disk_bytes() < bytes_before {
+        self.trim_below(
+            applied.next(),
+            self.parts.checkpoints.volatile_log_bytes_max(self.parts.env.now()),
+        );
+        if self.parts.log.log.disk_bytes() < bytes_before {
             self.report_log_start();
         }
     }
 
     /// Keeps `tail_bytes`, and within its limit the part that the application retains.
     fn trim_below(&mut self, below: Slot, tail_bytes: u64) {
-        let retained = Slot(self.env.shared.retained_from.load(Ordering::Relaxed));
+        let retained = Slot(self.parts.env.shared.retained_from.load(Ordering::Relaxed));
         if retained < below {
-            self.remove_below(below, tail_bytes.max(self.env.options.retained_log_bytes_max));
+            self.remove_below(below, tail_bytes.max(self.parts.env.options.retained_log_bytes_max));
         }
         self.remove_below(below.min(retained), tail_bytes);
     }
 
     fn remove_below(&mut self, below: Slot, tail_bytes: u64) {
-        if !self.log.has_failed()
-            && let Err(error) = self.log.log.trim_keeping(below, tail_bytes)
+        if !self.parts.log.has_failed()
+            && let Err(error) = self.parts.log.log.trim_keeping(below, tail_bytes)
         {
-            self.log.fail(&error, self.clients, self.core);
+            self.fail_log(&error);
         }
     }
 
     /// Reports the first usable slot of the log to the core.
     fn report_log_start(&mut self) {
-        let first = self.log.log.first_slot_through(self.core.commit_slot());
-        self.core.on_log_trimmed(first.max(self.checkpoints.log_from));
+        let first = self.parts.log.log.first_slot_through(self.core.commit_slot());
+        self.core.on_log_trimmed(first.max(self.parts.checkpoints.log_from));
     }
 }

@@ -1,0 +1,71 @@
+//! What can be done with the file of [`crate::Handle::backup`] while no replica runs.
+
+use crate::builder::{Builder, StartError};
+use crate::random;
+use quorate_pmem_log::{BlockStream, CheckpointId, LogOptions};
+use quorate_replica::{CheckpointView, RestoreError, RestoredBackup, StateMachine};
+use std::io::{self, Read};
+
+/// Reads a backup to its end, and checks that it is complete and undamaged. Returns where it is
+/// from.
+///
+/// # Errors
+/// The error of `backup`, or one that describes the damage.
+pub fn verify(backup: impl Read) -> io::Result<Source> {
+    let mut blocks = BlockStream::new(backup)?;
+    io::copy(&mut blocks, &mut io::sink())?;
+    Ok(Source::of(blocks.id()))
+}
+
+/// Restores `machine` from a backup, and creates no replica. Unlike [`verify`], this shows that
+/// this version of a program can read the state.
+///
+/// # Errors
+/// [`RestoreError::Backup`].
+pub fn load(backup: impl Read, machine: &mut dyn StateMachine) -> Result<Source, RestoreError> {
+    quorate_replica::check_backup(backup, machine).map(Source::of)
+}
+
+/// As [`Builder::restore`], for several replicas of one machine. It reads the backup only once.
+///
+/// # Errors
+/// If the backup is damaged, or a directory cannot be used. All are empty again then.
+pub fn restore(backup: impl Read, replicas: &[Builder]) -> Result<RestoredBackup, StartError> {
+    Ok(quorate_replica::restore(backup, &directories(replicas)?, random)?)
+}
+
+/// As [`restore`], for a state from another source than a cluster. `digest` identifies the state:
+/// replicas that import equal digests must have equal bytes in `view`.
+///
+/// # Errors
+/// If a directory cannot be used. All are empty again then.
+pub fn import(
+    view: Box<dyn CheckpointView>,
+    digest: u64,
+    replicas: &[Builder],
+) -> Result<RestoredBackup, StartError> {
+    Ok(quorate_replica::import(view, digest, &directories(replicas)?, random)?)
+}
+
+fn directories(replicas: &[Builder]) -> Result<Vec<LogOptions>, StartError> {
+    if replicas.iter().any(|replica| replica.directory.is_none()) {
+        return Err(StartError::Options("a backup is restored into a `directory`".into()));
+    }
+    replicas.iter().map(Builder::log_options).collect()
+}
+
+/// Where a backup is from.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Source {
+    /// The ID of the cluster.
+    pub cluster: u64,
+    /// The last slot that the backup contains.
+    pub slot: crate::Slot,
+}
+
+impl Source {
+    fn of(id: CheckpointId) -> Self {
+        Self { cluster: id.cluster, slot: id.slot }
+    }
+}
