@@ -73,11 +73,11 @@ impl Executor {
 
     /// Runs tasks until none can continue, or `slice` is over. A single task is not interrupted.
     pub fn run_for(&self, slice: Duration) {
-        let mut end = None;
+        let mut start = None;
         while let Some(task) = self.next_task() {
-            let end = *end.get_or_insert_with(|| Instant::now() + slice);
+            let start = *start.get_or_insert_with(Instant::now);
             task.run();
-            if Instant::now() >= end {
+            if start.elapsed() >= slice {
                 break;
             }
         }
@@ -92,7 +92,8 @@ impl Executor {
         }
     }
 
-    /// No task runs any more. Each is dropped as soon as it could continue.
+    /// No task runs any more. Each is dropped as soon as it could continue, and whoever awaits its
+    /// result then panics.
     pub fn close(&self) {
         // A future that is dropped may wake other tasks, which takes the lock.
         let tasks = self.ready().take();

@@ -91,7 +91,11 @@
 //! once, in the same order everywhere. [`Replica::status`] shows the [`Durability`]. Without a
 //! reply there is a [`Failure`]: the command was not executed ([`Failure::Rejected`]) or may have
 //! been ([`Failure::Unknown`]). Either arrives within the timeout of the request: 5 s, or that of
-//! [`Handle::with_timeout`]. [`Handle::availability`] states whether this replica can serve.
+//! [`Handle::with_timeout`]. An unknown command may still take effect, but never behind one that is
+//! sent after its timeout.
+//!
+//! [`Handle::availability`] states whether this replica can serve. While it cannot, a request waits
+//! for its timeout in case the outage ends; one of [`Handle::for_relay`] is rejected soon.
 //!
 //! # Operation
 //!
@@ -174,6 +178,7 @@ pub mod metrics {
 /// Applies the log of a stopped replica to a state machine, slot by slot, to find out how its state
 /// came about.
 pub mod replay {
+    pub use quorate_consensus::ValueKind;
     pub use quorate_replica::{Replay, ReplayError, Replayed};
 }
 

@@ -447,7 +447,7 @@ fn a_learner_without_the_state_does_not_replace_a_voter() {
     std::thread::sleep(Duration::from_millis(500));
 
     assert_eq!(handle.remove_member(2).wait().unwrap().voters[0].node, NodeId(1));
-    assert_eq!(replacing.wait(), Err(Failure::Unknown(Reason::Busy)));
+    assert_eq!(replacing.wait(), Err(Failure::Unknown(Reason::NotMember(NodeId(2)))));
     site.disk(2).with(|disk| disk.blocking = "");
 }
 

@@ -201,6 +201,32 @@ fn long_slow_fsyncs_at_one_follower_do_not_delay_writes() {
     }
 }
 
+/// Rule C5.
+#[test]
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_no_change_of_the_members_relies_on_a_disk_that_hangs() {
+    if !strace_works() {
+        return;
+    }
+    // Far longer than a change waits for a disk. The end of the test waits for the last delay.
+    let hangs = format!("delay_enter=20s:when={HEALTHY_SYNCS}+");
+    let mut cluster = start("disk-hangs", &[3], "fdatasync", &hangs);
+    arrange(&mut cluster, 1, true);
+    let mut client = Client::new(&cluster.address(1));
+    // It stays few slots behind, as in a cluster with little traffic.
+    wait("the disk hangs", PATIENCE, || {
+        client.insist("INCR writes");
+        let report = cluster.report(3)?;
+        (report.durable_slot.0 + 100 < report.applied_slot.0).then_some(())
+    });
+
+    let refused = cluster.member(&["remove", "2"]);
+    let printed = String::from_utf8_lossy(&refused.stderr);
+    assert!(!refused.status.success() && printed.contains("only 1 of the new"), "{refused:?}");
+    assert!(cluster.member(&["remove", "3"]).status.success());
+    assert!(client.insist("SET still served").is_ok());
+}
+
 /// Fills the disk of replica 1 until the log cannot allocate a segment.
 fn disk_fills(name: &str, leads: bool) {
     if !strace_works() {

@@ -130,7 +130,7 @@ fn long_workers_that_only_wait_take_nothing_while_their_replica_is_cut_off() {
 
     cluster.pause(leader);
     cluster.pause(other);
-    let replies = workers.map(|mut worker| read_reply(&mut worker).unwrap());
+    let replies = workers.map(|mut worker| read_reply(&mut worker).map_err(|it| it.kind()));
 
     // The majority gets the jobs before anything that the replica has kept for it.
     cluster.pause(lonely);
@@ -141,8 +141,8 @@ fn long_workers_that_only_wait_take_nothing_while_their_replica_is_cut_off() {
     cluster.resume(lonely);
     client.insist("SET behind the-pops");
     assert_eq!(client.insist("LLEN jobs"), pushed, "{replies:?}");
-    let is_rejected = |reply: &Reply| format!("{reply:?}").contains("nothing was executed");
-    assert!(replies.iter().all(is_rejected), "{replies:?}");
+    // An error reply would end the workers of Celery and RQ.
+    assert_eq!(replies, [0; 3].map(|_| Err(std::io::ErrorKind::UnexpectedEof)));
 }
 
 #[test]

@@ -4,7 +4,9 @@
 use super::{Change, Gap, LogRead, Paxos, ReadReady, ReconfigurationError, Repair, TransferError};
 use crate::role::Role;
 use crate::trace::trace;
-use crate::{Accept, Ballot, Configurations, Entry, Incarnation, Nanos, NodeId, Slot, Value};
+use crate::{
+    Accept, Ballot, Configuration, Configurations, Entry, Incarnation, Nanos, NodeId, Slot, Value,
+};
 use alloc::vec::Vec;
 
 impl Paxos {
@@ -232,6 +234,17 @@ impl Paxos {
     /// [`ReconfigurationError`]. The membership is then unchanged.
     pub fn propose_configuration(&mut self, change: &Change) -> Result<Slot, ReconfigurationError> {
         self.replication().propose_configuration(change)
+    }
+
+    /// The configuration that [`Paxos::propose_configuration`] would propose now.
+    ///
+    /// # Errors
+    /// Those of that method.
+    pub fn check_configuration(
+        &mut self,
+        change: &Change,
+    ) -> Result<Configuration, ReconfigurationError> {
+        self.replication().check_configuration(change)
     }
 
     /// The configurations between the newest readable checkpoint and slot `first` may be lost. This

@@ -88,7 +88,7 @@ pub enum ReconfigurationError {
     Unchanged,
     /// The requested configuration is invalid.
     Invalid(ConfigurationError),
-    /// A new voter is not connected, or its log or its state machine has failed.
+    /// A new voter is not connected, its disk hangs, or its log or its state machine has failed.
     NotReady {
         /// The new voter.
         node: NodeId,
@@ -144,8 +144,8 @@ impl fmt::Display for ReconfigurationError {
             Self::Invalid(error) => write!(f, "{error}"),
             Self::NotReady { node } => write!(
                 f,
-                "replica {node} cannot vote: it is not connected, or its log or its state machine \
-                 has failed"
+                "replica {node} cannot vote: it is not connected, its disk hangs, or its log or its \
+                 state machine has failed"
             ),
             Self::NotCaughtUp { node, behind } => {
                 write!(f, "replica {node} is {behind} slots behind: wait until it has caught up")

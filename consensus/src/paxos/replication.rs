@@ -497,11 +497,11 @@ impl Replication<'_> {
 }
 
 impl Replication<'_> {
-    /// See [`Paxos::propose_configuration`](super::Paxos::propose_configuration).
-    pub(super) fn propose_configuration(
-        &mut self,
+    /// See [`Paxos::check_configuration`](super::Paxos::check_configuration).
+    pub(super) fn check_configuration(
+        &self,
         change: &Change,
-    ) -> Result<Slot, ReconfigurationError> {
+    ) -> Result<Configuration, ReconfigurationError> {
         let Role::Leader(leader) = &self.state.role else {
             return Err(ReconfigurationError::NotLeader);
         };
@@ -522,7 +522,16 @@ impl Replication<'_> {
         if !keeps_voters {
             self.readiness().check_ready(leader, latest, &next)?;
         }
+        Ok(next)
+    }
 
+    /// See [`Paxos::propose_configuration`](super::Paxos::propose_configuration).
+    pub(super) fn propose_configuration(
+        &mut self,
+        change: &Change,
+    ) -> Result<Slot, ReconfigurationError> {
+        let next = self.check_configuration(change)?;
+        let latest = self.state.configurations.latest();
         requires!(
             checked,
             C4,

@@ -2,7 +2,7 @@
 
 use super::driver::Driver;
 use super::request::{ClientOptions, REQUESTS_MAX, Request, nanos};
-use quorate_replica::{Consistency, Failure, Pending, Reason, WaitingWork};
+use quorate_replica::{COMMAND_BYTES_LIMIT, Consistency, Failure, Pending, Reason, WaitingWork};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -130,7 +130,11 @@ impl Client {
         let length = u32::try_from(request.item.len()).unwrap_or(u32::MAX);
         request.share = Arc::clone(&self.bytes).try_acquire_many_owned(length).ok();
         if request.share.is_none() {
-            request.end(Err(Failure::Rejected(Reason::Busy)));
+            let reason = match item.len() > COMMAND_BYTES_LIMIT {
+                true => Reason::TooLarge { length: item.len(), limit: COMMAND_BYTES_LIMIT },
+                false => Reason::Busy,
+            };
+            request.end(Err(Failure::Rejected(reason)));
             return pending;
         }
 

@@ -25,7 +25,7 @@ use tokio::net::TcpListener;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// Maximum number of connections. Further ones are closed after their greeting.
 pub const CLIENTS_MAX: usize = 4096;
@@ -404,7 +404,8 @@ async fn read(
     loop {
         // First the place: a long request that waited for it would count for no limit.
         let place = Arc::clone(&room).acquire_owned().await.map_err(io::Error::other)?;
-        let Some(request) = next_request(&mut reader, &mut incoming, &answers).await? else {
+        let Some(request) = next_request(&mut reader, &mut incoming, &answers, &sender).await?
+        else {
             return Ok(());
         };
         if let ClientMessage::Cancel { id } = request {
@@ -456,7 +457,8 @@ async fn show_progress(answers: &Arc<Answers>, sender: &UnboundedSender<Answer>)
 async fn next_request(
     reader: &mut (impl AsyncRead + Unpin),
     incoming: &mut BytesMut,
-    Answers { port, .. }: &Answers,
+    answers: &Arc<Answers>,
+    sender: &UnboundedSender<Answer>,
 ) -> io::Result<Option<ClientMessage>> {
     // A request may have crossed a lower limit. It then gets a rejection, which the client can
     // pass on; after a broken connection its outcome would be unknown.
@@ -467,10 +469,11 @@ async fn next_request(
         }
         let length = incoming.first_chunk().map_or(0, |length| u32::from_le_bytes(*length));
         if length as usize > READ_BYTES {
-            let _share = port.request_bytes.acquire_many(length).await;
+            let _share = answers.port.request_bytes.acquire_many(length).await;
             let mut frame = BytesMut::zeroed(4 + length as usize);
             frame[..incoming.len()].copy_from_slice(incoming);
-            timeout(TRANSFER_TIMEOUT, reader.read_exact(&mut frame[incoming.len()..])).await??;
+            let rest = read_long(reader, &mut frame[incoming.len()..], answers, sender);
+            timeout(TRANSFER_TIMEOUT, rest).await??;
             incoming.clear();
             return Ok(take_client_message(&mut frame, bytes_max)?);
         }
@@ -480,6 +483,27 @@ async fn next_request(
             return Ok(None);
         }
     }
+}
+
+/// Fills `into`, and sends signs of life while that makes progress. The client sees only that its
+/// socket has taken the bytes, and after a silence would send them all again to the next replica.
+async fn read_long(
+    reader: &mut (impl AsyncRead + Unpin),
+    mut into: &mut [u8],
+    answers: &Arc<Answers>,
+    sender: &UnboundedSender<Answer>,
+) -> io::Result<()> {
+    let mut shown_at = Instant::now();
+    while !into.is_empty() {
+        if reader.read_buf(&mut into).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        if shown_at.elapsed() >= PROGRESS_INTERVAL && answers.bytes.load(Ordering::Relaxed) == 0 {
+            welcome(answers, sender);
+            shown_at = Instant::now();
+        }
+    }
+    Ok(())
 }
 
 /// Writes replies. Ends with the last sender, or with a write error or timeout.

@@ -15,13 +15,16 @@ use std::collections::BTreeMap;
 
 /// Pause after all addresses have failed.
 const ROUND_PAUSE: Nanos = Nanos::from_millis(50);
-/// Minimum time between two switches to the leader.
+/// Minimum time between two switches to the leader. It grows with each that fails: the leader may
+/// be out of this client's reach, and requests wait for as long as an attempt takes.
 const MOVE_INTERVAL: Nanos = Nanos::from_millis(1_000);
+const MOVE_INTERVAL_MAX: Nanos = Nanos::from_millis(300_000);
 /// How long a client waits for the other outcomes of a replica that has refused a request. Whatever
-/// is in flight when it leaves may have been executed, for all that it knows.
-const LEAVING_TIME: Nanos = Nanos::from_millis(50);
-/// After all replicas have refused, a command with less time than this is not sent again. A replica
-/// holds it for 200 ms before it refuses, and at its deadline it would be *unknown*.
+/// is in flight when it leaves may have been executed, for all that it knows. A replica holds each
+/// request for 200 ms before it refuses.
+const LEAVING_TIME: Nanos = Nanos::from_millis(300);
+/// After all replicas have refused, a command with less time than this is not sent again. It might
+/// be in flight at its deadline, and would then be *unknown*.
 const LAST_ATTEMPT: Nanos = Nanos::from_millis(400);
 /// Maximum number of queries in flight.
 const QUERIES_IN_FLIGHT_MAX: usize = 512;
@@ -76,14 +79,17 @@ pub struct ClientState {
     refusals: usize,
     /// Why the connection is about to end, and when at the latest.
     leaving: Option<(Reason, Nanos)>,
-    /// Bytes that were waiting for the socket after the last transmission.
-    unsent_bytes: usize,
     leader: Option<NodeId>,
     moved_at: Option<Nanos>,
+    move_interval: Nanos,
+    /// Whether the next greeting is that of a switch to the leader.
+    is_moving: bool,
     command_bytes_max: usize,
     last_error: Reason,
     /// The last input, or the first message in flight after it.
     received_at: Nanos,
+    /// How long requests have been in flight since the last input, also those that have ended.
+    waited: Nanos,
     response_timeout: RetryTimeout,
     is_closing: bool,
 }
@@ -106,12 +112,14 @@ impl ClientState {
             failed_greetings: 0,
             refusals: 0,
             leaving: None,
-            unsent_bytes: 0,
             leader: None,
             moved_at: None,
+            move_interval: MOVE_INTERVAL,
+            is_moving: false,
             command_bytes_max: usize::MAX,
             last_error: Reason::Remote("no replica is reachable".into()),
             received_at: Nanos(0),
+            waited: Nanos(0),
             response_timeout: RetryTimeout::new(nanos(options.response_timeout)),
             is_closing: false,
         }
@@ -153,6 +161,7 @@ impl ClientState {
     /// # Errors
     /// The connection is useless. The next one is due after this pause.
     pub fn on_greeting(&mut self, greeting: Result<&ReplicaMessage, String>) -> Result<(), Nanos> {
+        let was_moving = std::mem::take(&mut self.is_moving);
         let error = match greeting {
             Ok(&ReplicaMessage::Welcome {
                 version: VERSION,
@@ -165,6 +174,9 @@ impl ClientState {
                 self.leader = leader.or(self.leader);
                 self.command_bytes_max = command_bytes_max as usize;
                 self.failed_greetings = 0;
+                if self.leader == Some(node) {
+                    self.move_interval = MOVE_INTERVAL;
+                }
                 return Ok(());
             }
             Ok(ReplicaMessage::Outcome { outcome: Err(Failure::Rejected(why)), .. }) => {
@@ -174,6 +186,9 @@ impl ClientState {
             Err(error) => error,
         };
 
+        if was_moving {
+            self.move_interval = Nanos(self.move_interval.0 * 8).min(MOVE_INTERVAL_MAX);
+        }
         self.last_error = Reason::Remote(format!("{}: {error}", self.address()));
         self.address = (self.address + 1) % self.nodes.len();
         self.failed_greetings += 1;
@@ -195,11 +210,12 @@ impl ClientState {
         if self.refusals >= self.nodes.len() {
             self.session.reject_refused(now + LAST_ATTEMPT, &self.last_error);
         }
-        // The response timeout starts with the first request in flight, and does not run while a
-        // long one is on its way. A socket takes short ones also if its peer is dead.
-        if !self.is_in_flight() || (1..self.unsent_bytes).contains(&out.len()) {
-            self.received_at = now;
+        if !self.is_in_flight() {
+            // The response timeout pauses. If it began again, callers with shorter timeouts would
+            // keep the client at a dead replica.
+            self.received_at = Nanos(now.0.saturating_sub(self.waited.0));
         }
+        self.waited = now.since(self.received_at);
 
         for id in self.cancelled.drain(..) {
             ClientMessage::Cancel { id }.encode(out);
@@ -213,7 +229,6 @@ impl ClientState {
         if now >= self.queries_from {
             self.put_queries(out, now);
         }
-        self.unsent_bytes = out.len();
 
         if !self.is_in_flight() {
             return self.leader_address(now).map(Disconnect::To);
@@ -245,7 +260,7 @@ impl ClientState {
     /// Where an idle client should look for the leader; `None` if it should stay.
     fn leader_address(&self, now: Nanos) -> Option<usize> {
         let leader = self.leader?;
-        let has_just_moved = self.moved_at.is_some_and(|at| now.since(at) < MOVE_INTERVAL);
+        let has_just_moved = self.moved_at.is_some_and(|at| now.since(at) < self.move_interval);
         if has_just_moved || self.nodes[self.address] == Some(leader) {
             return None;
         }
@@ -265,10 +280,14 @@ impl ClientState {
     pub fn on_input(&mut self, incoming: &mut BytesMut, now: Nanos) -> Option<Disconnect> {
         self.response_timeout.on_reply(now.since(self.received_at));
         self.received_at = now;
+        self.waited = Nanos(0);
         loop {
             let failed = match take_replica_message(incoming) {
                 Ok(None) => return None,
                 Ok(Some(ReplicaMessage::Outcome { id, leader, stamp_ms, outcome })) => {
+                    if leader.is_some() && self.leader.is_some() && leader != self.leader {
+                        self.move_interval = MOVE_INTERVAL;
+                    }
                     self.leader = leader;
                     if outcome.is_ok() {
                         // A request that expires from now on must not report an older error.
@@ -337,7 +356,7 @@ impl ClientState {
         self.session.on_connection_lost();
         self.cancelled.clear();
         self.leaving = None;
-        self.unsent_bytes = 0;
+        self.waited = Nanos(0);
         for query in self.queries.values_mut() {
             query.is_sent = false;
         }
@@ -348,6 +367,7 @@ impl ClientState {
             }
             Disconnect::To(address) => {
                 self.moved_at = Some(now);
+                self.is_moving = true;
                 self.address = address;
             }
             Disconnect::Upgrade | Disconnect::Close => {}
@@ -421,17 +441,37 @@ mod tests {
     }
 
     #[test]
-    fn a_replica_that_takes_a_long_command_slowly_is_not_left() {
+    fn queries_with_short_timeouts_leave_a_silent_replica() {
         let mut state = opened();
-        let (request, _pending) = Request::new(&[0; 100_000], None, Nanos::from_millis(600_000));
-        state.submit(request);
-        let mut out = BytesMut::new();
-        for second in 0..60 {
-            assert_eq!(state.poll_transmit(&mut out, Nanos::from_millis(1_000 * second)), None);
-            drop(out.split_to(1_000));
+        let mut pendings = Vec::new();
+        let has_left = (0..5_000).step_by(10).any(|now_ms| {
+            let now = Nanos::from_millis(now_ms);
+            state.on_time(now);
+            if now_ms % 400 == 0 {
+                let deadline = now + Nanos::from_millis(300);
+                let (request, pending) = Request::new(b"", Some(Consistency::Stale), deadline);
+                state.submit(request);
+                pendings.push(pending);
+            }
+            state.poll_transmit(&mut BytesMut::new(), now).is_some()
+        });
+        assert!(has_left);
+    }
+
+    #[test]
+    fn a_leader_that_is_out_of_reach_is_tried_less_and_less() {
+        let mut state = opened();
+        state.nodes = vec![Some(NodeId(1)), Some(NodeId(2))];
+        state.leader = Some(NodeId(1));
+        let mut attempts = 0;
+        for now in (0..60).map(|second| Nanos::from_millis(1_000 * second)) {
+            if let Some(to_leader) = state.poll_transmit(&mut BytesMut::new(), now) {
+                attempts += 1;
+                state.on_disconnect(to_leader, now);
+                assert!(state.on_greeting(Err("timed out".into())).is_err());
+            }
         }
-        assert_eq!(state.poll_transmit(&mut out, Nanos::from_millis(60_000)), None);
-        assert!(state.poll_transmit(&mut out, Nanos::from_millis(120_000)).is_some(), "it stopped");
+        assert_eq!(attempts, 2);
     }
 
     #[test]

@@ -184,6 +184,8 @@ impl Handle {
     /// Changes the membership of the cluster. This replica must be leader. Resolves to the slot of
     /// the new configuration once it is proposed. The change is complete
     /// when [`Status::configuration`] is finalized. Fails with [`crate::Reason::Members`].
+    ///
+    /// This is a single step, and does not notice a disk that hangs: see [`Handle::change_member`].
     #[must_use]
     pub fn change_members(&self, change: Change) -> Pending<Slot> {
         self.operate(|reply| Operation::Change { change, reply })

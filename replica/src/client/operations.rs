@@ -116,8 +116,8 @@ impl Handle {
     /// Any other obstacle fails it after twice the timeout of this handle, as
     /// [`Failure::Unknown`] with the leader's reason. The replica may then remain a learner: call
     /// this again, or remove that member. Dropping the future gives up, too, and so does
-    /// [`Handle::remove_member`] of that replica. Any other call at this replica meanwhile fails
-    /// with [`Reason::Busy`].
+    /// [`Handle::remove_member`] of that replica, at any member. Any other call at this replica
+    /// meanwhile fails with [`Reason::Busy`].
     #[must_use]
     pub fn add_member(&self, node: u16, address: impl Into<String>) -> Pending<Configuration> {
         self.change_member(MemberChange::Voter(peer_address(node, address)))

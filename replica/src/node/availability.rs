@@ -49,6 +49,7 @@ pub(super) struct Monitor {
     silent_max: Nanos,
     leaderless_since: Option<Nanos>,
     had_cluster: bool,
+    is_hopeless: bool,
     /// [`Observation::applied_ms`] of the last check.
     applied_ms: u64,
     /// The last check that found the replica unable to serve. Only a later answer is evidence.
@@ -65,6 +66,7 @@ impl Monitor {
             silent_max: request_timeout.max(leaderless_max),
             leaderless_since: None,
             had_cluster: false,
+            is_hopeless: false,
             applied_ms: 0,
             failed_at: None,
         }
@@ -78,7 +80,8 @@ impl Monitor {
     pub(super) fn reason(&self) -> Reason {
         if !self.had_cluster {
             Reason::NoCluster
-        } else if self.leaderless_since.is_some() {
+        } else if self.leaderless_since.is_some() && !self.is_hopeless {
+            // A removed replica hears no leader either, but its client must not wait for one.
             Reason::NoLeader
         } else if self.availability == Availability::Unavailable {
             Reason::Unavailable
@@ -94,6 +97,7 @@ impl Monitor {
             self.availability = Availability::Starting;
             self.leaderless_since = None;
         }
+        self.is_hopeless = seen.is_hopeless;
         self.leaderless_since = (!seen.has_leader).then(|| self.leaderless_since.unwrap_or(now));
 
         let age = |since: Option<Nanos>| now.since(since.unwrap_or(now));
@@ -143,6 +147,13 @@ mod tests {
         seen.answered_at = Some(MS(0));
         assert_eq!(run(&mut monitor, &mut seen, 0..1), Serving);
         (monitor, seen)
+    }
+
+    #[test]
+    fn a_removed_replica_does_not_blame_the_leader() {
+        let (mut monitor, seen) = serving();
+        monitor.update(MS(20), &Observation { is_hopeless: true, has_leader: false, ..seen });
+        assert_eq!(monitor.reason(), Reason::Unavailable);
     }
 
     /// Runs the checks of this time, in which nothing comes back.

@@ -16,7 +16,7 @@ use quorate_consensus::{Nanos, NodeId, Paxos, PersistNumber, RowFlags, Slot};
 use quorate_pmem_log::{Checkpoint, CheckpointId, Log};
 use std::sync::Arc;
 
-/// Delay after a checkpoint, own or fetched, could not be written.
+/// Delay after a checkpoint could not be written.
 pub(super) const RETRY_DELAY: Nanos = Nanos::from_millis(10_000);
 
 /// The checkpoints of a replica, and the work in progress on them.

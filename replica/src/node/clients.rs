@@ -2,7 +2,7 @@
 
 use super::command_limit::LimitRequest;
 use super::log_reads::LogReads;
-use super::members::MembersRequest;
+use super::members::{DiskTest, MembersRequest};
 use super::reads::Reads;
 use super::sessions::Sessions;
 use crate::client::outcome::{Failure, Reason};
@@ -16,6 +16,8 @@ pub(crate) struct Clients {
     pub(crate) log_reads: LogReads,
     /// The membership change that a caller waits for.
     pub(crate) members: Option<MembersRequest>,
+    /// At a leader, the evidence for such a change, whichever replica has the request.
+    pub(crate) disk_test: DiskTest,
     /// The change of the limit on commands that a caller waits for.
     pub(crate) limit: Option<LimitRequest>,
     /// Reply to the leadership transfer in progress.
@@ -29,6 +31,7 @@ impl Clients {
             reads: Reads::default(),
             log_reads: LogReads::default(),
             members: None,
+            disk_test: DiskTest::default(),
             limit: None,
             transfer: None,
         }

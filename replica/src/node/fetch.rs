@@ -11,6 +11,12 @@ use std::ops::{Range, RangeInclusive};
 /// Delay before the next source, if one has no usable checkpoint.
 const NEXT_SOURCE_DELAY: Nanos = Nanos::from_millis(50);
 
+/// The pause after a checkpoint could not be written doubles within this range. A single error must
+/// not keep a member away for long, and a full disk must not make a peer send the state without
+/// end.
+const PAUSE_MIN: Nanos = Nanos::from_millis(1_000);
+const PAUSE_MAX: Nanos = Nanos::from_millis(10_000);
+
 /// Bytes that are requested and not written: within this range, as many as take [`WINDOW_TIME`].
 /// This is all that a transfer needs in memory at either end.
 const WINDOW_BYTES: RangeInclusive<usize> = 2 * BLOCK_BYTES..=128 * BLOCK_BYTES;
@@ -26,6 +32,8 @@ pub(super) struct Fetch {
     transfer: Option<Transfer>,
     /// No transfer begins before this time.
     retry_at: Nanos,
+    /// The last pause after a failure at this end; 0 before the first.
+    pause: Nanos,
 }
 
 /// The checkpoint that this replica needs.
@@ -198,11 +206,16 @@ impl Fetch {
     /// The transfer is complete, or no longer needed. Received blocks remain on disk.
     pub(super) fn end(&mut self) {
         self.transfer = None;
+        self.pause = Nanos(0);
     }
 
-    /// The transfer has failed at this end, so another source would not help before `retry_at`.
-    pub(super) fn fail(&mut self, retry_at: Nanos) {
-        *self = Self { transfer: None, retry_at };
+    /// The transfer has failed at this end, so another source would not help at once.
+    pub(super) fn fail(&mut self, now: Nanos) {
+        // Further replies of the same transfer may be with the worker, and fail alike.
+        if self.transfer.take().is_some() {
+            self.pause = (self.pause + self.pause).clamp(PAUSE_MIN, PAUSE_MAX);
+            self.retry_at = now + self.pause;
+        }
     }
 }
 
@@ -316,6 +329,19 @@ mod tests {
         fetch.start_again();
         assert_eq!(fetch.next_source(TIMEOUT, |_| false, |_| None), Some(NodeId(3)));
         assert_eq!(wanted(&fetch.begin(NodeId(3), NEED, None, TIMEOUT, TIMEOUT)), (Slot::ZERO, 0));
+    }
+
+    #[test]
+    fn the_pause_after_a_failed_write_begins_short() {
+        let mut fetch = begun();
+        let is_due = |fetch: &Fetch, now| fetch.next_source(now, |_| true, |_| Some(NodeId(2)));
+        fetch.fail(NOW);
+        fetch.fail(NOW);
+        assert!(is_due(&fetch, NOW).is_none() && is_due(&fetch, PAUSE_MIN).is_some());
+
+        fetch.begin(NodeId(2), NEED, None, TIMEOUT, NOW);
+        fetch.fail(NOW);
+        assert!(is_due(&fetch, PAUSE_MIN).is_none());
     }
 
     #[test]

@@ -10,7 +10,7 @@ use crate::client::pending::ReplySender;
 use bytes::Bytes;
 use quorate_consensus::ReconfigurationError;
 use quorate_consensus::{
-    Address, Change, Configuration, ConfigurationError, Member, MemberChange, Nanos, NodeId,
+    Address, Change, Configuration, ConfigurationError, Member, MemberChange, Nanos, NodeId, Slot,
 };
 use tokio::sync::oneshot::{Receiver, error::TryRecvError};
 
@@ -110,6 +110,46 @@ pub(super) fn next_step(goal: &MemberChange, latest: &Configuration) -> Change {
     change
 }
 
+/// A [`DiskTest`] that no request has asked about for this time begins again.
+const DISK_TEST_LIFETIME: Nanos = Nanos::from_millis(2_000);
+
+/// The evidence for a change of the voters: each disk that it depends on has made a new slot
+/// durable (rule C5).
+///
+/// A replica whose disk hangs is connected, learns what is chosen and applies it. In an idle
+/// cluster not even that replica knows of its fault, and the change would be the first write to
+/// need it.
+#[derive(Debug, Default)]
+pub(crate) struct DiskTest {
+    /// The configuration that is to be changed, and the slot that the disks must have.
+    begun: Option<(u64, Slot)>,
+    asked_at: Nanos,
+}
+
+impl DiskTest {
+    /// The slot that the disks must have. A new test asks for the one after `last_slot`.
+    pub(super) fn slot(&mut self, configuration: u64, last_slot: Slot, now: Nanos) -> Slot {
+        let is_recent = now.since(std::mem::replace(&mut self.asked_at, now)) < DISK_TEST_LIFETIME;
+        self.begun.take_if(|(id, _)| *id != configuration || !is_recent);
+        self.begun.get_or_insert((configuration, last_slot.next())).1
+    }
+
+    /// Checks that the new voters of `next`, and a quorum of all its voters, have that slot.
+    pub(super) fn check(
+        latest: &Configuration,
+        next: &Configuration,
+        has_slot: impl Fn(NodeId) -> bool,
+    ) -> Result<(), ReconfigurationError> {
+        let mut failed = next.voters.iter().filter(|voter| !has_slot(voter.node));
+        let ready = next.voters.len() - failed.clone().count();
+        match failed.find(|voter| !latest.voters.contains(voter)) {
+            Some(new) => Err(ReconfigurationError::NotReady { node: new.node }),
+            None if ready >= next.quorum() => Ok(()),
+            None => Err(ReconfigurationError::QuorumUnavailable { ready, needed: next.quorum() }),
+        }
+    }
+}
+
 /// The outcome of a linearizable read without queries.
 pub(super) type Barrier = Receiver<Result<Bytes, Failure>>;
 
@@ -121,6 +161,8 @@ pub(crate) struct MembersRequest {
     barrier: Option<Barrier>,
     /// The member to remove, with the disk that it had after the barrier.
     leaving: Option<Member>,
+    /// Whether the replica that is to stay has been a member since the barrier.
+    has_joined: bool,
     /// The newest configuration so far.
     configuration: u64,
     progressed_at: Nanos,
@@ -143,17 +185,13 @@ impl MembersRequest {
             reply,
             barrier: Some(barrier),
             leaving: None,
+            has_joined: false,
             configuration: 0,
             progressed_at: Nanos(0),
             patience: Nanos(timeout.0.saturating_mul(2)),
             repeat_at: Nanos(0),
             obstacle: Reason::NoLeader,
         }
-    }
-
-    /// Whether `other` removes the replica that this request is to add.
-    pub(super) fn is_cancelled_by(&self, other: &MemberChange) -> bool {
-        self.goal.staying().is_some_and(|at| *other == MemberChange::Remove(at.node))
     }
 
     /// Whether the request has begun: its barrier has passed, and `latest` admits it.
@@ -200,6 +238,14 @@ impl MembersRequest {
                 let _ = self.reply.send(Err(Failure::Rejected(reason)));
                 return None;
             }
+        }
+        if let Some(Address { node, .. }) = self.goal.staying() {
+            // Somebody has removed it, and may be deleting its data.
+            if self.has_joined && !latest.names(*node) {
+                let _ = self.reply.send(Err(Failure::Unknown(Reason::NotMember(*node))));
+                return None;
+            }
+            self.has_joined = latest.names(*node);
         }
         if latest.id != self.configuration {
             self.configuration = latest.id;
@@ -286,6 +332,28 @@ mod tests {
 
         let stranger = MemberChange::Move(address(9, "x:1", ""));
         assert_eq!(check_goal(&stranger, &members(), |_| true), Err(Reason::NotMember(NodeId(9))));
+    }
+
+    #[test]
+    fn a_change_of_the_voters_needs_the_disks_that_it_depends_on() {
+        let check = |voters: &[u16], hanging: u16| {
+            let member = |node: &u16| Member { node: NodeId(*node), ..Member::default() };
+            let next = Configuration::of_voters(2, voters.iter().map(member).collect());
+            DiskTest::check(&members(), &next, |node| node.0 != hanging)
+        };
+        assert_eq!(check(&[1, 2], 3), Ok(()));
+        assert_eq!(check(&[1, 3, 4], 3), Ok(()));
+        let no_quorum = ReconfigurationError::QuorumUnavailable { ready: 1, needed: 2 };
+        assert_eq!(check(&[1, 3], 3), Err(no_quorum));
+        assert_eq!(check(&[1, 2, 4], 4), Err(ReconfigurationError::NotReady { node: NodeId(4) }));
+    }
+
+    #[test]
+    fn a_disk_test_keeps_its_slot_while_it_is_asked_about() {
+        let mut test = DiskTest::default();
+        let mut slot = |id, last, ms| test.slot(id, Slot(last), Nanos::from_millis(ms)).0;
+        assert_eq!([slot(1, 10, 0), slot(1, 20, 1_500), slot(1, 30, 3_000)], [11; 3]);
+        assert_eq!([slot(2, 40, 3_100), slot(2, 50, 9_000)], [41, 51]);
     }
 
     #[test]

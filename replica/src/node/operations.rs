@@ -3,7 +3,7 @@
 
 use super::command_limit::LimitRequest;
 use super::inbox::Conditions;
-use super::members::{Barrier, MembersRequest, next_step, readmitted};
+use super::members::{Barrier, DiskTest, MembersRequest, next_step, readmitted};
 use super::parts::{Parts, Running};
 use super::reads::Read;
 use crate::checkpoint::Job;
@@ -181,10 +181,12 @@ impl Running<'_> {
         reply: ReplySender<Configuration>,
         terms: Terms,
     ) {
-        if let Some(other) =
-            self.parts.clients.members.take_if(|other| other.is_cancelled_by(&goal))
-        {
-            other.fail(Reason::Busy);
+        if let MemberChange::Remove(node) = goal {
+            let adds_it =
+                |it: &mut MembersRequest| it.goal.staying().is_some_and(|at| at.node == node);
+            if let Some(other) = self.parts.clients.members.take_if(adds_it) {
+                other.fail(Reason::NotMember(node));
+            }
         }
         if self.parts.clients.members.is_some() {
             return drop(reply.send(Err(Failure::Rejected(Reason::Busy))));
@@ -277,7 +279,33 @@ impl Running<'_> {
         if voters.find(is_readmitted).is_some_and(|voter| self.is_connected(*voter)) {
             return Err(ReconfigurationError::Unchanged);
         }
-        self.change_members(next_step(goal, self.core.configurations().latest()))
+        let change = next_step(goal, self.core.configurations().latest());
+        let next = self.core.check_configuration(&change)?;
+        if next.voters != self.core.configurations().latest().voters {
+            self.test_disks(&next)?;
+        }
+        self.change_members(change)
+    }
+
+    /// Fails until the disks that `next` depends on have taken a new slot. The request is repeated.
+    fn test_disks(&mut self, next: &Configuration) -> Result<(), ReconfigurationError> {
+        let Parts { clients, env, .. } = self.parts;
+        let latest = self.core.configurations().latest();
+        let slot = clients.disk_test.slot(latest.id, self.core.last_slot(), env.now());
+        if self.core.last_slot() < slot {
+            // Its probe is a write without effect.
+            clients.sessions.local.expect_answer(env.now());
+        }
+        let leads = self.core.own_ballot();
+        DiskTest::check(latest, next, |node| match self.core.peer_row(node) {
+            // It may have caught up to the slot, and not voted for it. But what it has accepted
+            // from an earlier leader is no new write.
+            Some((row, _)) => {
+                let is_new = Some(row.accepted_ballot) == leads || row.commit_slot >= slot;
+                is_new && row.accepted_slot >= slot
+            }
+            None => node == self.core.node() && self.core.durable_slot() >= slot,
+        })
     }
 
     /// Whether `member` is this replica or a connected peer, with the disk that it names.

@@ -24,6 +24,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// a new voter.
 const CAUGHT_UP_SLOTS: u64 = 512;
 
+/// A peer that the leader has not heard for this long counts as absent, whatever its link shows.
+const SILENCE_MAX_MS: u64 = 2_000;
+
 /// Runs the command.
 ///
 /// # Errors
@@ -43,9 +46,7 @@ pub fn run(command: &MemberCommand) -> Result<ExitCode> {
                 return Ok(ExitCode::SUCCESS);
             }
             println!("replica {node} is a learner (configuration {})", members.id);
-            while let Some(reason) = obstacle(&cluster.leader()?.1, NodeId(*node))? {
-                cluster.wait(|| reason)?;
-            }
+            cluster.caught_up(NodeId(*node))?;
             println!("replica {node} has caught up");
             println!("it does not vote yet: run `quorate member promote {node}`");
         }
@@ -55,18 +56,25 @@ pub fn run(command: &MemberCommand) -> Result<ExitCode> {
             println!("replica {node} is a voter (configuration {})", members.id);
         }
         MemberCommand::Remove { node, args } => {
-            let members = Client::new(args)?.change(&MemberChange::Remove(NodeId(*node)))?;
-            println!("{}", removal_notice(&members, NodeId(*node)));
+            let node = NodeId(*node);
+            let mut cluster = Client::new(args)?;
+            let was_member = cluster.leader()?.2.names(node);
+            let members = cluster.change(&MemberChange::Remove(node))?;
+            println!("{}", removal_notice(&members, node, was_member));
         }
-        MemberCommand::Replace { old, new, args, .. } if old == new => {
-            readmit(&mut Client::new(args)?, NodeId(*new))?;
+        MemberCommand::Replace { old, new, peer, client, args } if old == new => {
+            readmit(&mut Client::new(args)?, address(*new, peer.as_ref(), client.as_ref()))?;
         }
         MemberCommand::Replace { old, new, peer, client, args } => {
             let old = NodeId(*old);
             let at = address(*new, peer.as_ref(), client.as_ref());
-            let members = Client::new(args)?.change(&MemberChange::Replace { old, new: at })?;
-            println!("replica {new} replaced replica {old}");
-            println!("{}", removal_notice(&members, old));
+            let mut cluster = Client::new(args)?;
+            let was_member = cluster.leader()?.2.names(old);
+            let members = cluster.change(&MemberChange::Replace { old, new: at })?;
+            if was_member {
+                println!("replica {new} replaced replica {old}");
+            }
+            println!("{}", removal_notice(&members, old, was_member));
         }
         MemberCommand::Ensure { file, args } => ensure(file, args)?,
         MemberCommand::Move { node, peer, client, args } => {
@@ -107,6 +115,9 @@ fn obstacle(leader: &Status, node: NodeId) -> Result<Option<String>> {
             "" => absent,
             error => format!("the leader has no connection to replica {node}: {error}"),
         }));
+    }
+    if peer.last_contact_ms.is_none_or(|age| age > SILENCE_MAX_MS) {
+        return Ok(Some(format!("replica {node} is connected, but silent")));
     }
     if peer.supported_protocol < leader.protocol {
         bail!(
@@ -157,7 +168,7 @@ impl Client {
     fn wait(&mut self, reason: impl FnOnce() -> String) -> Result<()> {
         let now = Instant::now();
         if now >= self.deadline {
-            bail!("timed out: {}. Run the command again to resume", reason());
+            bail!("timed out; the command resumes when it is run again: {}", reason());
         }
         if now - self.last_progress >= PROGRESS_INTERVAL {
             self.last_progress = now;
@@ -207,18 +218,34 @@ impl Client {
         }
     }
 
+    /// Waits until `node` has applied what was chosen before this call, and is not far behind. A
+    /// few slots can be many megabytes, so their number alone would not do.
+    fn caught_up(&mut self, node: NodeId) -> Result<()> {
+        let chosen = self.leader()?.1.commit_slot;
+        loop {
+            let (_, leader, _) = self.leader()?;
+            let applied = leader.peers.iter().find(|it| it.node == node).map(|it| it.applied_slot);
+            let missing = applied.filter(|applied| *applied < chosen);
+            let missing = missing.map(|at| format!("replica {node} is at slot {at} of {chosen}"));
+            let Some(reason) = obstacle(&leader, node)?.or(missing) else { return Ok(()) };
+            self.wait(|| reason)?;
+        }
+    }
+
     /// Asks for `goal` until it is reached, and returns the finalized configuration.
     fn change(&mut self, goal: &MemberChange) -> Result<Configuration> {
-        let (_, _, members) = self.leader()?;
-        if let Some(Address { node, peer, .. }) = goal.staying()
-            && peer.is_empty()
-            && !members.names(*node)
-        {
-            bail!("replica {node} is not a member: add its peer address, HOST:PORT");
-        }
-
+        let mut has_joined = false;
         loop {
-            let (address, _, _) = self.leader()?;
+            let (address, _, members) = self.leader()?;
+            match goal.staying() {
+                Some(at) if members.names(at.node) => has_joined = true,
+                Some(at) if has_joined => bail!("replica {} was removed meanwhile", at.node),
+                Some(Address { node, peer, .. }) if peer.is_empty() => {
+                    bail!("replica {node} is not a member: add its peer address, HOST:PORT");
+                }
+                _ => {}
+            }
+
             let (is_unchanged, reason) = match admin::change_member(&address, goal) {
                 // A leader that removes itself replies before its successor has finalized that.
                 Ok(ChangeReply::Reached(id)) => return self.finalized(id),
@@ -280,6 +307,12 @@ fn ensure_member(cluster: &mut Client, wanted: &MemberConfig) -> Result<bool> {
         return Ok(true);
     }
 
+    let (_, leader, _) = cluster.leader()?;
+    let has_new_disk = |peer: &PeerStatus| !peer.outdated && !peer.votes && !peer.log_failed;
+    if leader.peers.iter().any(|peer| peer.node == wanted.node && has_new_disk(peer)) {
+        return readmit(cluster, wanted).map(|()| true);
+    }
+
     // Without an address in the configuration, each replica uses the one in its own file.
     if members.address(wanted.node).is_some_and(|current| *current != wanted) {
         let members = cluster.change(&MemberChange::Move(wanted))?;
@@ -290,23 +323,30 @@ fn ensure_member(cluster: &mut Client, wanted: &MemberConfig) -> Result<bool> {
 }
 
 /// Lets a replica with a new disk vote again.
-fn readmit(cluster: &mut Client, node: NodeId) -> Result<()> {
+fn readmit(cluster: &mut Client, new: Address) -> Result<()> {
+    let node = new.node;
     let before = cluster.finalized(0)?;
     if !is_voter(&before, node) {
         bail!("replica {node} is not a voter: run `quorate member promote {node}`");
     }
 
-    let new = address(node.0, None, None);
     let members = cluster.change(&MemberChange::Replace { old: node, new })?;
     if members.voters == before.voters {
-        println!("nothing to do: replica {node} votes");
+        println!("nothing to do: replica {node} has not lost its disk");
     } else {
         println!("replica {node} votes again, with its new disk (configuration {})", members.id);
     }
     Ok(())
 }
 
-fn removal_notice(members: &Configuration, node: NodeId) -> String {
+/// A repeated command and a mistyped ID look alike. Neither may read as the permission to delete
+/// the data of the machine that the operator had in mind.
+fn removal_notice(members: &Configuration, node: NodeId, was_member: bool) -> String {
+    if !was_member {
+        let nodes: Vec<_> = members.members().map(|member| member.node.to_string()).collect();
+        let nodes = nodes.join(", ");
+        return format!("nothing to do: replica {node} is not a member. The members are {nodes}");
+    }
     format!(
         "configuration {} is final and does not need replica {node}: it is safe to stop it and to \
          delete its data",

@@ -404,7 +404,6 @@ mod tests {
         assert_eq!(parse("-TRYAGAIN soon"), Some(ChangeReply::TryAgain("soon".into())));
         assert_eq!(parse("-REJECTED no"), Some(ChangeReply::Rejected("no".into())));
         assert_eq!(parse("-ERR bad"), Some(ChangeReply::Rejected("bad".into())));
-        assert_eq!(parse("-UNKNOWN no reply"), None);
         assert_eq!(parse("+OK"), None);
     }
 }

@@ -153,6 +153,7 @@ impl Health {
                 .find(|problem| of_cluster || matches!(problem, Problem::NoCommit { .. }));
             // The commits of other replicas show nothing about the way from this one to the leader.
             let has_reply = status.availability == Availability::Serving
+                && !self.pauses.is_aftermath()
                 && status.last_reply_ms.is_some_and(|age| age <= RECENT_MS);
             let no_reply = Problem::NoReply { seconds: EVIDENCE_TIMEOUT.as_secs() };
             match missing.or((!is_current).then_some(own)).or((!has_reply).then_some(no_reply)) {

@@ -8,7 +8,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// A channel with rising numbers.
 #[derive(Default)]
@@ -126,4 +126,29 @@ pub(crate) async fn await_results(world: &Rc<World>) {
             }
         }
     }
+}
+
+/// A slow reader unsubscribes behind a backlog, which the server sends in several parts. The
+/// confirmation is ready long before the last of them, and must still follow it.
+pub(crate) async fn leave_behind_a_backlog(world: &Rc<World>) -> Option<()> {
+    const MESSAGES: usize = 80;
+    let mut publisher = Client::new(world, "publisher of a backlog".into(), PATIENCE);
+    let mut link = Client::new(world, "slow subscriber".into(), PATIENCE).connect().await;
+    link.ask("SUBSCRIBE backlog").await?;
+    let publish = format!("PUBLISH backlog {}", "m".repeat(3_000));
+    let mut owed = 0;
+    for _ in 0..MESSAGES {
+        owed += usize::from(matches!(publisher.ask(&publish).await, Outcome::Reply(_)));
+    }
+
+    link.send("UNSUBSCRIBE backlog").await?;
+    while link.receive().await?.begins_with("message") {
+        owed = owed.saturating_sub(1);
+        sleep(Duration::from_millis(10)).await;
+    }
+    if owed > 0 {
+        world.fail(format!("UNSUBSCRIBE was confirmed before {owed} earlier messages"));
+    }
+    world.count("backlogs");
+    Some(())
 }

@@ -117,7 +117,8 @@ impl Queue {
             // begins for the worker only when that ends.
             let (node, _) = client.asked;
             let has_worked = |outage: &Period| world.results[node] > outage.results[node];
-            if outcome == Outcome::Unknown && world.outages.borrow().last().is_some_and(has_worked)
+            if matches!(outcome, Outcome::Unknown | Outcome::Lost)
+                && world.outages.borrow().last().is_some_and(has_worked)
             {
                 self.excuse(world, 0, &client);
             }

@@ -1,7 +1,7 @@
 //! A run: a calm start, two outages with a calm time after each, and the checks.
 
 use crate::counters::{Counters, write_sequence};
-use crate::messages::{News, await_results};
+use crate::messages::{News, await_results, leave_behind_a_backlog};
 use crate::queues::Queue;
 use crate::server::{self, Parts, Server};
 use crate::world::{Period, World};
@@ -110,6 +110,11 @@ async fn play(world: &Rc<World>, cluster: &RefCell<Cluster>) {
     spawn(&mut clients, world, &busy, Queue::keep_full);
     spawn(&mut clients, world, &news, News::publish);
     spawn(&mut clients, world, world, async |_, world| await_results(world).await);
+    if world.below(3) == 0 {
+        spawn(&mut clients, world, world, async |_, world| {
+            leave_behind_a_backlog(world).await;
+        });
+    }
 
     sleep(CALM / 3).await;
     for _ in 0..2 {

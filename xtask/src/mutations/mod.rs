@@ -134,9 +134,10 @@ fn mutated(catalogue: &[Mutation]) -> Result<BTreeMap<&str, String>, Vec<String>
                 continue;
             }
         };
-        let active = match file.starts_with("consensus/") {
-            true => "crate::mutation::active",
-            false => "quorate_consensus::mutation::active",
+        let active = match file.split('/').collect::<Vec<_>>()[..] {
+            ["consensus", ..] => "crate::mutation::active",
+            ["server", "resp", ..] => "quorate::mutation::active",
+            _ => "quorate_consensus::mutation::active",
         };
         let mut changes = Vec::new();
         for (name, edit) in edits {

@@ -125,14 +125,18 @@ fn select<'a>(all: &'a [Mutation], selection: &Selection) -> Vec<&'a Mutation> {
 /// repeated run compiles little.
 fn copy(mut texts: BTreeMap<&str, String>) -> Result<(), String> {
     let directory = root().join(COPY).join("source");
-    let core = "consensus/src/lib.rs";
     let read = |path: &str| fs::read(root().join(path)).map_err(|error| format!("{path}: {error}"));
-    let mut library = match texts.remove(core) {
-        Some(text) => text,
-        None => String::from_utf8_lossy(&read(core)?).into_owned(),
-    };
-    library.push_str("\npub mod mutation;\n");
-    texts.insert(core, library);
+    for (library, line) in [
+        ("consensus/src/lib.rs", "\npub mod mutation;\n"),
+        // The Redis front end depends on nothing below this crate.
+        ("quorate/src/lib.rs", "\npub use quorate_consensus::mutation;\n"),
+    ] {
+        let text = match texts.remove(library) {
+            Some(text) => text,
+            None => String::from_utf8_lossy(&read(library)?).into_owned(),
+        };
+        texts.insert(library, text + line);
+    }
     texts.insert("consensus/src/mutation.rs", module());
 
     let tracked = output(Command::new("git").arg("ls-files").current_dir(root()))?;

@@ -2,7 +2,6 @@
 
 use crate::checkpoint::Job;
 use crate::client::request::Notification;
-use crate::node::checkpoints::RETRY_DELAY;
 use crate::node::divergence::Agreement;
 use crate::node::fetch::Need;
 use crate::node::parts::{Parts, Running};
@@ -163,7 +162,7 @@ impl Running<'_> {
             Err(error) => {
                 tracing::error!(%error, "a fetched checkpoint could not be written");
                 self.parts.checkpoints.error = error.to_string();
-                self.parts.checkpoints.fetch.fail(now + RETRY_DELAY);
+                self.parts.checkpoints.fetch.fail(now);
             }
         }
     }

@@ -183,7 +183,7 @@ impl Session {
         tracing::warn!(
             peer = ?self.client.peer,
             "subscriber disconnected because it would miss messages: it reads too slowly, or this \
-             replica was not up to date"
+             replica is behind or cannot serve"
         );
         io::ErrorKind::TimedOut.into()
     }

@@ -98,6 +98,7 @@ where
             }
         }
 
+        let watched_since = Instant::now();
         while self.input.len() < INPUT_BYTES_MAX {
             tokio::select! {
                 biased;
@@ -110,7 +111,9 @@ where
             }
             // A program such as `nc` closes its half at once, and still expects the reply. It gets
             // it, however slow the command is, unless that blocks or has no leader to go to.
-            let grace = if is_held_pop() { Duration::ZERO } else { WATCH_INTERVAL };
+            // One that closes long after a blocking pop has given up, and would not take its job.
+            let has_given_up = call == Call::Pop && watched_since.elapsed() >= WATCH_INTERVAL;
+            let grace = if is_held_pop() || has_given_up { Duration::ZERO } else { WATCH_INTERVAL };
             if let Ok(result) = timeout(grace, &mut written).await {
                 return Ok(result.into());
             }

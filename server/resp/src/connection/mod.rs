@@ -316,6 +316,7 @@ where
             + self.batch.arguments * ARGUMENT_BYTES;
         self.account.set(self.held_bytes() + request_bytes);
         let call_from = |first| if first < through_writes { Call::Writes } else { Call::Reads };
+        let is_blocking = matches!(sequel, Sequel::Block(_));
         let mut outcome = if let Sequel::Block(blocking) = sequel {
             sequel = Sequel::NextBatch;
             // Boxed, since every connection would otherwise take the memory of this future.
@@ -328,6 +329,7 @@ where
         let mut first = 0;
         let mut next = 0;
         let mut errors = self.batch.errors;
+        let mut first_failure = None;
         let mut slots = std::mem::take(&mut self.batch.slots);
         for slot in slots.drain(..) {
             if slot.is_command() {
@@ -343,6 +345,9 @@ where
 
             let start = self.output.len();
             let is_command = slot.is_command();
+            if is_command && outcome.error.is_some() {
+                first_failure.get_or_insert(start);
+            }
             let mut renderer = Renderer {
                 replies: &outcome.replies,
                 error: outcome.error.as_deref(),
@@ -365,10 +370,25 @@ where
         // Rule S16. Stock clients look for another master only when their connection ends. One that
         // has asked for stale reads can still use this replica.
         let has_failed = outcome.error.is_some() && self.session.freshness != Freshness::Stale;
-        if has_failed && self.backend.is_unavailable() {
+        if has_failed && (self.backend.is_unavailable() || *self.shutdown.borrow()) {
+            if let Some(start) = first_failure.filter(|_| self.would_end_worker(is_blocking)) {
+                self.output.truncate(start);
+            }
             return Ok(sequel.and(Sequel::CLOSE));
         }
         Ok(sequel)
+    }
+
+    /// Whether an error about an outage should be left out, so that the client sees only the end of
+    /// its connection.
+    ///
+    /// The workers of Celery and RQ connect again after that, and exit after any error reply. They
+    /// mostly wait in a blocking command. Their other commands can be told only by the name of
+    /// their library. Other clients get the error: ioredis would repeat a write with an unknown
+    /// outcome. So does everybody before there is a cluster, since waiting does not help then.
+    fn would_end_worker(&self, is_blocking: bool) -> bool {
+        let is_redis_py = self.session.library[0].starts_with(b"redis-py");
+        (is_blocking || is_redis_py) && self.backend.knows_settings()
     }
 
     /// What the connection holds between two batches.

@@ -180,6 +180,23 @@ async fn backend_error_is_the_reply_to_every_command_of_the_batch() {
     c.check("EXISTS k n", ":0\r\n").await;
 }
 
+#[tokio::test]
+async fn an_outage_ends_the_connection_of_a_worker_without_an_error() {
+    let backend = Single::new(1);
+    backend.fail_with(Some(SubmitError::Unavailable));
+    let error = format!("-{}\r\n", SubmitError::Unavailable);
+    let cases = [
+        ("PING\r\nSET k v\r\n", format!("+PONG\r\n{error}")),
+        ("PING\r\nBRPOP jobs 0\r\n", "+PONG\r\n".into()),
+        ("CLIENT SETINFO LIB-NAME redis-py\r\nSET k v\r\nPING\r\n", "+OK\r\n".into()),
+    ];
+    for (requests, replies) in cases {
+        let mut c = Client::connect(&backend);
+        c.send(requests.as_bytes()).await;
+        assert_eq!(String::from_utf8_lossy(&c.read_to_end().await), replies);
+    }
+}
+
 /// Every command is newer than protocol version 0, so today's commands can play the later ones.
 #[tokio::test]
 async fn command_newer_than_the_cluster_is_rejected_until_its_version_is_active() {

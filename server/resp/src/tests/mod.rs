@@ -187,6 +187,10 @@ impl Backend for Single {
         replies
     }
 
+    fn is_unavailable(&self) -> bool {
+        matches!(*self.0.failure.lock().expect("not poisoned"), Some(SubmitError::Unavailable))
+    }
+
     fn transfer(&self, _: Option<u16>) -> Result<(), String> {
         Err("there is one replica".into())
     }

@@ -28,6 +28,10 @@ fn address(text: &str) -> Result<Address, String> {
     let [number, peer, client] = text.split('@').collect::<Vec<_>>()[..] else {
         return Err(format!("expected NODE@PEER@CLIENT, got `{text}`"));
     };
+    let has_port = |at: &str| at.rsplit_once(':').is_some_and(|it| it.1.parse::<u16>().is_ok());
+    if let Some(wrong) = [peer, client].iter().find(|at| !at.is_empty() && !has_port(at)) {
+        return Err(format!("expected HOST:PORT, got `{wrong}`"));
+    }
     Ok(Address { node: node(number)?, peer: peer.to_owned(), client: client.to_owned() })
 }
 
@@ -59,7 +63,9 @@ mod tests {
 
     #[test]
     fn malformed_changes_are_rejected() {
-        for text in ["", "voter", "voter 4", "voter x@@", "remove 1 2", "voters=1,2"] {
+        for text in
+            ["", "voter", "voter 4", "voter x@@", "voter 4@host@", "remove 1 2", "voters=1,2"]
+        {
             assert!(parse(text).is_err(), "{text}");
         }
     }
