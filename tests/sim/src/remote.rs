@@ -20,7 +20,7 @@ use quorate::client_protocol::{
 };
 use quorate_consensus::Nanos;
 use quorate_consensus::batch::{CONTROL_SESSION, SessionCommand, take_group};
-use quorate_replica::{Consistency, Failure, Handle, Pending, Reason};
+use quorate_replica::{Consistency, Failure, GroupOutcome, Handle, Pending, Reason};
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
@@ -58,6 +58,7 @@ struct Connection {
     requests: Pipe,
     replies: Pipe,
     calls: Vec<Call>,
+    copies: Vec<Pending<GroupOutcome>>,
 }
 
 enum Asked {
@@ -255,8 +256,14 @@ impl World {
             Ok(()) => {
                 let epoch = listener.map_or(0, |(epoch, _)| epoch);
                 let [requests, replies] = Default::default();
-                remote.connection =
-                    Some(Connection { node, epoch, requests, replies, calls: vec![] });
+                remote.connection = Some(Connection {
+                    node,
+                    epoch,
+                    requests,
+                    replies,
+                    calls: vec![],
+                    copies: vec![],
+                });
             }
             Err(pause) => {
                 let waited = if self.replicas[node].paused { CONNECT_TIMEOUT } else { 0 };
@@ -325,27 +332,36 @@ impl World {
         connection.requests.advance(self.now);
         while let Ok(Some(message)) = take_client_message(&mut connection.requests.arrived, 1 << 20)
         {
-            if let ClientMessage::Group { group, .. } = &message {
-                self.disturb_session(remote, &handle, group, shape);
-            }
+            let group = match &message {
+                ClientMessage::Group { group, .. } => Some(group.clone()),
+                _ => None,
+            };
             if let ClientMessage::Cancel { id } = message {
                 connection.calls.retain(|call| call.id != id);
             }
             connection.calls.extend(Call::submit(&handle, message));
+            if let Some(group) = group {
+                connection.copies.extend(self.disturb_session(remote, &handle, &group, shape));
+            }
             self.wake(connection.node);
         }
         Some(handle)
     }
 
-    /// Adds what slow replicas and other clients can do to the session of `group`.
+    /// Adds what slow replicas and other clients can do to the session of `group`, which was just
+    /// submitted. Returns the request of a copy, which must be kept.
+    ///
+    /// A replica copies only groups that it has admitted. The copy therefore follows the original
+    /// on the same terms. If it could pass one that is held back, a command would take effect of
+    /// which the replica has rightly said that it never left.
     fn disturb_session(
         &mut self,
         remote: &mut Remote,
         handle: &Handle,
         group: &Bytes,
         shape: &SessionsShape,
-    ) {
-        let Some(session) = take_group(&mut &group[..]).map(|it| it.header.session) else { return };
+    ) -> Option<Pending<GroupOutcome>> {
+        let session = take_group(&mut &group[..])?.header.session;
         if session == CONTROL_SESSION {
             if remote.beginning.first() != Some(group) {
                 // Rule S10: these late copies must neither open the session nor be applied again.
@@ -353,23 +369,22 @@ impl World {
                     drop(handle.propose_group(copy));
                 }
             }
-            return;
+            return None;
         }
 
         if remote.beginning.len() == 1 {
             remote.beginning.push(group.clone());
         }
         // A replica sends a group again after a change of the leader, perhaps in the same batch.
-        if remote.random.chance(shape.copies_ppm) {
-            drop(handle.propose_group(group.clone()));
-        }
+        let is_copied = remote.random.chance(shape.copies_ppm);
+        let copy = is_copied.then(|| handle.for_relay().propose_group(group.clone()));
         if remote.random.chance(shape.cuts_ppm) {
-            // As when the table is full. The copy makes the group precede the end of its session.
-            drop(handle.propose_group(group.clone()));
+            // As when the table is full.
             drop(handle.propose_group(SessionCommand::Close { session }.to_group()));
             remote.is_cut = true;
             self.coverage.inject(Row::F89);
         }
+        copy
     }
 
     fn take_outcomes(&mut self, remote: &mut Remote) {
