@@ -190,6 +190,9 @@ impl ClientSession {
         // Replicated time may have run a tenth slower since the last outcome (rule T4). To be
         // behind it is safe: a copy that is void costs a round trip, and its outcome brings the
         // time.
+        //
+        // A copy is void if it reaches the log after its deadline (rule S15). It then counts as
+        // deferred, and is sent again. The divisor turns nanoseconds into 0.9 times milliseconds.
         let stamp_ms = self.stamp_ms.saturating_add(now.since(self.stamped_at).0 / 1_111_111);
         let header = GroupHeader {
             acknowledged_below: self.submissions[0].number.unwrap_or(first),
@@ -228,6 +231,8 @@ impl ClientSession {
                 self.phase = Phase::Open;
                 self.active_at = now;
             }
+            // No copy of this attempt was applied: the replica applies the log in order, and would
+            // have answered with that copy's replies. Earlier attempts are marked already.
             (_, Ok(GroupOutcome::NoSession)) => self.phase = Phase::Closed,
             // The other outcomes concern sequence numbers, which this command does not have.
             // Opening again is harmless.

@@ -308,7 +308,8 @@ impl ClientState {
             };
             match failed {
                 None => {}
-                // Every other replica would answer the same.
+                // Another replica would not help: all commands share the window of one leader, and
+                // all replicas run the same program.
                 Some(reason @ (Reason::Busy | Reason::Privileged)) => self.last_error = reason,
                 Some(reason) if self.leaving.is_none() => {
                     self.refusals += 1;

@@ -188,6 +188,7 @@ impl Running<'_> {
                         .replay_time
                         .end_slot(by_turns, || self.parts.env.precise_now());
                 }
+                // A shared payload would keep its buffer alive until the next slot.
                 if machine.value.bytes.as_shared().is_some() {
                     machine.value = Value::noop();
                 }
