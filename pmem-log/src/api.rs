@@ -160,7 +160,7 @@ pub struct Recovered {
     /// The lowest slot in the log, or the one after `last_slot` if the log is empty.
     pub first_slot: Slot,
     /// The highest slot that the log has contained, also if its record is lost or trimmed;
-    /// [`Slot::ZERO`] if there was none.
+    /// [`Slot::ZERO`] if there was none. Only [`crate::Log::mark_repaired`] lowers it.
     pub last_slot: Slot,
     /// The state of the log's end.
     pub end: End,

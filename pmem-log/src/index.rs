@@ -83,6 +83,12 @@ impl Index {
         }
     }
 
+    /// Removes the slots above `last`.
+    pub(crate) fn truncate(&mut self, last: Slot) {
+        self.carve(last.next().0, u64::MAX);
+        self.open = None;
+    }
+
     /// Removes the slots `low..=high` from all runs.
     fn carve(&mut self, low: u64, high: u64) {
         while let Some((&first, &run)) = self.runs.range(..=high).next_back() {

@@ -230,12 +230,7 @@ impl Log {
         self.appended.0 += 1;
         self.statistics.records += 1;
         self.statistics.payload_bytes += bytes as u64;
-        if let Writer::Grouped(grouped) = &mut self.writer {
-            let staged = grouped.staged_mut();
-            staged.lsn = self.appended;
-            staged.end = self.end;
-            staged.promised = self.promised;
-        }
+        self.describe_staged();
 
         ensures!(
             checked,
@@ -245,6 +240,34 @@ impl Log {
         );
 
         Ok(self.appended)
+    }
+
+    /// Tells the sync thread what becomes durable with the staged records.
+    fn describe_staged(&mut self) {
+        if let Writer::Grouped(grouped) = &mut self.writer {
+            let staged = grouped.staged_mut();
+            staged.lsn = self.appended;
+            staged.end = self.end;
+            staged.promised = self.promised;
+        }
+    }
+
+    /// Drops the entries above `last_slot`.
+    ///
+    /// Every record states the last slot before it, so any next one tells recovery. In case none
+    /// follows, the promise is repeated. That record is not the caller's, and has no [`Lsn`].
+    fn truncate(&mut self, last_slot: Slot) -> Result<(), LogError> {
+        self.index.truncate(last_slot);
+        self.last_slot = last_slot;
+        let written = self
+            .make_room(record_bytes(0))
+            .and_then(|()| self.put(Kind::Promise, last_slot, self.promised, 0, &NO_PAYLOAD));
+        match written {
+            Ok(_) => self.describe_staged(),
+            Err(LogError::Full { .. } | LogError::WouldBlock) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
     }
 
     /// Starts to make all staged records durable.

@@ -327,7 +327,7 @@ pub(crate) struct Found {
     index: Index,
     promised: Ballot,
     commit_slot: Slot,
-    /// The highest slot that a record names, its own or an earlier one.
+    /// The last slot according to the records, which also count lost and trimmed ones.
     highest: Slot,
     /// Whether records were lost whose slots no later record bounds.
     is_unbounded: bool,
@@ -526,7 +526,14 @@ impl<'a> Gather<'a> {
         let found = &mut self.found;
         found.promised = found.promised.max(header.promised);
         found.commit_slot = found.commit_slot.max(header.commit_slot);
-        found.highest = found.highest.max(header.highest_before().unwrap_or(slot));
+        if let Some(last) = header.highest_before() {
+            if last < found.highest {
+                // A repair has dropped the entries above (`Log::mark_repaired`).
+                found.index.truncate(last);
+            }
+            found.highest = last;
+        }
+        found.highest = found.highest.max(slot);
         if header.kind == Kind::Promise {
             return;
         }

@@ -153,12 +153,39 @@ fn a_short_superblock_leaves_the_end_unknown() {
 }
 
 #[test]
+fn entries_above_the_end_of_a_repair_stay_away() {
+    for (profile, first_offset) in [(DIRECT, 64), (PAGED, 4096)] {
+        let medium = Disk::new(profile);
+        let (mut log, _) = open(&medium).unwrap();
+        (1..=6).for_each(|slot| append(&mut log, slot, 1, 100));
+        log.close().unwrap();
+        let fourth = first_offset - 64 + offset_after(&[100; 3]);
+        medium.area(FIRST_SEGMENT).tamper(|bytes| bytes[fourth + 70] ^= 1);
+
+        // A new leader has proposed nothing above slot 2, so slot 4 is never written again.
+        let (mut log, recovered) = open(&medium).unwrap();
+        assert_eq!((recovered.intact_through, recovered.last_slot), (Slot(3), Slot(6)));
+        log.mark_repaired(Slot(2)).unwrap();
+        log.flush().unwrap();
+        while log.unsynced_bytes() > Some(0) {
+            log.durable().unwrap();
+        }
+
+        let (mut log, recovered) = open(&medium.copy()).unwrap();
+        assert_eq!((recovered.intact_through, recovered.last_slot), (Slot(2), Slot(2)));
+        assert_eq!(recovered.damaged, []);
+        append(&mut log, 3, 2, 40);
+        assert_eq!(read_all(&log, 1), [entry(1, 1, 100), entry(2, 1, 100), entry(3, 2, 40)]);
+    }
+}
+
+#[test]
 fn an_earlier_repair_does_not_excuse_a_lost_end() {
     let medium = Disk::new(DIRECT);
     let (mut log, _) = open(&medium).unwrap();
     (1..=2).for_each(|slot| append(&mut log, slot, 1, 100));
     log.flush().unwrap();
-    log.mark_repaired().unwrap();
+    log.mark_repaired(Slot(2)).unwrap();
     let crashed = medium.copy();
     crashed.area(FIRST_SEGMENT).tamper(|bytes| bytes[offset_after(&[100])..].fill(0));
     let (_, recovered) = open(&crashed).unwrap();

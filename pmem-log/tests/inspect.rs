@@ -144,7 +144,7 @@ fn damage_is_not_reported_again_after_its_repair() {
     // The new entries do not prove that no others were lost.
     let (mut log, recovered) = open();
     assert!(!recovered.damaged.is_empty());
-    log.mark_repaired().unwrap();
+    log.mark_repaired(Slot(8)).unwrap();
     drop(log);
     let (_, recovered) = open();
     assert_eq!((recovered.damaged, recovered.end_lost), (Vec::new(), false));

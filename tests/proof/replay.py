@@ -162,7 +162,9 @@ class Replay:
                 entries[s] = b
         if not is_intact:
             return self.step("damage", n, checkpoint, entries)
-        changed = numpy.flatnonzero(entries != y.disk_entry[n])
+        # The log drops obsolete entries. The model keeps them, and lets every promise omit them.
+        is_dropped = (entries == 0) & (y.disk_entry[n] < y.obsolete[n])
+        changed = numpy.flatnonzero((entries != y.disk_entry[n]) & ~is_dropped)
         self.expect(not changed.size, f"does not notice that slots {changed[:5]} have changed")
         self.step("restart", n)
         # The last process may have stored the lost entries, and crashed before it reported that.

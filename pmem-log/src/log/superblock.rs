@@ -103,10 +103,16 @@ impl Log {
     /// it again. Everything that replaces it must be durable. After a shortage of space the next
     /// write of the superblock records it.
     ///
+    /// The log ends at `last_slot` from now on. Entries above it, lost or intact, are those that
+    /// the repair has found obsolete. They are gone for good when the next flush is durable.
+    ///
     /// # Errors
     /// [`LogError::Poisoned`].
-    pub fn mark_repaired(&mut self) -> Result<(), LogError> {
+    pub fn mark_repaired(&mut self, last_slot: Slot) -> Result<(), LogError> {
         self.check()?;
+        if last_slot < self.last_slot {
+            self.truncate(last_slot)?;
+        }
         let written = {
             let mut store = self.allocator.superblock();
             store.current.repaired = self.durable_end;

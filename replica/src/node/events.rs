@@ -134,7 +134,9 @@ impl Running<'_> {
             }
             Notice::LogRepaired => {
                 tracing::info!("the log is repaired: this replica votes again");
-                if let Err(error) = self.parts.log.log.mark_repaired() {
+                if let Err(error) =
+                    self.parts.log.mark_repaired(self.core.last_slot(), self.parts.env.now())
+                {
                     self.fail_log(&error);
                 }
                 None

@@ -101,7 +101,7 @@ impl ReplicaLog {
     /// Whether all that the core has emitted is durable, and reported as such.
     #[inline]
     pub(super) fn is_settled(&self, core: &Paxos) -> bool {
-        core.is_durable() && self.is_idle()
+        core.is_durable() && self.is_idle() && self.unsynced <= Some(0)
     }
 
     /// Stops voting until the restart of this replica, and fails all requests.
@@ -163,10 +163,21 @@ impl ReplicaLog {
             return if matches!(error, LogError::WouldBlock) { Ok(None) } else { Err(error) };
         }
         self.allowance = self.allowance.saturating_sub(bytes);
+        self.on_staged(now);
+        Ok(Some(bytes))
+    }
+
+    /// Records that the repair is complete, with entries up to `last_slot` (rule A10).
+    pub(super) fn mark_repaired(&mut self, last_slot: Slot, now: Nanos) -> Result<(), LogError> {
+        self.log.mark_repaired(last_slot)?;
+        self.on_staged(now);
+        self.log.flush()
+    }
+
+    fn on_staged(&mut self, now: Nanos) {
         if std::mem::replace(&mut self.unsynced, self.log.unsynced_bytes()) == Some(0) {
             self.window.begin(now);
         }
-        Ok(Some(bytes))
     }
 
     /// Reads all accepted entries above `slot`.

@@ -236,6 +236,12 @@ impl Node {
         self.parts.checkpoints.stored_slot()
     }
 
+    /// Whether everything that was appended to the log is durable.
+    #[must_use]
+    pub fn is_log_synced(&self) -> bool {
+        self.parts.log.log.unsynced_bytes() <= Some(0)
+    }
+
     /// The current [`Status::digest`].
     #[must_use]
     pub fn digest(&self) -> u64 {

@@ -95,6 +95,8 @@ impl World {
             && subject.core.is_membership_history_complete()
             && subject.core.applied_slot().0 >= replica.committed_at_loss
             && !replica.medium.control().is_dead()
+            // A crash before the end of the repair is durable makes the replica repair again.
+            && replica.process.as_ref().is_some_and(|process| process.node.is_log_synced())
         {
             self.log(|| format!("the disk of replica {} is intact again", node + 1));
             let replica = &mut self.replicas[node];
