@@ -3,9 +3,9 @@
 mod restarts;
 
 use quorate::{
-    Builder, BytesMut, Configuration, Consistency, Context, Durable, DurableStateMachine, Failure,
-    Handle, Leadership, NodeError, NodeId, Pending, Problem, Reason, ReceivedFiles, Replica, Slot,
-    Snapshot, SnapshotFile, StartError,
+    Address, Builder, BytesMut, Change, Configuration, Consistency, Context, Durable,
+    DurableStateMachine, Failure, Handle, Leadership, NodeError, NodeId, Pending, Problem, Reason,
+    ReceivedFiles, Replica, RoleName, Slot, Snapshot, SnapshotFile, StartError,
 };
 use quorate_rig::{loopback_addresses, machines::Counter, until};
 use rustix::process::Signal;
@@ -485,6 +485,33 @@ fn storage_that_the_log_does_not_reach_is_reported() {
     let replica =
         site.builder(1).directory(older).start(site.machine(1)).inspect(crate::init).unwrap();
     assert!(storage_failure(&replica).contains("logs of a quorum have lost"));
+}
+
+// Rule K6.
+#[test]
+fn the_only_voter_gets_its_lost_storage_back_from_a_learner() {
+    let site = Site::new(1);
+    let replicas = [1, 2].map(|node| site.start(node));
+    let address =
+        Address { node: NodeId(2), peer: site.addresses[1].clone(), client: String::new() };
+    let change = Change {
+        voters: vec![NodeId(1)],
+        learners: vec![NodeId(2)],
+        addresses: vec![address],
+        ..Change::default()
+    };
+    until("a learner", || replicas[0].handle().change_members(change.clone()).wait().is_ok());
+    let state = fill(&replicas);
+    let [voter, learner] = replicas;
+    voter.stop();
+    learner.stop();
+
+    site.disk(1).with(std::mem::take);
+    let voter = site.start(1);
+    until("it leads without a state", || voter.status().role == RoleName::Leader);
+    let _learner = site.start(2);
+    let query = || voter.handle().query(b"", Consistency::Linearizable).wait();
+    until("the state is back", || query().is_ok_and(|it| it == state));
 }
 
 #[test]

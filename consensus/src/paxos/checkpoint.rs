@@ -65,12 +65,17 @@ impl Learner<'_> {
 impl CatchUp {
     /// See [`Paxos::snapshot_needed`](super::Paxos::snapshot_needed).
     pub(super) fn snapshot_needed(&self, state: &State) -> Option<Slot> {
-        if state.eligibility.log_failed || matches!(state.role, Role::Leader(_)) {
+        if state.eligibility.log_failed {
             return None;
         }
+        // The slots are known to be chosen, and only the state machine lacks them. That also
+        // happens to a leader, and the only voter of a cluster cannot leave its role to another.
         let next = state.applied_slot.next();
         if next < self.log_first && next < state.acceptor.window.first() {
             return Some(self.log_first.previous());
+        }
+        if matches!(state.role, Role::Leader(_)) {
+            return None;
         }
 
         // A peer may have the slot and fail to deliver it, for example because its disk hangs. It

@@ -11,7 +11,7 @@
 
 use crate::application::Instance;
 use crate::backup::Backup;
-use crate::budget::node_id;
+use crate::budget::{index_of, node_id};
 use crate::checks::{self, Checks};
 use crate::disaster::await_service;
 use crate::init::Acts;
@@ -124,6 +124,7 @@ impl World {
                 {
                     break;
                 }
+                Err(RecoverError::HasQuorum) if self.may_all_members_lack_state() => break,
                 Ok(_) => return Some(Ok(directories)),
                 Err(RecoverError::Unfit { directory, what }) => (replica_of(&directory), what),
                 Err(RecoverError::HasQuorum) => return Some(Err(RecoverError::HasQuorum)),
@@ -147,6 +148,14 @@ impl World {
             }
         }
         None
+    }
+
+    /// Whether every member may have lost the storage of its durable state machine. The logs can
+    /// then be a quorum, and the status of the replicas tells the operator to restore a backup.
+    fn may_all_members_lack_state(&self) -> bool {
+        let Some((_, current)) = self.checks.members.newest() else { return false };
+        self.has_durable_machines()
+            && current.members().all(|member| self.replicas[index_of(member.node)].lost_data)
     }
 
     fn recover(&mut self, mut directories: Directories, random: &mut Random) {
