@@ -17,3 +17,11 @@ fn clients_get_through_outages_and_a_seed_repeats_its_run() {
     }
     assert_eq!(printed, run());
 }
+
+/// A worker gave up an `RPOP` that its replica held back, and the pop took a job later.
+#[test]
+fn a_pop_that_does_not_block_is_withdrawn_with_its_client() {
+    let program = env!("CARGO_BIN_EXE_quorate-sim-redis");
+    let output = Command::new(program).args(["--seeds", "5028..5029"]).output().expect("it starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+}

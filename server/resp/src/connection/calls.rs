@@ -20,6 +20,8 @@ use tokio::time::{Instant, sleep, timeout};
 const REPEAT_TIME: Duration = Duration::from_secs(10);
 /// Interval at which a connection that waits for a write looks for the end of its stream.
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
+/// A stream that ends after this much silence was abandoned, and not just closed for writing.
+const ABANDON_TIME: Duration = Duration::from_millis(500);
 /// A connection that waits reads no more than this. The end of the stream is behind all requests.
 pub(super) const INPUT_BYTES_MAX: usize = 1 << 20;
 
@@ -98,22 +100,31 @@ where
             }
         }
 
-        let watched_since = Instant::now();
-        while self.input.len() < INPUT_BYTES_MAX {
+        let mut heard_at = Instant::now();
+        loop {
+            if self.input.len() >= INPUT_BYTES_MAX {
+                return Ok(written.await.into());
+            }
             tokio::select! {
                 biased;
                 result = &mut written => return Ok(result.into()),
-                count = self.stream.read_buf(&mut self.input) => {
-                    if count.is_ok_and(|count| count > 0) {
-                        continue;
-                    }
+                count = self.stream.read_buf(&mut self.input) => match count {
+                    Ok(1..) => heard_at = Instant::now(),
+                    Ok(0) | Err(_) => break,
                 }
             }
-            // A program such as `nc` closes its half at once, and still expects the reply. It gets
-            // it, however slow the command is, unless that blocks or has no leader to go to.
-            // One that closes long after a blocking pop has given up, and would not take its job.
-            let has_given_up = call == Call::Pop && watched_since.elapsed() >= WATCH_INTERVAL;
-            let grace = if is_held_pop() || has_given_up { Duration::ZERO } else { WATCH_INTERVAL };
+        }
+
+        // A client that closes long after its last request has met its timeout, and would not take
+        // the job that its command pops. Requests behind this call are still owed their execution.
+        let is_last = call == Call::Pop || self.input.is_empty();
+        if is_last && heard_at.elapsed() >= ABANDON_TIME {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        // A program such as `nc` closes its half at once, and still expects the reply. It gets it,
+        // however slow the command is, unless that blocks or has no leader to go to.
+        loop {
+            let grace = if is_held_pop() { Duration::ZERO } else { WATCH_INTERVAL };
             if let Ok(result) = timeout(grace, &mut written).await {
                 return Ok(result.into());
             }
@@ -121,7 +132,6 @@ where
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
-        Ok(written.await.into())
     }
 
     /// Sends commands again until the first one is executed, and drops the replies of those that
