@@ -82,6 +82,8 @@ pub struct ClientState {
     leader: Option<NodeId>,
     moved_at: Option<Nanos>,
     move_interval: Nanos,
+    /// The leader that the last switch was meant to reach. Only that one is tried less often.
+    sought: Option<NodeId>,
     /// Whether the next greeting is that of a switch to the leader.
     is_moving: bool,
     command_bytes_max: usize,
@@ -115,6 +117,7 @@ impl ClientState {
             leader: None,
             moved_at: None,
             move_interval: MOVE_INTERVAL,
+            sought: None,
             is_moving: false,
             command_bytes_max: usize::MAX,
             last_error: Reason::Remote("no replica is reachable".into()),
@@ -260,7 +263,8 @@ impl ClientState {
     /// Where an idle client should look for the leader; `None` if it should stay.
     fn leader_address(&self, now: Nanos) -> Option<usize> {
         let leader = self.leader?;
-        let has_just_moved = self.moved_at.is_some_and(|at| now.since(at) < self.move_interval);
+        let interval = if self.sought == Some(leader) { self.move_interval } else { MOVE_INTERVAL };
+        let has_just_moved = self.moved_at.is_some_and(|at| now.since(at) < interval);
         if has_just_moved || self.nodes[self.address] == Some(leader) {
             return None;
         }
@@ -285,9 +289,6 @@ impl ClientState {
             let failed = match take_replica_message(incoming) {
                 Ok(None) => return None,
                 Ok(Some(ReplicaMessage::Outcome { id, leader, stamp_ms, outcome })) => {
-                    if leader.is_some() && self.leader.is_some() && leader != self.leader {
-                        self.move_interval = MOVE_INTERVAL;
-                    }
                     self.leader = leader;
                     if outcome.is_ok() {
                         // A request that expires from now on must not report an older error.
@@ -367,6 +368,9 @@ impl ClientState {
                 self.address = (self.address + 1) % self.nodes.len();
             }
             Disconnect::To(address) => {
+                if std::mem::replace(&mut self.sought, self.leader) != self.leader {
+                    self.move_interval = MOVE_INTERVAL;
+                }
                 self.moved_at = Some(now);
                 self.is_moving = true;
                 self.address = address;
@@ -473,6 +477,10 @@ mod tests {
             }
         }
         assert_eq!(attempts, 2);
+
+        state.nodes.push(Some(NodeId(3)));
+        state.leader = Some(NodeId(3));
+        assert_eq!(state.leader_address(Nanos::from_millis(60_000)), Some(2), "its successor");
     }
 
     #[test]
