@@ -189,6 +189,19 @@ fn client_without_the_leaders_address_does_not_reconnect_all_the_time() {
     assert!(connections <= limit, "{connections} connections, expected at most {limit}");
 }
 
+// Rule S16.
+#[test]
+fn a_replica_that_has_replied_says_that_it_serves() {
+    let replicas = cluster(1);
+    let handle = replicas[0].handle();
+    // The first reply can reach this thread before the turn that gave it has ended.
+    for _ in 0..2 {
+        handle.propose(b"1").wait().unwrap();
+    }
+    assert_eq!(handle.availability(), quorate::Availability::Serving);
+    assert_eq!(handle.leader(), Some(quorate::NodeId(1)));
+}
+
 #[test]
 fn commands_in_flight_survive_a_leader_failure() {
     let mut replicas = cluster(3);

@@ -76,6 +76,12 @@ impl Monitor {
         self.availability
     }
 
+    /// Whether an answer at this time shows that the replica serves, which it does not say yet.
+    #[inline]
+    pub(super) fn is_outdated_by(&self, answered_at: Option<Nanos>) -> bool {
+        self.availability != Availability::Serving && answered_at > self.failed_at
+    }
+
     /// What a request lacks that ends now without a reply.
     pub(super) fn reason(&self) -> Reason {
         if !self.had_cluster {

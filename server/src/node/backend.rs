@@ -193,9 +193,9 @@ impl ReplicaBackend {
     }
 
     /// The address of the leader, if this replica can vouch for it. One that cannot serve may still
-    /// remember a leader of the past.
+    /// remember a leader of the past. That in `status` can be older than the availability.
     fn leader_address(&self, status: &Status) -> Option<String> {
-        self.client_address(status, status.leader.filter(|_| self.can_serve())?)
+        self.client_address(status, self.handle.leader().filter(|_| self.can_serve())?)
     }
 
     /// Sends `+switch-master` to the subscribers of this replica whenever the leader changes.

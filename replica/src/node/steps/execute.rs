@@ -224,6 +224,10 @@ impl Running<'_> {
             }
         }
         self.parts.application.machine = Some(machine);
+        // A client that has its reply must not hear next that this replica cannot serve.
+        if self.parts.monitor.is_outdated_by(self.parts.clients.sessions.local.answered_at()) {
+            self.parts.check_requests(Some(self.core));
+        }
         if let Some(at_least) = self.parts.checkpoints.take_due_restore() {
             self.parts.checkpoints.restore(&mut self.parts.application, at_least);
         }
