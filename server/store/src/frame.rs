@@ -12,6 +12,7 @@ const MAX_VARINT_BYTES: usize = 10;
 pub(crate) const SLACK_BYTES: usize = 64;
 
 /// Appends a varint.
+#[inline]
 pub fn put_varint(out: &mut BytesMut, mut value: u64) {
     while value >= 0x80 {
         out.put_u8((value as u8) | 0x80);
@@ -26,6 +27,7 @@ pub fn put_signed(out: &mut BytesMut, value: i64) {
 }
 
 /// Appends a frame.
+#[inline]
 pub fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     put_varint(out, bytes.len() as u64);
     out.put_slice(bytes);
@@ -72,7 +74,17 @@ pub(crate) fn put_framed_at_least(
 }
 
 /// Takes a varint.
+#[inline]
 pub fn take_varint(input: &mut &[u8]) -> Option<u64> {
+    // Nearly every length and code of a command fits one byte.
+    if let [byte @ ..0x80, rest @ ..] = *input {
+        *input = rest;
+        return Some(u64::from(*byte));
+    }
+    take_long_varint(input)
+}
+
+fn take_long_varint(input: &mut &[u8]) -> Option<u64> {
     let mut value = 0u64;
     for (index, &byte) in input.iter().take(MAX_VARINT_BYTES).enumerate() {
         let bits = u64::from(byte & 0x7f);
@@ -96,6 +108,7 @@ pub fn take_signed(input: &mut &[u8]) -> Option<i64> {
 }
 
 /// Takes one byte.
+#[inline]
 pub fn take_byte(input: &mut &[u8]) -> Option<u8> {
     let (&first, rest) = input.split_first()?;
     *input = rest;
@@ -103,6 +116,7 @@ pub fn take_byte(input: &mut &[u8]) -> Option<u8> {
 }
 
 /// Takes a frame and returns its content.
+#[inline]
 pub fn take_bytes<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
     let mut rest = *input;
     let length = usize::try_from(take_varint(&mut rest)?).ok()?;

@@ -37,12 +37,14 @@ impl<'a> Args<'a> {
     }
 
     /// The argument at `index`, which must be below [`Args::len`].
+    #[inline]
     pub fn at(&self, index: usize) -> &'a [u8] {
         let span = self.spans[index];
         &self.bytes[span.start as usize..span.end as usize]
     }
 
     /// The argument at `index`, or `None` beyond the end.
+    #[inline]
     pub fn get(&self, index: usize) -> Option<&'a [u8]> {
         (index < self.len()).then(|| self.at(index))
     }
@@ -53,6 +55,7 @@ impl<'a> Args<'a> {
     }
 
     /// The arguments from `index` on.
+    #[inline]
     pub fn from(&self, index: usize) -> Args<'a> {
         Args { bytes: self.bytes, spans: self.spans.get(index..).unwrap_or(&[]) }
     }

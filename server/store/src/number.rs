@@ -12,6 +12,7 @@ const FIXED_LIMIT: i128 = ONE * 100_000_000_000_000_000_000;
 const MAX_FLOAT_TEXT_BYTES: usize = 5 * 1024;
 
 /// Parses an integer as Redis does: no spaces, no plus sign, no leading zeros, no `-0`.
+#[inline]
 pub fn parse_integer(text: &[u8]) -> Option<i64> {
     let (negative, digits) = match text.split_first()? {
         (b'-', rest) => (true, rest),

@@ -20,7 +20,7 @@ use crate::budget::{Budget, TOO_MUCH_WORK, WORK_MAX, exceeded_limit};
 use crate::code::Code;
 use crate::command::{Command, split_database};
 use crate::disks::NO_ROOM;
-use crate::frame::{SLACK_BYTES, take_bytes};
+use crate::frame::{SLACK_BYTES, frames, take_bytes};
 use crate::items::{Items, PackedItems};
 use crate::reply::{Token, take_reply};
 use crate::store::{Store, put_error};
@@ -229,6 +229,9 @@ fn is_not_resolved(mut reply: &[u8]) -> bool {
 /// Where the replies to a pipeline can be cut, to send the commands from there on again: at a
 /// script that was not executed, with no executed write behind it. Both arguments are frames.
 pub fn repeatable_from(mut commands: &[u8], replies: &[u8]) -> Option<usize> {
+    if !frames(replies).any(is_not_resolved) {
+        return None;
+    }
     let is_read = |command| Command::decode_addressed(command).is_ok_and(|(_, it)| !it.is_write());
     let mut cut = None;
     let mut rest = replies;

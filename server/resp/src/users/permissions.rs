@@ -147,7 +147,8 @@ impl Permissions {
     /// The error reply of Redis.
     pub(crate) fn check_call(&self, user: &str, call: Call<'_>) -> Result<(), ErrorText> {
         // A subcommand has a name such as `config|set`.
-        let command = call.command.split_once('|').map_or(call.command, |(command, _)| command);
+        let end = call.command.bytes().position(|byte| byte == b'|');
+        let command = end.map_or(call.command, |end| &call.command[..end]);
         let rule = self.rules.iter().rfind(|(_, it)| it.covers(Call { command, ..call }));
         if !rule.map_or(call.access == Access::Any, |(allows, _)| *allows) {
             let command = call.command;
