@@ -11,7 +11,7 @@
 //! copy of the command has that deadline, too, and the next group skips its number (rules S4 and
 //! S15). It is *rejected* if every attempt was certainly refused. Replicated time closes an idle
 //! session (rule S8), so the client continues in a new one if it has been idle for half of the
-//! limit.
+//! limit, unless its last command is unknown.
 //!
 //! # Why a client has its own session
 //!

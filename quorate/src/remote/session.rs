@@ -58,6 +58,8 @@ pub(super) struct ClientSession {
     phase: Phase,
     /// Next sequence number.
     next: u64,
+    /// The highest number of a command that has ended as unknown, until a later one is applied.
+    unsettled: Option<u64>,
     submissions: VecDeque<Submission>,
     /// Number of submissions, from the front, that need not be sent now.
     sent: usize,
@@ -88,6 +90,7 @@ impl ClientSession {
             idle,
             phase: Phase::Opening,
             next: 1,
+            unsettled: None,
             submissions: VecDeque::new(),
             sent: 0,
             flights: BTreeMap::new(),
@@ -127,7 +130,10 @@ impl ClientSession {
         // In a session that may have expired, a lost connection would leave the outcome unknown.
         let is_old = self.idle.0 > 0 && now.since(self.active_at).0 >= self.idle.0 / 2;
         let has_only_new = self.submissions.front().is_some_and(|oldest| oldest.number.is_none());
-        if self.phase == Phase::Open && is_old && has_only_new && !self.is_in_flight() {
+        // But only the old session keeps a late copy of an unknown command from passing the next
+        // ones (rule S4). Its deadline does so only if the clocks of the replicas are right.
+        let is_settled = self.unsettled.is_none() && !self.is_in_flight();
+        if self.phase == Phase::Open && is_old && has_only_new && is_settled {
             self.replace_session();
         }
 
@@ -278,6 +284,7 @@ impl ClientSession {
         let is_before = |it: &Submission| it.number.is_some_and(|number| number < numbers.start);
         let index = self.submissions.partition_point(is_before);
         for (outcome, number) in outcomes.zip(numbers.by_ref()) {
+            self.unsettled.take_if(|unsettled| *unsettled <= number);
             // A command that has timed out is gone, and its reply is for no other one.
             if self.submissions.get(index).is_some_and(|next| next.number == Some(number))
                 && let Some(Submission { request, .. }) = self.submissions.remove(index)
@@ -335,6 +342,7 @@ impl ClientSession {
         self.id = self.id.wrapping_mul(0xd134_2543_de82_ef95).wrapping_add(12) | 1;
         self.phase = Phase::Opening;
         self.next = 1;
+        self.unsettled = None;
         self.sent = 0;
     }
 
@@ -353,6 +361,9 @@ impl ClientSession {
             self.sent -= usize::from(index < sent);
             let contains = |it: &Flight| matches!(it, Flight::Group(all) if submission.is_in(all));
             let is_unknown = submission.is_uncertain || self.flights.values().any(contains);
+            if is_unknown {
+                self.unsettled = self.unsettled.max(submission.number);
+            }
             let failure = if is_unknown { Failure::Unknown } else { Failure::Rejected };
             submission.request.end(Err(failure(why.clone())));
         }
@@ -466,6 +477,22 @@ mod tests {
             tested.submit("b", IDLE);
             assert_eq!(tested.numbers(RETRY_AFTER), (2, 2, 1));
         }
+    }
+
+    // Rule S4.
+    #[test]
+    fn an_idle_session_is_kept_until_a_command_has_passed_an_unknown_one() {
+        let mut tested = Tested::opened();
+        tested.submit("a", RETRY_AFTER);
+        tested.send(START);
+        tested.session.on_connection_lost();
+        tested.session.expire(RETRY_AFTER, &Reason::TimedOut);
+
+        tested.submit("b", IDLE + IDLE);
+        assert_eq!(tested.numbers(IDLE), (2, 2, 1));
+        tested.answer(applied(&["B"]), IDLE);
+        tested.submit("c", IDLE + IDLE + IDLE);
+        assert_eq!(tested.send(IDLE + IDLE).unwrap().session, CONTROL_SESSION);
     }
 
     #[test]

@@ -195,6 +195,9 @@ impl World {
         let (request, pending) = match &asked {
             Asked::Write(command) => {
                 remote.proposed.push(command.number);
+                self.log(|| {
+                    format!("a remote client sends #{} until {deadline:?}", command.number)
+                });
                 Request::new(&command.encode(), None, deadline)
             }
             Asked::Read(key) => Request::new(&[*key], Some(Consistency::Linearizable), deadline),
@@ -459,11 +462,13 @@ impl World {
                 }
             }
 
-            let applied: Vec<u32> =
-                lock(&self.ledger).commands_in(0..u64::MAX).map(|it| it.1).collect();
-            let own = applied.into_iter().filter(|it| remote.proposed.binary_search(it).is_ok());
-            if !own.is_sorted() {
-                self.fail("S1: a command of a remote client has overtaken an earlier one".into());
+            let mut own: Vec<_> = lock(&self.ledger).commands_in(0..u64::MAX).collect();
+            own.retain(|it| remote.proposed.binary_search(&it.1).is_ok());
+            if let Some([later, earlier]) = own.array_windows().find(|[a, b]| a.1 > b.1) {
+                self.fail(format!(
+                    "S1: #{} of a remote client, in slot {}, has overtaken #{} in slot {}",
+                    later.1, later.0, earlier.1, earlier.0
+                ));
             }
         }
     }
