@@ -141,8 +141,8 @@ impl Header {
         u16::try_from(highest_before.next().0.saturating_sub(slot.0)).unwrap_or(u16::MAX)
     }
 
-    /// No earlier record, intact or lost, has a slot above this one, unless a repair has dropped it.
-    /// `None` if that is unknown.
+    /// No earlier record, intact or lost, has a slot above this one, unless a repair has dropped
+    /// it. `None` if that is unknown.
     pub(crate) fn highest_before(&self) -> Option<Slot> {
         let end = self.slot.0 + u64::from(self.overlap);
         (self.overlap < u16::MAX).then_some(Slot(end.saturating_sub(1)))
