@@ -264,6 +264,7 @@ impl Log {
             .and_then(|()| self.put(Kind::Promise, last_slot, self.promised, 0, &NO_PAYLOAD));
         match written {
             Ok(_) => self.describe_staged(),
+            // A start without this record finds the old damage and repairs it again, which is safe.
             Err(LogError::Full { .. } | LogError::WouldBlock) => {}
             Err(error) => return Err(error),
         }
@@ -499,7 +500,9 @@ impl Log {
         Ok(())
     }
 
-    /// The size of the last segment. Until the sync thread has created it, its records decide.
+    /// The size of the last segment. One that holds a record larger than `segment_bytes` is a
+    /// multiple of that, and takes as many numbers, since a position is computed from the number.
+    /// Until the sync thread has created its file, the size follows from the staged records.
     fn current_extent(&self) -> u64 {
         let file_bytes = self.current().area.as_ref().map_or(0, |area| area.bytes());
         let used = self.offset.next_multiple_of(self.geometry.segment_bytes);

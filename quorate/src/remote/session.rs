@@ -131,7 +131,8 @@ impl ClientSession {
         let is_old = self.idle.0 > 0 && now.since(self.active_at).0 >= self.idle.0 / 2;
         let has_only_new = self.submissions.front().is_some_and(|oldest| oldest.number.is_none());
         // But only the old session keeps a late copy of an unknown command from passing the next
-        // ones (rule S4). Its deadline does so only if the clocks of the replicas are right.
+        // ones: once a higher number is applied there, the copy counts as a duplicate (rule S4).
+        // Its deadline stops it only if the clocks of the replicas are right.
         let is_settled = self.unsettled.is_none() && !self.is_in_flight();
         if self.phase == Phase::Open && is_old && has_only_new && is_settled {
             self.replace_session();
@@ -371,6 +372,9 @@ impl ClientSession {
 
     /// Rejects the commands with a deadline before `time` whose attempts were all refused. Nothing
     /// is rejected while an outcome is outstanding.
+    ///
+    /// Another attempt might be in flight at such a deadline, and make the command *unknown*. One
+    /// without a number has had no attempt yet, and still gets its first.
     pub(super) fn reject_refused(&mut self, time: Nanos, why: &Reason) {
         let is_refused =
             |it: &Submission| it.number.is_some() && !it.is_uncertain && it.request.deadline < time;

@@ -66,6 +66,7 @@ where
         if call == Call::Reads {
             return self.read(count, commands).await;
         }
+        // A large command was encoded into a buffer of its own, and is not in `commands`.
         if let Some(large) = self.batch.large.take() {
             return self.write(call, count, large).await;
         }
@@ -116,7 +117,8 @@ where
         }
 
         // A client that closes long after its last request has met its timeout, and would not take
-        // the job that its command pops. Requests behind this call are still owed their execution.
+        // the job that its command pops. Requests behind this call are still owed their execution,
+        // except behind a blocking pop: Redis drops those with the client, too.
         let is_last = call == Call::Pop || self.input.is_empty();
         if is_last && heard_at.elapsed() >= ABANDON_TIME {
             return Err(io::ErrorKind::UnexpectedEof.into());
