@@ -169,7 +169,12 @@ impl Node {
         }
         self.parts.metrics.histograms.merge_small_values();
         let status = self.status();
-        self.parts.metrics.problem.clone_from(&status.problem);
+        if self.parts.metrics.problem != status.problem {
+            self.parts.metrics.problem.clone_from(&status.problem);
+            // The availability follows from the problem (rule S16), so a quiescent replica must not
+            // fall asleep before its checks have seen the new one.
+            self.parts.checked_at = Nanos(0);
+        }
         self.parts.env.shared.status.set(status);
     }
 
