@@ -139,9 +139,34 @@ impl Storage {
         }
     }
 
+    /// `peer` has asked for a snapshot in vain. If it has read the open one, that is now too old
+    /// for it.
+    pub(super) fn on_request_in_vain(&mut self, now: Nanos, peer: NodeId) {
+        self.is_snapshot_wanted = true;
+        self.release_readers(now, |reader| reader == peer);
+    }
+
+    /// Keeps the open snapshot no longer for the peers that are gone.
+    fn release_readers(&mut self, now: Nanos, is_gone: impl Fn(NodeId) -> bool) {
+        let SnapshotState::Open(open) = &mut self.snapshot else { return };
+        for (_, until) in open.readers.iter_mut().filter(|it| it.0.is_some_and(&is_gone)) {
+            *until = now.min(*until);
+        }
+    }
+
     /// Decides whether a snapshot of slot `applied` is due. Returns whether the worker must close
     /// the previous one.
-    pub(super) fn consider_snapshot(&mut self, now: Nanos, applied: Slot) -> bool {
+    pub(super) fn consider_snapshot(
+        &mut self,
+        now: Nanos,
+        applied: Slot,
+        is_reachable: impl Fn(NodeId) -> bool,
+    ) -> bool {
+        // A reader that has crashed may return and continue. But the peer that waits for the next
+        // snapshot is there now, and the cluster may need its vote.
+        if self.is_snapshot_wanted {
+            self.release_readers(now, |reader| !is_reachable(reader));
+        }
         let is_wanted =
             !self.requests.is_empty() || self.is_snapshot_wanted && now >= self.retry_at;
         match &mut self.snapshot {
@@ -235,5 +260,41 @@ fn answer(
 ) {
     for reply in requests.drain(..) {
         let _ = reply.send(outcome.clone());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const READER: NodeId = NodeId(2);
+    const OTHER: NodeId = NodeId(3);
+    const NOW: Nanos = Nanos::from_millis(100);
+    const APPLIED: Slot = Slot(90);
+
+    /// A snapshot of which [`READER`] has got the first block.
+    fn being_read() -> Storage {
+        let mut storage = Storage::default();
+        storage.on_opened(Nanos(0), Ok((CheckpointTaken { slot: Slot(10), bytes: 1 << 20 }, 16)));
+        storage.on_read(Nanos(0), READER, Slot(10), 1);
+        storage
+    }
+
+    // Rule K13.
+    #[test]
+    fn a_reader_that_has_gone_keeps_its_snapshot_only_while_nobody_waits() {
+        let mut storage = being_read();
+        assert!(!storage.consider_snapshot(NOW, APPLIED, |_| false));
+        storage.on_request_in_vain(NOW, OTHER);
+        assert!(!storage.consider_snapshot(NOW, APPLIED, |_| true), "it may be slow");
+        assert!(storage.consider_snapshot(NOW, APPLIED, |peer| peer == OTHER));
+    }
+
+    // Rule K13.
+    #[test]
+    fn a_reader_does_not_wait_for_itself() {
+        let mut storage = being_read();
+        storage.on_request_in_vain(NOW, READER);
+        assert!(storage.consider_snapshot(NOW, APPLIED, |_| true));
     }
 }

@@ -104,7 +104,9 @@ impl Running<'_> {
         } else if slot > storage.committed {
             storage.consider_commit(now, self.parts.log.log.bytes_between(storage.committed, slot));
         }
-        if !is_behind && storage.consider_snapshot(now, slot) {
+        let within = Nanos(2 * self.parts.env.options.consensus.election_timeout_max.0);
+        let is_reachable = |peer| self.core.is_peer_reachable(peer, within);
+        if !is_behind && storage.consider_snapshot(now, slot, is_reachable) {
             steps.submit(Job::CloseSnapshot);
         }
     }
@@ -303,7 +305,7 @@ impl Running<'_> {
         };
         match (&mut self.parts.checkpoints.storage, *blocks) {
             (None, 0) => self.parts.checkpoints.is_wanted = true,
-            (Some(storage), 0) => storage.is_snapshot_wanted = true,
+            (Some(storage), 0) => storage.on_request_in_vain(self.parts.env.now(), to),
             (None, _) => {}
             (Some(storage), _) => {
                 let end = *first + bytes.len().div_ceil(BLOCK_BYTES) as u64;
