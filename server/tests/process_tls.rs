@@ -344,9 +344,10 @@ fn replicas_encrypt_their_connections() {
     cluster.restart(3);
     cluster.init();
     let leader = cluster.leader();
-    let mut client = Client::new(&cluster.address(cluster.follower(&[])));
+    let mut client = Client::new(&cluster.address(cluster.follower(&[]))).timeout(PATIENCE);
     let value = "x".repeat(5 << 20);
-    assert!(client.call(&[b"SET", b"large", value.as_bytes()]).is_ok());
+    let outcome = client.call(&[b"SET", b"large", value.as_bytes()]);
+    assert!(outcome.is_ok(), "{outcome:?}");
     cluster.kill(leader);
     cluster.restart(leader);
     client.insist("SET key value");

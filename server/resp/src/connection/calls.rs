@@ -66,7 +66,8 @@ where
         if call == Call::Reads {
             return self.read(count, commands).await;
         }
-        // A large command was encoded into a buffer of its own, and is not in `commands`.
+        // A large `SET` is alone in its batch, in a buffer of its own: there is no script to
+        // send again.
         if let Some(large) = self.batch.large.take() {
             return self.write(call, count, large).await;
         }
