@@ -166,7 +166,7 @@ impl Log {
         let opened = recovery::open(&medium, options, fresh)?;
         let allocator = Arc::new(opened.allocator);
         let writer = Writer::new(&medium, &allocator, &opened.segments, wake, driver)?;
-        let log = Self {
+        let mut log = Self {
             medium,
             geometry: opened.geometry,
             allocator,
@@ -189,6 +189,14 @@ impl Log {
             buggify: steps.map(|steps| steps.buggify.clone()).unwrap_or_default(),
         };
 
+        // The header behind a gap bounds what the gap can have held, and with it the slots that
+        // count as damaged. At the end of the log there is none yet, so the present promise has
+        // served as that bound. If the next record were a higher promise, the next opening would
+        // doubt entries that this one has trusted, and that no repair has therefore replaced.
+        if opened.recovered.end_lost {
+            // A failure has poisoned the log, which its next call reports.
+            let _ = log.repeat_promise();
+        }
         Ok((log, opened.recovered))
     }
 
@@ -255,13 +263,19 @@ impl Log {
     /// Drops the entries above `last_slot`.
     ///
     /// Every record states the last slot before it, so any next one tells recovery. In case none
-    /// follows, the promise is repeated. That record is not the caller's, and has no [`Lsn`].
+    /// follows, the promise is repeated.
     fn truncate(&mut self, last_slot: Slot) -> Result<(), LogError> {
         self.index.truncate(last_slot);
         self.last_slot = last_slot;
+        self.repeat_promise()
+    }
+
+    /// Stages a record that only states the promise and the last slot. It is not the caller's, and
+    /// has no [`Lsn`].
+    fn repeat_promise(&mut self) -> Result<(), LogError> {
         let written = self
             .make_room(record_bytes(0))
-            .and_then(|()| self.put(Kind::Promise, last_slot, self.promised, 0, &NO_PAYLOAD));
+            .and_then(|()| self.put(Kind::Promise, self.last_slot, self.promised, 0, &NO_PAYLOAD));
         match written {
             Ok(_) => self.describe_staged(),
             // A start without this record finds the old damage and repairs it again, which is safe.

@@ -180,6 +180,25 @@ fn entries_above_the_end_of_a_repair_stay_away() {
 }
 
 #[test]
+fn a_higher_promise_behind_a_lost_end_casts_no_doubt_on_the_entries_before_it() {
+    let medium = Disk::new(DIRECT);
+    let (mut log, _) = open(&medium).unwrap();
+    (1..=4).for_each(|slot| append(&mut log, slot, 1, 100));
+    log.close().unwrap();
+    medium.area(FIRST_SEGMENT).tamper(|bytes| bytes[offset_after(&[100; 3]) + 20] ^= 1);
+
+    let (mut log, recovered) = open(&medium).unwrap();
+    assert!(recovered.end_lost && recovered.intact_through == Slot(3), "{recovered:?}");
+    log.append(&Record::Promise(entry(1, 2, 0).ballot), Slot::ZERO).unwrap();
+    log.flush().unwrap();
+    log.mark_repaired(Slot(3)).unwrap();
+
+    let (_, recovered) = open(&medium.copy()).unwrap();
+    assert!(!recovered.end_lost && recovered.intact_through == Slot(3), "{recovered:?}");
+    assert_eq!(recovered.damaged, []);
+}
+
+#[test]
 fn an_earlier_repair_does_not_excuse_a_lost_end() {
     let medium = Disk::new(DIRECT);
     let (mut log, _) = open(&medium).unwrap();
