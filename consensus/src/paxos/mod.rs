@@ -435,11 +435,13 @@ impl Paxos {
         }
     }
 
-    /// A replica that is no peer has tried to connect. Without a vote, this one may know none of
-    /// the current members, and takes it as a further contact. Returns whether it is a peer now.
+    /// A replica that is no peer has tried to connect. Without a vote, or without its membership
+    /// history, this one may know none of the current members, and takes it as a further contact.
+    /// Returns whether it is a peer now.
     pub fn on_stranger(&mut self, now: Nanos, peer: NodeId) -> bool {
         self.advance_clock(now);
-        if !self.votes() && !self.state.settings.contacts.contains(&peer) {
+        let is_lost = !self.votes() || !self.is_membership_history_complete();
+        if is_lost && !self.state.settings.contacts.contains(&peer) {
             self.state.settings.contacts.push(peer);
             self.state.refresh_peers();
         }

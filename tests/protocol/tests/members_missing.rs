@@ -59,6 +59,16 @@ fn incomplete_membership_history_prevents_campaigns() {
     assert_eq!(asks(&mut core, 10_000), [NodeId(4)]);
 }
 
+// Rule N10.
+#[test]
+fn incomplete_membership_history_admits_strangers() {
+    let now = Nanos::from_millis(1);
+    assert!(!core().on_stranger(now, NodeId(9)));
+    let mut core = core();
+    core.on_membership_history_lost(Slot(15));
+    assert!(core.on_stranger(now, NodeId(9)), "it may be a member that the gap has added");
+}
+
 // Rule C11.
 #[test]
 fn applied_state_beyond_the_gap_restores_the_membership_history() {
