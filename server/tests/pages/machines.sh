@@ -93,6 +93,7 @@ step() { # place; machine; pattern of the output
     # shellcheck disable=SC2053
     if [[ $output != $3 ]]; then
         printf '%s: unexpected output\n%s\n' "$1" "$output"
+        find "$machines"/[1-4] -type f -name '*.log' -exec tail -v -n 12 {} +
         exit 1
     fi
 }
