@@ -402,12 +402,12 @@ impl Cluster {
     pub fn pause(&mut self, node: u16) {
         self.replica(node).signal(Signal::STOP);
         let Some(process) = self.replica(node).process() else { return };
-        let is_running = |thread: std::fs::DirEntry| {
-            let status = std::fs::read_to_string(thread.path().join("status"));
+        let is_running = |thread: fs::DirEntry| {
+            let status = fs::read_to_string(thread.path().join("status"));
             status.is_ok_and(|it| !it.contains("(stopped)") && !it.contains("(tracing stop)"))
         };
         self.wait("a process that stands still", || {
-            let threads = std::fs::read_dir(format!("/proc/{}/task", process.as_raw_nonzero()));
+            let threads = fs::read_dir(format!("/proc/{}/task", process.as_raw_nonzero()));
             (!threads.ok()?.flatten().any(is_running)).then_some(())
         });
     }
