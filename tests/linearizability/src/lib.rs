@@ -7,7 +7,7 @@
 //!
 //! The result is a [`Verdict`]: linearizable, a violation with a small counterexample that prints
 //! as a timeline, or undecided when a limit ran out. Undecided is never a pass: use more keys or
-//! fewer concurrent clients.
+//! fewer concurrent clients, or offer the order of the log to [`is_linearization`].
 //!
 //! ```
 //! use quorate_linearizability::{
@@ -78,4 +78,4 @@ pub use minimal::Minimal;
 pub use model::{Model, OperationOf};
 pub use record::{ClientLog, Clock, Ticket};
 pub use search::{DEFAULT_CONFIGURATIONS, DEFAULT_STATE_BYTES, Limits};
-pub use verdict::{Undecided, Verdict, check};
+pub use verdict::{Undecided, Verdict, check, is_linearization};

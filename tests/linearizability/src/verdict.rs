@@ -95,3 +95,29 @@ pub fn check<M: Model>(
         None => Verdict::Linearizable { operations: history.len() },
     }
 }
+
+/// Whether `order` proves that a history is linearizable: it respects real time, and the model
+/// accepts it. This takes linear time, for a test that can see the order of the log.
+///
+/// `order` must have every answered operation, and those without an answer that took effect.
+/// `false` proves nothing: [`check`] may find another order.
+pub fn is_linearization<'a, M: Model + 'a>(
+    model: &M,
+    order: impl IntoIterator<Item = &'a OperationOf<M>>,
+) -> bool {
+    // For each partition its state, and the latest call so far.
+    let mut partitions = BTreeMap::new();
+    for operation in order {
+        let key = model.partition(&operation.input);
+        let (state, latest_call) = partitions.entry(key).or_insert_with(|| (model.init(), 0));
+        if operation.ret.as_ref().is_some_and(|ret| ret.at < *latest_call) {
+            return false;
+        }
+        let Some(after) = model.step(state, &operation.input, operation.output()) else {
+            return false;
+        };
+        *state = after;
+        *latest_call = operation.call.max(*latest_call);
+    }
+    true
+}

@@ -5,6 +5,7 @@ use proptest::strategy::ValueTree;
 use quorate_linearizability::generate::Random;
 use quorate_linearizability::{
     Blob, History, Kv, KvInput, KvOutput, Limits, Model, Operation, Return, Verdict, check,
+    is_linearization,
 };
 
 type KvOperation = Operation<KvInput, KvOutput>;
@@ -46,6 +47,7 @@ fn oracle(operations: &[KvOperation], initial: &Option<Blob>) -> bool {
 /// Compares the checker with the oracle on one history. Returns whether it is linearizable.
 fn compare(operations: Vec<KvOperation>) -> bool {
     let expected = oracle(&operations, &None);
+    assert!(expected || !is_linearization(&Kv, &operations), "a false proof: {operations:?}");
     let history = History::new(operations).expect("returns follow calls");
     let verdict = check(&Kv, &history, &Limits::default());
 

@@ -3,6 +3,7 @@
 use quorate_linearizability::generate::{Commands, Random, Workload, linearizable};
 use quorate_linearizability::{
     ClientLog, Clock, History, Kv, KvInput, KvOutput, Limits, Minimal, Operation, Verdict, check,
+    is_linearization,
 };
 
 type KvHistory = History<KvInput, KvOutput>;
@@ -286,6 +287,20 @@ fn long_legal_histories_are_accepted() {
             assert!(verdict.is_linearizable(), "{workload:?}: {verdict}");
         }
     }
+}
+
+#[test]
+fn an_order_is_a_proof_only_if_it_respects_the_model_and_real_time() {
+    let operation = |call, at, input, output| {
+        let ret = Some(quorate_linearizability::Return { at, output });
+        Operation { client: 0, call, input, ret }
+    };
+    let write = operation(2, 4, KvInput::set("x", "1"), KvOutput::Ok);
+    let read = |call| operation(call, 6, KvInput::get("x"), KvOutput::absent());
+
+    assert!(is_linearization(&Kv, [&read(3), &write]));
+    assert!(!is_linearization(&Kv, [&write, &read(3)]), "the read misses the value");
+    assert!(!is_linearization(&Kv, [&read(5), &write]), "the write had returned");
 }
 
 #[test]

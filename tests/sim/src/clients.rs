@@ -9,7 +9,7 @@ use crate::service::Epochs;
 use crate::shape::Shape;
 use bytes::{Buf, Bytes, BytesMut};
 use quorate_consensus::batch::{put_item, take_item};
-use quorate_linearizability::{KvInput, KvOutput, Operation, Return};
+use quorate_linearizability::{Kv, KvInput, KvOutput, Operation, Return, is_linearization};
 use quorate_replica::{Consistency, Failure, Handle, Pending, Reason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -73,6 +73,15 @@ enum Request {
     Invalid,
 }
 
+/// Where the log orders an operation of the history.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Place {
+    /// At the command with this number, if that was applied.
+    Command(u32),
+    /// After all commands of this slot.
+    After(u64),
+}
+
 /// All clients of a run, with their history.
 #[derive(Default)]
 pub(crate) struct Clients {
@@ -92,7 +101,7 @@ pub(crate) struct Clients {
     numbers: u32,
     tick: u64,
     /// Operations for the linearizability checker.
-    pub(crate) history: Vec<Operation<KvInput, KvOutput>>,
+    pub(crate) history: Vec<(Operation<KvInput, KvOutput>, Place)>,
     /// Numbers of acknowledged commands.
     pub(crate) acknowledged: Vec<u32>,
     /// Numbers of rejected commands, which must never be applied.
@@ -461,7 +470,8 @@ impl Clients {
             *self.unknown_of_key.entry(command.key).or_default() += 1;
             self.names += 1;
             let input = command.input();
-            self.history.push(Operation { client, call, input, ret: None });
+            let operation = Operation { client, call, input, ret: None };
+            self.history.push((operation, Place::Command(command.number)));
         }
     }
 
@@ -538,7 +548,8 @@ impl Clients {
             }
             self.acknowledged.push(command.number);
             let ret = Some(Return { at, output });
-            self.history.push(Operation { client, call, input: command.input(), ret });
+            let operation = Operation { client, call, input: command.input(), ret };
+            self.history.push((operation, Place::Command(command.number)));
         }
     }
 
@@ -585,7 +596,31 @@ impl Clients {
         let output = value.map_or_else(KvOutput::absent, |value| KvOutput::value(value.to_vec()));
         let ret = Some(Return { at: self.tick(), output });
         let input = KvInput::get(key_name(key));
-        self.history.push(Operation { client, call, input, ret });
+        self.history.push((Operation { client, call, input, ret }, Place::After(slot)));
+    }
+
+    /// Whether the order of the log proves that the history is linearizable. A search for an order
+    /// takes exponential time, and gives up if many clients have waited for one key.
+    pub(crate) fn is_explained_by(&self, ledger: &Ledger) -> bool {
+        let commands = ledger.commands_in(0..u64::MAX).enumerate();
+        let positions: BTreeMap<u32, (u64, usize)> =
+            commands.map(|(index, (slot, number))| (number, (slot, index))).collect();
+
+        let mut order = Vec::new();
+        for (operation, place) in &self.history {
+            let position = match *place {
+                Place::Command(number) => positions.get(&number).copied(),
+                Place::After(slot) => Some((slot, usize::MAX)),
+            };
+            match position {
+                Some(position) => order.push((position, operation)),
+                None if operation.ret.is_some() => return false,
+                None => {}
+            }
+        }
+
+        order.sort_by_key(|(position, operation)| (*position, operation.call));
+        is_linearization(&Kv, order.into_iter().map(|(_, operation)| operation))
     }
 
     pub(crate) fn fail(&mut self, what: String) {

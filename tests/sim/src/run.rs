@@ -656,7 +656,13 @@ pub(crate) fn check_history(world: &mut World) {
         return world.fail(violation);
     }
 
-    let history = match History::new(world.clients.history.clone()) {
+    if world.clients.is_explained_by(&lock(&world.ledger)) {
+        return;
+    }
+
+    // The search decides, and reduces a violation to a few operations.
+    let operations = world.clients.history.iter().map(|(operation, _)| operation.clone());
+    let history = match History::new(operations.collect()) {
         Ok(history) => history,
         Err(error) => return world.fail(format!("the history is malformed: {error}")),
     };
