@@ -4,8 +4,9 @@
 //! There is no reference to its bytes, because a reference promises that they do not change. Words
 //! are loaded and stored as atomics; everything else is copied out first and inspected afterwards.
 
+use bytes::BytesMut;
 use core::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use memmap2::{MmapOptions, MmapRaw};
+use memmap2::{Advice, MmapOptions, MmapRaw};
 use rustix::fs::{SealFlags, fcntl_get_seals};
 use rustix::thread::futex;
 use std::fs::File;
@@ -21,7 +22,7 @@ pub struct SharedMemory {
 }
 
 impl SharedMemory {
-    /// Maps `length` zeroed bytes, starting at a page boundary.
+    /// Maps `length` zeroed bytes, starting at a page boundary. A child of fork(2) lacks them.
     ///
     /// # Errors
     /// Out of memory.
@@ -29,7 +30,10 @@ impl SharedMemory {
         let whole = length.checked_next_multiple_of(size_of::<u64>());
         let whole = whole.filter(|whole| isize::try_from(*whole).is_ok());
         let whole = whole.ok_or(io::ErrorKind::OutOfMemory)?.max(size_of::<u64>());
-        let map = MmapOptions::new().len(whole).map_anon()?.into();
+        let map: MmapRaw = MmapOptions::new().len(whole).map_anon()?.into();
+        // Before Linux 5.12, the first store after a fork would move this process to a copy of the
+        // page, while a device goes on with the one that it has pinned (ibv_fork_init(3)).
+        map.advise(Advice::DontFork)?;
 
         Ok(Arc::new(Self { map, length }))
     }
@@ -81,6 +85,28 @@ impl SharedMemory {
         // SAFETY: `copy_racing` requires both ranges mapped, and `into` unshared. The source was
         // checked to be within the mapping, which `self` keeps; `into` is an exclusive reference.
         unsafe { copy_racing(from, into.as_mut_ptr(), into.len()) };
+    }
+
+    /// As [`SharedMemory::copy_out`], but appends to `into`, without zeroing that memory first.
+    ///
+    /// # Panics
+    /// If the range is out of bounds.
+    #[inline]
+    pub fn append_out(&self, offset: usize, length: usize, into: &mut BytesMut) {
+        self.check(offset, length);
+        let start = into.len();
+        if !cfg!(target_arch = "x86_64") {
+            into.resize(start + length, 0);
+            return self.copy_words_out(offset, &mut into[start..]);
+        }
+
+        into.reserve(length);
+        let from = self.map.as_ptr().wrapping_add(offset);
+        let to = &mut into.spare_capacity_mut()[..length];
+        // SAFETY: as in `copy_out`; the target is an exclusive slice of this length.
+        unsafe { copy_racing(from, to.as_mut_ptr().cast(), length) };
+        // SAFETY: `set_len` requires initialized bytes within the capacity. The copy wrote them.
+        unsafe { into.set_len(start + length) };
     }
 
     /// Copies bytes in. Concurrent reads and writes of the same range are allowed.
@@ -353,7 +379,24 @@ mod tests {
             found.fill(0xaa);
             memory.copy_out(offset, &mut found[offset..][..length]);
             assert_eq!(found, expected, "{length} bytes out");
+            let mut appended = BytesMut::from(&expected[..offset]);
+            memory.append_out(offset, length, &mut appended);
+            assert_eq!(appended, expected[..offset + length], "{length} bytes appended");
         }
+    }
+
+    #[test]
+    fn a_child_process_does_not_share_the_pages() {
+        let memory = SharedMemory::new(4096).unwrap();
+        let mappings = std::fs::read_to_string("/proc/self/smaps").unwrap();
+        let contains_memory = |line: &str| {
+            let (start, end) = line.split(' ').next()?.split_once('-')?;
+            let [start, end] = [start, end].map(|text| u64::from_str_radix(text, 16).ok());
+            Some((start?..end?).contains(&memory.address()))
+        };
+        let mut lines = mappings.lines().skip_while(|line| contains_memory(line) != Some(true));
+        let flags = lines.find(|line| line.starts_with("VmFlags:")).unwrap();
+        assert!(flags.contains(" dc"), "{flags}");
     }
 
     #[test]

@@ -99,8 +99,11 @@ impl Objects {
             }
             11 => self.pairs.with(random, |it, random| it.post_receive(random.u64(..)))?.ok()?,
             18 => {
-                let into = self.sources.with(random, |it, _| *it)?;
-                self.pairs.with(random, |it, _| it.post_receive_into(1, into))?.ok()?;
+                let post = |pair: &mut QueuePair, random: &mut Rng| {
+                    self.regions
+                        .with(random, |it, random| pair.post_receive_into(1, sink(it, random)))
+                };
+                self.pairs.with(random, post)??.ok()?;
             }
             19 | 20 => self.add_fitting_objects(random)?,
             12 => self.queues.with(random, |it, _| it.arm())?.ok()?,
@@ -202,7 +205,10 @@ impl Objects {
             let Some(to) = self.remotes.with(random, |it, _| *it) else { return };
             let Some(source) = self.sources.with(random, |it, _| *it) else { return };
             match random.usize(..7) {
-                0 => chain.read(id, to, source),
+                0 => self
+                    .regions
+                    .with(random, |it, random| chain.read(id, to, sink(it, random)))
+                    .unwrap_or(()),
                 6 => chain.send(id, source),
                 1 | 2 => chain.write(id, to, &vec![source; random.usize(..3)], None),
                 3 => {
@@ -307,7 +313,7 @@ fn a_message_lands_only_in_a_registered_receive_that_is_long_enough() {
 
         let target = SharedMemory::new(4096).unwrap();
         let mut region = Some(domain.register(&target, access).unwrap());
-        receiver.post_receive_into(1, region.as_ref().unwrap().source(0, length)).unwrap();
+        receiver.post_receive_into(1, region.as_ref().unwrap().sink(0, length)).unwrap();
         region.take_if(|_| !stays);
 
         let source = domain.register(&SharedMemory::new(4096).unwrap(), Access::Source).unwrap();
@@ -321,5 +327,18 @@ fn a_message_lands_only_in_a_registered_receive_that_is_long_enough() {
         queue.poll(&mut completions).unwrap();
         assert_eq!(completions[0].status == Status::SUCCESS, lands, "{access:?}, {length}");
         assert_eq!(target.load(0), if lands { 77 } else { 0 });
+
+        // A real card may still copy into it during a poll.
+        let kept = Arc::downgrade(&target);
+        drop((region, target));
+        assert!(kept.upgrade().is_some(), "the queue pair keeps the memory of its receive");
+        drop(receiver);
+        assert!(kept.upgrade().is_none());
     }
+}
+
+/// A random range of a region.
+fn sink<'r>(region: &'r MemoryRegion, random: &mut Rng) -> Sink<'r> {
+    let offset = random.usize(..=region.memory().len());
+    region.sink(offset, random.usize(..=region.memory().len() - offset))
 }

@@ -5,7 +5,7 @@ use crate::send_queue::{SendQueue, Write};
 use crate::staging::{Staged, Staging};
 use crate::wakeup::WAKEUP_IMMEDIATE;
 use bytes::Bytes;
-use quorate_ffi::verbs::{Chain, Poster, Remote, Source};
+use quorate_ffi::verbs::{Chain, Poster, Remote, Sink, Source};
 use quorate_transport::RegionId;
 use std::collections::{VecDeque, vec_deque};
 
@@ -98,7 +98,7 @@ impl<'p, 'd> Batch<'p, 'd> {
         self.record(Planned::control(kind));
     }
 
-    pub(crate) fn read(&mut self, kind: Kind, from: Remote, into: Source) {
+    pub(crate) fn read(&mut self, kind: Kind, from: Remote, into: Sink<'_>) {
         self.chain.read(self.next_id, from, into);
         self.record(Planned::control(kind));
     }

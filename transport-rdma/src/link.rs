@@ -385,7 +385,7 @@ impl Link {
             let kind = Kind::State { may_block: self.wakeups.may_block() };
             batch.write_control(kind, at(mailbox::STATE), &state, state_source);
         }
-        let pulse = self.mailbox.source(mailbox::PEER_PULSE, 8);
+        let pulse = self.mailbox.sink(mailbox::PEER_PULSE, 8);
         if batch.is_empty() && idle {
             batch.read(Kind::PulseRead, at(mailbox::PULSE), pulse);
         } else if !batch.is_empty() && self.is_iwarp {
@@ -539,7 +539,7 @@ impl Link {
                     self.ends_park = true;
                     self.wakeups.on_received();
                 }
-                let into = self.mailbox.source(mailbox::WAKEUP, 8);
+                let into = self.mailbox.sink(mailbox::WAKEUP, 8);
                 self.pair.post_receive_into(completion.id, into).map_err(|error| {
                     Failure::unreachable(format!("the device rejected a receive request: {error}"))
                 })?;

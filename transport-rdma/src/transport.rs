@@ -489,6 +489,10 @@ impl Transport for RdmaTransport {
         self.regions.memory(region).copy_out(offset, into);
     }
 
+    fn append_out(&self, region: RegionId, offset: usize, length: usize, into: &mut BytesMut) {
+        self.regions.memory(region).append_out(offset, length, into);
+    }
+
     fn load(&self, region: RegionId, offset: usize) -> u64 {
         self.regions.memory(region).load(offset)
     }

@@ -53,6 +53,6 @@ pub use connection::{
 pub use device::{AsyncEvent, Device, DeviceLimits, Gid, GidKind, Port, PortState};
 pub use error::{VerbsError, memlock_limit};
 pub use library::Library;
-pub use post::{Chain, InlineWrite, PostFailure, Poster, Remote, Source};
+pub use post::{Chain, InlineWrite, PostFailure, Poster, Remote, Sink, Source};
 pub use queue_pair::{InitQueuePair, NewQueuePair, QueueDepths, QueuePair};
 pub use region::{Access, MemoryRegion, ProtectionDomain};

@@ -1,9 +1,11 @@
 //! Work requests, posted in chains of which each costs one doorbell.
 
+use crate::memory::SharedMemory;
 use crate::sys::verbs as sys;
 use core::fmt;
 use core::marker::PhantomData;
 use std::io;
+use std::sync::Arc;
 
 /// A range of local registered memory, as a request names it. The device checks it against its
 /// memory region: after the region was deregistered, the request fails.
@@ -33,6 +35,17 @@ impl Source {
     pub const fn is_empty(&self) -> bool {
         self.0.length == 0
     }
+}
+
+/// A range of local registered memory that a read or a receive fills.
+///
+/// The queue pair keeps this memory mapped until it is destroyed. The device's check of the region
+/// is not enough: mlx5 delivers a short message inside its completion, and the library copies it to
+/// the posted address during the poll, without any check (rdma-core, `providers/mlx5/cq.c`).
+#[derive(Clone, Copy, Debug)]
+pub struct Sink<'m> {
+    pub(super) range: Source,
+    pub(super) memory: &'m Arc<SharedMemory>,
 }
 
 /// An address in the peer's memory, as the peer disclosed it. The peer's device checks access.
@@ -86,6 +99,8 @@ pub struct Poster {
     /// The pieces before this index belong to `requests`, in order. Those behind it were left by an
     /// iterator of the caller that panicked.
     assigned: usize,
+    /// The memory that the reads among `requests` fill.
+    sinks: Vec<Arc<SharedMemory>>,
 }
 
 // SAFETY: the pointers in `requests` are dereferenced only in `Chain::link` and in the call after
@@ -130,13 +145,19 @@ impl Poster {
     /// An empty poster, with room for a short chain.
     #[must_use]
     pub fn new() -> Self {
-        Self { requests: Vec::with_capacity(4), pieces: Vec::with_capacity(4), assigned: 0 }
+        Self {
+            requests: Vec::with_capacity(4),
+            pieces: Vec::with_capacity(4),
+            assigned: 0,
+            sinks: Vec::with_capacity(1),
+        }
     }
 
     /// Starts a chain.
     pub fn begin<'d>(&mut self) -> Chain<'_, 'd> {
         self.requests.clear();
         self.assigned = 0;
+        self.sinks.clear();
         Chain { poster: self, data: PhantomData }
     }
 }
@@ -183,9 +204,10 @@ impl<'d> Chain<'_, 'd> {
     }
 
     /// Reads from the peer into `into`, whose region must allow it.
-    pub fn read(&mut self, id: u64, from: Remote, into: Source) {
+    pub fn read(&mut self, id: u64, from: Remote, into: Sink<'_>) {
         let first = self.begin_request();
-        self.poster.pieces.push(piece(&into));
+        self.poster.sinks.push(Arc::clone(into.memory));
+        self.poster.pieces.push(piece(&into.range));
         self.push(id, from, first, sys::ibv_wr_opcode::IBV_WR_RDMA_READ, 0, None);
     }
 
@@ -254,6 +276,11 @@ impl<'d> Chain<'_, 'd> {
             request.next = if index + 1 < count { next } else { core::ptr::null_mut() };
         }
         start
+    }
+
+    /// The memory that the reads of this chain fill.
+    pub(super) fn sinks(&self) -> &[Arc<SharedMemory>] {
+        &self.poster.sinks
     }
 
     /// Index of `request` in the chain.

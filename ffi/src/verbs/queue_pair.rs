@@ -2,9 +2,10 @@
 
 use super::completion::{CompletionQueue, QueueInner};
 use super::device::check;
-use super::post::{Chain, InlineWrite, PostFailure, Source, piece};
+use super::post::{Chain, InlineWrite, PostFailure, Sink, piece};
 use super::region::{DomainInner, ProtectionDomain};
 use super::{Device, VerbsError};
+use crate::memory::SharedMemory;
 use crate::sys::verbs as sys;
 use core::fmt;
 use std::io;
@@ -36,6 +37,8 @@ pub(super) struct Core {
     domain: Arc<DomainInner>,
     /// The queue must outlive the pair that reports to it.
     _queue: Arc<QueueInner>,
+    /// Each memory that a read or a receive was ever posted for: see [`Sink`].
+    sinks: Vec<Arc<SharedMemory>>,
 }
 
 // SAFETY: the library is thread-safe for all objects; the pointer is only passed to it.
@@ -49,8 +52,9 @@ impl fmt::Debug for Core {
 
 impl Drop for Core {
     fn drop(&mut self) {
-        if !self.destroyed {
-            let _ = self.destroy();
+        if !self.destroyed && self.destroy().is_err() {
+            // The completions of the pair are still in its queue, and a poll may copy from them.
+            core::mem::forget(core::mem::take(&mut self.sinks));
         }
     }
 }
@@ -85,8 +89,18 @@ impl Core {
         check(code).map_err(|source| VerbsError::Modify { to, source })
     }
 
-    fn post_receive(&mut self, id: u64, into: Option<Source>) -> io::Result<()> {
-        let mut memory = into.as_ref().map(piece);
+    fn keep(&mut self, memory: &Arc<SharedMemory>) {
+        if !self.sinks.iter().any(|kept| Arc::ptr_eq(kept, memory)) {
+            self.sinks.push(Arc::clone(memory));
+        }
+    }
+
+    fn post_receive(&mut self, id: u64, into: Option<Sink<'_>>) -> io::Result<()> {
+        if let Some(into) = into {
+            self.keep(into.memory);
+        }
+
+        let mut memory = into.map(|into| piece(&into.range));
         let mut request = sys::ibv_recv_wr { wr_id: id, ..sys::ibv_recv_wr::default() };
         if let Some(memory) = &mut memory {
             request.sg_list = memory;
@@ -96,8 +110,7 @@ impl Core {
         let mut bad = null_mut();
         let post_recv = self.domain.device.ops().post_recv.expect("every provider has post_recv");
         // SAFETY: `post_recv` requires a live pair and a list of requests. The request and its
-        // piece are local variables. The device checks the piece against the registered regions
-        // when a message arrives.
+        // piece are local variables. The memory of the piece stays mapped as long as the pair.
         check(unsafe { post_recv(self.pair, &raw mut request, &raw mut bad) })
     }
 }
@@ -162,7 +175,14 @@ impl ProtectionDomain {
         let depths = QueueDepths { inline_bytes, ..depths };
         let domain = Arc::clone(&self.inner);
         let queue = Arc::clone(&queue.inner);
-        Ok(NewQueuePair(Core { pair, destroyed: false, depths, domain, _queue: queue }))
+        Ok(NewQueuePair(Core {
+            pair,
+            destroyed: false,
+            depths,
+            domain,
+            _queue: queue,
+            sinks: Vec::new(),
+        }))
     }
 }
 
@@ -188,7 +208,7 @@ impl InitQueuePair {
     ///
     /// # Errors
     /// The error of the device.
-    pub fn post_receive_into(&mut self, id: u64, into: Source) -> io::Result<()> {
+    pub fn post_receive_into(&mut self, id: u64, into: Sink<'_>) -> io::Result<()> {
         self.0.post_receive(id, Some(into))
     }
 }
@@ -222,13 +242,15 @@ impl QueuePair {
         assert!(inline <= self.0.depths.inline_bytes as usize, "{inline} bytes of inline data");
         assert!(pieces <= self.0.depths.pieces as usize, "{pieces} pieces in one request");
 
+        chain.sinks().iter().for_each(|memory| self.0.keep(memory));
+
         let first = chain.link();
         let mut bad = null_mut();
         let post_send = self.0.domain.device.ops().post_send.expect("every provider has post_send");
         // SAFETY: `post_send` requires a live pair and a list of requests. `link` has set all
         // pointers to memory of the chain, which is borrowed until the call returns. Inline data
-        // outlives the chain. The device checks all other sources against the registered regions
-        // when it processes the request.
+        // outlives the chain, and the pair keeps the memory of reads. The device checks all other
+        // sources against the registered regions when it processes the request.
         let code = unsafe { post_send(self.0.pair, first, &raw mut bad) };
         match check(code) {
             Ok(()) => Ok(()),
@@ -271,7 +293,7 @@ impl QueuePair {
     ///
     /// # Errors
     /// The error of the device.
-    pub fn post_receive_into(&mut self, id: u64, into: Source) -> io::Result<()> {
+    pub fn post_receive_into(&mut self, id: u64, into: Sink<'_>) -> io::Result<()> {
         self.0.post_receive(id, Some(into))
     }
 

@@ -2,7 +2,7 @@
 
 use super::device::{Device, DeviceInner};
 use super::error::registration;
-use super::{Source, VerbsError};
+use super::{Sink, Source, VerbsError};
 use crate::memory::SharedMemory;
 use crate::sys::verbs as sys;
 use core::fmt;
@@ -157,6 +157,15 @@ impl MemoryRegion {
 
         let length = u32::try_from(length).expect("a piece is shorter than 4 GiB");
         Source::new(self.memory.address() + offset as u64, length, self.local_key)
+    }
+
+    /// A range of the region, for a read or a receive.
+    ///
+    /// # Panics
+    /// If the range is out of bounds.
+    #[must_use]
+    pub fn sink(&self, offset: usize, length: usize) -> Sink<'_> {
+        Sink { range: self.source(offset, length), memory: &self.memory }
     }
 
     /// Deregisters the memory. When this returns, no byte changes through this region any longer:

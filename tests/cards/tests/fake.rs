@@ -119,7 +119,7 @@ fn a_write_concatenates_pieces_and_a_read_returns_them() {
     let remote = wire.remote(5);
     let tail = wire.source.source(103, 6);
     let head = wire.source.source(100, 3);
-    let back = wire.source.source(200, 9);
+    let back = wire.source.sink(200, 9);
 
     let mut chain = wire.ends[0].poster.begin();
     chain.write(1, remote, &[tail, head], None);

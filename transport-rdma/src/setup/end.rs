@@ -134,7 +134,7 @@ fn post_receives(
     mailbox: &MemoryRegion,
 ) -> Result<InitQueuePair, VerbsError> {
     for id in 0..WAKEUPS_MAX {
-        pair.post_receive_into(u64::from(id), mailbox.source(mailbox::WAKEUP, 8))
+        pair.post_receive_into(u64::from(id), mailbox.sink(mailbox::WAKEUP, 8))
             .map_err(|source| VerbsError::Create { what: "receive request", source })?;
     }
     Ok(pair)

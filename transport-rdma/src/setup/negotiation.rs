@@ -201,7 +201,7 @@ impl Negotiation {
             match completion.status {
                 // The peer's probe. The receive is posted again, for a wake-up.
                 Status::SUCCESS if completion.received => {
-                    let into = end.mailbox.source(mailbox::WAKEUP, 8);
+                    let into = end.mailbox.sink(mailbox::WAKEUP, 8);
                     let posted = end.pair.post_receive_into(completion.id, into);
                     posted.map_err(|error| error.to_string())?;
                 }
@@ -264,7 +264,7 @@ fn post_probe(end: &mut End, peer: Remote) -> Result<(), String> {
     let length = mailbox::PROBE_BYTES / pieces;
     let piece = |index| end.mailbox.source(mailbox::PROBE + index * length, length);
     let sources: Vec<Source> = (0..pieces).map(piece).collect();
-    let pulse = end.mailbox.source(mailbox::PEER_PULSE, 8);
+    let pulse = end.mailbox.sink(mailbox::PEER_PULSE, 8);
     let data = [0; 8];
 
     let mut poster = Poster::new();

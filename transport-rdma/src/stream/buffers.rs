@@ -4,7 +4,7 @@ use super::protocol::{Buffer, MESSAGE_BYTES, RECEIVES};
 use quorate_ffi::memory::SharedMemory;
 use quorate_ffi::verbs::{
     Access, CompletionChannel, CompletionQueue, Device, MemoryRegion, ProtectionDomain,
-    QueueDepths, Source, VerbsError,
+    QueueDepths, Sink, VerbsError,
 };
 
 /// Entries of the send queue.
@@ -91,12 +91,12 @@ impl Buffers {
     }
 
     /// The IDs and the memory of the receives. All must be posted before the peer can send.
-    pub(super) fn receives(&self) -> impl Iterator<Item = (u64, Source)> {
+    pub(super) fn receives(&self) -> impl Iterator<Item = (u64, Sink<'_>)> {
         (0..RECEIVES.into()).map(|id| (id, self.receive(id)))
     }
 
-    pub(super) fn receive(&self, id: u64) -> Source {
-        self.local.source(self.receive_offset(id), MESSAGE_BYTES)
+    pub(super) fn receive(&self, id: u64) -> Sink<'_> {
+        self.local.sink(self.receive_offset(id), MESSAGE_BYTES)
     }
 
     pub(super) fn receive_offset(&self, id: u64) -> usize {
