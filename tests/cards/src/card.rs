@@ -3,6 +3,7 @@
 use crate::control::{self, Card, Controls};
 use crate::order::{self, LateHalves};
 use crate::profiles::{LinkLayer, PROFILES, Profile};
+use crate::wire::{self, Wire};
 use quorate_ffi::cm_declarations as cm;
 use quorate_ffi::declarations as sys;
 use quorate_ffi::provider;
@@ -23,7 +24,11 @@ pub(crate) struct Process {
     pub(crate) verbs: sys::Verbs,
     pub(crate) cm: cm::Cm,
     pub(crate) profile: &'static Profile,
-    pub(crate) name: CString,
+    /// Names of the card's two devices.
+    pub(crate) names: [CString; 2],
+    pub(crate) host: usize,
+    pub(crate) controls: &'static Controls,
+    pub(crate) wire: Wire,
     pub(crate) card: &'static Card,
     gid: [u8; 16],
     contexts: Mutex<BTreeMap<usize, Context>>,
@@ -59,12 +64,17 @@ pub(crate) static PROCESS: LazyLock<Process> = LazyLock::new(|| {
     let address: IpAddr = variable(control::ADDRESS).parse().expect("an IP address");
 
     quorate_ffi::shm::library(&directory.join("shm")).expect("shared memory");
+    let controls = Controls::open(&directory).expect("the controls of the test");
+    let names = [profile.device.to_owned(), profile.device.replace('0', "1")];
     Process {
         verbs: provider::functions::<SharedMemoryDevice>(),
         cm: provider::manager::<SharedMemoryDevice>(),
         profile,
-        name: CString::new(profile.device).expect("no zero byte"),
-        card: Controls::open(&directory).expect("the controls of the test").card(host),
+        names: names.map(|name| CString::new(name).expect("no zero byte")),
+        host,
+        controls,
+        wire: Wire::default(),
+        card: controls.card(host),
         gid: gid(profile, host, address),
         contexts: Mutex::new(BTreeMap::new()),
         late_halves: LateHalves::default(),
@@ -103,7 +113,7 @@ impl Process {
             poll_cq: fields.ops.poll_cq.expect("shared memory has it"),
             failures: BTreeMap::new(),
         };
-        fields.ops.post_send = Some(post_send);
+        fields.ops.post_send = Some(wire::post_send);
         fields.ops.poll_cq = Some(poll_cq);
 
         let address = context.addr();
@@ -219,6 +229,27 @@ impl Process {
         }
     }
 
+    /// Moves a queue pair to the error state, in which all its requests fail: the first one with
+    /// `status`, by way of `poll_cq`.
+    ///
+    /// # Safety
+    /// The pair is not destroyed yet.
+    pub(crate) unsafe fn fail_pair(&self, pair: *mut sys::ibv_qp, status: u32) {
+        // SAFETY: the caller's promise.
+        let sys::ibv_qp { context, qp_num: number, .. } = unsafe { *pair };
+        if let Some(entry) = self.contexts().get_mut(&context.addr()) {
+            entry.failures.insert(number, status);
+        }
+
+        let mut error = sys::ibv_qp_attr {
+            qp_state: sys::ibv_qp_state::IBV_QPS_ERR,
+            ..sys::ibv_qp_attr::default()
+        };
+        let mask = sys::ibv_qp_attr_mask::IBV_QP_STATE.0 as c_int;
+        // SAFETY: the caller's promise.
+        unsafe { (self.verbs.ibv_modify_qp)(pair, &raw mut error, mask) };
+    }
+
     /// Checks the demands of a new queue pair. Returns an error number.
     pub(crate) fn check_pair(&self, attributes: &sys::ibv_qp_init_attr) -> Result<(), c_int> {
         let cap = &attributes.cap;
@@ -234,38 +265,30 @@ impl Process {
     }
 }
 
-unsafe extern "C" fn post_send(
+/// Executes requests that have reached the end of their way.
+///
+/// # Safety
+/// As for `ibv_post_send`.
+pub(crate) unsafe fn execute(
     pair: *mut sys::ibv_qp,
     request: *mut sys::ibv_send_wr,
     bad: *mut *mut sys::ibv_send_wr,
 ) -> c_int {
     let process = &*PROCESS;
     // SAFETY: the caller passes a queue pair that is not destroyed yet.
-    let sys::ibv_qp { context, qp_num: number, .. } = unsafe { *pair };
+    let context = unsafe { (*pair).context };
     if process.is_gone(context) {
         // A removed device completes nothing.
         return 0;
     }
     process.card.count_request();
 
-    let post = {
-        let mut contexts = process.contexts();
-        let Some(entry) = contexts.get_mut(&context.addr()) else { return libc::EIO };
-        if let Some(status) = process.card.next_failure() {
-            entry.failures.insert(number, status);
-        }
-        (entry.post_send, entry.failures.contains_key(&number))
+    let Some(post) = process.contexts().get(&context.addr()).map(|entry| entry.post_send) else {
+        return libc::EIO;
     };
-    let (post, fails) = post;
-    if fails {
-        let mut error = sys::ibv_qp_attr {
-            qp_state: sys::ibv_qp_state::IBV_QPS_ERR,
-            ..sys::ibv_qp_attr::default()
-        };
-        let mask = sys::ibv_qp_attr_mask::IBV_QP_STATE.0 as c_int;
-        // SAFETY: the pair is alive. In the error state all its requests fail; `poll_cq` changes
-        // the status of the first.
-        unsafe { (process.verbs.ibv_modify_qp)(pair, &raw mut error, mask) };
+    if let Some(status) = process.card.next_failure() {
+        // SAFETY: as above.
+        unsafe { process.fail_pair(pair, status) };
     }
 
     if process.profile.ignores_inline_flag {

@@ -1,10 +1,11 @@
 //! The faults of each card, in a file that the test and the processes map.
 
 use memmap2::MmapRaw;
+use quorate_ffi::declarations::ibv_send_flags;
 use std::fs::File;
 use std::io;
 use std::path::Path;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicU16, AtomicU32, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 pub(crate) const DIRECTORY: &str = "CARD_DIRECTORY";
@@ -13,6 +14,8 @@ pub(crate) const PROFILE: &str = "CARD_PROFILE";
 pub(crate) const ADDRESS: &str = "CARD_ADDRESS";
 
 const HOSTS: usize = 16;
+/// Number of queue pairs whose host is remembered. It is needed only until the peer has connected.
+const RECENT_PAIRS: usize = 4093;
 /// Maximum number of ports of a card.
 pub const PORTS_MAX: u8 = 2;
 
@@ -20,6 +23,109 @@ pub const PORTS_MAX: u8 = 2;
 #[repr(C)]
 pub(crate) struct Controls {
     cards: [Card; HOSTS],
+    ways: [[Way; HOSTS]; HOSTS],
+    /// The host of each recent queue pair, by the remainder of its number.
+    hosts: [AtomicU32; RECENT_PAIRS],
+}
+
+/// One direction between two cards: its speed, its faults, and what it has carried.
+#[derive(Debug)]
+#[repr(C)]
+pub struct Way {
+    bytes_per_second: AtomicU64,
+    delay_us: AtomicU32,
+    placement_us: AtomicU32,
+    cut: AtomicU32,
+    requests: AtomicU64,
+    bytes: AtomicU64,
+    inline: AtomicU64,
+    signaled: AtomicU64,
+}
+
+/// The requests that were posted for a [`Way`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Traffic {
+    /// All requests.
+    pub requests: u64,
+    /// Their length in bytes.
+    pub bytes: u64,
+    /// Requests with inline data.
+    pub inline: u64,
+    /// Requests that ask for a completion.
+    pub signaled: u64,
+}
+
+impl Way {
+    /// Ends all faults: 100 Gbit/s, and a delay of 5 µs. The thread that passes requests on wakes
+    /// some tens of microseconds later than that.
+    pub fn restore(&self) {
+        self.set_rate(100_000_000_000 / 8);
+        self.set_delay(Duration::from_micros(5));
+        self.set_placement_delay(Duration::ZERO);
+        self.set_cut(false);
+    }
+
+    /// Limits the rate of each queue pair.
+    pub fn set_rate(&self, bytes_per_second: u64) {
+        self.bytes_per_second.store(bytes_per_second, SeqCst);
+    }
+
+    /// Sets the time from the departure of a request to its execution and completion.
+    pub fn set_delay(&self, delay: Duration) {
+        self.delay_us.store(delay.as_micros() as u32, SeqCst);
+    }
+
+    /// Loses all packets, or ends that.
+    pub fn set_cut(&self, is_cut: bool) {
+        self.cut.store(is_cut.into(), SeqCst);
+    }
+
+    /// Lets each write complete at once, and reach the memory this much later. A reset of the
+    /// receiving card loses it meanwhile. So do a fence and the end of the sender, which on a
+    /// correct card would not. Zero ends it.
+    pub fn set_placement_delay(&self, late: Duration) {
+        self.placement_us.store(late.as_micros() as u32, SeqCst);
+    }
+
+    /// The totals since the cards were made.
+    pub fn traffic(&self) -> Traffic {
+        Traffic {
+            requests: self.requests.load(SeqCst),
+            bytes: self.bytes.load(SeqCst),
+            inline: self.inline.load(SeqCst),
+            signaled: self.signaled.load(SeqCst),
+        }
+    }
+
+    /// False in a file of zeros, for programs that put a wire of their own in front of the cards.
+    pub(crate) fn takes_time(&self) -> bool {
+        self.bytes_per_second.load(SeqCst) > 0
+    }
+
+    pub(crate) fn time_to_send(&self, bytes: u64) -> Duration {
+        let nanos = (bytes * 1_000_000_000).checked_div(self.bytes_per_second.load(SeqCst));
+        Duration::from_nanos(nanos.unwrap_or(0))
+    }
+
+    pub(crate) fn delay(&self) -> Duration {
+        duration(&self.delay_us).unwrap_or_default()
+    }
+
+    pub(crate) fn is_cut(&self) -> bool {
+        self.cut.load(SeqCst) != 0
+    }
+
+    pub(crate) fn placement_delay(&self) -> Option<Duration> {
+        duration(&self.placement_us)
+    }
+
+    pub(crate) fn count(&self, bytes: u64, flags: u32) {
+        let has = |flag: ibv_send_flags| u64::from(flags & flag.0 != 0);
+        self.requests.fetch_add(1, SeqCst);
+        self.bytes.fetch_add(bytes, SeqCst);
+        self.inline.fetch_add(has(ibv_send_flags::IBV_SEND_INLINE), SeqCst);
+        self.signaled.fetch_add(has(ibv_send_flags::IBV_SEND_SIGNALED), SeqCst);
+    }
 }
 
 /// Faults of a card, and what it did.
@@ -31,7 +137,8 @@ pub struct Card {
     failures: AtomicU32,
     status: AtomicU32,
     connect_ms: AtomicU32,
-    second_port: AtomicU32,
+    second_port: AtomicU16,
+    device: AtomicU16,
     ports_down: AtomicU32,
     reorder_us: AtomicU32,
     late_us: AtomicU32,
@@ -54,6 +161,22 @@ impl Controls {
 
     pub(crate) const fn card(&self, host: usize) -> &Card {
         &self.cards[host]
+    }
+
+    pub(crate) const fn way(&self, from: usize, to: usize) -> &Way {
+        &self.ways[from][to]
+    }
+
+    pub(crate) fn ways(&self) -> impl Iterator<Item = &Way> {
+        self.ways.iter().flatten()
+    }
+
+    pub(crate) fn set_host_of_pair(&self, number: u32, host: usize) {
+        self.hosts[number as usize % RECENT_PAIRS].store(host as u32, SeqCst);
+    }
+
+    pub(crate) fn host_of_pair(&self, number: u32) -> usize {
+        self.hosts[number as usize % RECENT_PAIRS].load(SeqCst) as usize
     }
 }
 
@@ -85,6 +208,12 @@ impl Card {
     /// Gives the card a second port, before its process starts.
     pub fn add_port(&self) {
         self.second_port.store(1, SeqCst);
+    }
+
+    /// Moves the address to the card's other device, which has another name, as a bond does on
+    /// cards with one device for each port. The device that is open keeps working.
+    pub fn move_address(&self) {
+        self.device.fetch_xor(1, SeqCst);
     }
 
     /// Sets the link state of a port, from 1.
@@ -148,6 +277,11 @@ impl Card {
     pub(crate) fn connect_delay(&self) -> Option<Duration> {
         let wait = self.connect_ms.load(SeqCst);
         (wait > 0).then(|| Duration::from_millis(wait.into()))
+    }
+
+    /// The index of the device that has the address: 0 or 1.
+    pub(crate) fn device(&self) -> usize {
+        self.device.load(SeqCst).into()
     }
 
     pub(crate) fn ports(&self) -> u8 {

@@ -119,7 +119,7 @@ pub unsafe extern "C" fn ibv_get_device_list(count: *mut c_int) -> *mut *mut sys
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ibv_get_device_name(_device: *mut sys::ibv_device) -> *const c_char {
-    PROCESS.name.as_ptr()
+    PROCESS.names[PROCESS.card.device()].as_ptr()
 }
 
 #[unsafe(no_mangle)]
@@ -227,11 +227,16 @@ pub unsafe extern "C" fn ibv_create_qp(
     let pair = unsafe { (PROCESS.verbs.ibv_create_qp)(domain, attributes) };
     // SAFETY: as above.
     unsafe { (*attributes).cap.max_inline_data = PROCESS.profile.inline_bytes_max };
+    if !pair.is_null() {
+        // SAFETY: the pair was just created.
+        PROCESS.controls.set_host_of_pair(unsafe { (*pair).qp_num }, PROCESS.host);
+    }
     pair
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ibv_destroy_qp(pair: *mut sys::ibv_qp) -> c_int {
+    PROCESS.wire.disconnect(pair);
     PROCESS.late_halves.land_all(pair);
     // SAFETY: the caller passes a queue pair that is not destroyed yet.
     if PROCESS.is_gone(unsafe { (*pair).context }) {
@@ -256,7 +261,18 @@ pub unsafe extern "C" fn ibv_modify_qp(
     }
     // SAFETY: the caller passes valid attributes.
     let mut changed = unsafe { *attributes };
-    if mask as u32 & sys::ibv_qp_attr_mask::IBV_QP_DEST_QPN.0 != 0 {
+    let has = |attribute: sys::ibv_qp_attr_mask| mask as u32 & attribute.0 != 0;
+    if has(sys::ibv_qp_attr_mask::IBV_QP_STATE)
+        && changed.qp_state == sys::ibv_qp_state::IBV_QPS_ERR
+    {
+        PROCESS.wire.disconnect(pair);
+    }
+    if has(sys::ibv_qp_attr_mask::IBV_QP_TIMEOUT) {
+        PROCESS.wire.set_timers(pair, &changed);
+    }
+    if has(sys::ibv_qp_attr_mask::IBV_QP_DEST_QPN) {
+        let peer = PROCESS.controls.host_of_pair(changed.dest_qp_num);
+        PROCESS.wire.connect(pair, PROCESS.controls.way(PROCESS.host, peer));
         if let Some(delay) = PROCESS.card.connect_delay() {
             std::thread::sleep(delay);
             return libc::ETIMEDOUT;

@@ -4,7 +4,7 @@
 //! `librdmacm.so.1`. Its devices have the limits and behaviors of a card from [`crate::profiles`];
 //! their bytes travel between the processes of this machine (`quorate_ffi::shm`). A test starts
 //! each process with the variables of [`Cards::environment`], and causes faults at its card with
-//! [`Cards::card`].
+//! [`Cards::card`]. Each request takes the time of its [`Way`].
 
 mod card;
 mod control;
@@ -12,8 +12,9 @@ mod exports;
 pub mod fake;
 mod order;
 pub mod profiles;
+mod wire;
 
-pub use control::{Card, PORTS_MAX};
+pub use control::{Card, PORTS_MAX, Traffic, Way};
 
 use control::Controls;
 use std::io;
@@ -40,7 +41,10 @@ impl Cards {
         for name in ["libibverbs.so.1", "librdmacm.so.1"] {
             std::os::unix::fs::symlink(built.canonicalize()?, directory.join(name))?;
         }
-        Ok(Self { directory: directory.to_owned(), controls: Controls::open(directory)? })
+
+        let controls = Controls::open(directory)?;
+        controls.ways().for_each(Way::restore);
+        Ok(Self { directory: directory.to_owned(), controls })
     }
 
     /// Environment variables of process `host`, below 16, whose card has the profile `name` and the
@@ -62,5 +66,11 @@ impl Cards {
     #[must_use]
     pub fn card(&self, host: usize) -> &Card {
         self.controls.card(host)
+    }
+
+    /// The direction from the card of one process to that of another, or of the same one.
+    #[must_use]
+    pub fn way(&self, from: usize, to: usize) -> &Way {
+        self.controls.way(from, to)
     }
 }

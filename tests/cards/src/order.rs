@@ -43,7 +43,7 @@ pub(crate) unsafe fn post_reordered(
 ///
 /// # Safety
 /// `request` is a list of requests that ends with a null pointer, and `bad` is valid.
-unsafe fn post_each(
+pub(crate) unsafe fn post_each(
     mut request: *mut sys::ibv_send_wr,
     bad: *mut *mut sys::ibv_send_wr,
     mut post: impl FnMut(&mut sys::ibv_send_wr) -> c_int,
@@ -102,13 +102,22 @@ impl Halves {
     }
 }
 
+/// The local memory of a request.
+///
+/// # Safety
+/// The request points to as many pieces as it states.
+pub(crate) unsafe fn pieces_of(request: &sys::ibv_send_wr) -> &[sys::ibv_sge] {
+    match request.num_sge {
+        ..1 => &[],
+        // SAFETY: the caller's promise.
+        count => unsafe { std::slice::from_raw_parts(request.sg_list, count as usize) },
+    }
+}
+
 /// The memory that a write or read accesses.
 fn target(request: &sys::ibv_send_wr) -> Range<u64> {
-    let pieces = match request.num_sge {
-        ..1 => &[],
-        // SAFETY: the request points to this number of pieces.
-        count => unsafe { std::slice::from_raw_parts(request.sg_list, count as usize) },
-    };
+    // SAFETY: the request is one that a caller of `ibv_post_send` has passed.
+    let pieces = unsafe { pieces_of(request) };
     let length: u64 = pieces.iter().map(|piece| u64::from(piece.length)).sum();
     // SAFETY: with writes and reads the union holds this variant.
     let start = unsafe { request.wr.rdma.remote_addr };
