@@ -620,11 +620,10 @@ impl Builder {
     }
 
     /// The selection of the RDMA device: by the listen address, or by the address of the member if
-    /// the replica listens on all addresses. The stall timeout follows the election timeout, unless
-    /// it is set. `None` without RDMA.
+    /// the replica listens on all addresses. `None` without RDMA.
     ///
     /// # Errors
-    /// [`StartError::Options`] if the listen address or an option is invalid.
+    /// [`StartError::Options`] if the listen address is invalid.
     #[cfg(feature = "rdma")]
     pub fn rdma_options(
         &self,
@@ -635,11 +634,7 @@ impl Builder {
         let candidates = [Some(self.listen_address()?), own].into_iter().flatten();
         let selected = candidates.map(|address| address.ip()).find(|ip| !ip.is_unspecified());
         let address = adapter.address.or(selected);
-
-        let election = self.node_options()?.consensus.election_timeout_min;
-        let stall = quorate_transport_rdma::stall_timeout_for(election);
-        let stall = Some(adapter.stall.unwrap_or(stall));
-        Ok(Some(quorate_transport_rdma::AdapterOptions { address, stall, ..adapter.clone() }))
+        Ok(Some(quorate_transport_rdma::AdapterOptions { address, ..adapter.clone() }))
     }
 
     /// Binds TCP, with RDMA if it is selected.

@@ -62,15 +62,3 @@ fn the_last_choice_of_a_transport_counts() {
     assert!(builder().transport(custom()).rdma().rdma_options().unwrap().is_some());
     assert!(builder().rdma().transport(custom()).rdma_options().unwrap().is_none());
 }
-
-#[test]
-fn rdma_times_out_before_an_election() {
-    let stall_ms = |election_ms: u64| {
-        let builder = Replica::builder(1).members(["127.0.0.1:1"]).rdma().adjust(move |options| {
-            options.consensus.election_timeout_min = quorate::Nanos::from_millis(election_ms);
-            options.consensus.election_timeout_max = quorate::Nanos::from_millis(2 * election_ms);
-        });
-        builder.rdma_options().unwrap().unwrap().stall.unwrap().as_millis()
-    };
-    assert_eq!([75, 200, 600, 5_000].map(stall_ms), [50, 100, 300, 1_000]);
-}

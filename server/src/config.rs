@@ -224,8 +224,7 @@ pub struct RdmaConfig {
     pub address: Option<std::net::IpAddr>,
     /// Traffic class of the packets: DSCP and ECN bits. By default 106 with RoCE v2, or else 0.
     pub traffic_class: Option<u8>,
-    /// Fall back to TCP when the peer's device does not respond for this long. By default half
-    /// of the minimum election timeout, from 50 to 1000.
+    /// Fall back to TCP when the peer's device does not respond for this long. By default 1000.
     pub stall_ms: Option<u64>,
 }
 

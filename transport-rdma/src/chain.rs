@@ -2,15 +2,17 @@
 
 use crate::regions::Grant;
 use crate::send_queue::{SendQueue, Write};
-use crate::staging::{Staged, Staging};
+use crate::staging::{CHUNK_BYTES, Holdings, Staged, Staging};
 use crate::wakeup::WAKEUP_IMMEDIATE;
 use bytes::Bytes;
 use quorate_ffi::verbs::{Chain, Poster, Remote, Sink, Source};
 use quorate_transport::RegionId;
-use std::collections::{VecDeque, vec_deque};
+use std::collections::vec_deque;
 
 /// Maximum number of pieces per request. Some devices permit fewer.
 pub(crate) const PIECES_MAX: usize = 16;
+/// Length at which a request takes no further piece.
+const REQUEST_BYTES: usize = 1 << 20;
 /// Distance between signaled requests within a long chain.
 const SIGNAL_EVERY: usize = 64;
 
@@ -129,8 +131,10 @@ impl<'p, 'd> Batch<'p, 'd> {
     }
 
     fn record_data(&mut self, planned: Planned) {
+        // The completion of a long write frees staging memory while the next one is sent.
+        let is_long = planned.bytes >= CHUNK_BYTES;
         self.record(planned);
-        if self.signals_writes && self.chain.len().is_multiple_of(SIGNAL_EVERY) {
+        if self.signals_writes && (is_long || self.chain.len().is_multiple_of(SIGNAL_EVERY)) {
             self.chain.signal_last();
         }
     }
@@ -141,8 +145,9 @@ impl<'p, 'd> Batch<'p, 'd> {
 pub(crate) struct Planner<'a> {
     pub(crate) grants: &'a [Grant],
     pub(crate) staging: &'a mut Staging,
-    /// The chunks of staging memory in use, in the order of their requests.
-    pub(crate) chunks: &'a mut VecDeque<usize>,
+    pub(crate) holdings: &'a mut Holdings,
+    /// Number of links that share the staging memory.
+    pub(crate) links: usize,
     /// Reused by every request.
     pub(crate) sources: &'a mut Vec<Source>,
     /// Maximum number of requests in the chain.
@@ -238,7 +243,10 @@ impl Planner<'_> {
         let mut bytes = 0;
         let mut chunks = 0;
         let mut last: Option<Staged> = None;
-        while bytes < self.request_bytes_max {
+        // A request ends between two parts, unless the device's limit is shorter than one.
+        while bytes < self.request_bytes_max.min(REQUEST_BYTES)
+            && self.holdings.is_below_share(self.links)
+        {
             let Some(piece) = cursor.piece() else { break };
             let limit = self.request_bytes_max - bytes;
             let Some(staged) = self.staging.stage(piece, cursor.done, limit) else { break };
@@ -252,8 +260,7 @@ impl Planner<'_> {
                 }
                 _ if self.sources.len() == self.pieces_max => break,
                 _ => {
-                    self.staging.hold(staged.chunk);
-                    self.chunks.push_back(staged.chunk);
+                    self.holdings.hold(staged.chunk, self.staging);
                     chunks += 1;
                     self.sources.push(self.staging.source(&staged));
                     last = Some(staged);

@@ -26,11 +26,11 @@ use crate::peer::DataChannel;
 use crate::regions::{GrantState, RevokeError};
 use crate::setup::handshake::Message;
 use crate::setup::tasks::Task;
+use crate::staging::Holdings;
 use crate::transport::RdmaTransport;
 use quorate_consensus::NodeId;
 use quorate_ffi::verbs::{MemoryRegion, VerbsError};
 use quorate_transport::{Channel, Event, RegionError, RegionId, Transport};
-use std::collections::VecDeque;
 
 /// A connection that the reaper is destroying.
 #[derive(Debug)]
@@ -38,7 +38,7 @@ pub(crate) struct Closing {
     pub(crate) peer: NodeId,
     destroyed: Task<Result<(), VerbsError>>,
     /// Staging chunks that the device may still read.
-    pub(crate) chunks: VecDeque<usize>,
+    pub(crate) holdings: Holdings,
 }
 
 impl RdmaTransport {
@@ -49,9 +49,9 @@ impl RdmaTransport {
         let id = peer.id;
         peer.grant_requests.clear();
         if let DataChannel::Rdma(mut link) = std::mem::take(&mut peer.channel) {
-            let chunks = link.take_chunks();
+            let holdings = link.take_holdings();
             let destroyed = self.reaper.run(move || link.close());
-            self.closing.push(Closing { peer: id, destroyed, chunks });
+            self.closing.push(Closing { peer: id, destroyed, holdings });
         }
 
         if self.regions.relies_on_fence(id) {
@@ -64,12 +64,12 @@ impl RdmaTransport {
 
     /// Takes the results of the connections that are destroyed. Waits for those to `fenced`.
     pub(crate) fn finish_closing(&mut self, fenced: Option<NodeId>) {
-        self.closing.retain(|Closing { peer, destroyed, chunks }| {
+        self.closing.retain_mut(|Closing { peer, destroyed, holdings }| {
             let result =
                 if fenced == Some(*peer) { Some(destroyed.wait()) } else { destroyed.take() };
             let Some(result) = result else { return true };
             if let Some(open) = self.hardware.get_mut() {
-                chunks.iter().for_each(|chunk| open.staging.release(*chunk));
+                holdings.release_all(&mut open.staging);
             }
             if let Err(error) = result {
                 tracing::error!(peer = peer.0, %error, "queue pair not destroyed");

@@ -19,7 +19,7 @@ use crate::pulse::Pulse;
 use crate::regions::Grant;
 use crate::send_queue::SendQueue;
 use crate::setup::end::End;
-use crate::staging::Staging;
+use crate::staging::{Holdings, Staging};
 use crate::wakeup::{PROBE_IMMEDIATE, WAKEUP_IMMEDIATE, WakeUps};
 use crate::{Statistics, mailbox};
 use bytes::Bytes;
@@ -42,8 +42,6 @@ const SIGNAL_EVERY: u32 = 32;
 /// Time after which unsignaled writes are followed by a signaled request. It bounds the delay of
 /// their completion, and of the timeout for a device that does not respond.
 const SIGNAL_DELAY: Duration = Duration::from_millis(10);
-/// Maximum length of a request.
-const REQUEST_BYTES_MAX: usize = 4 << 20;
 /// Posting fails with this error number when the send queue is full.
 const ENOMEM: i32 = 12;
 
@@ -54,7 +52,7 @@ struct Posted {
     /// The last write that is complete with it.
     number: u64,
     bytes: usize,
-    /// Number of staging chunks that it reads, from the front of [`Link::chunks`].
+    /// Number of its pieces in [`Link::holdings`].
     chunks: usize,
     kind: Kind,
     /// Since when it is known to be the oldest request.
@@ -98,6 +96,8 @@ impl Failure {
 /// Resources shared by all connections of a transport.
 pub(crate) struct Shared<'a> {
     pub(crate) staging: &'a mut Staging,
+    /// Number of peers, each of which has a share of the staging memory.
+    pub(crate) links: usize,
     pub(crate) statistics: &'a mut Statistics,
 }
 
@@ -147,8 +147,7 @@ pub(crate) struct Link {
     sends: SendQueue,
     in_flight: VecDeque<Posted>,
     bytes_in_flight: usize,
-    /// Staging chunks used by the requests in flight, in their order.
-    chunks: VecDeque<usize>,
+    holdings: Holdings,
 
     buffers: Buffers,
     progress: Progress,
@@ -179,7 +178,7 @@ impl Link {
             mailbox,
             port,
             peer_mailbox,
-            request_bytes_max: message_bytes.min(REQUEST_BYTES_MAX),
+            request_bytes_max: message_bytes,
             grants,
             missing_grant: None,
 
@@ -187,7 +186,7 @@ impl Link {
             // A timer may post the first chain much later, which must not allocate then.
             in_flight: VecDeque::with_capacity(CONTROL_REQUESTS),
             bytes_in_flight: 0,
-            chunks: VecDeque::new(),
+            holdings: Holdings::default(),
 
             buffers: Buffers {
                 poster: Poster::new(),
@@ -356,7 +355,8 @@ impl Link {
         let mut planner = Planner {
             grants: &self.grants,
             staging: shared.staging,
-            chunks: &mut self.chunks,
+            holdings: &mut self.holdings,
+            links: shared.links,
             sources: &mut self.buffers.sources,
             requests_max,
             request_bytes_max: self.request_bytes_max,
@@ -439,11 +439,7 @@ impl Link {
         // Data that was not posted is staged again by the next call.
         let unused: usize = chain.drain(..).map(|planned| planned.chunks).sum();
         self.buffers.planned = chain;
-        for _ in 0..unused {
-            if let Some(chunk) = self.chunks.pop_back() {
-                shared.staging.release(chunk);
-            }
-        }
+        self.holdings.release_newest(unused, shared.staging);
     }
 
     /// Adds the last request that was posted to the requests in flight.
@@ -578,11 +574,7 @@ impl Link {
             self.progress.completed_id = posted.id;
             self.progress.completed = posted.number;
             self.bytes_in_flight -= posted.bytes;
-            for _ in 0..posted.chunks {
-                if let Some(chunk) = self.chunks.pop_front() {
-                    staging.release(chunk);
-                }
-            }
+            self.holdings.release_oldest(posted.chunks, staging);
 
             // A caller whose write was rejected can retry. And once the peer has the state of this
             // end, the regions must be checked a last time before it blocks.
@@ -626,8 +618,8 @@ impl Link {
     }
 
     /// The staging chunks that the device may read until [`Link::close`] has returned.
-    pub(crate) fn take_chunks(&mut self) -> VecDeque<usize> {
-        std::mem::take(&mut self.chunks)
+    pub(crate) fn take_holdings(&mut self) -> Holdings {
+        std::mem::take(&mut self.holdings)
     }
 
     /// Destroys the connection, which can block. After a success the device accesses no memory for

@@ -1,9 +1,13 @@
 //! Registered memory for large payloads, copied once for all peers.
+//!
+//! A chunk is busy until the slowest link that reads it has its completion. Therefore each link may
+//! hold only its share of the chunks. A link that falls behind by more than that waits for its own
+//! completions, and later copies the data again; it never delays another link.
 
 use bytes::Bytes;
 use quorate_ffi::memory::SharedMemory;
 use quorate_ffi::verbs::{Access, MemoryRegion, ProtectionDomain, Source, VerbsError};
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 
 /// Size of the staging memory in bytes. It is pinned.
 pub const STAGING_BYTES: usize = CHUNK_BYTES * CHUNKS;
@@ -12,6 +16,9 @@ pub(crate) const CHUNK_BYTES: usize = 256 << 10;
 const CHUNKS: usize = 32;
 /// Minimum length of a piece whose copy is shared between peers.
 const SHARED_FROM: usize = 256;
+/// A long piece is shared in parts of this length. A part does not cross chunks, so up to this much
+/// of each chunk stays unused.
+const PART_BYTES: usize = 32 << 10;
 /// Alignment of the first piece of a request.
 const ALIGNMENT: usize = 8;
 
@@ -32,10 +39,69 @@ pub(crate) struct Staging {
 
 #[derive(Debug, Default)]
 struct Chunk {
-    /// Number of requests in flight that read it.
+    /// Number of links that hold it.
     users: usize,
     /// Keys of its entries in [`Staging::copies`].
     keys: Vec<(usize, usize)>,
+}
+
+/// The chunks that the requests in flight of one link read.
+#[derive(Debug, Default)]
+pub(crate) struct Holdings {
+    /// In the order of the requests. A chunk occurs once for each piece in it.
+    pieces: VecDeque<usize>,
+    /// By chunk: how often it occurs.
+    counts: [u16; CHUNKS],
+    /// Number of different chunks.
+    chunks: usize,
+}
+
+impl Holdings {
+    /// Whether a link may take another chunk, if there are `links` in all. One chunk is left out of
+    /// the shares: the one that is being filled may belong to no link.
+    pub(crate) fn is_below_share(&self, links: usize) -> bool {
+        self.chunks < ((CHUNKS - 1) / links).max(1)
+    }
+
+    /// A new request reads a piece of `chunk`.
+    pub(crate) fn hold(&mut self, chunk: usize, staging: &mut Staging) {
+        self.pieces.push_back(chunk);
+        self.counts[chunk] += 1;
+        if self.counts[chunk] == 1 {
+            self.chunks += 1;
+            staging.chunks[chunk].users += 1;
+        }
+    }
+
+    /// The requests with the oldest `pieces` have completed.
+    pub(crate) fn release_oldest(&mut self, pieces: usize, staging: &mut Staging) {
+        for _ in 0..pieces {
+            let chunk = self.pieces.pop_front().expect("each piece is released once");
+            self.release(chunk, staging);
+        }
+    }
+
+    /// The requests with the newest `pieces` were not posted.
+    pub(crate) fn release_newest(&mut self, pieces: usize, staging: &mut Staging) {
+        for _ in 0..pieces {
+            let chunk = self.pieces.pop_back().expect("each piece is released once");
+            self.release(chunk, staging);
+        }
+    }
+
+    /// The connection is destroyed.
+    pub(crate) fn release_all(&mut self, staging: &mut Staging) {
+        self.release_oldest(self.pieces.len(), staging);
+    }
+
+    fn release(&mut self, chunk: usize, staging: &mut Staging) {
+        self.counts[chunk] -= 1;
+        if self.counts[chunk] == 0 {
+            self.chunks -= 1;
+            staging.chunks[chunk].users -= 1;
+            staging.recycle(chunk);
+        }
+    }
 }
 
 /// A piece in staging memory.
@@ -68,12 +134,12 @@ impl Staging {
         })
     }
 
-    /// Copies `piece` into staging memory, starting at `from`: up to `limit` bytes, and as much as
-    /// fits into one chunk. Returns `None` if no chunk is free.
+    /// Copies the part of `piece` that starts at `from` into staging memory: at most `limit` bytes.
+    /// A copy that another link has made is used again. Returns `None` if no chunk is free.
     pub(crate) fn stage(&mut self, piece: &Bytes, from: usize, limit: usize) -> Option<Staged> {
-        let rest = &piece[from..];
-        let whole = from == 0 && rest.len() <= limit;
-        let shared = whole && rest.len() >= SHARED_FROM && rest.len() <= CHUNK_BYTES;
+        // All links cut a piece at the same places, so that they find each other's parts.
+        let rest = &piece[from..piece.len().min((from + 1).next_multiple_of(PART_BYTES))];
+        let shared = (SHARED_FROM..=limit).contains(&rest.len());
         let key = (rest.as_ptr().addr(), rest.len());
 
         if shared && let Some((chunk, offset, _)) = self.copies.get(&key) {
@@ -116,17 +182,6 @@ impl Staging {
 
     pub(crate) fn source(&self, staged: &Staged) -> Source {
         self.region.source(staged.chunk * CHUNK_BYTES + staged.offset, staged.length)
-    }
-
-    /// Records a request in flight that reads the chunk.
-    pub(crate) fn hold(&mut self, chunk: usize) {
-        self.chunks[chunk].users += 1;
-    }
-
-    /// Records the end of a request that read the chunk.
-    pub(crate) fn release(&mut self, chunk: usize) {
-        self.chunks[chunk].users -= 1;
-        self.recycle(chunk);
     }
 
     fn recycle(&mut self, chunk: usize) {

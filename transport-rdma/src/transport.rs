@@ -10,6 +10,7 @@ use crate::setup::adapter::Adapter;
 use crate::setup::hardware::{Hardware, Open};
 use crate::setup::reaper::{Reaper, ReaperThread};
 use crate::setup::tasks::Tasks;
+use crate::staging::Holdings;
 use crate::stream::{Endpoint, EndpointOptions};
 use crate::{RdmaOptions, StartError, Statistics};
 use bytes::{Bytes, BytesMut};
@@ -258,7 +259,7 @@ impl RdmaTransport {
 
         self.reaper.destroy(self.regions.take_registrations());
         // The next device has other staging memory.
-        self.closing.iter_mut().for_each(|closing| closing.chunks.clear());
+        self.closing.iter_mut().for_each(|closing| closing.holdings = Holdings::default());
         self.statistics.staged_bytes += self.hardware.get().map_or(0, |open| open.staging.copied);
         self.hardware.close(&self.reaper, now);
         self.full_poll = true;
@@ -295,7 +296,8 @@ impl RdmaTransport {
         let mut ends_park = false;
         for index in 0..self.peers.len() {
             let Some(Open { staging, .. }) = self.hardware.get_mut() else { break };
-            let mut shared = Shared { staging, statistics: &mut self.statistics };
+            let mut shared =
+                Shared { staging, links: self.peers.len(), statistics: &mut self.statistics };
             let peer = &mut self.peers[index];
             let id = peer.id;
             let Some(link) = peer.link_mut() else { continue };
@@ -366,7 +368,8 @@ impl RdmaTransport {
     fn flush_all(&mut self) {
         for index in 0..self.peers.len() {
             let Some(Open { staging, .. }) = self.hardware.get_mut() else { break };
-            let mut shared = Shared { staging, statistics: &mut self.statistics };
+            let mut shared =
+                Shared { staging, links: self.peers.len(), statistics: &mut self.statistics };
             let Some(link) = self.peers[index].link_mut() else { continue };
             if let Err(failure) = link.pump(&mut shared) {
                 self.fail(index, &failure);

@@ -5,7 +5,6 @@ use crate::link::SEND_DEPTH;
 use crate::proof::FenceProof;
 use crate::setup::selection;
 use crate::wakeup::WAKEUPS_MAX;
-use quorate_consensus::Nanos;
 use quorate_ffi::verbs::{
     CompletionChannel, CompletionQueue, ConnectOptions, Device, Library, Listener, NewQueuePair,
     PortState, ProtectionDomain, QueueDepths, VerbsError,
@@ -15,10 +14,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Default time limit for a request. After it the connection epoch ends and the channel uses TCP.
-/// The device's own retries take longer, and never end on some devices.
+///
+/// A lost packet at the end of a burst is repeated only by the device's timer, which NVIDIA's cards
+/// keep above 250 ms. This limit allows for three of those. The device's own retries take longer,
+/// and never end on some devices.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Minimum of [`stall_timeout_for`]. A busy host or a congested fabric delays requests this long.
-const STALL_TIMEOUT_MIN: Duration = Duration::from_millis(50);
 /// Acknowledgment timeout of the device with the default stall timeout: 4.096 µs × 2^14 = 67 ms. It
 /// doubles with the stall timeout, so that the device gives up after at least half of that.
 const TIMEOUT: u8 = 14;
@@ -36,14 +36,6 @@ const SPARE_COMPLETIONS: u32 = 8;
 /// the lossless priority; UCX has the same default.
 pub const ROCE_TRAFFIC_CLASS: u8 = 106;
 
-/// The time limit for a request of a replica with this minimum election timeout: half of it, from
-/// 50 ms to [`STALL_TIMEOUT`]. The other half is for the change to TCP, so that the loss of RDMA
-/// causes no election.
-#[must_use]
-pub fn stall_timeout_for(election_timeout: Nanos) -> Duration {
-    Duration::from_nanos(election_timeout.0 / 2).clamp(STALL_TIMEOUT_MIN, STALL_TIMEOUT)
-}
-
 /// Selection of the device, port and address. `None` selects one automatically.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AdapterOptions {
@@ -55,8 +47,7 @@ pub struct AdapterOptions {
     /// The IP address of this end of each connection. If the device does not have it, another
     /// address of the device is used, IPv4 before IPv6.
     pub address: Option<IpAddr>,
-    /// Time limit for a request, after which the connection epoch ends. A replica defaults to half
-    /// of its minimum election timeout, from 50 ms to 1 s; a transport by itself to 1 s.
+    /// Time limit for a request, after which the connection epoch ends. By default 1 s.
     pub stall: Option<Duration>,
     /// Traffic class of the packets: the DSCP, and 2 bits for ECN. By default
     /// [`ROCE_TRAFFIC_CLASS`] with RoCE, or else 0.
