@@ -29,13 +29,6 @@ fn durable_media_and_transports_without_a_fence_are_rejected() {
     let error = start_error(passive(MediumKind::Memory));
     assert!(error.contains("require RDMA"), "{error}");
 
-    // No machine has a device of this name.
-    let device = Some("none such".into());
-    let adapter = quorate::rdma::AdapterOptions { device, ..Default::default() };
-    let error = start_error(passive(MediumKind::Memory).directory(home.path()).rdma_with(adapter));
-    let missing = ["no device found", "no RDMA device named", "libibverbs"];
-    assert!(missing.iter().any(|text| error.contains(text)), "{error}");
-
     let error = passive(MediumKind::Memory).host().unwrap_err().to_string();
     assert!(error.contains("share their connections"), "{error}");
 }

@@ -461,7 +461,7 @@ pub struct DoctorArgs {
     /// Transport of the measurement [default: `rdma`, if a device is usable].
     #[arg(long, value_enum)]
     pub transport: Option<TransportKind>,
-    /// Traffic class of the measurement over RDMA [default: that of --config, or 106 with RoCE].
+    /// Traffic class of the measurement over RDMA [default: that of --config, or of the host].
     #[arg(long, value_name = "CLASS")]
     pub traffic_class: Option<u8>,
     /// Also write the output to this file, with the version of the kernel. It contains neither keys

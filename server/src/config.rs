@@ -222,7 +222,7 @@ pub struct RdmaConfig {
     pub port: Option<u8>,
     /// IP address of the RDMA connections. By default the peer address, if the device has it.
     pub address: Option<std::net::IpAddr>,
-    /// Traffic class of the packets: DSCP and ECN bits. By default 106 with RoCE v2, or else 0.
+    /// Traffic class of the packets: DSCP and ECN bits. By default that of the host.
     pub traffic_class: Option<u8>,
     /// Fall back to TCP when the peer's device does not respond for this long. By default 1000.
     pub stall_ms: Option<u64>,

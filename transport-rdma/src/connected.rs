@@ -1,6 +1,6 @@
 //! Replicas' transports in one process, to test a device.
 
-use crate::{AdapterOptions, RdmaOptions, RdmaTransport, StartError};
+use crate::{Adapter, AdapterOptions, RdmaOptions, RdmaTransport, StartError};
 use quorate_consensus::NodeId;
 use quorate_ffi::verbs::Library;
 use quorate_transport_tcp::TcpOptions;
@@ -9,12 +9,14 @@ use std::net::Ipv4Addr;
 /// The transports of replicas 1 to `count`, which know each other's addresses.
 ///
 /// # Errors
-/// [`StartError`].
+/// [`StartError`], also if there is no device: the transports would test TCP.
 pub fn connected(
     library: &Library,
     adapter: &AdapterOptions,
     count: u16,
 ) -> Result<Vec<RdmaTransport>, StartError> {
+    Adapter::open(library, adapter)?;
+
     let ids: Vec<NodeId> = (1..=count).map(NodeId).collect();
     let bind = |local: &NodeId| {
         let peers = ids.iter().filter(|peer| *peer != local);

@@ -23,7 +23,7 @@ use quorate_transport_tcp::{ByteStream, Connector, Readiness, Target, Tcp, nonce
 use std::any::Any;
 use std::collections::BTreeMap;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
@@ -72,6 +72,9 @@ enum Route {
 #[derive(Debug)]
 struct Dialer {
     invitation: Invitation,
+    /// The local address of the data channel. On a host with several rails, the routing table might
+    /// select another one.
+    from: Option<IpAddr>,
     attempt: Attempt,
     /// Whether the first attempt has ended. From then on the channel does not wait for one.
     allows_tcp: bool,
@@ -88,8 +91,14 @@ enum Attempt {
 }
 
 impl Dialer {
-    fn new(invitation: Invitation, now: Instant) -> Self {
-        Self { invitation, attempt: Attempt::Due(now), allows_tcp: false, retry_after: RETRY_MIN }
+    fn new(invitation: Invitation, from: Option<IpAddr>, now: Instant) -> Self {
+        Self {
+            invitation,
+            from,
+            attempt: Attempt::Due(now),
+            allows_tcp: false,
+            retry_after: RETRY_MIN,
+        }
     }
 
     fn retry_later(&mut self, now: Instant) {
@@ -101,7 +110,7 @@ impl Dialer {
     fn poll(&mut self, endpoint: &Endpoint, waker: &Waker, now: Instant) -> Poll<io::Result<()>> {
         if matches!(self.attempt, Attempt::Due(at) if at <= now) {
             let Invitation { address, token } = self.invitation;
-            let connecting = endpoint.connect(None, address, &token, CONNECT_TIMEOUT);
+            let connecting = endpoint.connect(self.from, address, &token, CONNECT_TIMEOUT);
             self.attempt = Attempt::Connecting(connecting);
         }
         let Attempt::Connecting(connecting) = &mut self.attempt else { return Poll::Pending };
@@ -244,7 +253,7 @@ impl RdmaTransport {
                 Event::LinkDown { peer, channel: Channel::Data, .. } => self.on_data_down(peer),
                 Event::LinkUp { peer, channel: Channel::Control, .. }
                 | Event::LinkDown { peer, channel: Channel::Control, .. } => {
-                    self.on_control_changed(peer, now);
+                    self.on_control_changed(peer);
                 }
                 _ => {}
             }
@@ -282,7 +291,7 @@ impl RdmaTransport {
         }
     }
 
-    fn on_control_changed(&mut self, peer: NodeId, now: Instant) {
+    fn on_control_changed(&mut self, peer: NodeId) {
         let Some(index) = self.peer_index(peer) else { return };
         if self.peers[index].link().is_none() {
             // The greeting of a stream can outlast the epoch of its invitation.
@@ -297,10 +306,6 @@ impl RdmaTransport {
         if uses_rdma {
             tracing::info!(peer = peer.0, "control channel uses RDMA");
             self.peers[index].last_error.clear();
-        } else if let Some(Route::Invited(dialer)) = self.tcp.connector_mut().routes.get_mut(&peer)
-            && matches!(dialer.attempt, Attempt::None)
-        {
-            dialer.retry_later(now);
         }
     }
 
@@ -329,7 +334,8 @@ impl RdmaTransport {
     }
 
     pub(crate) fn on_invitation(&mut self, index: usize, invitation: Invitation, now: Instant) {
-        let route = Route::Invited(Dialer::new(invitation, now));
+        let from = self.peers[index].link().map(|link| link.address);
+        let route = Route::Invited(Dialer::new(invitation, from, now));
         self.tcp.connector_mut().set_route(self.peers[index].id, route);
     }
 
@@ -339,9 +345,12 @@ impl RdmaTransport {
         peer.last_error = format!("messages use TCP: {reason}");
     }
 
+    /// Advances the setup of a stream. Whether one is needed follows from the present carrier: the
+    /// events of a slow turn may describe channels that have been replaced since.
     fn step_route(&mut self, index: usize, now: Instant) {
         let peer = self.peers[index].id;
         let is_control_up = self.tcp.stream(peer, Channel::Control).is_some();
+        let uses_rdma = self.messages_use_rdma(peer);
         let carriers = self.tcp.connector_mut();
         match carriers.routes.get_mut(&peer) {
             Some(Route::Binding(task)) => match task.take() {
@@ -355,6 +364,12 @@ impl RdmaTransport {
             },
             Some(Route::Uninvited(deadline)) if *deadline <= now => {
                 self.on_no_invitation(index, "the peer has not offered a stream in time");
+            }
+            Some(Route::Invited(dialer)) if uses_rdma => dialer.attempt = Attempt::None,
+            Some(Route::Invited(dialer @ Dialer { attempt: Attempt::None, .. }))
+                if is_control_up =>
+            {
+                dialer.retry_later(now);
             }
             Some(Route::Invited(Dialer { attempt: Attempt::Connected(_), .. }))
                 if is_control_up =>

@@ -94,7 +94,7 @@ fn round(
     let (owned, _queue) = owner.queue_pair()?;
     let (written, queue) = writer.queue_pair()?;
     let listener = owner.listen()?;
-    let options = owner.connect_options(listener.device_port())?;
+    let options = owner.options().connect_options();
     let [(written, _dialed), _accepted] =
         owner.library().connect_pairs(listener.local_addr().ip(), [written, owned], options)?;
 

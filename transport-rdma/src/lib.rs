@@ -52,7 +52,7 @@ pub use peer::{RETRY_MAX, RETRY_MIN};
 pub use quorate_ffi::shm;
 pub use quorate_ffi::verbs;
 pub use send_queue::{SEND_QUEUE_BYTES_MAX, SEND_QUEUE_PIECES_MAX};
-pub use setup::adapter::{Adapter, AdapterOptions, ROCE_TRAFFIC_CLASS, STALL_TIMEOUT};
+pub use setup::adapter::{Adapter, AdapterOptions, STALL_TIMEOUT};
 pub use staging::STAGING_BYTES;
 pub use statistics::Statistics;
 pub use transport::RdmaTransport;

@@ -29,6 +29,7 @@ use quorate_ffi::verbs::{
 };
 use quorate_transport::{OpNumber, RegionId, Signaling};
 use std::collections::VecDeque;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 /// Maximum number of requests in flight on one connection. Some devices permit fewer.
@@ -137,6 +138,8 @@ pub(crate) struct Link {
     is_iwarp: bool,
     queue: CompletionQueue,
     mailbox: MemoryRegion,
+    /// The local address of the connection.
+    pub(crate) address: IpAddr,
     /// Port of the local device.
     pub(crate) port: u8,
     peer_mailbox: Remote,
@@ -169,13 +172,14 @@ pub(crate) struct Link {
 impl Link {
     /// The link of an end whose probe has succeeded.
     pub(crate) fn new(end: End, peer_mailbox: Remote, grants: Vec<Grant>, now: Instant) -> Self {
-        let End { pair, connection, queue, mailbox, port, message_bytes, is_iwarp } = end;
+        let End { pair, connection, queue, mailbox, address, port, message_bytes, is_iwarp } = end;
         Self {
             pair,
             _connection: connection,
             is_iwarp,
             queue,
             mailbox,
+            address,
             port,
             peer_mailbox,
             request_bytes_max: message_bytes,

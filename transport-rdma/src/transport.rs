@@ -11,7 +11,7 @@ use crate::setup::hardware::{Hardware, Open};
 use crate::setup::reaper::{Reaper, ReaperThread};
 use crate::setup::tasks::Tasks;
 use crate::staging::Holdings;
-use crate::stream::{Endpoint, EndpointOptions};
+use crate::stream::{self, Endpoint, EndpointOptions};
 use crate::{RdmaOptions, StartError, Statistics};
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::NodeId;
@@ -39,6 +39,11 @@ const BUSY_SOCKET_POLLS: u32 = 40;
 const BUSY_POLLS: u32 = 256;
 /// The size of buffers for the copies of short writes.
 const COPIES_CHUNK_BYTES: usize = 64 << 10;
+/// The window of the stream to a peer. Its writer waits for a round trip after each, which at
+/// 100 Gbit/s and 20 µs costs about a tenth of the rate.
+const STREAM_BUFFER_BYTES: usize = 2 << 20;
+/// Limit of the registered memory of all streams: enough for 60 of them.
+const STREAMS_BYTES_MAX: usize = 256 << 20;
 /// Maximum duration of `park`: peers check that this event loop turns.
 const PARK_MAX: Duration = Duration::from_secs(1);
 
@@ -91,15 +96,20 @@ impl RdmaTransport {
     /// Opens the device, listens, and starts to dial the peers with lower IDs.
     ///
     /// # Errors
-    /// [`StartError`]. A port that is down is not an error: channels use TCP until it comes up.
+    /// [`StartError`]. A missing device, or a port that is down, is not an error: channels use TCP
+    /// meanwhile.
     pub fn bind(library: &Library, options: RdmaOptions) -> Result<Self, StartError> {
         let RdmaOptions { tcp, adapter } = options;
         let stall_timeout = adapter.stall_timeout();
         let hardware = Hardware::open(library, &adapter)?;
 
         let StreamOptions { local, listen, peers, cluster, secret, tls } = tcp;
-        let connect = hardware.get().map(|open| open.adapter.stream_options()).unwrap_or_default();
-        let options = EndpointOptions { connect, ..EndpointOptions::default() };
+        let options = EndpointOptions {
+            stream: stream::StreamOptions { buffer_bytes: STREAM_BUFFER_BYTES },
+            connect: adapter.stream_options(),
+            registered_bytes_max: STREAMS_BYTES_MAX,
+            ..EndpointOptions::default()
+        };
         let endpoint = Endpoint::start(library, options).map_err(BindError::Poll)?;
         let listen = Box::new(Carriers::new(Tcp::bind(listen)?, endpoint));
         let options = StreamOptions { local, listen, peers, cluster, secret, tls };
@@ -178,7 +188,7 @@ impl RdmaTransport {
         self.tcp.statistics()
     }
 
-    /// The device in use; `None` after it was lost, until it is back.
+    /// The device in use; `None` while there is none.
     #[must_use]
     pub fn adapter(&self) -> Option<&Adapter> {
         self.hardware.get().map(|open| &*open.adapter)
@@ -214,7 +224,9 @@ impl RdmaTransport {
                     let reason = format!("a completion queue of {device} overran");
                     self.fail_links(&reason, |_| true);
                 }
-                AsyncEvent::Fatal => self.lose_device(&device, now),
+                AsyncEvent::Fatal => {
+                    self.close_device(&format!("{device} was reset or removed"), now)
+                }
                 AsyncEvent::PortUp(port) => {
                     tracing::info!(device, port, "port is up");
                     self.retry_rdma_soon(now);
@@ -243,17 +255,16 @@ impl RdmaTransport {
         }
     }
 
-    /// Releases everything on the device after a fatal event, and closes it.
-    fn lose_device(&mut self, device: &str, now: Instant) {
-        let reason = format!("{device} was reset or removed");
-        tracing::warn!(device, "RDMA device lost: data channels use TCP until it is back");
-        self.fail_links(&reason, |_| true);
+    /// Releases everything on the device, and closes it.
+    fn close_device(&mut self, reason: &str, now: Instant) {
+        tracing::warn!(reason, "RDMA device lost: data channels use TCP until it is back");
+        self.fail_links(reason, |_| true);
         for peer in &mut self.peers {
             peer.registering = None;
             if let Some(negotiation) = peer.negotiation_mut() {
                 // The expired deadline ends the negotiation, like every other failure.
                 negotiation.deadline = now;
-                peer.last_error.clone_from(&reason);
+                reason.clone_into(&mut peer.last_error);
             }
         }
 
@@ -265,8 +276,11 @@ impl RdmaTransport {
         self.full_poll = true;
     }
 
-    /// Opens a lost device again when it is back.
+    /// Opens the device that has the address, if that is not the open one.
     fn reopen_device(&mut self, now: Instant) {
+        if self.adapter().is_some_and(Adapter::has_lost_address) {
+            self.close_device("the address has moved to another RDMA device", now);
+        }
         if !self.hardware.reopen(&self.tasks, now) {
             return;
         }

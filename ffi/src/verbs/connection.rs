@@ -42,8 +42,8 @@ pub struct ConnectOptions {
     /// Retransmissions to a peer that has posted no receive, up to 6. The default, 7, is no limit.
     pub receiver_retries: u8,
     /// Traffic class of the packets; on Ethernet the DSCP and ECN bits. The dialer's applies to
-    /// both directions. By default 0.
-    pub traffic_class: u8,
+    /// both directions. By default that of the host: `default_roce_tos` of `rdma_cm`.
+    pub traffic_class: Option<u8>,
 }
 
 impl Default for ConnectOptions {
@@ -52,7 +52,7 @@ impl Default for ConnectOptions {
             timeout: 14,
             retries: RETRIES_MAX,
             receiver_retries: RETRY_FOREVER,
-            traffic_class: 0,
+            traffic_class: None,
         }
     }
 }
@@ -133,7 +133,9 @@ impl Library {
     ) -> Result<Route, VerbsError> {
         let resolve = || {
             let mut id = CmId::new(self)?;
-            id.set_traffic_class(options.traffic_class)?;
+            if let Some(class) = options.traffic_class {
+                id.set_traffic_class(class)?;
+            }
             id.resolve_address(from.map(|from| (from, 0).into()), to, deadline)?;
             id.expect(&[cm::RDMA_CM_EVENT_ADDR_RESOLVED], deadline)?;
             id.resolve_route(deadline)?;

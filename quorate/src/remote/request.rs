@@ -51,9 +51,8 @@ pub struct ClientOptions {
     /// Over RDMA and shared memory, the client's thread polls for this long after each request and
     /// reply, which saves a wake-up. 100 µs by default.
     pub spin: Duration,
-    /// Traffic class of the packets over RDMA, in both directions. 0 by default. On a lossless RoCE
-    /// fabric, set that of the replicas, whose default is 106.
-    pub traffic_class: u8,
+    /// Traffic class of the packets over RDMA, in both directions. By default that of the host.
+    pub traffic_class: Option<u8>,
     /// The secret of the cluster ([`crate::Builder::secret`]), if it has one. A process that has it
     /// could also act as a replica.
     pub secret: Option<crate::Secret>,
@@ -74,7 +73,7 @@ impl ClientOptions {
             session_idle: Duration::from_secs(600),
             network: ClientNetwork::Tcp,
             spin: quorate_replica::SPIN,
-            traffic_class: 0,
+            traffic_class: None,
             secret: None,
             #[cfg(feature = "tls")]
             tls: None,

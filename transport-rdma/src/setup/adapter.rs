@@ -32,10 +32,6 @@ const INLINE_BYTES: [u32; 5] = [512, 256, 128, 64, 32];
 /// Completions beyond those of the requests in flight.
 const SPARE_COMPLETIONS: u32 = 8;
 
-/// Default traffic class with RoCE v2: DSCP 26, capable of ECN. Fabrics usually put this class on
-/// the lossless priority; UCX has the same default.
-pub const ROCE_TRAFFIC_CLASS: u8 = 106;
-
 /// Selection of the device, port and address. `None` selects one automatically.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct AdapterOptions {
@@ -49,8 +45,7 @@ pub struct AdapterOptions {
     pub address: Option<IpAddr>,
     /// Time limit for a request, after which the connection epoch ends. By default 1 s.
     pub stall: Option<Duration>,
-    /// Traffic class of the packets: the DSCP, and 2 bits for ECN. By default
-    /// [`ROCE_TRAFFIC_CLASS`] with RoCE, or else 0.
+    /// Traffic class of the packets: the DSCP, and 2 bits for ECN. By default that of the host.
     pub traffic_class: Option<u8>,
     /// Whether the fence must be proved before the device is used.
     #[doc(hidden)]
@@ -60,6 +55,22 @@ pub struct AdapterOptions {
 impl AdapterOptions {
     pub(crate) fn stall_timeout(&self) -> Duration {
         self.stall.unwrap_or(STALL_TIMEOUT)
+    }
+
+    /// The retry policy and traffic class of the data channels.
+    pub(crate) fn connect_options(&self) -> ConnectOptions {
+        ConnectOptions { receiver_retries: RETRIES, ..self.stream_options() }
+    }
+
+    /// The same for streams. They have no credits for their receives, and so no limit for the
+    /// repetition of a request that finds none.
+    pub(crate) fn stream_options(&self) -> ConnectOptions {
+        ConnectOptions {
+            timeout: self.timeout(),
+            retries: RETRIES,
+            traffic_class: self.traffic_class,
+            ..ConnectOptions::default()
+        }
     }
 
     fn timeout(&self) -> u8 {
@@ -79,6 +90,9 @@ pub struct Adapter {
     options: AdapterOptions,
     /// Whether the driver fails requests with inline data.
     inline_fails: AtomicBool,
+    /// The address by which this device was selected. `None` if it was selected by its name.
+    selected_by: Option<IpAddr>,
+    has_lost_address: AtomicBool,
 }
 
 impl Adapter {
@@ -94,9 +108,16 @@ impl Adapter {
         };
         let domain = device.protection_domain()?;
         let channel = device.channel()?;
-        let inline_fails = AtomicBool::new(false);
-        let options = AdapterOptions { device: Some(device.name().to_owned()), ..options.clone() };
-        Ok(Self { library: library.clone(), device, domain, channel, options, inline_fails })
+        Ok(Self {
+            library: library.clone(),
+            options: AdapterOptions { device: Some(device.name().to_owned()), ..options.clone() },
+            device,
+            domain,
+            channel,
+            inline_fails: AtomicBool::new(false),
+            selected_by: options.address.filter(|_| options.device.is_none()),
+            has_lost_address: AtomicBool::new(false),
+        })
     }
 
     /// The options, with the name of the selected device.
@@ -169,6 +190,14 @@ impl Adapter {
     /// [`VerbsError::PortDown`] or [`VerbsError::NoAddress`].
     pub fn listen(&self) -> Result<Listener, VerbsError> {
         let device = self.device.name().to_owned();
+        if let Some(address) = self.selected_by
+            && self.library.listen((address, 0).into()).is_ok_and(|it| self.is_on_other_device(&it))
+        {
+            self.has_lost_address.store(true, Ordering::Relaxed);
+            let why = format!("{address} has moved to another device");
+            return Err(VerbsError::NoAddress { device, why });
+        }
+
         let number = self.options.port.or_else(|| selection::active_port(&self.device));
         let port = self.device.port(number.unwrap_or(1))?;
         if let PortState::Other(state) = port.state {
@@ -193,23 +222,14 @@ impl Adapter {
             && self.device.port(number).is_ok_and(|port| port.state == PortState::Active)
     }
 
-    /// The retry policy and traffic class of the streams for messages.
-    pub(crate) fn stream_options(&self) -> ConnectOptions {
-        let options = self.connect_options(self.options.port.unwrap_or(1)).unwrap_or_default();
-        // A stream has no credits for its receives.
-        ConnectOptions { receiver_retries: ConnectOptions::default().receiver_retries, ..options }
+    /// Whether the address of the options has been found on another device, which should be used
+    /// instead of this one.
+    pub(crate) fn has_lost_address(&self) -> bool {
+        self.has_lost_address.load(Ordering::Relaxed)
     }
 
-    /// The retry policy and traffic class of connections through `port`.
-    pub(crate) fn connect_options(&self, port: u8) -> Result<ConnectOptions, VerbsError> {
-        let is_roce = self.device.port(port)?.ethernet && !self.device.is_iwarp();
-        let default_class = if is_roce { ROCE_TRAFFIC_CLASS } else { 0 };
-        Ok(ConnectOptions {
-            timeout: self.options.timeout(),
-            retries: RETRIES,
-            receiver_retries: RETRIES,
-            traffic_class: self.options.traffic_class.unwrap_or(default_class),
-        })
+    fn is_on_other_device(&self, listener: &Listener) -> bool {
+        listener.device_name().is_some_and(|name| name != self.device.name())
     }
 }
 

@@ -14,7 +14,7 @@ use quorate_ffi::verbs::{
     NewQueuePair, QueuePair, VerbsError,
 };
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Weak;
 use std::time::{Duration, Instant};
 
@@ -45,6 +45,7 @@ pub(crate) struct End {
     pub(crate) connection: Connection,
     pub(crate) queue: CompletionQueue,
     pub(crate) mailbox: MemoryRegion,
+    pub(crate) address: IpAddr,
     pub(crate) port: u8,
     pub(crate) message_bytes: usize,
     pub(crate) is_iwarp: bool,
@@ -75,15 +76,15 @@ impl NewEnd {
     pub(crate) fn connect(self, adapter: &Adapter, with: &Rendezvous) -> Result<End, VerbsError> {
         let Self { pair, queue, mailbox, mut listener } = self;
         let port = listener.device_port();
-        let options = adapter.connect_options(port)?;
+        let options = adapter.options().connect_options();
+        let address = listener.local_addr().ip();
         let nonce = with.attempt.mine.to_le_bytes();
 
         let (pair, connection) = match with.role {
             Role::Dialer => {
-                let from = listener.local_addr().ip();
                 drop(listener);
                 let route =
-                    adapter.library().resolve(Some(from), with.peer, options, with.deadline)?;
+                    adapter.library().resolve(Some(address), with.peer, options, with.deadline)?;
                 let pair = post_receives(route.init(pair)?, &mailbox)?;
                 let connected = route.connect(pair, &nonce, with.deadline)?;
                 if !with.is_nonce_of_peer(connected.1.private_data()) {
@@ -105,7 +106,7 @@ impl NewEnd {
 
         let message_bytes = adapter.device().port(port)?.message_bytes as usize;
         let is_iwarp = adapter.device().is_iwarp();
-        Ok(End { pair, connection, queue, mailbox, port, message_bytes, is_iwarp })
+        Ok(End { pair, connection, queue, mailbox, address, port, message_bytes, is_iwarp })
     }
 }
 

@@ -1,6 +1,7 @@
-//! The RDMA device of a transport. It can be lost while the transport runs, by a firmware update, a
-//! driver reload, a PCI error or the removal of a virtual function. It is then closed, and opened
-//! again when it is back.
+//! The RDMA device of a transport. Being without one is an ordinary state. A device can be missing
+//! at the start, as after a kernel update without its driver. It can be lost by a firmware update,
+//! a driver reload, a PCI error or the removal of a virtual function. And a bond can move the
+//! address to another device. Each attempt to open one selects it anew.
 
 use crate::peer::{RETRY_MAX, RETRY_MIN};
 use crate::proof::{self, FenceProof};
@@ -52,7 +53,15 @@ impl Open {
 
 impl Hardware {
     pub(crate) fn open(library: &Library, options: &AdapterOptions) -> Result<Self, StartError> {
-        let open = Open::new(library, options)?;
+        let (state, last_error) = match Open::new(library, options) {
+            Ok(open) => (State::Open(open), String::new()),
+            Err(error) if error.is_absence() => {
+                tracing::warn!(%error, "no RDMA device: channels use TCP until there is one");
+                (State::Lost { retry_at: Instant::now() + RETRY_MIN }, error.to_string())
+            }
+            Err(error) => return Err(error),
+        };
+
         // What returns after a reset can be another card, or have other firmware.
         let fence_proof = match options.fence_proof {
             FenceProof::NotRequired => FenceProof::NotRequired,
@@ -60,11 +69,10 @@ impl Hardware {
         };
         Ok(Self {
             library: library.clone(),
-            // A device of another name would be in another network.
-            options: AdapterOptions { fence_proof, ..open.adapter.options().clone() },
-            state: State::Open(open),
+            options: AdapterOptions { fence_proof, ..options.clone() },
+            state,
             retry_after: RETRY_MIN,
-            last_error: String::new(),
+            last_error,
             inline_failed: false,
         })
     }
@@ -86,10 +94,9 @@ impl Hardware {
 
     /// Why there is no device.
     pub(crate) fn reason_of_loss(&self) -> String {
-        let reason = "the RDMA device was lost and is not back yet";
         match self.last_error.as_str() {
-            "" => reason.to_owned(),
-            error => format!("{reason}: {error}"),
+            "" => "the RDMA device was lost and is not back yet".to_owned(),
+            error => error.to_owned(),
         }
     }
 
@@ -135,7 +142,7 @@ impl Hardware {
         };
 
         if failure != self.last_error {
-            tracing::warn!(reason = failure, "the lost RDMA device is not back");
+            tracing::warn!(reason = failure, "there is still no RDMA device");
             self.last_error = failure;
         }
         self.retry_after = (self.retry_after * 2).min(RETRY_MAX);

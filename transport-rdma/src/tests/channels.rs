@@ -2,10 +2,10 @@
 
 use super::{A, B, DEADLINE, Pair, REGION, Running, endpoints, options};
 use crate::diagnosis::diagnose_with;
-use crate::{ROCE_TRAFFIC_CLASS, RdmaTransport, StartError};
+use crate::{RdmaTransport, StartError};
 use bytes::Bytes;
 use quorate_cards::fake::{Fabric, Live, Partition, Service};
-use quorate_cards::profiles::{MLX5_INFINIBAND, PROFILES, SIW};
+use quorate_cards::profiles::{PROFILES, SIW};
 use quorate_ffi::verbs::VerbsError;
 use quorate_transport::{Event, Level, PostError, RegionError, RegionId, Transport};
 use std::time::{Duration, Instant};
@@ -280,9 +280,10 @@ fn errors_of_bind_grant_and_write_name_the_remedy() {
     let fabric = Fabric::new(1);
     let mut wrong = options(fabric, A, &[B]);
     wrong.adapter.device = Some("mlx5_9".into());
-    let refused = RdmaTransport::bind(&Fabric::library(), wrong).unwrap_err();
+    let refused = crate::connected(&Fabric::library(), &wrong.adapter, 2).unwrap_err();
     assert!(matches!(&refused, StartError::Verbs(VerbsError::UnknownDevice { .. })), "{refused}");
     assert!(refused.to_string().contains(fabric.name()), "the devices are not listed: {refused}");
+    assert!(RdmaTransport::bind(&Fabric::library(), wrong).unwrap().adapter().is_none());
 
     fabric.refuse_memory(true);
     let refused = RdmaTransport::bind(&Fabric::library(), options(fabric, A, &[B])).unwrap_err();
@@ -442,13 +443,9 @@ fn a_slow_connection_does_not_delay_the_transport() {
 
 #[test]
 fn connections_have_the_configured_service() {
-    let roce = Service { traffic_class: ROCE_TRAFFIC_CLASS };
     let fabric = Fabric::new(1);
     let _pair = Pair::carried_by(fabric, "rdma");
-    assert_eq!(fabric.services(), [roce; 4], "both ends of both channels");
-    let fabric = Fabric::with_profile(1, MLX5_INFINIBAND);
-    let _pair = Pair::carried_by(fabric, "rdma");
-    assert_eq!(fabric.services(), [Service::default(); 4]);
+    assert_eq!(fabric.services(), [Service::default(); 4], "that of the host, for both channels");
 
     let fabric = Fabric::new(1);
     let mut adapter = options(fabric, A, &[]).adapter;

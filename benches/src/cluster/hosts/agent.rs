@@ -272,7 +272,7 @@ impl Running {
         let mut options = ClientOptions::new([address.to_string()]);
         options.secret = Some(Secret::new(self.setup.secret));
         options.network = if uses_rdma { ClientNetwork::Rdma } else { ClientNetwork::Tcp };
-        options.traffic_class = self.setup.traffic_class.unwrap_or_default();
+        options.traffic_class = self.setup.traffic_class;
         if self.setup.polls {
             options.spin = SPIN;
         }

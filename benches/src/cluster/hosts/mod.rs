@@ -65,7 +65,7 @@ pub(crate) struct HostsArgs {
     /// Minimum election timeout in milliseconds, up to 5000. Raise it for hosts that pause.
     #[arg(long, default_value_t = 200, value_parser = value_parser!(u64).range(1..=5_000))]
     election_ms: u64,
-    /// Traffic class of the RDMA packets [default: 106 between replicas with RoCE, otherwise 0].
+    /// Traffic class of the RDMA packets [default: that of each host].
     #[arg(long, value_name = "CLASS")]
     traffic_class: Option<u8>,
 }
