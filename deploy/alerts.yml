@@ -49,6 +49,14 @@ groups:
           summary: "{{ $labels.instance }} has no connection to replica {{ $labels.peer }}."
           action: Check the replica, its `peer` address and the network.
 
+      - alert: QuorateCarrierFallback
+        expr: quorate_peer_carrier_fallback == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reaches replica {{ $labels.peer }} over TCP instead of RDMA."
+          action: Run `quorate status`, which shows the reason, and `quorate doctor` on both hosts.
+
       - alert: QuorateFrequentElections
         expr: increase(quorate_leader_changes_total[10m]) > 5
         labels: {severity: warning}

@@ -78,3 +78,17 @@ tests:
             exp_annotations:
               summary: Replicated time is 3600 seconds ahead of the clocks, so keys expire early.
               action: Check that the clocks are right, then run `quorate reset-time`.
+
+  - name: a link that stays on TCP, and not one that returns to RDMA
+    interval: 1m
+    input_series:
+      - {series: 'quorate_peer_carrier_fallback{instance="a", peer="2"}', values: 1x5}
+      - {series: 'quorate_peer_carrier_fallback{instance="a", peer="3"}', values: 1 1 0x3}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: QuorateCarrierFallback
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a, peer: "2"}
+            exp_annotations:
+              summary: a reaches replica 2 over TCP instead of RDMA.
+              action: Run `quorate status`, which shows the reason, and `quorate doctor` on both hosts.

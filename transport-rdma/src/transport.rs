@@ -678,6 +678,8 @@ impl Transport for RdmaTransport {
         LinkStatus {
             data_up: entry.announced && !matches!(entry.channel, DataChannel::Down),
             carrier: if link.is_some() { self.medium } else { "tcp" },
+            control_carrier: if self.messages_use_rdma(peer) { self.medium } else { "tcp" },
+            configured_carrier: self.medium,
             queued_bytes: tcp.queued_bytes + link.map_or(0, Link::queued_bytes),
             last_error: if entry.last_error.is_empty() {
                 tcp.last_error

@@ -211,6 +211,8 @@ impl Peer {
             control_up: up(Channel::Control),
             data_up: up(Channel::Data),
             carrier,
+            control_carrier: carrier,
+            configured_carrier: carrier,
             queued_bytes: connections.map(Connection::queued_bytes).sum(),
             reconnects: self.reconnects,
             last_error: self.last_error.clone(),

@@ -229,14 +229,29 @@ pub struct LinkStatus {
     pub control_up: bool,
     /// Whether the data channel is up.
     pub data_up: bool,
-    /// The carrier: "tcp", "rdma", "shm", "memory", or the name that a custom network chooses.
+    /// The carrier of the data channel: "tcp", "rdma", "shm", "memory", or the name that a custom
+    /// network chooses.
     pub carrier: &'static str,
+    /// The carrier of the control channel.
+    pub control_carrier: &'static str,
+    /// The carrier that both channels should have. Empty if the transport has no fallback.
+    pub configured_carrier: &'static str,
     /// Bytes in the send queues.
     pub queued_bytes: usize,
     /// The number of times a channel was rebuilt after a failure.
     pub reconnects: u64,
     /// The last failure; empty if there was none.
     pub last_error: String,
+}
+
+impl LinkStatus {
+    /// Whether a channel is up, but not on the configured carrier. `last_error` has the reason.
+    #[must_use]
+    pub fn is_fallback(&self) -> bool {
+        let differs =
+            |carrier| !self.configured_carrier.is_empty() && carrier != self.configured_carrier;
+        self.data_up && differs(self.carrier) || self.control_up && differs(self.control_carrier)
+    }
 }
 
 /// The transport of one replica, for use by one thread. Only `park` blocks.

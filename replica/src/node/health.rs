@@ -4,7 +4,7 @@ use super::Phase;
 use super::checkpoints::Checkpoints;
 use super::divergence::Agreement;
 use super::parts::Parts;
-use crate::status::{Availability, Problem};
+use crate::status::{Availability, PeerStatus, Problem};
 use quorate_consensus::{BootstrapRecord, Nanos, Paxos};
 
 /// Clock skew that is reported as a problem. Rows can be late by some seconds during an overload.
@@ -177,6 +177,13 @@ pub(super) fn may_stop_commands(problem: &Problem) -> bool {
             | NotMember
             | NoCommit { .. }
     )
+}
+
+/// The first link that is not on its configured carrier. Any other problem is more important.
+pub(super) fn carrier_problem(peers: &[PeerStatus]) -> Option<Problem> {
+    let PeerStatus { node, link, .. } = peers.iter().find(|peer| peer.link.is_fallback())?;
+    let configured = link.configured_carrier.to_owned();
+    Some(Problem::CarrierFallback { peer: *node, configured, cause: link.last_error.clone() })
 }
 
 fn is_learner(core: &Paxos) -> bool {

@@ -1,6 +1,7 @@
 //! The status of a replica.
 
 use super::environment::Environment;
+use super::health::carrier_problem;
 use super::{Node, Phase};
 use crate::options::NodeOptions;
 use crate::status::stages::{Stage, Stages};
@@ -224,6 +225,7 @@ impl Node {
             status.digest = self.digest();
         }
         status.peers = self.parts.links.peers().map(|peer| self.peer_status(peer)).collect();
+        status.problem = status.problem.or_else(|| carrier_problem(&status.peers));
         status
     }
 

@@ -214,6 +214,10 @@ pub(super) struct LinkForm {
     data_up: bool,
     #[serde(deserialize_with = "carrier")]
     carrier: Name,
+    #[serde(deserialize_with = "carrier")]
+    control_carrier: Name,
+    #[serde(deserialize_with = "carrier")]
+    configured_carrier: Name,
     queued_bytes: usize,
     reconnects: u64,
     last_error: String,
@@ -222,7 +226,7 @@ pub(super) struct LinkForm {
 /// The name of a transport of this repository, or `other`.
 fn carrier<'de, D: Deserializer<'de>>(from: D) -> Result<&'static str, D::Error> {
     let name = String::deserialize(from)?;
-    let mut known = ["tcp", "rdma", "shm", "memory"].into_iter();
+    let mut known = ["", "tcp", "rdma", "shm", "memory"].into_iter();
     Ok(known.find(|known| *known == name).unwrap_or("other"))
 }
 

@@ -103,6 +103,12 @@ impl Page {
         });
         family(
             Kind::Gauge,
+            "quorate_peer_carrier_fallback",
+            "1 if a channel to the peer uses TCP instead of RDMA or shared memory.",
+            |peer| flag(peer.link.is_fallback()),
+        );
+        family(
+            Kind::Gauge,
             "quorate_peer_lag_slots",
             "Slots that the peer has not accepted yet; 0 unless this replica leads.",
             |peer| peer.lag.unwrap_or(0) as f64,

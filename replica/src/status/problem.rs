@@ -280,6 +280,16 @@ pub enum Problem {
         .ahead_ms / 1_000
     )]
     TimeAhead { ahead_ms: u64 },
+    #[error(
+        "the link to replica {peer} uses tcp instead of {configured}, and returns by itself when \
+         that works: {cause}"
+    )]
+    CarrierFallback {
+        #[serde(with = "json")]
+        peer: NodeId,
+        configured: String,
+        cause: String,
+    },
 
     /// In the status of a replica that runs another version: a problem that this one lacks.
     #[error("{text}")]
@@ -306,6 +316,7 @@ impl Problem {
                 | LeasesSuspended
                 | ClockSkew { .. }
                 | TimeAhead { .. }
+                | CarrierFallback { .. }
         )
     }
 }

@@ -158,6 +158,7 @@ pub(super) mod tests {
                 "votes": true, "log_failed": false,
                 "link": {
                     "control_up": is_up, "data_up": is_up, "carrier": "rdma", "queued_bytes": 0,
+                    "control_carrier": "rdma", "configured_carrier": "rdma",
                     "reconnects": 0, "last_error": "",
                 },
             })

@@ -482,6 +482,8 @@ impl State {
             control_up: up(Channel::Control),
             data_up: up(Channel::Data),
             carrier: "memory",
+            control_carrier: "memory",
+            configured_carrier: "memory",
             queued_bytes: link
                 .channels
                 .iter()
