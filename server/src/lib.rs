@@ -20,9 +20,8 @@
 //! library, and a server without RDMA in its configuration never loads libibverbs. In the library
 //! `quorate` it is disabled by default, so that applications choose whether to include the code.
 //!
-//! A server with `transport = "rdma"` does not start if libibverbs is missing or the device name is
-//! wrong, because these are configuration errors. If only a port is down, the server starts and
-//! uses TCP until the port is up.
+//! A server with `transport = "rdma"` does not start if libibverbs is missing, which is an error of
+//! the installation. Without its device, or while a port is down, it uses TCP and reports that.
 #![forbid(unsafe_code)]
 
 #[macro_use]
