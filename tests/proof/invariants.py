@@ -68,8 +68,7 @@ def nodes(invariants):
             vote_is_promised=every(lambda n: y.accepted_ballot(n) <= y.promised(n)),
             only_damage_loses=every(lambda n, s: Or(y.damaged(n), y.lost(n, s) == NONE)),
             only_the_passive_have_rings=every(lambda n: If(
-                y.passive(n), volatile(n), And(Not(y.writable(n)), y.written(n) == ZERO))),
-            memory_is_not_damaged=every(lambda n: when(volatile(n), Not(y.damaged(n)))))
+                y.passive(n), volatile(n), And(Not(y.writable(n)), y.written(n) == ZERO))))
 
     @invariants("positions", "leaderships", "accepted_prefix")
     def entries(y):

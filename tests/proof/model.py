@@ -488,6 +488,21 @@ def passive_follower(system, y):
         do.put("passive", (n,), False)
         do.put("written", (n,), ZERO)
 
+    @system.action
+    def reset_card(do, n):
+        """The card loses the writes that it has acknowledged and not placed yet. The follower
+        cannot tell whether there were any, so it counts them as lost entries of its log."""
+        do.need("fault", y.passive(n))
+        if do.obeys("B9"):
+            do.put("damaged", (n,), True)
+            do.put("lost", (n,), lambda s: If(
+                And(y.led(y.promised(n)), ZERO < s, s <= y.written(n)),
+                larger(y.lost(n, s), y.promised(n)), y.lost(n, s)))
+            do.put("reading", (), lambda r, m: And(m != n, y.reading(r, m)))
+        do.put("passive", (n,), False)
+        do.put("writable", (n,), False)
+        do.put("written", (n,), ZERO)
+
 
 def reads(system, y):
     @system.action

@@ -336,6 +336,13 @@ class Replay:
         self.step("revoke", n)
         self.step("finish_fence", n)
 
+    def on_writes_lost(self, n):
+        """The leader may have counted any of its records, and may learn of that later."""
+        y, b = self.y, self.y.promised[n]
+        if y.led[b]:
+            self.step("complete_write", n, b, y.last[b])
+        self.step("reset_card", n)
+
     # Reads. Each leader of the model confirms a read as early as it may.
 
     def on_read(self, n, ticket):
@@ -363,7 +370,8 @@ class Replay:
                 self.step("answer_ping", n, b, r)
                 q = self.group(y.answered[r, :, b] | y.leased[:, b] & ~y.released[b])
                 if not self.attempt("confirm_read", n, b, r, q) and y.damaged[reader]:
-                    self.step("report_last_slot", reader, b, r)
+                    if y.reading[r, reader]:
+                        self.step("report_last_slot", reader, b, r)
 
     def quorum_test(self, n):
         """Whether some nodes and the leader n are a quorum for its first open slot."""

@@ -1,9 +1,12 @@
-//! Fence test: does a write land after a fence has returned?
+//! Fence test: does a write land after a fence has returned, or is a completed one missing?
 //!
 //! A writer keeps several large writes to a region in flight. The owner revokes its access, copies
 //! the region when the call returns, and compares it again later. Every changed byte landed late.
 //! Deregistration must show none. The control experiment, without a fence, shows that the test
 //! detects late writes.
+//!
+//! The first byte of each write is its number. So the first copy also shows whether the last write
+//! that the writer saw complete was in memory when the fence returned.
 
 use crate::{Adapter, AdapterOptions};
 use quorate_ffi::memory::SharedMemory;
@@ -46,6 +49,8 @@ pub struct Finding {
     pub rounds: u32,
     /// Rounds in which bytes changed after the fence had returned.
     pub late: u32,
+    /// Rounds in which a completed write was not in memory when the fence returned.
+    pub lost: u32,
     /// Rounds in which the fence interrupted a write.
     pub torn: u32,
     /// Rounds in which the writer received an error.
@@ -63,7 +68,7 @@ pub fn run(
     bytes: usize,
     rounds: u32,
 ) -> Result<Finding, VerbsError> {
-    let mut finding = Finding { fence, bytes, rounds: 0, late: 0, torn: 0, rejected: 0 };
+    let mut finding = Finding { fence, bytes, rounds: 0, late: 0, lost: 0, torn: 0, rejected: 0 };
     let mut random = Randomness::new(0x5eed);
     let ends = (Adapter::open(library, options)?, Adapter::open(library, options)?);
 
@@ -132,7 +137,10 @@ fn round(
             if running {
                 finding.rounds += 1;
                 finding.late += u32::from(before != after);
-                finding.torn += u32::from(before.iter().any(|byte| *byte != before[0]));
+                // Only the writes that were still in flight can have overwritten it.
+                let ahead = before[0].wrapping_sub(completed.load(Ordering::Acquire) as u8);
+                finding.lost += u32::from(usize::from(ahead) > WRITES_IN_FLIGHT);
+                finding.torn += u32::from(before[1..].iter().any(|byte| *byte != before[1]));
             }
             running && rejected
         })
@@ -165,6 +173,7 @@ fn write(
     while !target.stop.load(Ordering::Acquire) && !rejected {
         if posted - done < WRITES_IN_FLIGHT as u64 {
             let piece = posted as usize % WRITES_IN_FLIGHT * target.bytes;
+            source.memory().copy_in(piece, &[(posted + 1) as u8]);
             let mut chain = poster.begin();
             chain.write(posted, target.to, &[source.source(piece, target.bytes)], None);
             chain.signal_last();

@@ -25,7 +25,7 @@ const ROUNDS_MIN: u32 = PROOF_ROUNDS / 2;
 /// Name of the file that stores a proof.
 pub const PROOF_FILE: &str = "fence.proof";
 /// Version of the test. A proof of another version is invalid.
-const VERSION: u32 = 2;
+const VERSION: u32 = 3;
 
 /// Whether the fence of a device must be proved before the device is used.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -67,6 +67,20 @@ pub enum ProofError {
         rounds: u32,
         /// Length of the writes in bytes.
         bytes: usize,
+    },
+    /// Completed writes were missing after the fence.
+    #[error(
+        "the fence of {device} loses writes: in {lost} of {rounds} rounds, a write that had \
+         completed was not in memory when ibv_dereg_mr returned. This device cannot have passive \
+         followers: use active followers"
+    )]
+    Lost {
+        /// Name of the device.
+        device: String,
+        /// Rounds with lost writes.
+        lost: u32,
+        /// Rounds run.
+        rounds: u32,
     },
     /// Too few rounds had writes in flight.
     #[error(
@@ -146,7 +160,7 @@ pub(crate) fn prove_in(
         judge(device, &found)?;
         rounds += found.rounds;
     }
-    tracing::info!(device, %address, rounds, "fence test passed: no write landed after the fence");
+    tracing::info!(device, %address, rounds, "fence test passed: no write was late or lost");
 
     if let Some(directory) = directory {
         // Not synced: a torn file is invalid, and a lost one only costs another test.
@@ -177,10 +191,12 @@ fn store_error(directory: &Path, source: io::Error) -> ProofError {
 }
 
 pub(crate) fn judge(device: &str, found: &Finding) -> Result<(), ProofError> {
-    let Finding { bytes, rounds, late, .. } = *found;
+    let Finding { bytes, rounds, late, lost, .. } = *found;
     let device = device.to_owned();
     if late > 0 {
         Err(ProofError::Late { device, late, rounds, bytes })
+    } else if lost > 0 {
+        Err(ProofError::Lost { device, lost, rounds })
     } else if rounds < ROUNDS_MIN {
         Err(ProofError::Idle { device, rounds, asked: PROOF_ROUNDS })
     } else {

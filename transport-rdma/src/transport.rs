@@ -67,6 +67,8 @@ pub struct RdmaTransport {
     /// Name of what carries the data channels, beside TCP.
     medium: &'static str,
     stall_timeout: Duration,
+    /// See [`Transport::device_resets`].
+    device_resets: u64,
     pub(crate) statistics: Statistics,
 
     /// Events for the next poll.
@@ -130,6 +132,7 @@ impl RdmaTransport {
             hardware,
             medium: library.medium(),
             stall_timeout,
+            device_resets: 0,
             statistics: Statistics::default(),
 
             events: Vec::new(),
@@ -225,7 +228,8 @@ impl RdmaTransport {
                     self.fail_links(&reason, |_| true);
                 }
                 AsyncEvent::Fatal => {
-                    self.close_device(&format!("{device} was reset or removed"), now)
+                    self.device_resets += 1;
+                    self.close_device(&format!("{device} was reset or removed"), now);
                 }
                 AsyncEvent::PortUp(port) => {
                     tracing::info!(device, port, "port is up");
@@ -279,6 +283,9 @@ impl RdmaTransport {
     /// Opens the device that has the address, if that is not the open one.
     fn reopen_device(&mut self, now: Instant) {
         if self.adapter().is_some_and(Adapter::has_lost_address) {
+            // The events of a closed device are not read, so a reset during the fences would go
+            // unnoticed.
+            self.device_resets += 1;
             self.close_device("the address has moved to another RDMA device", now);
         }
         if !self.hardware.reopen(&self.tasks, now) {
@@ -500,6 +507,13 @@ impl Transport for RdmaTransport {
 
     fn revoke(&mut self, region: RegionId, peer: NodeId) -> Result<(), RegionError> {
         self.revoke_grant(region, peer)
+    }
+
+    fn device_resets(&mut self) -> u64 {
+        // A fence also succeeds on a device that is gone, perhaps before any poll has seen the
+        // event. The kernel has queued that event by then.
+        self.process_device_events(Instant::now());
+        self.device_resets
     }
 
     fn copy_out(&self, region: RegionId, offset: usize, into: &mut [u8]) {

@@ -13,6 +13,7 @@
 //!   visible to its processor, or durable.
 //! * **TC4 Fence.** When [`Transport::revoke`] returns, the peer's grant no longer changes any byte
 //!   of the region, and every write that is ever reported to the peer as successful is visible.
+//!   The only exception is a reset of the device, which [`Transport::device_resets`] reports.
 //! * **TC5 Incarnations.** Bytes of an older incarnation are never valid in a newer one. They may
 //!   still arrive late and overwrite newer bytes: a writer must detect that a record is not
 //!   consumed.
@@ -335,6 +336,13 @@ pub trait Transport: Send {
     /// # Errors
     /// [`RegionError::Missing`].
     fn revoke(&mut self, region: RegionId, peer: NodeId) -> Result<(), RegionError>;
+
+    /// How often the device was reset or removed, which destroys writes that it has accepted and
+    /// not placed yet. After a revocation or the end of an epoch, the count includes every reset
+    /// that may have destroyed a write under that grant. It may take a system call.
+    fn device_resets(&mut self) -> u64 {
+        0
+    }
 
     /// Copies bytes from a region. Peers may write to it at the same time (contract TC2), so the
     /// caller must validate the copy.

@@ -119,7 +119,7 @@ impl Election<'_> {
             && self.state.eligibility.may_lead
             && self.state.is_quorum_connected()
             && !matches!(self.state.role, Role::Leader(_));
-        let counts = self.state.has_valid_votes() && !self.state.is_obsolete_for(commit_slot);
+        let counts = self.state.knows_all_votes() && !self.state.is_obsolete_for(commit_slot);
         let is_bound = self.reads.lease.binds(self.state.now, ballot, Ballot::ZERO);
 
         let has_leader = self.is_leader_alive();
@@ -256,7 +256,7 @@ impl Election<'_> {
         released: Ballot,
     ) {
         self.timers.election.observe_round(ballot.round);
-        if ballot.node != from || !self.state.has_valid_votes() {
+        if ballot.node != from || !self.state.knows_all_votes() {
             return;
         }
         let promised = self.state.acceptor.promised();

@@ -92,6 +92,14 @@ impl Paxos {
         self.fence.close(peer);
     }
 
+    /// `peer` lost its write access by a reset of the device, which may have destroyed writes that
+    /// it had acknowledged (rule B9). Must precede the end of the fence or of the epoch.
+    pub fn on_writes_lost(&mut self, peer: NodeId) {
+        if self.fence.is_counting(peer) {
+            self.repairer().on_writes_lost();
+        }
+    }
+
     /// The peer whose ring must be fenced now.
     ///
     /// *Fence rule*: if this returns a peer after an event, the caller revokes its write access,

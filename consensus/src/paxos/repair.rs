@@ -10,6 +10,10 @@
 //! voted for.
 //!
 //! The argument is in `docs/decisions/0019-a-repaired-log-votes-again.md`.
+//!
+//! A passive follower whose card was reset has lost the end of its log in the same sense (rule B9),
+//! and takes the same way back. Its own entries are all there, so it only gives no promise
+//! meanwhile. Its votes still count, and a leader can thus cure all of its followers at once.
 
 use super::catch_up::CatchUp;
 use super::learner::Learner;
@@ -44,6 +48,20 @@ impl Repairer<'_> {
             log.commit_slot,
             Word(&log.lost[..])
         );
+        self.begin(log);
+    }
+
+    /// See [`Paxos::on_writes_lost`](super::Paxos::on_writes_lost).
+    pub(super) fn on_writes_lost(&mut self) {
+        trace!(self.state.settings.trace, "writes_lost");
+        if self.state.eligibility.state_intact {
+            // An answer to an earlier question may predate these writes, so the repair starts anew.
+            self.begin(Repair { last: None, commit_slot: Slot::ZERO, lost: Vec::new() });
+            self.timers.leave_quiescence(self.state);
+        }
+    }
+
+    fn begin(&mut self, log: Repair) {
         self.state.eligibility.repair = Some(RepairState {
             log,
             promised: self.state.acceptor.promised(),
@@ -109,8 +127,9 @@ impl Repairer<'_> {
     fn finish_repair(&mut self) {
         trace!(self.state.settings.trace, "repaired");
         self.state.eligibility.repair = None;
-        self.state.eligibility.state_intact = true;
-        self.state.outbox.notify(Notice::LogRepaired);
+        if !core::mem::replace(&mut self.state.eligibility.state_intact, true) {
+            self.state.outbox.notify(Notice::LogRepaired);
+        }
         self.timers.restart_election_timer(self.state);
         self.state.peers.mark_rows_due();
     }
@@ -180,17 +199,28 @@ impl Repairer<'_> {
 }
 
 impl State {
-    /// Whether this replica will vote again when its log is repaired.
+    /// Whether this replica will take part in elections again when its log is repaired.
     #[must_use]
     pub fn is_repairing(&self) -> bool {
         self.eligibility.repair.is_some()
+    }
+
+    /// Whether a leader may have counted writes as votes that this replica lacks (rule B9).
+    #[must_use]
+    pub fn has_writes_in_doubt(&self) -> bool {
+        self.is_repairing() && self.eligibility.state_intact
+    }
+
+    /// Whether a promise of this replica would report all of its votes (rules A8 and B9).
+    pub(super) fn knows_all_votes(&self) -> bool {
+        self.has_valid_votes() && !self.is_repairing()
     }
 
     /// The slot from which a repair needs the entries of this replica's own log. Answer with
     /// [`Paxos::on_salvaged`](super::Paxos::on_salvaged) before any other event.
     #[must_use]
     pub fn next_to_salvage(&self) -> Option<Slot> {
-        let repair = self.eligibility.repair.as_ref()?;
+        let repair = self.eligibility.repair.as_ref().filter(|_| !self.has_writes_in_doubt())?;
         let next = self.acceptor.window.last().next();
         // As in a catch-up, memory is limited while the state machine lags.
         let is_full = self.acceptor.window.bytes() > self.settings.cache_bytes_max

@@ -222,7 +222,7 @@ impl State {
     pub(super) fn may_campaign(&self) -> bool {
         let Member { node, incarnation } = self.me();
         self.configurations.at(self.commit_slot.next()).votes(node, incarnation)
-            && self.has_valid_votes()
+            && self.knows_all_votes()
             && self.eligibility.may_lead
             && self.is_membership_history_complete()
     }

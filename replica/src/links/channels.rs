@@ -82,6 +82,8 @@ pub(super) struct Channels {
     pub(super) clock_offset: Option<i128>,
     /// Write access of the peer, if this replica is a passive follower.
     pub(super) grant: RingGrant,
+    /// [`Transport::device_resets`] before that grant.
+    pub(super) resets_before_grant: u64,
     /// Writes of this epoch that have not completed.
     pub(super) shipped: VecDeque<ShippedRecord>,
 }
@@ -145,6 +147,7 @@ impl Channels {
             clock_ms: None,
             clock_offset: None,
             grant: RingGrant::None,
+            resets_before_grant: 0,
             shipped: VecDeque::new(),
         })
     }

@@ -1,4 +1,4 @@
-//! Write access to the rings of a passive follower (rules B2 to B6).
+//! Write access to the rings of a passive follower (rules B2 to B6, and B9).
 //!
 //! A grant lasts for one epoch of the data channel. The leader may have counted any completed write
 //! as a vote, so the follower must not overlook one. Before it promises a higher ballot, it revokes
@@ -22,6 +22,7 @@ impl Links {
             return;
         };
 
+        self.channels[at].resets_before_grant = self.transport.device_resets();
         let granted = match self.transport.grant_for_epoch(region, peer) {
             Ok(()) => Ok(RingGrant::Epoch { reported: false }),
             // This epoch supports permanent grants only: the follower is active.
@@ -76,6 +77,7 @@ impl Links {
 
             if let Some(at) = self.channels.iter().position(|channels| channels.peer == owner) {
                 self.read_to_end(core, at, now);
+                self.report_lost_writes(core, at);
                 self.channels[at].grant = RingGrant::Fenced;
             }
             tracing::info!(peer = %owner, "the peer's ring is fenced and read");
@@ -109,6 +111,15 @@ impl Links {
         }
     }
 
+    /// After a fence: if the device was reset under the grant, the ring may lack writes that have
+    /// counted as votes (rule B9).
+    fn report_lost_writes(&mut self, core: &mut Paxos, at: usize) {
+        let channels = &self.channels[at];
+        if self.transport.device_resets() != channels.resets_before_grant {
+            core.on_writes_lost(channels.peer);
+        }
+    }
+
     /// The epoch of a data channel ended, and its grant with it. Reads what was written in it,
     /// before anything of the next epoch can arrive (rule B4).
     pub(crate) fn close_ring(&mut self, core: Option<&mut Paxos>, peer: NodeId, now: Nanos) {
@@ -124,6 +135,7 @@ impl Links {
             && grant == (RingGrant::Epoch { reported: true })
         {
             self.read_to_end(core, at, now);
+            self.report_lost_writes(core, at);
             core.on_ring_closed(peer);
         }
     }

@@ -120,6 +120,9 @@ impl Parts {
     /// Whether this replica has lost a part of its log.
     fn lost_state(&self, core: &Paxos) -> Option<Problem> {
         let recovered = &self.log.recovered;
+        if core.has_writes_in_doubt() {
+            return Some(Problem::WritesInDoubt);
+        }
         if core.is_repairing() {
             let parts = recovered.damaged.len().max(1);
             return Some(Problem::LogDamaged { parts, end_lost: recovered.end_lost });

@@ -63,6 +63,12 @@ pub enum Problem {
     )]
     LogDamaged { parts: usize, end_lost: bool },
     #[error(
+        "the RDMA device of this passive follower was reset, and may have lost acknowledged \
+         writes: it takes part in no election until it has caught up with a leader. Do not stop \
+         another replica before then"
+    )]
+    WritesInDoubt,
+    #[error(
         "the machine was restarted, and the medium of the log does not survive that: the newest \
          records may be missing, so this replica does not vote. If the others serve writes, start \
          it with an empty directory. If not, keep the directory, and recover the cluster. The \

@@ -8,6 +8,7 @@
 //! | --- | --- |
 //! | loss, damage or replacement of a minority of the disks | [`World::may_lose`] |
 //! | a disk counts until it is repaired or its replacement votes | [`World::is_intact`] |
+//! | so does a passive follower after a reset of its card | [`World::is_in_doubt`] |
 //! | during a membership change, of the old voters and of the new ones | [`World::deciders`] |
 //! | damage to all logs, as long as each slot has an intact copy | [`World::do_logs_suffice`] |
 //! | not covered: a loss that looks like an unfinished write, an old copy | [`is_detectable`] |
@@ -79,7 +80,10 @@ impl World {
     #[must_use]
     pub(crate) fn is_intact(&self, member: Member) -> bool {
         let replica = &self.replicas[index_of(member.node)];
-        replica.incarnation == Some(member.incarnation) && !replica.lost_data && !replica.is_gone
+        replica.incarnation == Some(member.incarnation)
+            && !replica.lost_data
+            && !replica.is_gone
+            && !self.is_in_doubt(replica.index)
     }
 
     /// Whether `has` selects a majority in every configuration that may still decide a slot.
@@ -102,7 +106,10 @@ impl World {
 
     /// What the disks hold now, by replica.
     pub(crate) fn inspect_disks(&self) -> Vec<Option<Disk>> {
-        self.replicas.iter().map(|replica| self.inspect(replica, &replica.medium)).collect()
+        // The ring of a passive follower is the end of its log.
+        let inspect =
+            |it: &Replica| self.inspect(it, &it.medium).filter(|_| !self.is_in_doubt(it.index));
+        self.replicas.iter().map(inspect).collect()
     }
 
     /// What `replica` holds if its disk is `medium`. `None` if it has lost more than some entries:

@@ -253,6 +253,10 @@ rows! {
     FP16 Elsewhere(
         "`transport-rdma/src/tests/epochs.rs::grants_for_an_epoch_exist_over_rdma_only`"
     ) "a channel changes to TCP, where grants do not end with an epoch",
+    FP17 Elsewhere(
+        "`--passive`; mutation `ResetIsAFence`; \
+        `server/tests/process_fabric.rs::long_a_reset_card_loses_no_acknowledged_write`"
+    ) "a reset of the card destroys an acknowledged write",
     FL1 Simulated "a command is proposed on the replica's thread",
     FL2 Simulated "a turn is skipped because a poll finds no work",
 }

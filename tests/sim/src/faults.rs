@@ -107,6 +107,7 @@ impl World {
                 self.crash(node, Survival::Everything);
             }
             Fault::FailOnCommit { .. } => self.fail_on_commit = Some(index),
+            Fault::ResetCard { .. } => self.reset_on_commit = Some(index),
             Fault::FailOnChange { .. } => self.operator.fail_on_change = Some(index),
             Fault::Refuse { node, kind } => {
                 self.coverage.inject(Row::F08);
@@ -299,7 +300,7 @@ impl World {
     }
 
     /// Blocks all links of `node`.
-    fn cut_off(&mut self, node: usize) {
+    pub(crate) fn cut_off(&mut self, node: usize) {
         for other in (0..self.shape.nodes).filter(|other| *other != node) {
             self.with_net(|net| {
                 net.block(node, other, 20 * MS, Row::F02);
@@ -373,10 +374,9 @@ impl World {
             Fault::CrashRecovering { node, .. } => self.restart(node),
             Fault::Gone { .. } if progressed => self.coverage.observe(Row::F113),
             Fault::Gone { .. } | Fault::Refuse { .. } | Fault::RememberDisk { .. } => {}
-            Fault::FailOnCommit { .. } => {
-                if self.fail_on_commit == Some(index) {
-                    self.fail_on_commit = None;
-                }
+            Fault::FailOnCommit { .. } | Fault::ResetCard { .. } => {
+                self.fail_on_commit.take_if(|armed| *armed == index);
+                self.reset_on_commit.take_if(|armed| *armed == index);
                 if let Some(node) = hit {
                     self.unblock_all(node);
                 }

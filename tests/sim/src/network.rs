@@ -162,6 +162,8 @@ struct Endpoint {
     removals: Vec<u32>,
     /// Grants for one channel epoch.
     for_epoch: Vec<granting::ForEpoch>,
+    /// How often its card was reset.
+    card_resets: u64,
 }
 
 /// An operation in flight.

@@ -2,10 +2,42 @@
 //! sent.
 
 use crate::budget::node_id;
+use crate::plan::Fault;
 use crate::transport::lock;
 use crate::world::World;
 
 impl World {
+    /// `leader` has committed a slot. Carries out a planned [`Fault::ResetCard`], if a card has yet
+    /// to place one of its writes, and the budget allows that card to lose it.
+    pub(crate) fn maybe_reset_card(&mut self, leader: usize) {
+        let Some(index) = self.reset_on_commit.filter(|_| self.core.is_empty()) else { return };
+        let Fault::ResetCard { isolates } = self.plan[index].fault else { return };
+        let has_unplaced = |node: &usize| lock(&self.net).has_unplaced_write(leader, *node);
+        let followers = (0..self.shape.nodes).filter(|node| *node != leader);
+        let Some(node) = followers.filter(has_unplaced).find(|node| self.may_lose(*node)) else {
+            return;
+        };
+
+        self.log(|| format!("fault {index}: the card of replica {} is reset", node + 1));
+        self.reset_on_commit = None;
+        // A record that no row has confirmed yet is not a vote, and now it never becomes one.
+        self.written.retain(|(record, _)| record.to != node);
+        self.with_net(|net| net.reset_card(node));
+        if isolates {
+            self.with_net(|net| net.drop_in_flight(leader));
+            self.cut_off(leader);
+            self.hit[index] = Some(leader);
+        }
+    }
+
+    /// Whether `node` counts as lost because of a reset of its card (rule B9).
+    pub(crate) fn is_in_doubt(&self, node: usize) -> bool {
+        self.shape.net.for_epoch
+            && self.replicas[node].subject().is_some_and(|subject| {
+                subject.core.has_writes_in_doubt() || lock(&self.net).may_overlook_reset(node)
+            })
+    }
+
     /// Counts ring records as votes. A record is a vote once the follower has promised its ballot
     /// and has sent a row that confirms it, even if that row is lost. It is none if the follower
     /// has promised a higher ballot.

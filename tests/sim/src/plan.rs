@@ -50,6 +50,9 @@ pub(crate) enum Fault {
     /// The leader crashes right after it learned that a slot is committed, before any other replica
     /// does. The partition that began at `partition_at` then ends at once.
     FailOnCommit { partition_at: u64 },
+    /// The next time that a leader commits while a card has not placed one of its writes, that card
+    /// is reset. With `isolates`, the leader loses its links and all that is in flight on them.
+    ResetCard { isolates: bool },
     /// The next leader that appends a membership change crashes or is isolated at that moment.
     FailOnChange { crashes: bool },
     /// A process is paused. With `stale`, it is paused right after it read the clock.
@@ -153,8 +156,24 @@ pub(crate) fn draw(seed: u64, shape: &Shape) -> Vec<Item> {
     if shape.is_service {
         draw_state_machine_errors(&mut Random::split(seed, 41), shape, &mut items);
     }
+    if shape.net.for_epoch {
+        draw_card_resets(&mut Random::split(seed, 43), shape, &mut items);
+    }
     items.sort_by_key(|item| item.at);
     items
+}
+
+/// Draws resets of the cards of passive followers.
+fn draw_card_resets(random: &mut Random, shape: &Shape, items: &mut Vec<Item>) {
+    for _ in 0..random.below(5) {
+        let at = random.below(shape.safety_nanos);
+        let until = at + random.between(shape.election_max, 6 * shape.election_max);
+        items.push(Item {
+            at,
+            until,
+            fault: Fault::ResetCard { isolates: random.chance(500_000) },
+        });
+    }
 }
 
 /// Draws errors of the storage of durable state machines. All replicas may have one at once.

@@ -97,6 +97,10 @@ impl Transport for SimTransport {
         }
     }
 
+    fn device_resets(&mut self) -> u64 {
+        lock(&self.net).card_resets(self.node)
+    }
+
     fn copy_out(&self, region: RegionId, offset: usize, into: &mut [u8]) {
         lock(&self.net).regions_ref(self.node).copy_out(region, offset, into);
     }

@@ -76,6 +76,8 @@ pub(crate) struct World {
     pub(crate) leader_before: Vec<Option<usize>>,
     /// The fault that waits for a commit of the leader.
     pub(crate) fail_on_commit: Option<usize>,
+    /// The fault that resets a card at a commit.
+    pub(crate) reset_on_commit: Option<usize>,
     /// Ring records that may become votes, with the process epoch of the ring's owner.
     pub(crate) written: Vec<(Written, u64)>,
     /// Votes that were in a ring before they were in a log.
@@ -131,6 +133,7 @@ impl World {
             ended: vec![false; plan.len()],
             leader_before: vec![None; plan.len()],
             fail_on_commit: None,
+            reset_on_commit: None,
             written: Vec::new(),
             passive_votes: 0,
             fenced_commands: 0,
@@ -478,6 +481,9 @@ impl World {
         self.note_repair(node);
         if leads && commit > was.commit() && self.fail_on_commit.is_some() && !dead {
             self.maybe_fail_after_commit(node, commit);
+        }
+        if leads && commit > was.commit() && !dead {
+            self.maybe_reset_card(node);
         }
 
         if self.random.below(PROBE_EVERY) == 0 {

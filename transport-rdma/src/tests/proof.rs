@@ -100,6 +100,7 @@ fn long_a_device_that_returns_is_used_after_its_own_test() {
 fn rounds_without_writes_in_flight_do_not_count() {
     let found = |rounds, late| Finding {
         fence: Fence::Deregister,
+        lost: 0,
         bytes: 4096,
         rounds,
         late,

@@ -7,7 +7,7 @@
 
 use super::{Net, Write, id};
 use quorate_transport::region::WriteRefused;
-use quorate_transport::{RegionError, RegionId};
+use quorate_transport::{Event, RegionError, RegionId};
 
 /// State of a grant for one epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -180,6 +180,42 @@ impl Net {
         {
             self.finish_landing(from, to);
         }
+    }
+
+    /// Whether the card of `to` has acknowledged a write of `from`, and not placed all of it.
+    pub(crate) fn has_unplaced_write(&mut self, from: usize, to: usize) -> bool {
+        let landing = &self.channel(from, to, 1).directions[usize::from(from > to)].landing;
+        landing.as_ref().is_some_and(|landing| landing.reported)
+    }
+
+    /// Resets the card of `node`: what it has not placed is lost, and its data channels fail.
+    pub(crate) fn reset_card(&mut self, node: usize) {
+        self.endpoints[node].card_resets += 1;
+        for peer in (0..self.nodes()).filter(|peer| *peer != node) {
+            let arriving = &mut self.channel(peer, node, 1).directions[usize::from(peer > node)];
+            arriving.landing = None;
+            arriving.queue.clear();
+            arriving.bytes = 0;
+            self.fail(peer, node, 1);
+        }
+    }
+
+    /// See `Transport::device_resets`.
+    pub(crate) fn card_resets(&self, node: usize) -> u64 {
+        self.endpoints[node].card_resets
+    }
+
+    /// Whether `node` may have a ring whose end by a reset it has not processed yet.
+    pub(crate) fn may_overlook_reset(&mut self, node: usize) -> bool {
+        let is_down = |event: &Event| matches!(event, Event::LinkDown { .. });
+        let endpoint = &self.endpoints[node];
+        let has_event = endpoint.inbox.iter().any(is_down);
+        let grants = endpoint.for_epoch.clone();
+        let has_ended_grant = grants.iter().any(|grant| {
+            matches!(grant.state, State::Granted(epoch)
+                if epoch != self.channel(node, grant.from, 1).epoch)
+        });
+        self.card_resets(node) > 0 && (has_event || has_ended_grant)
     }
 
     /// Ends the grants of `node` to `peer` when the epoch of their data channel ends.
