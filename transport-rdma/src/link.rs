@@ -249,11 +249,12 @@ impl Link {
         }
         let grant = self.grants.iter().find(|grant| grant.region == region)?;
 
-        // An end that may block needs every completion: see `wakeup.rs`.
-        let is_signaled = signaling == Signaling::Prompt
-            || self.wakeups.may_block()
-            || self.progress.unsignaled + 1 >= SIGNAL_EVERY.min(depths.sends / 4);
+        // An end that may block needs the completion of each write that does not wake the peer: see
+        // `wakeup.rs`. Any other completion would only interrupt its sleep.
         let wakes = self.wakeups.peer_accepts(self.peer_state());
+        let is_signaled = signaling == Signaling::Prompt
+            || self.wakeups.may_block() && !wakes
+            || self.progress.unsignaled + 1 >= SIGNAL_EVERY.min(depths.sends / 4);
         let id = self.progress.last_id + 1;
         let immediate = wakes.then_some(WAKEUP_IMMEDIATE);
         let to = grant.at(offset as u64);

@@ -158,7 +158,7 @@ pub struct OpNumber(pub u64);
 pub enum Signaling {
     /// As soon as possible: the caller waits for it.
     Prompt,
-    /// Within some milliseconds, or with that of a later write.
+    /// Within some milliseconds while the caller polls, or with that of a later write.
     Lazy,
 }
 

@@ -1,17 +1,22 @@
-//! The row that a replica publishes to one peer: its vote, ring credit and heartbeat, in one write
-//! of two cache lines.
+//! The row that a replica publishes to one peer: its vote, ring credit and heartbeat, in one write.
 //!
-//! Each line is little endian: one half of the sender's wall clock (u32), a CRC-32C of the
-//! incarnation and the rest of the line (u32), and seven words: the sequence, and six fields of the
-//! row. The first line contains the low half of the clock, promised ballot, accepted ballot,
-//! accepted slot, ring credit, heartbeat and flags. The second contains the high half, commit
-//! slot, applied slot, ping, pong, the granted and the requested lease (two u32), and the storage
-//! incarnation.
+//! All numbers are little endian:
 //!
-//! Earlier releases ignore the clock, and send the low half of the sequence in both of its places.
+//! | offset | content |
+//! | --- | --- |
+//! | 0 | CRC-32C of the incarnation of the channel and all that follows (u32) |
+//! | 4 | low half of the sender's wall clock (u32) |
+//! | 8 | sequence |
+//! | 16 | promised ballot, accepted ballot, accepted slot, ring credit, commit slot, applied slot |
+//! | 64 | heartbeat, ping, pong, the granted and the requested lease (two u32) |
+//! | 96 | flags, storage incarnation, high half of the clock |
 //!
-//! A row is valid if both checksums match and both lines have the same sequence, which must be
-//! higher than the last one. A torn or old row is ignored, and the next one overwrites it.
+//! A row is valid if its checksum matches and its sequence is higher than the last one. A torn or
+//! old row is ignored, and the next one overwrites it.
+//!
+//! The last part changes rarely. A vote leaves it out, and is then short enough to be sent inline
+//! by Intel's, Broadcom's and Alibaba's cards. Each heartbeat includes it, since a late write of an
+//! earlier epoch may have overwritten it (contract TC5).
 
 use crate::integrity::{seeded_crc, word32, word64};
 use crate::{OpNumber, PostError, RegionId, Signaling, Transport};
@@ -19,8 +24,9 @@ use quorate_consensus::buggify::Point;
 use quorate_consensus::{Ballot, Buggify, Incarnation, NodeId, Row, RowFlags, Slot};
 
 /// The size of a row, and of the region [`RegionId::row`].
-pub const ROW_BYTES: usize = 2 * LINE_BYTES;
-const LINE_BYTES: usize = 64;
+pub const ROW_BYTES: usize = 120;
+/// The size of a row without the part that changes rarely.
+pub const VOTE_BYTES: usize = 96;
 
 /// Publishes this replica's row to one peer.
 #[derive(Debug)]
@@ -28,6 +34,8 @@ pub struct RowWriter {
     region: RegionId,
     incarnation: Incarnation,
     sequence: u64,
+    /// The heartbeat and the last three words of the last row in this epoch.
+    posted: Option<[u64; 4]>,
     buggify: Buggify,
 }
 
@@ -39,6 +47,7 @@ impl RowWriter {
             region: RegionId::row(local),
             incarnation: Incarnation(0),
             sequence: 0,
+            posted: None,
             buggify: Buggify::default(),
         }
     }
@@ -53,6 +62,7 @@ impl RowWriter {
     pub fn reset(&mut self, incarnation: Incarnation) {
         self.incarnation = incarnation;
         self.sequence = 0;
+        self.posted = None;
     }
 
     /// Posts a row, and the credit for the peer's ring. Replaces the last row.
@@ -71,48 +81,35 @@ impl RowWriter {
         }
 
         let sequence = self.sequence + 1;
-        let first = [
+        let words = [
+            row.clock_ms << 32,
+            sequence,
             row.promised.pack(),
             row.accepted_ballot.pack(),
             row.accepted_slot.0,
             credit,
+            row.commit_slot.0,
+            row.applied_slot.0,
             row.heartbeat,
+            row.ping,
+            row.pong,
+            u64::from(row.lease_asked) << 32 | u64::from(row.lease_granted),
             row.flags.0,
+            row.incarnation.0,
+            row.clock_ms >> 32,
         ];
+        let mut words = words.map(u64::to_le_bytes);
+        let bytes = words.as_flattened_mut();
+        let crc = seeded_crc(self.incarnation, &[&bytes[4..]]);
+        bytes[..4].copy_from_slice(&crc.to_le_bytes());
 
-        let lease = u64::from(row.lease_asked) << 32 | u64::from(row.lease_granted);
-        let epoch = row.incarnation.0;
-        let second = [row.commit_slot.0, row.applied_slot.0, row.ping, row.pong, lease, epoch];
-        let lines = [
-            line(self.incarnation, sequence, row.clock_ms as u32, first),
-            line(self.incarnation, sequence, (row.clock_ms >> 32) as u32, second),
-        ];
-        let bytes = lines.as_flattened();
-        let op = transport.write_inline(peer, self.region, 0, bytes, Signaling::Lazy)?;
+        let rare = Some([row.heartbeat, row.flags.0, row.incarnation.0, row.clock_ms >> 32]);
+        let length = if rare == self.posted { VOTE_BYTES } else { ROW_BYTES };
+        let op = transport.write_inline(peer, self.region, 0, &bytes[..length], Signaling::Lazy)?;
         self.sequence = sequence;
+        self.posted = rare;
         Ok(op)
     }
-}
-
-#[inline(always)]
-fn line(incarnation: Incarnation, sequence: u64, clock: u32, words: [u64; 6]) -> [u8; LINE_BYTES] {
-    let mut line = [0; LINE_BYTES];
-    line[0..4].copy_from_slice(&clock.to_le_bytes());
-    line[8..16].copy_from_slice(&sequence.to_le_bytes());
-    for (place, word) in line[16..].chunks_exact_mut(8).zip(words) {
-        place.copy_from_slice(&word.to_le_bytes());
-    }
-    let crc = seeded_crc(incarnation, &[&line[0..4], &line[8..]]);
-    line[4..8].copy_from_slice(&crc.to_le_bytes());
-    line
-}
-
-/// The sender's wall clock; 0 if an earlier release sent the row.
-fn clock_ms(first: &[u8], second: &[u8], sequence: u64) -> u64 {
-    let low = word32(first, 0);
-    let high = word32(second, 0);
-    let is_sequence = low == sequence as u32 && high == low;
-    if is_sequence { 0 } else { u64::from(high) << 32 | u64::from(low) }
 }
 
 /// Reads the row that one peer publishes here.
@@ -153,54 +150,30 @@ impl RowReader {
     fn read(&mut self, transport: &dyn Transport) -> Option<(Row, u64)> {
         let mut bytes = [0; ROW_BYTES];
         transport.copy_out(self.region, 0, &mut bytes);
-        let (first, second) = bytes.split_at(LINE_BYTES);
-        let sequence = word64(first, 8);
-        if sequence <= self.sequence || word64(second, 8) != sequence {
+        let sequence = word64(&bytes, 8);
+        if sequence <= self.sequence {
             return None;
         }
-
-        if !self.checks(first) || !self.checks(second) {
+        if seeded_crc(self.incarnation, &[&bytes[4..]]) != word32(&bytes, 0) {
             return None;
         }
 
         self.sequence = sequence;
         let row = Row {
-            promised: Ballot::unpack(word64(first, 16)),
-            accepted_ballot: Ballot::unpack(word64(first, 24)),
-            accepted_slot: Slot(word64(first, 32)),
-            commit_slot: Slot(word64(second, 16)),
-            applied_slot: Slot(word64(second, 24)),
-            heartbeat: word64(first, 48),
-            ping: word64(second, 32),
-            pong: word64(second, 40),
-            flags: RowFlags(word64(first, 56)),
-            lease_asked: word32(second, 52),
-            lease_granted: word32(second, 48),
-            clock_ms: clock_ms(first, second, sequence),
-            incarnation: Incarnation(word64(second, 56)),
+            promised: Ballot::unpack(word64(&bytes, 16)),
+            accepted_ballot: Ballot::unpack(word64(&bytes, 24)),
+            accepted_slot: Slot(word64(&bytes, 32)),
+            commit_slot: Slot(word64(&bytes, 48)),
+            applied_slot: Slot(word64(&bytes, 56)),
+            heartbeat: word64(&bytes, 64),
+            ping: word64(&bytes, 72),
+            pong: word64(&bytes, 80),
+            lease_granted: word32(&bytes, 88),
+            lease_asked: word32(&bytes, 92),
+            flags: RowFlags(word64(&bytes, 96)),
+            incarnation: Incarnation(word64(&bytes, 104)),
+            clock_ms: word64(&bytes, 112) << 32 | u64::from(word32(&bytes, 4)),
         };
-
-        Some((row, word64(first, 40)))
-    }
-
-    #[inline(always)]
-    fn checks(&self, line: &[u8]) -> bool {
-        let crc = seeded_crc(self.incarnation, &[&line[0..4], &line[8..]]);
-        crc == word32(line, 4)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_clock_is_unknown_in_rows_of_earlier_releases() {
-        let read = |sequence: u64, clock: [u32; 2]| {
-            let [first, second] = clock.map(|half| line(Incarnation(1), sequence, half, [0; 6]));
-            clock_ms(&first, &second, sequence)
-        };
-        assert_eq!(read(7, [5, 400]), 400 << 32 | 5);
-        assert_eq!(read(7 << 32 | 9, [9, 9]), 0);
+        Some((row, word64(&bytes, 40)))
     }
 }

@@ -378,17 +378,14 @@ fn forge_row(
     input: &mut Input<'_>,
 ) {
     let sequence = input.edge();
-    let mut line = [0; ROW_BYTES / 2];
-    for half in 0..2 {
-        for at in (16..line.len()).step_by(8) {
-            overwrite(&mut line, at, &input.edge().to_le_bytes());
-        }
-        overwrite(&mut line, 0, &(sequence as u32).to_le_bytes());
-        overwrite(&mut line, 8, &sequence.to_le_bytes());
-        let crc = seeded_crc(epoch, &[&line[0..4], &line[8..]]);
-        overwrite(&mut line, 4, &crc.to_le_bytes());
-        transport.write_now(region, half * line.len(), &line);
+    let mut row = [0; ROW_BYTES];
+    for at in (16..row.len()).step_by(8) {
+        overwrite(&mut row, at, &input.edge().to_le_bytes());
     }
+    overwrite(&mut row, 8, &sequence.to_le_bytes());
+    let crc = seeded_crc(epoch, &[&row[4..]]);
+    overwrite(&mut row, 0, &crc.to_le_bytes());
+    transport.write_now(region, 0, &row);
 }
 
 pub(crate) fn ring_seeds() -> Vec<Vec<u8>> {

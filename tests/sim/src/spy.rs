@@ -2,6 +2,7 @@
 
 use quorate_consensus::{Ballot, Message, NodeId, RowFlags, Slot};
 use quorate_transport::codec;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::medium::SimMedium;
@@ -18,6 +19,8 @@ pub(crate) struct Spy {
     pub(crate) row_promised: Option<Ballot>,
     /// Leader and ballot for which the last row confirmed that completed writes are votes.
     pub(crate) passive: Option<(NodeId, Ballot)>,
+    /// The flags in the last row to each peer that had them.
+    flags: BTreeMap<NodeId, RowFlags>,
     /// Number of rows sent.
     pub(crate) rows: u64,
     /// Number of empty answers to catch-up requests.
@@ -30,7 +33,7 @@ pub(crate) struct Spy {
 const PROMISED: usize = 16;
 const ACCEPTED_BALLOT: usize = 24;
 const ACCEPTED_SLOT: usize = 32;
-const FLAGS: usize = 56;
+const FLAGS: usize = 96;
 
 impl Spy {
     /// Creates the observer of a process with this disk.
@@ -42,6 +45,7 @@ impl Spy {
             vote: (Ballot::ZERO, Slot::ZERO),
             row_promised: None,
             passive: None,
+            flags: BTreeMap::new(),
             rows: 0,
             empty_answers: 0,
             messages: 0,
@@ -63,7 +67,11 @@ impl Spy {
         self.rows += 1;
         let promised = Ballot::unpack(word(PROMISED));
         self.row_promised = Some(promised);
-        if RowFlags(word(FLAGS)).has(RowFlags::PASSIVE) {
+        let flags = self.flags.entry(to).or_default();
+        if bytes.len() > FLAGS {
+            *flags = RowFlags(word(FLAGS));
+        }
+        if flags.has(RowFlags::PASSIVE) {
             self.passive = Some((to, promised));
         } else if self.passive.is_some_and(|(leader, _)| leader == to) {
             self.passive = None;

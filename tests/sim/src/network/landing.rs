@@ -10,7 +10,7 @@ const PIECES_MAX: usize = 8;
 /// Offsets of words in a row: see `quorate_transport::row`.
 const PROMISED: usize = 16;
 const ACCEPTED_BALLOT: usize = 24;
-const FLAGS: usize = 56;
+const FLAGS: usize = 96;
 
 impl Net {
     pub(super) fn begin_landing(&mut self, from: usize, to: usize, write: Write) {
