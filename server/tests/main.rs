@@ -12,6 +12,7 @@ mod process_checkpoint;
 mod process_clients;
 mod process_disk;
 mod process_event_loop;
+mod process_fabric;
 mod process_init;
 mod process_kill;
 mod process_limits;

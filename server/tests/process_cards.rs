@@ -7,7 +7,7 @@ use crate::process::{Cluster, PATIENCE, QUORATE, relay, wait};
 use crate::process_linearizability::judge;
 use quorate_cards::{Card, Cards};
 use quorate_linearizability::History;
-use quorate_server::config::TransportKind;
+use quorate_server::config::{Config, TransportKind};
 use quorate_support_server::Process;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -24,8 +24,18 @@ const PACE: Duration = Duration::from_millis(5);
 
 /// Three stopped replicas whose cards have the profile `name`.
 fn prepare(name: &str) -> (Cluster, Cards) {
-    let mut cluster = Cluster::prepare(&format!("cards-{name}"), "file", |config| {
+    prepare_with(name, "file", |_| {})
+}
+
+/// As [`prepare`], with another durability and further settings.
+pub(crate) fn prepare_with(
+    name: &str,
+    durability: &str,
+    adjust: impl Fn(&mut Config),
+) -> (Cluster, Cards) {
+    let mut cluster = Cluster::prepare(&format!("cards-{name}"), durability, |config| {
         config.replica.transport = TransportKind::Rdma;
+        adjust(config);
     });
     let cards = Cards::new(cluster.root.path()).expect("the simulated library");
     for replica in &mut cluster.replicas {

@@ -1,0 +1,214 @@
+//! Replicas on simulated cards whose links are slow, cut or gone, and what an operator sees then.
+
+use crate::process::client::{Client, Reply};
+use crate::process::history::Clients;
+use crate::process::{Cluster, PATIENCE, environment};
+use crate::process_cards::prepare_with;
+use crate::process_linearizability::judge;
+use quorate::{Nanos, NodeId, Problem};
+use quorate_cards::Cards;
+use quorate_linearizability::History;
+use quorate_linearizability::generate::Random;
+use quorate_server::config::{Config, Followers, Millis};
+use std::time::{Duration, Instant};
+
+fn start(card: &str, durability: &str, adjust: impl Fn(&mut Config)) -> (Cluster, Cards) {
+    let (mut cluster, cards) = prepare_with(card, durability, adjust);
+    cluster.start_all();
+    cluster.carried_by("rdma");
+    (cluster, cards)
+}
+
+/// Large values and pauses then cause no election, also on a busy machine.
+fn slow_elections(config: &mut Config) {
+    config.timers.election_timeout_min_ms = Some(Millis(Nanos::from_millis(2_000)));
+    config.timers.election_timeout_max_ms = Some(Millis(Nanos::from_millis(4_000)));
+}
+
+fn passive(config: &mut Config) {
+    config.replica.followers = Followers::Passive;
+}
+
+/// The leader and its followers.
+fn roles(cluster: &Cluster) -> [u16; 3] {
+    let leader = cluster.leader();
+    [leader, leader % 3 + 1, (leader + 1) % 3 + 1]
+}
+
+fn await_problem(cluster: &Cluster, node: u16, is_expected: impl Fn(Option<&Problem>) -> bool) {
+    cluster.wait("the expected problem", || {
+        is_expected(cluster.report(node)?.problem.as_ref()).then_some(())
+    });
+}
+
+#[test]
+fn a_replica_starts_without_its_card_reports_that_and_uses_it_later() {
+    let (mut cluster, cards) = prepare_with("mlx5-roce", "file", |_| {});
+    cards.card(1).remove();
+    cluster.start_all();
+    assert!(Client::new(&cluster.address(1)).insist("SET key value").is_ok());
+    await_problem(
+        &cluster,
+        1,
+        |problem| matches!(problem, Some(Problem::CarrierFallback { cause, .. }) if cause.contains("no device")),
+    );
+
+    cards.card(1).bring_back();
+    cluster.carried_by("rdma");
+    await_problem(&cluster, 1, |problem| problem.is_none());
+}
+
+#[test]
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_links_follow_their_address_to_another_device() {
+    let (cluster, cards) = start("mlx5-roce", "file", |_| {});
+    cards.card(1).move_address();
+    cards.card(1).fail_requests(12, 4);
+    await_problem(&cluster, 1, |problem| matches!(problem, Some(Problem::CarrierFallback { .. })));
+    cards.card(1).fail_requests(0, 0);
+    cluster.carried_by("rdma");
+}
+
+#[test]
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_a_silent_link_does_not_hold_the_send_memory_of_the_other() {
+    let (cluster, cards) = start("mlx5-roce", "memory", |config| {
+        config.rdma.stall_ms = Some(600_000);
+        slow_elections(config);
+    });
+    let [leader, silent, _] = roles(&cluster);
+    let way = cards.way(leader.into(), silent.into());
+    let before = way.traffic().bytes;
+    way.set_delay(Duration::from_secs(600));
+
+    // Three times the send memory.
+    let mut client = Client::new(&cluster.address(leader)).timeout(PATIENCE);
+    let value = vec![b'v'; 300_000];
+    for _ in 0..80 {
+        assert!(client.call(&[b"SET", b"key", &value]).is_ok());
+    }
+    let held = way.traffic().bytes - before;
+    assert!((1 << 20..=4 << 20).contains(&held), "{held} bytes are in flight");
+}
+
+#[test]
+fn votes_are_inline_on_cards_with_a_low_limit() {
+    let (cluster, cards) = start("bnxt_re", "memory", |_| {});
+    let [leader, follower, _] = roles(&cluster);
+    let way = cards.way(follower.into(), leader.into());
+    let mut client = Client::new(&cluster.address(leader));
+
+    // Heartbeats are longer, and on a busy machine one vote can cover many writes.
+    let before = way.traffic().inline;
+    cluster.wait("500 votes with inline data", || {
+        for _ in 0..100 {
+            assert!(client.insist("SET key value").is_ok());
+        }
+        (way.traffic().inline > before + 500).then_some(())
+    });
+    let traffic = way.traffic();
+    assert!(2 * traffic.inline > traffic.requests, "{traffic:?}");
+}
+
+#[test]
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_a_card_that_loses_completed_writes_has_no_passive_follower() {
+    let (mut cluster, cards) = prepare_with("mlx5-roce", "memory", passive);
+    cards.way(1, 1).set_placement_delay(Duration::from_secs(60));
+    cluster.restart(1);
+    cluster
+        .wait("the end of the replica", || cluster.logs().contains("loses writes").then_some(()));
+}
+
+// Rule B9.
+#[test]
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_a_reset_card_loses_no_acknowledged_write() {
+    let (mut cluster, cards) = start("mlx5-roce", "memory", |config| {
+        passive(config);
+        config.rdma.stall_ms = Some(60_000);
+        slow_elections(config);
+    });
+    let [leader, reset, other] = roles(&cluster);
+    let mut client = Client::new(&cluster.address(leader));
+    cluster.wait("passive followers", || {
+        assert!(client.insist("SET key old").is_ok());
+        cluster.report(leader)?.peers.iter().all(|peer| peer.passive).then_some(())
+    });
+
+    cards.way(leader.into(), other.into()).set_delay(Duration::from_secs(60));
+    cards.way(leader.into(), reset.into()).set_placement_delay(Duration::from_secs(60));
+    assert!(client.insist("SET key new").is_ok());
+    cluster.pause(leader);
+    cards.card(reset.into()).remove();
+    await_problem(&cluster, reset, |problem| problem == Some(&Problem::WritesInDoubt));
+
+    // Two election timeouts pass, and the followers elect nobody who lacks the write.
+    std::thread::sleep(Duration::from_secs(8));
+    assert!(
+        [reset, other]
+            .iter()
+            .all(|node| cluster.report(*node).unwrap().leader != Some(NodeId(*node)))
+    );
+
+    cards.way(leader.into(), other.into()).restore();
+    cards.card(other.into()).fail_requests(12, 1);
+    cluster.resume(leader);
+    assert_eq!(Client::new(&cluster.address(reset)).insist("GET key"), Reply::text("new"));
+    await_problem(&cluster, reset, |problem| problem != Some(&Problem::WritesInDoubt));
+}
+
+/// Causes one fault after the other, for `QUORATE_STORM_SECONDS`. RDMA must return after each.
+fn storm(durability: &str, adjust: impl Fn(&mut Config)) {
+    let seconds = environment("QUORATE_STORM_SECONDS", 30);
+    let (mut cluster, cards) = start("mlx5-roce", durability, adjust);
+    let clients = Clients::start(&cluster.addresses(), 6, Duration::from_millis(20), 7);
+    let mut random = Random::new(seconds);
+
+    let end = Instant::now() + Duration::from_secs(seconds);
+    while Instant::now() < end {
+        let node = roles(&cluster)[random.below(3) as usize];
+        let card = cards.card(node.into());
+        let ways =
+            || (1..=3).filter(|peer| *peer != node).map(|peer| cards.way(node.into(), peer.into()));
+        let fault = random.below(5);
+        println!("fault {fault} at replica {node}");
+        match fault {
+            0 => ways().for_each(|way| way.set_cut(true)),
+            1 => ways().for_each(|way| way.set_rate(20_000)),
+            2 => card.remove(),
+            3 => {
+                card.move_address();
+                card.fail_requests(12, 1);
+            }
+            // A replica with its log in memory would need an operator after a kill.
+            _ if durability == "memory" => cluster.pause(node),
+            _ => cluster.kill(node),
+        }
+        std::thread::sleep(Duration::from_millis(random.below(2_000)));
+
+        ways().for_each(|way| way.restore());
+        card.bring_back();
+        match fault {
+            4 if durability == "memory" => cluster.resume(node),
+            4 => cluster.restart(node),
+            _ => {}
+        }
+        clients.advance(20);
+        cluster.carried_by("rdma");
+    }
+    judge(&History::merge(clients.stop()), cluster.root.path());
+    cluster.converged();
+}
+
+#[test]
+#[ignore = "a search, or slow: `.ci/run longest`"]
+fn long_storms_of_the_fabric_lose_nothing_with_active_followers() {
+    storm("file", |_| {});
+}
+
+#[test]
+#[ignore = "a search, or slow: `.ci/run longest`"]
+fn long_storms_of_the_fabric_lose_nothing_with_passive_followers() {
+    storm("memory", passive);
+}
