@@ -76,6 +76,12 @@ impl Monitor {
         self.availability
     }
 
+    /// [`Observation::is_hopeless`] of the last check. A replica must not fall asleep while that is
+    /// outdated, or it would deny service after it was added again.
+    pub(super) fn is_hopeless(&self) -> bool {
+        self.is_hopeless
+    }
+
     /// Whether an answer at this time shows that the replica serves, which it does not say yet.
     #[inline]
     pub(super) fn is_outdated_by(&self, answered_at: Option<Nanos>) -> bool {

@@ -5,7 +5,7 @@ use super::checkpoints::Checkpoints;
 use super::divergence::Agreement;
 use super::parts::Parts;
 use crate::status::{Availability, PeerStatus, Problem};
-use quorate_consensus::{BootstrapRecord, Nanos, Paxos};
+use quorate_consensus::{Nanos, Paxos};
 
 /// Clock skew that is reported as a problem. Rows can be late by some seconds during an overload.
 const CLOCK_SKEW_MS_MAX: u64 = 5_000;
@@ -27,13 +27,13 @@ impl Parts {
             .or_else(|| self.application.problem(phase.core(), self.env.now()));
         local.or_else(|| match phase {
             Phase::Bootstrapping(bootstrap) => Some(bootstrap.problem(self.env.now())),
-            Phase::Running { core, record } => self
+            Phase::Running { core, .. } => self
                 .checkpoints
                 .is_restoring()
                 .then_some(Problem::Restoring)
                 .or_else(|| self.lost_state(core))
                 .or_else(|| self.missing_state(core))
-                .or_else(|| self.membership_problem(core, record))
+                .or_else(|| self.membership_problem(core))
                 .or_else(|| self.commit_problem(core))
                 .or_else(|| self.outage_problem(core))
                 .or_else(|| leadership_problem(core))
@@ -139,14 +139,19 @@ impl Parts {
         (stored.next() < log_first).then_some(Problem::StateMissing { stored, log_first })
     }
 
-    fn membership_problem(&self, core: &Paxos, record: &BootstrapRecord) -> Option<Problem> {
+    /// Whether this replica was a member and is none now. One that joins is not removed, although
+    /// it passes through configurations from before its time.
+    pub(super) fn is_removed(&self, core: &Paxos) -> bool {
+        self.was_member && core.is_removed()
+    }
+
+    fn membership_problem(&self, core: &Paxos) -> Option<Problem> {
         let latest = core.configurations().latest();
         let supported = self.env.options.consensus.protocol;
         if latest.protocol > supported {
             return Some(Problem::ProtocolTooOld { active: latest.protocol, supported });
         }
-        // A replica that joins passes through configurations from before its time.
-        if core.is_removed() && (self.was_member || record.configuration.names(core.node())) {
+        if self.is_removed(core) {
             return Some(Problem::Removed);
         }
 

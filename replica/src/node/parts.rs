@@ -35,7 +35,8 @@ pub(super) struct Parts {
     pub(super) throttle: Throttle,
     pub(super) clients: Clients,
     pub(super) metrics: Metrics,
-    /// Whether a check since the start has found this replica in the newest configuration.
+    /// Whether the bootstrap record names this replica, or a check since the start has found it in
+    /// the newest configuration.
     pub(super) was_member: bool,
     /// Time of the last periodic checks.
     pub(super) checked_at: Nanos,

@@ -186,6 +186,7 @@ impl Parts {
         }
         self.links.follow_membership(&mut core, self.env.now());
 
+        self.was_member = record.configuration.names(core.node());
         let mut running = Running { parts: self, core: &mut core, record: &record };
         running.record_log_start();
         running.restore_divergence();

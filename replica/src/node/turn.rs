@@ -14,8 +14,8 @@ use super::parts::{Parts, Running};
 use super::report::REPORT_AGE_MAX;
 use super::sessions::Expiry;
 use crate::client::outcome::Reason;
+use crate::status::Availability;
 use crate::status::stages::Stage;
-use crate::status::{Availability, Problem};
 use quorate_consensus::buggify::Point;
 use quorate_consensus::{Nanos, NodeId, Paxos, RowFlags, Slot};
 use quorate_pmem_log::MediumKind;
@@ -278,6 +278,7 @@ impl Running<'_> {
         let now = env.now();
         let is_idle = self.core.is_quiescent()
             && self.parts.is_idle(self.core.applied_slot())
+            && self.parts.monitor.is_hopeless() == self.parts.is_hopeless(Some(self.core))
             && !self.is_epoch_due();
         let next = now + if is_idle { self.parts.idle_interval() } else { CHECK_INTERVAL };
         let next = next.min(core_timeout);
@@ -376,16 +377,20 @@ impl Parts {
         self.metrics.counters.requests_failed += clients.reads.expire(&expiry);
     }
 
+    fn is_hopeless(&self, core: Option<&Paxos>) -> bool {
+        self.failure().is_some() || core.is_some_and(|core| self.is_removed(core))
+    }
+
     fn observe(&self, core: Option<&Paxos>) -> Observation {
         let sessions = &self.clients.sessions;
         // Reads and the groups of remote clients are no evidence, but their delay is a reason to
         // look for some. The windows aim at a fifth of the timeout.
         let delay_max = Nanos(self.env.shared.request_timeout.0 / 5);
         let is_delayed = |since| self.env.now().since(since) >= delay_max;
-        let problem = self.metrics.problem.as_ref();
         Observation {
-            is_hopeless: self.failure().is_some() || problem == Some(&Problem::Removed),
-            is_suspect: problem.is_some_and(may_stop_commands)
+            is_hopeless: self.is_hopeless(core),
+            // The problem is that of the last status. It may be outdated, which costs a probe.
+            is_suspect: self.metrics.problem.as_ref().is_some_and(may_stop_commands)
                 || sessions.proxy.waiting_since().is_some_and(is_delayed)
                 || self.clients.reads.unconfirmed_since().is_some_and(is_delayed),
             has_cluster: core.is_some(),
