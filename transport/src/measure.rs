@@ -28,8 +28,6 @@ const SETTLE_TIME: Duration = Duration::from_secs(10);
 const ATTEMPTS: u32 = 3;
 const STEP_TIME: Duration = Duration::from_secs(1);
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time in which a full send queue of 64 MiB must empty. An emulated host sends a few MB/s.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time in which a write after a revocation would be noticed.
 const LATE_TIME: Duration = Duration::from_millis(20);
 const FENCE_ROUNDS: u32 = 5;
@@ -315,16 +313,22 @@ fn bandwidth(end: &mut End<'_>) -> Result<f64, String> {
     let bytes = Bytes::from(vec![7; BULK_BYTES]);
     let begin = Instant::now();
     let mut written = 0;
+    // Each burst is twice as long as the last, and has arrived before the next one begins. A slow
+    // link thus never has more in its queue than it sends in about a second.
+    let mut burst = 1;
     while begin.elapsed() < STEP_TIME {
-        end.write(BULK, &bytes)?;
-        written += bytes.len();
+        for _ in 0..burst {
+            end.write(BULK, &bytes)?;
+        }
+        // An answer arrives after everything before it.
+        let number = end.next_number(8);
+        end.write(ECHO, &numbered(number))?;
+        end.until("the end of the long writes", STEP_TIMEOUT, |end| {
+            end.transport.load(ECHO, 0) == number
+        })?;
+        written += burst * bytes.len();
+        burst *= 2;
     }
-    // An answer arrives after everything before it.
-    let number = end.next_number(8);
-    end.write(ECHO, &numbered(number))?;
-    end.until("the end of the long writes", DRAIN_TIMEOUT, |end| {
-        end.transport.load(ECHO, 0) == number
-    })?;
     Ok(written as f64 / begin.elapsed().as_secs_f64())
 }
 
