@@ -8,8 +8,22 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Meta package of Debian's latest kernel. The cloud kernel does not support Soft-RoCE.
-pub const META_PACKAGE: &str = "linux-image-amd64";
+/// The series that `QUORATE_LINUX` selects, such as `6.12`, instead of Debian's default one.
+fn series() -> Option<String> {
+    std::env::var("QUORATE_LINUX").ok().filter(|series| !series.is_empty())
+}
+
+/// Meta package of the selected kernel. The cloud kernel does not support Soft-RoCE.
+#[must_use]
+pub fn meta_package() -> String {
+    series().map_or("linux-image-amd64".into(), |series| format!("linux-image-{series}-amd64"))
+}
+
+/// The directory with the kernels of the selected series.
+fn kernels() -> Result<PathBuf> {
+    let cache = cache()?;
+    Ok(series().map_or(cache.clone(), |series| cache.join(format!("series-{series}"))))
+}
 
 /// A kernel with its modules.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +49,7 @@ pub fn cache() -> Result<PathBuf> {
 /// The latest kernel in the cache.
 #[must_use]
 pub fn find() -> Option<Kernel> {
-    let mut names: Vec<_> = fs::read_dir(cache().ok()?)
+    let mut names: Vec<_> = fs::read_dir(kernels().ok()?)
         .ok()?
         .filter_map(|entry| Some(entry.ok()?.path()))
         .filter(|path| path.file_name().is_some_and(|n| n.to_string_lossy().starts_with("linux-")))
@@ -67,11 +81,11 @@ pub fn fetch() -> Result<Kernel> {
     }
 
     let depends =
-        programs::run(Command::new("apt-cache").args(["depends", "--important", META_PACKAGE]))?;
+        programs::run(Command::new("apt-cache").args(["depends", "--important", &meta_package()]))?;
     let mut words = depends.split_whitespace().skip_while(|word| *word != "Depends:");
     let package = words.nth(1).context("apt has no kernel package: run apt-get update as root")?;
 
-    let cache = cache()?;
+    let cache = kernels()?;
     fs::create_dir_all(&cache).with_context(|| format!("cannot create {}", cache.display()))?;
 
     // Unpack in a temporary directory, so that other processes find only complete kernels.

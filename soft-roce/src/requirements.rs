@@ -119,7 +119,7 @@ pub fn check() -> Found {
     match &found.kernel {
         Some(kernel) => found.present.push(("kernel".into(), kernel.image.display().to_string())),
         None => found.missing.push(Missing {
-            name: format!("a kernel with Soft-RoCE ({}, unpacked)", kernel::META_PACKAGE),
+            name: format!("a kernel with Soft-RoCE ({}, unpacked)", kernel::meta_package()),
             package: None,
             purpose: "boots in the virtual machine",
             optional: false,

@@ -70,6 +70,11 @@ impl<'a> Cluster<'a> {
     }
 
     fn start(&mut self) -> Result<()> {
+        // Those of the last test were only sent their signal. One that still runs would keep its
+        // port, and would answer that its cluster exists.
+        self.wait("the end of earlier replicas", || {
+            (1..=REPLICAS).all(|number| self.report(number).is_none()).then_some(())
+        });
         for number in 1..=REPLICAS {
             let file = self.lab.share().join(self.file(number, "toml"));
             std::fs::write(file, self.config(number, number))?;
