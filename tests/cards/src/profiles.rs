@@ -38,6 +38,9 @@ pub struct Profile {
     /// Whether the driver ignores `IBV_SEND_INLINE`: it sends the pieces by reference, with the
     /// local key 0, and the request fails with a local protection error.
     pub ignores_inline_flag: bool,
+    /// A message of up to this many bytes arrives inside its completion. The poll copies it to the
+    /// address of its receive, whether or not that is still registered.
+    pub completion_bytes_max: usize,
 }
 
 /// Link layer of a port.
@@ -73,6 +76,8 @@ pub const MLX5_INFINIBAND: Profile = Profile {
     is_iwarp: false,
     mtu: 4096,
     ignores_inline_flag: false,
+    // `MLX5_QP_FLAG_SCATTER_CQE`, the default in `providers/mlx5/verbs.c`.
+    completion_bytes_max: 32,
 };
 
 /// NVIDIA ConnectX-4 and later on Ethernet, at the interface MTU of 1500.
@@ -105,6 +110,7 @@ pub const IRDMA: Profile = Profile {
     is_iwarp: false,
     mtu: 1024,
     ignores_inline_flag: false,
+    completion_bytes_max: 0,
 };
 
 /// Broadcom NetXtreme-E with requests of a fixed size.
@@ -127,6 +133,7 @@ pub const BNXT_RE: Profile = Profile {
     is_iwarp: false,
     mtu: 1024,
     ignores_inline_flag: false,
+    completion_bytes_max: 0,
 };
 
 /// Marvell FastLinQ with RoCE v2.
@@ -148,6 +155,7 @@ pub const QEDR: Profile = Profile {
     is_iwarp: false,
     mtu: 1024,
     ignores_inline_flag: false,
+    completion_bytes_max: 0,
 };
 
 /// Microsoft Azure Network Adapter.
@@ -170,6 +178,7 @@ pub const MANA: Profile = Profile {
     is_iwarp: false,
     mtu: 1024,
     ignores_inline_flag: true,
+    completion_bytes_max: 0,
 };
 
 /// Amazon Elastic Fabric Adapter, which has datagrams only.
@@ -190,6 +199,7 @@ pub const EFA: Profile = Profile {
     is_iwarp: false,
     mtu: 4096,
     ignores_inline_flag: false,
+    completion_bytes_max: 0,
 };
 
 /// Soft-iWARP of the kernel.
@@ -210,6 +220,7 @@ pub const SIW: Profile = Profile {
     is_iwarp: true,
     mtu: 1024,
     ignores_inline_flag: false,
+    completion_bytes_max: 0,
 };
 
 /// Soft-RoCE of the kernel, on an interface with an MTU of 4200 or more.
@@ -230,4 +241,5 @@ pub const RXE: Profile = Profile {
     is_iwarp: false,
     mtu: 4096,
     ignores_inline_flag: false,
+    completion_bytes_max: 0,
 };

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use quorate_cards::fake::{Fabric, Live, Partition};
-use quorate_cards::profiles::{MANA, PROFILES};
+use quorate_cards::profiles::{MANA, MLX5_ROCE, PROFILES};
 use quorate_ffi::memory::SharedMemory;
 use quorate_ffi::verbs::{
     Access, AsyncEvent, Completion, CompletionChannel, CompletionQueue, ConnectOptions, Device,
@@ -84,6 +84,28 @@ impl Wire {
     fn word(&self, offset: usize) -> u64 {
         self.ends[1].memory.load(offset)
     }
+}
+
+#[test]
+fn a_poll_on_mlx5_copies_a_short_message_into_memory_that_its_owner_has_dropped() {
+    let mut wire = wire_with(Fabric::with_profile(1, MLX5_ROCE), 256, 0);
+    let target = SharedMemory::new(4096).unwrap();
+    let region = wire.ends[1].domain.register(&target, Access::Sink).unwrap();
+    wire.pairs[1].post_receive_into(1, region.sink(0, 8)).unwrap();
+
+    wire.ends[0].memory.store(0, 77);
+    let mut chain = wire.ends[0].poster.begin();
+    chain.send(2, wire.source.source(0, 8));
+    chain.signal_last();
+    wire.pairs[0].post(chain).unwrap();
+    assert_eq!(wire.completions(0)[0].status, Status::SUCCESS);
+    assert_eq!(target.load(0), 0);
+
+    // Only the queue pair keeps the memory mapped now.
+    let kept = Arc::downgrade(&target);
+    drop((region, target));
+    assert_eq!(wire.completions(1).len(), 1);
+    assert_eq!(kept.upgrade().unwrap().load(0), 77);
 }
 
 #[test]

@@ -8,6 +8,7 @@
 //! * Remote keys have access rights.
 //! * A failed request moves its queue pair to the error state and flushes the others.
 //! * A send and a write with immediate consume a receive.
+//! * On mlx5, the poll copies a short message to its receive.
 //! * Send queue entries are freed when a completion is polled; completion queues can overrun.
 //!
 //! Packets move on every post, poll and arm. The same seed and the same order of calls give the

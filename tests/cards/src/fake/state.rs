@@ -139,11 +139,20 @@ pub(super) struct Pair {
 pub(super) struct Queue {
     pub(super) context: u32,
     pub(super) depth: usize,
-    /// Each with the number of send queue entries that it frees.
-    pub(super) entries: VecDeque<(Entry, usize)>,
+    pub(super) entries: VecDeque<Unpolled>,
     pub(super) armed: bool,
     pub(super) overrun: bool,
     pub(super) channel: Option<Signal>,
+}
+
+/// A completion, and what happens when it is polled.
+#[derive(Debug)]
+pub(super) struct Unpolled {
+    entry: Entry,
+    /// The number of send queue entries that become free.
+    frees: usize,
+    /// A short message, and the address to which it is copied.
+    message: Option<(Vec<u8>, u64)>,
 }
 
 impl Queue {
@@ -396,7 +405,7 @@ impl State {
 
         request.done += length;
         if carries && request.done == request.length {
-            self.receive(peer, Some(request.immediate), 0);
+            self.receive(peer, Some(request.immediate), 0, None);
         }
         Outcome::Moved
     }
@@ -421,12 +430,17 @@ impl State {
             return Outcome::Failed(sys::ibv_wc_status::IBV_WC_REM_INV_REQ_ERR);
         }
 
-        request.remote = piece.addr;
+        let is_short = request.length <= self.profile.completion_bytes_max;
+        let mut message = is_short.then(|| (vec![0; request.length], piece.addr));
+        request.remote = match &mut message {
+            Some((bytes, _)) => bytes.as_mut_ptr().expose_provenance() as u64,
+            None => piece.addr,
+        };
         if !self.move_bytes(number, request, request.length, true) {
             return Outcome::Failed(sys::ibv_wc_status::IBV_WC_LOC_PROT_ERR);
         }
         request.done = request.length;
-        self.receive(peer, None, request.length as u32);
+        self.receive(peer, None, request.length as u32, message);
         Outcome::Moved
     }
 
@@ -506,7 +520,13 @@ impl State {
         left == 0
     }
 
-    fn receive(&mut self, number: u32, immediate: Option<u32>, length: u32) {
+    fn receive(
+        &mut self,
+        number: u32,
+        immediate: Option<u32>,
+        length: u32,
+        message: Option<(Vec<u8>, u64)>,
+    ) {
         let Some(pair) = self.pairs.get_mut(&number) else { return };
         let Some(Receive { id, .. }) = pair.receives.pop_front() else { return };
         let queue = pair.queue;
@@ -521,7 +541,7 @@ impl State {
             immediate,
             length,
         };
-        self.push(queue, entry, 0);
+        self.push_unpolled(queue, Unpolled { entry, frees: 0, message });
     }
 
     fn complete(&mut self, number: u32, request: &Queued, status: sys::ibv_wc_status) {
@@ -569,6 +589,10 @@ impl State {
     }
 
     fn push(&mut self, queue: u32, entry: Entry, frees: usize) {
+        self.push_unpolled(queue, Unpolled { entry, frees, message: None });
+    }
+
+    fn push_unpolled(&mut self, queue: u32, completion: Unpolled) {
         let Some(into) = self.queues.get_mut(&queue) else { return };
         if into.entries.len() == into.depth {
             into.overrun = true;
@@ -578,15 +602,20 @@ impl State {
             return;
         }
 
-        into.entries.push_back((entry, frees));
+        into.entries.push_back(completion);
         into.signal();
     }
 
     /// Takes the next completion off a queue.
     pub(super) fn take(&mut self, queue: u32) -> Option<Entry> {
-        let (entry, frees) = self.queues.get_mut(&queue)?.entries.pop_front()?;
+        let Unpolled { entry, frees, message } =
+            self.queues.get_mut(&queue)?.entries.pop_front()?;
         if let Some(pair) = self.pairs.get_mut(&entry.pair) {
             pair.occupied = pair.occupied.saturating_sub(frees);
+            // The destruction of a queue pair removes its messages, as `__mlx5_cq_clean` does.
+            if let Some((bytes, address)) = message {
+                copy(bytes.as_ptr(), pointer(address), bytes.len());
+            }
         }
         self.counts.completions += 1;
         Some(entry)
@@ -608,5 +637,7 @@ fn copy(from: *const u8, to: *mut u8, length: usize) {
     // SAFETY: `copy_racing` requires mapped memory on both sides. The callers found both in
     // registered regions, whose memory stays mapped until `ibv_dereg_mr` returns (the tests of
     // broken fences keep it mapped longer), or in the inline bytes of a request, which is borrowed.
+    // A short message is owned by its completion. Its target belongs to a queue pair that exists,
+    // and the caller of `ibv_post_recv` must keep that mapped, as for the real library.
     unsafe { copy_racing(from, to, length) };
 }
