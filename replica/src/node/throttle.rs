@@ -14,16 +14,26 @@
 //! account holds commands for longer than a fifth of the request timeout. A peer that reads less
 //! than a batch in that time stays behind under load, which is better than a majority that fails
 //! its clients.
+//!
+//! # Why a slow peer gets no help
+//!
+//! A peer that was away has a backlog, and slowing the writes once makes it useful for good. A peer
+//! that is too slow for the load would fall behind again as soon as the writes were released, and
+//! would set the pace of the cluster for ever. It catches up when the load allows. Two signs show
+//! such a peer: it has fallen behind while it was in contact, or it reads less than a quarter of
+//! what the clients write when nothing holds them back.
 
 use super::checkpoints::Checkpoints;
 use super::environment::Environment;
-use quorate_consensus::{Nanos, NodeId, Paxos, RowFlags, Slot};
+use quorate_consensus::{Nanos, NodeId, Paxos, Row, RowFlags, Slot};
 use quorate_pmem_log::Log;
 
 /// For this long a catch-up slows nothing: most end earlier.
 const GRACE: Nanos = Nanos::from_millis(2_000);
 /// Progress counts as recent for this long.
 const RECENT: Nanos = Nanos::from_millis(3_000);
+/// A peer has been absent if its newest row has been older than this, for this long.
+const ABSENCE: Nanos = Nanos::from_millis(500);
 /// The most that an account holds, and what it starts with.
 const CREDIT_BYTES_MAX: i64 = 2 << 20;
 /// A peer that is less than this behind has caught up.
@@ -35,7 +45,17 @@ pub(crate) struct Throttle {
     /// When this replica last received or restored a part of what it lacks.
     progressed_at: Option<Nanos>,
     accounts: Vec<Account>,
+    /// The peers that have been in contact ever since they were last caught up.
+    present: Vec<Presence>,
     updated_at: Nanos,
+}
+
+#[derive(Debug)]
+struct Presence {
+    peer: NodeId,
+    /// The peer's commit slot at the last update. It falls if the peer loses its log.
+    slot: Slot,
+    heard_at: Nanos,
 }
 
 #[derive(Debug)]
@@ -52,6 +72,32 @@ struct Account {
     solvent_at: Nanos,
     /// Bytes proposed since the account was opened.
     proposed: u64,
+    pace: Pace,
+}
+
+/// Compares what a peer reads with what the clients want to write, in periods of [`GRACE`].
+#[derive(Debug, Default)]
+struct Pace {
+    /// Bytes proposed in the first period, in which nothing is held back.
+    demand: Option<u64>,
+    /// The start of this period, the applied slot then, and the bytes that were read since.
+    began_at: Nanos,
+    applied_slot: Slot,
+    read: u64,
+    /// The result of the last period.
+    is_too_slow: bool,
+}
+
+impl Pace {
+    fn update(&mut self, read: u64, applied_slot: Slot, proposed: u64, now: Nanos) {
+        self.read += read;
+        if now.since(self.began_at) >= GRACE {
+            let demand = *self.demand.get_or_insert(proposed);
+            // A peer that applies nothing is busy with a checkpoint, and shows no pace yet.
+            let is_too_slow = applied_slot > self.applied_slot && self.read < demand / 4;
+            *self = Self { began_at: now, applied_slot, read: 0, is_too_slow, ..*self };
+        }
+    }
 }
 
 impl Throttle {
@@ -98,15 +144,34 @@ impl Throttle {
             self.on_own_progress(now);
         }
         if !core.is_leader() || !env.options.slow_writes_for_catch_up {
+            self.present.clear();
             return self.accounts.clear();
         }
 
+        self.present.retain_mut(|presence| {
+            let Some((row, age)) = core.peer_row(presence.peer) else { return false };
+            // A leader that has slept itself could hear nothing.
+            if age < ABSENCE || elapsed >= ABSENCE {
+                presence.heard_at = now;
+            }
+            let before = std::mem::replace(&mut presence.slot, row.commit_slot);
+            before <= row.commit_slot && now.since(presence.heard_at) < ABSENCE
+        });
+
         let row_of = |peer| core.peer_row(peer).filter(|(_, age)| *age < RECENT).map(|it| it.0);
+        let has_caught_up = |slot: Slot| {
+            slot.next() >= core.log_first()
+                && estimated_bytes(log, core, slot, core.commit_slot()) < CAUGHT_UP_BYTES
+        };
         for peer in peers {
-            if let Some(row) = row_of(peer).filter(|row| row.flags.has(RowFlags::CATCHING_UP))
+            let is_present = self.present.iter().any(|presence| presence.peer == peer);
+            let Some(row) = row_of(peer).filter(|_| !is_present) else { continue };
+            if has_caught_up(row.commit_slot) && core.row_is_current(peer) {
+                self.present.push(Presence { peer, slot: row.commit_slot, heard_at: now });
+            } else if row.flags.has(RowFlags::CATCHING_UP)
                 && self.accounts.iter().all(|account| account.peer != peer)
             {
-                self.accounts.push(Account::new(peer, row.commit_slot, now));
+                self.accounts.push(Account::new(peer, &row, now));
             }
         }
 
@@ -118,37 +183,43 @@ impl Throttle {
                 account.advanced_at = Some(now);
             }
 
+            let read = estimated_bytes(log, core, before, row.commit_slot);
+            // The step from a checkpoint into the log says nothing about the peer's pace.
+            let has_jumped =
+                before.next() < core.log_first() && row.commit_slot.next() >= core.log_first();
+            let paced = if has_jumped { 0 } else { read };
+            account.pace.update(paced, row.applied_slot, account.proposed, now);
+
             // It may read the log of a follower, which has kept more than this one.
             let has_advanced = account.advanced_at.is_some_and(|at| now.since(at) < RECENT);
-            let bytes = |above, through| estimated_bytes(log, core, above, through);
             if has_advanced || row.commit_slot.next() >= core.log_first() {
-                account.earn(bytes(before, row.commit_slot) / 2, hold_max, now);
+                account.earn(read / 2, hold_max, now);
             } else {
                 let room = checkpoints.log_bytes_for_peers(log).saturating_sub(account.proposed);
                 account.earn(per_second(room / 10, elapsed), hold_max, now);
             }
-            let has_caught_up = row.commit_slot.next() >= core.log_first()
-                && bytes(row.commit_slot, core.commit_slot()) < CAUGHT_UP_BYTES;
-            !has_caught_up && row.flags.has(RowFlags::CATCHING_UP)
+            !has_caught_up(row.commit_slot) && row.flags.has(RowFlags::CATCHING_UP)
         });
     }
 }
 
 impl Account {
-    fn new(peer: NodeId, slot: Slot, now: Nanos) -> Self {
+    fn new(peer: NodeId, row: &Row, now: Nanos) -> Self {
         Self {
             peer,
             opened_at: now,
-            slot,
+            slot: row.commit_slot,
             advanced_at: None,
             credit: CREDIT_BYTES_MAX,
             solvent_at: now,
             proposed: 0,
+            pace: Pace { began_at: now, applied_slot: row.applied_slot, ..Pace::default() },
         }
     }
 
     fn earn(&mut self, bytes: u64, hold_max: Nanos, now: Nanos) {
-        let bytes = if now.since(self.opened_at) < GRACE { u64::MAX } else { bytes };
+        let is_free = now.since(self.opened_at) < GRACE || self.pace.is_too_slow;
+        let bytes = if is_free { u64::MAX } else { bytes };
         self.credit = self.credit.saturating_add_unsigned(bytes).min(CREDIT_BYTES_MAX);
         if self.credit > 0 || now.since(self.solvent_at) >= hold_max {
             self.credit = self.credit.max(1);
@@ -194,7 +265,7 @@ mod tests {
     #[test]
     fn writes_follow_what_a_peer_earns_after_the_grace_period() {
         let mut now = Nanos(0);
-        let accounts = vec![Account::new(NodeId(2), Slot::ZERO, now)];
+        let accounts = vec![Account::new(NodeId(2), &Row::default(), now)];
         let mut throttle = Throttle { accounts, ..Throttle::default() };
         let rates = [(); 8].map(|()| run_second(&mut throttle, &mut now, 1_000));
         assert_eq!(rates[..2], [100_000_000; 2]);
@@ -203,5 +274,27 @@ mod tests {
 
         let starved = [(); 5].map(|()| run_second(&mut throttle, &mut now, 0));
         assert_eq!(starved[1..], [100_000; 4], "a batch passes each second");
+    }
+
+    // Rule K10.
+    #[test]
+    fn a_peer_that_reads_less_than_a_quarter_of_the_writes_slows_none() {
+        // The clients want to write 100,000 bytes per millisecond.
+        let last_rate = |read_per_ms: u64, applies: bool| {
+            let mut now = Nanos(0);
+            let accounts = vec![Account::new(NodeId(2), &Row::default(), now)];
+            let mut throttle = Throttle { accounts, ..Throttle::default() };
+            let rates = (1..=8).map(|second| {
+                let rate = run_second(&mut throttle, &mut now, read_per_ms / 2);
+                let Account { pace, proposed, .. } = &mut throttle.accounts[0];
+                let applied_slot = Slot(if applies { second } else { 0 });
+                pace.update(read_per_ms * 1_000, applied_slot, *proposed, now);
+                rate
+            });
+            rates.fold(0, |_, rate| rate)
+        };
+        assert_eq!(last_rate(20_000, true), 100_000_000);
+        assert_eq!(last_rate(30_000, true), 15_000_000);
+        assert_eq!(last_rate(20_000, false), 10_000_000, "it restores a checkpoint");
     }
 }
