@@ -233,6 +233,9 @@ pub enum Message {
         runs: Vec<Run>,
         /// The sender's storage incarnation (rule C6).
         incarnation: Incarnation,
+        /// The lowest ballot of the receiver whose votes `runs` may lack, after a reset of the
+        /// sender's card (rule B9). [`Ballot::ZERO`] if `runs` is complete.
+        doubted: Ballot,
     },
     /// Rejects a ballot below the sender's promise.
     Nack {

@@ -5,7 +5,7 @@ use crate::process::history::Clients;
 use crate::process::{Cluster, PATIENCE, environment};
 use crate::process_cards::prepare_with;
 use crate::process_linearizability::judge;
-use quorate::{Nanos, NodeId, Problem};
+use quorate::{Nanos, NodeId, Problem, RoleName};
 use quorate_cards::Cards;
 use quorate_linearizability::History;
 use quorate_linearizability::generate::Random;
@@ -91,6 +91,35 @@ fn long_a_silent_link_does_not_hold_the_send_memory_of_the_other() {
     assert!((1 << 20..=4 << 20).contains(&held), "{held} bytes are in flight");
 }
 
+// Rule K10.
+#[test]
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_a_follower_at_half_the_speed_slows_no_writes() {
+    let (cluster, cards) = start("mlx5-roce", "file", |config| {
+        // Over TCP the follower would not be slow.
+        config.rdma.stall_ms = Some(600_000);
+        slow_elections(config);
+    });
+    let [leader, slow, _] = roles(&cluster);
+    let mut client = Client::new(&cluster.address(leader)).timeout(PATIENCE);
+    let value = vec![b'v'; 100_000];
+    let mut write_for = |seconds| {
+        let end = Instant::now() + Duration::from_secs(seconds);
+        let mut bytes = 0;
+        while Instant::now() < end {
+            assert!(client.call(&[b"SET", b"key", &value]).is_ok());
+            bytes += value.len() as u64;
+            let problem = cluster.report(leader).unwrap().problem;
+            assert!(!matches!(problem, Some(Problem::WritesSlowed { .. })));
+        }
+        bytes
+    };
+
+    cards.way(leader.into(), slow.into()).set_rate(write_for(1) / 2);
+    // The follower's ring must overflow, and the throttle would then wait for two seconds.
+    write_for(8);
+}
+
 #[test]
 fn votes_are_inline_on_cards_with_a_low_limit() {
     let (cluster, cards) = start("bnxt_re", "memory", |_| {});
@@ -143,8 +172,10 @@ fn long_a_reset_card_loses_no_acknowledged_write() {
     cards.card(reset.into()).remove();
     await_problem(&cluster, reset, |problem| problem == Some(&Problem::WritesInDoubt));
 
-    // Two election timeouts pass, and the followers elect nobody who lacks the write.
-    std::thread::sleep(Duration::from_secs(8));
+    // The other follower campaigns in vain: nobody is elected who lacks the write.
+    cluster.wait("an attempt to elect a leader", || {
+        (cluster.report(other)?.role != RoleName::Follower).then_some(())
+    });
     assert!(
         [reset, other]
             .iter()
@@ -156,6 +187,37 @@ fn long_a_reset_card_loses_no_acknowledged_write() {
     cluster.resume(leader);
     assert_eq!(Client::new(&cluster.address(reset)).insist("GET key"), Reply::text("new"));
     await_problem(&cluster, reset, |problem| problem != Some(&Problem::WritesInDoubt));
+}
+
+// Rule B9.
+#[test]
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_followers_whose_cards_were_all_reset_elect_their_leader_again() {
+    let (mut cluster, cards) = start("mlx5-roce", "memory", passive);
+    let mut client = Client::new(&cluster.address(cluster.leader()));
+    let [leader, followers @ ..] = cluster.wait("passive followers", || {
+        assert!(client.insist("SET key value").is_ok());
+        let roles = roles(&cluster);
+        cluster.report(roles[0])?.peers.iter().all(|peer| peer.passive).then_some(roles)
+    });
+
+    // The pauses keep the leader from curing its followers before it steps down.
+    cluster.pause(leader);
+    for follower in followers {
+        cards.card(follower.into()).remove();
+    }
+    for follower in followers {
+        await_problem(&cluster, follower, |problem| problem == Some(&Problem::WritesInDoubt));
+    }
+    followers.iter().for_each(|follower| cluster.pause(*follower));
+    cluster.resume(leader);
+    cluster.wait("the end of its leadership", || {
+        (cluster.report(leader)?.leader != Some(NodeId(leader))).then_some(())
+    });
+
+    followers.iter().for_each(|follower| cluster.resume(*follower));
+    let reply = Client::new(&cluster.address(followers[0])).insist("GET key");
+    assert_eq!(reply, Reply::text("value"));
 }
 
 /// Causes one fault after the other, for `QUORATE_STORM_SECONDS`. RDMA must return after each.

@@ -167,18 +167,28 @@ def acceptor(system, y):
 
     @system.action
     def send_promise(do, n, b, k_last, h):
-        """Reports the open entries up to k_last. The Prepare says that h gave up its lease."""
+        """Reports the open entries up to k_last. The Prepare says that h gave up its lease.
+
+        After a reset of its card, a follower also reports the ballot of all that it may have lost.
+        Only a candidate that has these entries from elsewhere can lead with such a promise."""
         k = y.commit_slot(n)
+
+        def reported(s):
+            held = If(s <= k_last, y.entry(n, s), NONE)
+            if do.obeys("B9 report"):
+                held = If(volatile(n), larger(held, y.lost(n, s)), held)
+            return If(k < s, held, NONE)
+
         do.need("message", Not(y.led(b)))  # a later reply is ignored
         do.need("A7", every(lambda s: when(
             k_last < s, y.entry(n, s) != NONE, y.entry(n, s) < y.obsolete(n, s))))
         do.need("A5 promise", y.disk_promised(n) == b)
-        do.need("A8", Not(y.damaged(n)))
+        do.need("A8", Or(Not(y.damaged(n)), volatile(n)))
         do.need("R7", Or(y.granted(n) == NONE, y.granted(n) <= h))
         do.need("R13", Or(h == NONE, And(y.released(h), h < b)))
         do.put("replied", (n, b), True)
         do.put("reported_commit", (n, b), k)
-        do.put("reported", (n, b), lambda s: If(And(k < s, s <= k_last), y.entry(n, s), NONE))
+        do.put("reported", (n, b), reported)
 
     @system.action
     def begin(do, n, b):

@@ -222,8 +222,10 @@ class Replay:
         reported = self.recording.runs(runs)
         self.refused_promises[n, b] = self.attempt("send_promise", n, b, int(last), h)
         if y.replied[n, b]:
+            # The message only names the ballot of lost writes. `lead` checks that it is covered.
             held = numpy.flatnonzero(y.reported[n, b])
-            expected = {s: y.reported[n, b, s] for s in held if s >= int(asked)}
+            expected = {s: y.entry[n, s] for s in held
+                        if int(asked) <= s <= int(last) and y.entry[n, s]}
             self.expect(reported == expected, "reports other entries than it has")
 
     def on_received(self, n, ballot, member, commit, runs):

@@ -119,7 +119,8 @@ impl Election<'_> {
             && self.state.eligibility.may_lead
             && self.state.is_quorum_connected()
             && !matches!(self.state.role, Role::Leader(_));
-        let counts = self.state.knows_all_votes() && !self.state.is_obsolete_for(commit_slot);
+        let counts =
+            self.state.doubt_towards(from).is_some() && !self.state.is_obsolete_for(commit_slot);
         let is_bound = self.reads.lease.binds(self.state.now, ballot, Ballot::ZERO);
 
         let has_leader = self.is_leader_alive();
@@ -207,6 +208,7 @@ impl Election<'_> {
         let from = self.state.commit_slot.next();
         trace!(self.state.settings.trace, "campaign {ballot}");
         let durable = self.state.acceptor.promise(ballot, cleared);
+        self.state.eligibility.first_ballot.get_or_insert(ballot);
         self.state.role = Role::Candidate(Candidate { ballot, from, promises: Vec::new() });
         self.state.outbox.notify(Notice::Campaigning(ballot));
         self.state.peers.mark_rows_due();
@@ -256,9 +258,9 @@ impl Election<'_> {
         released: Ballot,
     ) {
         self.timers.election.observe_round(ballot.round);
-        if ballot.node != from || !self.state.knows_all_votes() {
+        let Some(doubted) = self.state.doubt_towards(from).filter(|_| ballot.node == from) else {
             return;
-        }
+        };
         let promised = self.state.acceptor.promised();
         if ballot < promised {
             self.state.outbox.send(from, Message::Nack { ballot, promised });
@@ -292,7 +294,8 @@ impl Election<'_> {
         self.trace_promise(ballot, first, released, &runs);
         let commit_slot = self.state.commit_slot;
         let incarnation = self.state.me().incarnation;
-        let promise = Message::Promise { ballot, from: first, commit_slot, runs, incarnation };
+        let promise =
+            Message::Promise { ballot, from: first, commit_slot, runs, incarnation, doubted };
         self.state.outbox.drop_held_promises(from);
         self.state.outbox.send_after(self.state.acceptor.emitted(), from, promise);
     }

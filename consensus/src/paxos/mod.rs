@@ -386,13 +386,12 @@ impl Paxos {
                 self.election().on_prepare(from, ballot, first, released);
             }
             Message::Lead { ballot, newest } => self.election().on_lead(from, ballot, newest),
-            Message::Promise { ballot, from: first, commit_slot, runs, incarnation } => {
+            Message::Promise { ballot, from: first, commit_slot, runs, incarnation, doubted } => {
                 let member = Member { node: from, incarnation };
-                self.election().on_promise(
-                    ReceivedPromise { member, commit_slot, runs },
-                    ballot,
-                    first,
-                );
+                if self.state.has_all_proposals_since(doubted) {
+                    let promise = ReceivedPromise { member, commit_slot, runs };
+                    self.election().on_promise(promise, ballot, first);
+                }
             }
             Message::Nack { ballot, promised } => self.transitions().on_nack(ballot, promised),
             Message::Fetch { ballot, first, last } => {

@@ -12,8 +12,10 @@
 //! The argument is in `docs/decisions/0019-a-repaired-log-votes-again.md`.
 //!
 //! A passive follower whose card was reset has lost the end of its log in the same sense (rule B9),
-//! and takes the same way back. Its own entries are all there, so it only gives no promise
-//! meanwhile. Its votes still count, and a leader can thus cure all of its followers at once.
+//! and takes the same way back. Its own entries are all there, so its votes still count, and a
+//! leader can cure all of its followers at once. It answers no candidate but the one whose writes
+//! it has lost, which has them all. Without that exception, a leader that steps down while the
+//! cards of a majority are reset could never be followed by another.
 
 use super::catch_up::CatchUp;
 use super::learner::Learner;
@@ -23,7 +25,7 @@ use super::state::{Repair, RepairState, State};
 use super::timers::Timers;
 use crate::fence::Fence;
 use crate::trace::{Word, trace};
-use crate::{Entry, Message, NodeId, Slot, ValueKind};
+use crate::{Ballot, Entry, Message, NodeId, Slot, ValueKind};
 use alloc::vec::Vec;
 
 /// Rebuilds the window of a damaged log.
@@ -48,23 +50,29 @@ impl Repairer<'_> {
             log.commit_slot,
             Word(&log.lost[..])
         );
-        self.begin(log);
+        self.begin(log, None);
     }
 
     /// See [`Paxos::on_writes_lost`](super::Paxos::on_writes_lost).
     pub(super) fn on_writes_lost(&mut self) {
         trace!(self.state.settings.trace, "writes_lost");
         if self.state.eligibility.state_intact {
+            let promised = self.state.acceptor.promised();
+            let doubted = match &self.state.eligibility.repair {
+                Some(earlier) => earlier.doubted.filter(|ballot| ballot.node == promised.node),
+                None => Some(promised),
+            };
             // An answer to an earlier question may predate these writes, so the repair starts anew.
-            self.begin(Repair { last: None, commit_slot: Slot::ZERO, lost: Vec::new() });
+            self.begin(Repair { last: None, commit_slot: Slot::ZERO, lost: Vec::new() }, doubted);
             self.timers.leave_quiescence(self.state);
         }
     }
 
-    fn begin(&mut self, log: Repair) {
+    fn begin(&mut self, log: Repair, doubted: Option<Ballot>) {
         self.state.eligibility.repair = Some(RepairState {
             log,
             promised: self.state.acceptor.promised(),
+            doubted,
             hole: Slot::ZERO,
             proposed: None,
             asked: None,
@@ -214,6 +222,22 @@ impl State {
     /// Whether a promise of this replica would report all of its votes (rules A8 and B9).
     pub(super) fn knows_all_votes(&self) -> bool {
         self.has_valid_votes() && !self.is_repairing()
+    }
+
+    /// The ballot from which on a promise to `candidate` may lack votes, or [`Ballot::ZERO`] if it
+    /// lacks none. `None` if this replica must not answer that candidate (rules A8 and B9).
+    pub(super) fn doubt_towards(&self, candidate: NodeId) -> Option<Ballot> {
+        let doubted = match &self.eligibility.repair {
+            Some(repair) => repair.doubted.filter(|ballot| ballot.node == candidate)?,
+            None => Ballot::ZERO,
+        };
+        self.has_valid_votes().then_some(doubted)
+    }
+
+    /// Whether the own promise of this candidate reports all that a promise with this doubt lacks.
+    /// A leader ships an entry before it is durable, so only its process is sure to have it.
+    pub(super) fn has_all_proposals_since(&self, doubted: Ballot) -> bool {
+        doubted == Ballot::ZERO || self.eligibility.first_ballot.is_some_and(|it| it <= doubted)
     }
 
     /// The slot from which a repair needs the entries of this replica's own log. Answer with

@@ -94,6 +94,7 @@ impl State {
             eligibility: Eligibility {
                 state_intact,
                 repair: None,
+                first_ballot: None,
                 log_failed: false,
                 may_lead: true,
             },
@@ -166,6 +167,8 @@ pub(super) struct Eligibility {
     pub(super) state_intact: bool,
     /// How `state_intact` can be regained after damage of the log.
     pub(super) repair: Option<RepairState>,
+    /// The first ballot under which this process has campaigned (rule B9).
+    pub(super) first_ballot: Option<Ballot>,
     /// Whether the log failed. This is permanent.
     pub(super) log_failed: bool,
     /// Whether the application allows this replica to lead.
@@ -190,6 +193,8 @@ pub(super) struct RepairState {
     pub(super) log: Repair,
     /// The promise at the start.
     pub(super) promised: Ballot,
+    /// If nothing is lost but the writes of one replica, the lowest of their ballots (rule B9).
+    pub(super) doubted: Option<Ballot>,
     /// The slot that the own log last failed to deliver.
     pub(super) hole: Slot,
     /// The lowest among the newest slots that leaders have reported since the start.

@@ -64,8 +64,8 @@ pub enum Problem {
     LogDamaged { parts: usize, end_lost: bool },
     #[error(
         "the RDMA device of this passive follower was reset, and may have lost acknowledged \
-         writes: it takes part in no election until it has caught up with a leader. Do not stop \
-         another replica before then"
+         writes: until it has caught up, it can only elect the leader that wrote them. Do not \
+         stop another replica before then"
     )]
     WritesInDoubt,
     #[error(

@@ -103,6 +103,7 @@ fn messages() -> Vec<Message> {
             from: slot,
             commit_slot: slot,
             runs: vec![run, run],
+            doubted: ballot,
             incarnation: Incarnation(9),
         },
         Message::Nack { ballot, promised },

@@ -400,7 +400,8 @@ fn candidate(lease: Nanos, runs: Vec<Run>) -> (Paxos, Ballot, Nanos) {
     persist_all(&mut core);
     let from = Slot(1);
     let commit_slot = Slot::ZERO;
-    let promise = Message::Promise { ballot, from, commit_slot, runs, incarnation };
+    let doubted = Ballot::ZERO;
+    let promise = Message::Promise { ballot, from, commit_slot, runs, incarnation, doubted };
     core.on_message(now, NodeId(2), promise);
     (core, ballot, now)
 }

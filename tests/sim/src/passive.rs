@@ -11,18 +11,28 @@ impl World {
     /// to place one of its writes, and the budget allows that card to lose it.
     pub(crate) fn maybe_reset_card(&mut self, leader: usize) {
         let Some(index) = self.reset_on_commit.filter(|_| self.core.is_empty()) else { return };
-        let Fault::ResetCard { isolates } = self.plan[index].fault else { return };
+        let Fault::ResetCard { isolates, all } = self.plan[index].fault else { return };
         let has_unplaced = |node: &usize| lock(&self.net).has_unplaced_write(leader, *node);
         let followers = (0..self.shape.nodes).filter(|node| *node != leader);
-        let Some(node) = followers.filter(has_unplaced).find(|node| self.may_lose(*node)) else {
+        let Some(first) = followers.clone().find(has_unplaced) else { return };
+        // While the leader has everything, the cards of all others may be reset together.
+        let voters = self.deciders().into_iter().flat_map(|it| it.voters.clone());
+        let is_whole = voters.collect::<Vec<_>>().into_iter().all(|voter| self.is_intact(voter));
+        let nodes: Vec<usize> = if all && is_whole {
+            followers.collect()
+        } else if self.may_lose(first) {
+            vec![first]
+        } else {
             return;
         };
 
-        self.log(|| format!("fault {index}: the card of replica {} is reset", node + 1));
         self.reset_on_commit = None;
-        // A record that no row has confirmed yet is not a vote, and now it never becomes one.
-        self.written.retain(|(record, _)| record.to != node);
-        self.with_net(|net| net.reset_card(node));
+        for node in nodes {
+            self.log(|| format!("fault {index}: the card of replica {} is reset", node + 1));
+            // A record that no row has confirmed yet is not a vote, and now it never becomes one.
+            self.written.retain(|(record, _)| record.to != node);
+            self.with_net(|net| net.reset_card(node));
+        }
         if isolates {
             self.with_net(|net| net.drop_in_flight(leader));
             self.cut_off(leader);

@@ -52,7 +52,8 @@ pub(crate) enum Fault {
     FailOnCommit { partition_at: u64 },
     /// The next time that a leader commits while a card has not placed one of its writes, that card
     /// is reset. With `isolates`, the leader loses its links and all that is in flight on them.
-    ResetCard { isolates: bool },
+    /// With `all`, the cards of the other followers are reset at the same moment.
+    ResetCard { isolates: bool, all: bool },
     /// The next leader that appends a membership change crashes or is isolated at that moment.
     FailOnChange { crashes: bool },
     /// A process is paused. With `stale`, it is paused right after it read the clock.
@@ -171,7 +172,10 @@ fn draw_card_resets(random: &mut Random, shape: &Shape, items: &mut Vec<Item>) {
         items.push(Item {
             at,
             until,
-            fault: Fault::ResetCard { isolates: random.chance(500_000) },
+            fault: Fault::ResetCard {
+                isolates: random.chance(500_000),
+                all: random.chance(300_000),
+            },
         });
     }
 }

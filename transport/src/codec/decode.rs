@@ -132,6 +132,7 @@ impl Cursor {
                 from: self.slot()?,
                 commit_slot: self.slot()?,
                 incarnation: Incarnation(self.u64()?),
+                doubted: self.ballot()?,
                 runs: self.runs()?,
             },
             kind::NACK => Message::Nack { ballot: self.ballot()?, promised: self.ballot()? },

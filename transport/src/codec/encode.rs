@@ -53,7 +53,7 @@ pub fn encoded_len(message: &Message) -> usize {
         Message::PreVote { .. } | Message::Nack { .. } | Message::Lead { .. } => 16,
         Message::Prepare { .. } => 24,
         Message::PreVoteReply { .. } => 25,
-        Message::Promise { runs, .. } => 36 + RUN_BYTES * runs.len(),
+        Message::Promise { runs, .. } => 44 + RUN_BYTES * runs.len(),
         Message::Fetch { .. } | Message::Behind { .. } => 24,
         Message::Values { .. } => 12,
         Message::CatchUpRequest { .. } => 12,
@@ -130,8 +130,8 @@ fn put_fixed(message: &Message, into: &mut BytesMut) {
             put(into, *ballot, &[from.0, released.pack()]);
         }
         Message::Lead { ballot, newest } => put(into, *ballot, &[newest.0]),
-        Message::Promise { ballot, from, commit_slot, runs, incarnation } => {
-            put(into, *ballot, &[from.0, commit_slot.0, incarnation.0]);
+        Message::Promise { ballot, from, commit_slot, runs, incarnation, doubted } => {
+            put(into, *ballot, &[from.0, commit_slot.0, incarnation.0, doubted.pack()]);
             put_runs(into, runs);
         }
         Message::Nack { ballot, promised } => put(into, *ballot, &[promised.pack()]),

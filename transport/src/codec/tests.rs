@@ -72,10 +72,10 @@ fn messages() -> impl Strategy<Value = Message> {
             released
         }),
         (ballots(), slots()).prop_map(|(ballot, newest)| Message::Lead { ballot, newest }),
-        (ballots(), slots(), slots(), runs(), any::<u64>()).prop_map(
-            |(ballot, from, commit_slot, runs, word)| {
+        (ballots(), slots(), slots(), runs(), any::<u64>(), ballots()).prop_map(
+            |(ballot, from, commit_slot, runs, word, doubted)| {
                 let incarnation = Incarnation(word);
-                Message::Promise { ballot, from, commit_slot, runs, incarnation }
+                Message::Promise { ballot, from, commit_slot, runs, incarnation, doubted }
             }
         ),
         (ballots(), ballots()).prop_map(|(ballot, promised)| Message::Nack { ballot, promised }),

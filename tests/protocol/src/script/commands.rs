@@ -566,6 +566,7 @@ fn manual_message(kind: &str, words: &[&str], incarnation: Incarnation) -> Resul
                 commit_slot: slot(commit)?,
                 runs: list.iter().map(run).collect::<Result<_, String>>()?,
                 incarnation,
+                doubted: Ballot::ZERO,
             }
         }
         ("Behind", [under, first, commit]) => Message::Behind {
