@@ -95,10 +95,18 @@ impl Process {
         self.contexts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the card was removed since this device was opened.
+    /// Whether the card was removed since this device was opened. If so, its queue pairs and
+    /// regions are gone when this returns, as they are before a kernel lets a process know.
+    /// Otherwise the caller could free memory that is still registered with the device below.
     pub(crate) fn is_gone(&self, context: *mut sys::ibv_context) -> bool {
-        let opened = self.contexts().get(&context.addr()).map(|context| context.removals);
-        opened != Some(self.card.removals())
+        let contexts = self.contexts();
+        let Some(opened) = contexts.get(&context.addr()) else { return true };
+        let is_gone = opened.removals != self.card.removals();
+        if is_gone {
+            // SAFETY: the device is open as long as it is among `contexts`, which are locked.
+            unsafe { provider::opened::<SharedMemoryDevice>(context) }.disassociate();
+        }
+        is_gone
     }
 
     /// Starts to watch an open device, and replaces its data path.
@@ -122,7 +130,9 @@ impl Process {
         let context = context.expose_provenance();
         std::thread::spawn(move || {
             while self.has_context(address) {
-                if self.disassociate_if_gone(context) || self.next_event(address, false).is_some() {
+                // Peers lose their rights even if this process makes no call.
+                self.is_gone(core::ptr::with_exposed_provenance_mut(context));
+                if self.next_event(address, false).is_some() {
                     self.signal(address, descriptor);
                 }
                 self.late_halves.land_due();
@@ -144,20 +154,6 @@ impl Process {
 
     fn has_context(&self, address: usize) -> bool {
         self.contexts().contains_key(&address)
-    }
-
-    /// Ends the rights of the peers of a removed device, once.
-    fn disassociate_if_gone(&self, context: usize) -> bool {
-        let contexts = self.contexts();
-        let gone = contexts
-            .get(&context)
-            .is_some_and(|entry| !entry.told_fatal && entry.removals != self.card.removals());
-        if gone {
-            let context = core::ptr::with_exposed_provenance_mut(context);
-            // SAFETY: the device is open as long as it is among `contexts`, which are locked.
-            unsafe { provider::opened::<SharedMemoryDevice>(context) }.disassociate();
-        }
-        gone
     }
 
     pub(crate) fn forget(&self, context: *mut sys::ibv_context) {
