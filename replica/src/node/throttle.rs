@@ -61,7 +61,6 @@ struct Presence {
 #[derive(Debug)]
 struct Account {
     peer: NodeId,
-    opened_at: Nanos,
     /// The peer's commit slot at the last update.
     slot: Slot,
     /// When that slot last advanced.
@@ -75,28 +74,38 @@ struct Account {
     pace: Pace,
 }
 
-/// Compares what a peer reads with what the clients want to write, in periods of [`GRACE`].
-#[derive(Debug, Default)]
+/// Decides for each period of [`GRACE`] whether an account holds writes back. It compares what the
+/// peer reads with what the clients want to write, which only a free period can show.
+#[derive(Debug)]
 struct Pace {
-    /// Bytes proposed in the first period, in which nothing is held back.
+    is_free: bool,
+    /// Bytes proposed in the last free period; `None` during the first one.
     demand: Option<u64>,
-    /// The start of this period, the applied slot then, and the bytes that were read since.
+    /// The start of this period, and the peer's applied slot then.
     began_at: Nanos,
     applied_slot: Slot,
+    /// Bytes that the peer has read in this period, and bytes that were proposed.
     read: u64,
-    /// The result of the last period.
-    is_too_slow: bool,
+    proposed: u64,
 }
 
 impl Pace {
-    fn update(&mut self, read: u64, applied_slot: Slot, proposed: u64, now: Nanos) {
+    fn new(applied_slot: Slot, now: Nanos) -> Self {
+        Self { is_free: true, demand: None, began_at: now, applied_slot, read: 0, proposed: 0 }
+    }
+
+    fn update(&mut self, read: u64, applied_slot: Slot, now: Nanos) {
         self.read += read;
-        if now.since(self.began_at) >= GRACE {
-            let demand = *self.demand.get_or_insert(proposed);
-            // A peer that applies nothing is busy with a checkpoint, and shows no pace yet.
-            let is_too_slow = applied_slot > self.applied_slot && self.read < demand / 4;
-            *self = Self { began_at: now, applied_slot, read: 0, is_too_slow, ..*self };
+        if now.since(self.began_at) < GRACE {
+            return;
         }
+        let demand = self.demand.filter(|_| !self.is_free).unwrap_or(self.proposed);
+        // A load that has begun within the period is larger than it seems.
+        let is_rising = self.demand.is_some_and(|before| demand / 2 > before);
+        // A peer that applies nothing is busy with a checkpoint, and shows no pace yet.
+        let is_too_slow = applied_slot > self.applied_slot && self.read < demand / 4;
+        let is_free = demand <= self.read / 2 || is_rising || is_too_slow;
+        *self = Self { is_free, demand: Some(demand), ..Self::new(applied_slot, now) };
     }
 }
 
@@ -126,6 +135,7 @@ impl Throttle {
         for account in &mut self.accounts {
             account.credit -= bytes as i64;
             account.proposed += bytes as u64;
+            account.pace.proposed += bytes as u64;
         }
     }
 
@@ -140,6 +150,7 @@ impl Throttle {
     ) {
         let now = env.now();
         let elapsed = now.since(std::mem::replace(&mut self.updated_at, now));
+        // The restore of a fetched checkpoint is a part of the catch-up, although nothing arrives.
         if checkpoints.is_restoring() && self.progressed_at.is_some() {
             self.on_own_progress(now);
         }
@@ -188,7 +199,7 @@ impl Throttle {
             let has_jumped =
                 before.next() < core.log_first() && row.commit_slot.next() >= core.log_first();
             let paced = if has_jumped { 0 } else { read };
-            account.pace.update(paced, row.applied_slot, account.proposed, now);
+            account.pace.update(paced, row.applied_slot, now);
 
             // It may read the log of a follower, which has kept more than this one.
             let has_advanced = account.advanced_at.is_some_and(|at| now.since(at) < RECENT);
@@ -207,19 +218,17 @@ impl Account {
     fn new(peer: NodeId, row: &Row, now: Nanos) -> Self {
         Self {
             peer,
-            opened_at: now,
             slot: row.commit_slot,
             advanced_at: None,
             credit: CREDIT_BYTES_MAX,
             solvent_at: now,
             proposed: 0,
-            pace: Pace { began_at: now, applied_slot: row.applied_slot, ..Pace::default() },
+            pace: Pace::new(row.applied_slot, now),
         }
     }
 
     fn earn(&mut self, bytes: u64, hold_max: Nanos, now: Nanos) {
-        let is_free = now.since(self.opened_at) < GRACE || self.pace.is_too_slow;
-        let bytes = if is_free { u64::MAX } else { bytes };
+        let bytes = if self.pace.is_free { u64::MAX } else { bytes };
         self.credit = self.credit.saturating_add_unsigned(bytes).min(CREDIT_BYTES_MAX);
         if self.credit > 0 || now.since(self.solvent_at) >= hold_max {
             self.credit = self.credit.max(1);
@@ -247,54 +256,44 @@ fn per_second(bytes: u64, elapsed: Nanos) -> u64 {
 mod tests {
     use super::*;
 
-    /// Proposes as much as the throttle allows for a second. Returns the bytes.
-    fn run_second(throttle: &mut Throttle, now: &mut Nanos, earned_per_ms: u64) -> usize {
-        let mut proposed = 0;
-        for _ in 0..1_000 {
-            *now = *now + Nanos::MILLISECOND;
-            throttle.accounts[0].earn(earned_per_ms, Nanos::from_millis(1_000), *now);
-            if throttle.is_open() {
+    /// The bytes proposed in each second, by clients that want to write 100,000 per millisecond
+    /// from `load_from_ms` on. The peer reads `read_per_ms`, and applies it unless it restores.
+    fn rates(read_per_ms: u64, is_restoring: bool, load_from_ms: u64) -> [u64; 10] {
+        let accounts = vec![Account::new(NodeId(2), &Row::default(), Nanos(0))];
+        let mut throttle = Throttle { accounts, ..Throttle::default() };
+        let mut rates = [0; 10];
+        for ms in 0..10_000 {
+            let now = Nanos::from_millis(ms);
+            let account = &mut throttle.accounts[0];
+            account.pace.update(read_per_ms, Slot(if is_restoring { 0 } else { ms }), now);
+            account.earn(read_per_ms / 2, Nanos::from_millis(1_000), now);
+            if ms >= load_from_ms && throttle.is_open() {
                 throttle.on_proposed(100_000);
-                proposed += 100_000;
+                rates[ms as usize / 1_000] += 100_000;
             }
         }
-        proposed
+        rates
     }
 
     // Rule K10.
     #[test]
     fn writes_follow_what_a_peer_earns_after_the_grace_period() {
-        let mut now = Nanos(0);
-        let accounts = vec![Account::new(NodeId(2), &Row::default(), now)];
-        let mut throttle = Throttle { accounts, ..Throttle::default() };
-        let rates = [(); 8].map(|()| run_second(&mut throttle, &mut now, 1_000));
+        let rates = rates(30_000, false, 0);
         assert_eq!(rates[..2], [100_000_000; 2]);
-        assert!((1_000_000..=1_100_000).contains(&rates[7]), "{rates:?}");
-        assert_eq!(throttle.slowed_for(), Some(NodeId(2)));
+        assert_eq!(rates[3..], [15_000_000; 7]);
+    }
 
-        let starved = [(); 5].map(|()| run_second(&mut throttle, &mut now, 0));
-        assert_eq!(starved[1..], [100_000; 4], "a batch passes each second");
+    // Rule K10.
+    #[test]
+    fn a_batch_passes_each_second_while_a_peer_restores() {
+        assert_eq!(rates(0, true, 0)[5..], [100_000; 5]);
     }
 
     // Rule K10.
     #[test]
     fn a_peer_that_reads_less_than_a_quarter_of_the_writes_slows_none() {
-        // The clients want to write 100,000 bytes per millisecond.
-        let last_rate = |read_per_ms: u64, applies: bool| {
-            let mut now = Nanos(0);
-            let accounts = vec![Account::new(NodeId(2), &Row::default(), now)];
-            let mut throttle = Throttle { accounts, ..Throttle::default() };
-            let rates = (1..=8).map(|second| {
-                let rate = run_second(&mut throttle, &mut now, read_per_ms / 2);
-                let Account { pace, proposed, .. } = &mut throttle.accounts[0];
-                let applied_slot = Slot(if applies { second } else { 0 });
-                pace.update(read_per_ms * 1_000, applied_slot, *proposed, now);
-                rate
-            });
-            rates.fold(0, |_, rate| rate)
-        };
-        assert_eq!(last_rate(20_000, true), 100_000_000);
-        assert_eq!(last_rate(30_000, true), 15_000_000);
-        assert_eq!(last_rate(20_000, false), 10_000_000, "it restores a checkpoint");
+        for load_from_ms in [0, 2_500, 3_500, 3_900] {
+            assert_eq!(rates(20_000, false, load_from_ms)[5..], [100_000_000; 5], "{load_from_ms}");
+        }
     }
 }
