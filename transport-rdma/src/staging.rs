@@ -2,7 +2,10 @@
 //!
 //! A chunk is busy until the slowest link that reads it has its completion. Therefore each link may
 //! hold only its share of the chunks. A link that falls behind by more than that waits for its own
-//! completions, and later copies the data again; it never delays another link.
+//! completions, and later copies the data again; it does not delay another link.
+//!
+//! The shares shrink when a peer is added. A link that is stalled at that moment keeps its former
+//! share, and so slows the new one, until its timeout ends it.
 
 use bytes::Bytes;
 use quorate_ffi::memory::SharedMemory;

@@ -116,6 +116,7 @@ impl RdmaTransport {
         let listen = Box::new(Carriers::new(Tcp::bind(listen)?, endpoint));
         let options = StreamOptions { local, listen, peers, cluster, secret, tls };
         let mut tcp = StreamTransport::new(options)?;
+        // The first call asks for side messages, which the TCP transport would otherwise drop.
         tcp.take_side_messages(&mut Vec::new());
         let peers = tcp.peers().into_iter().map(Peer::new).collect();
         let (reaper, reaper_thread) = Reaper::start(tcp.waker()).map_err(BindError::Poll)?;
@@ -610,8 +611,9 @@ impl Transport for RdmaTransport {
         self.full_poll || self.is_flush_due || !self.events.is_empty()
     }
 
-    /// Returns after a wake-up, TCP traffic or the timeout. A completion alone does not end it,
-    /// unless a write was rejected before because the queue was full.
+    /// Returns after a wake-up, TCP traffic or the timeout. Only two completions end it: one that
+    /// makes room after a write was rejected, and that of the write which tells a peer to send
+    /// wake-ups.
     fn park(&mut self, timeout: Duration) {
         let end = Instant::now() + timeout.min(PARK_MAX);
         let ends_park = |event: &Event| !matches!(event, Event::Completed { .. });

@@ -58,6 +58,8 @@ impl Repairer<'_> {
         trace!(self.state.settings.trace, "writes_lost");
         if self.state.eligibility.state_intact {
             let promised = self.state.acceptor.promised();
+            // After a second reset the candidate must cover both losses. The earlier ballot asks
+            // for that if the writer is the same. Of two writers, neither is sure to have it all.
             let doubted = match &self.state.eligibility.repair {
                 Some(earlier) => earlier.doubted.filter(|ballot| ballot.node == promised.node),
                 None => Some(promised),
@@ -236,6 +238,7 @@ impl State {
 
     /// Whether the own promise of this candidate reports all that a promise with this doubt lacks.
     /// A leader ships an entry before it is durable, so only its process is sure to have it.
+    /// Followers cannot see a restart, and keep promising to a leader that must then ignore them.
     pub(super) fn has_all_proposals_since(&self, doubted: Ballot) -> bool {
         doubted == Ballot::ZERO || self.eligibility.first_ballot.is_some_and(|it| it <= doubted)
     }
