@@ -39,8 +39,9 @@
 //!   they return nothing, before the thread blocks. This bounds both queues.
 //! * *Durability rule*: make persists durable in the order in which they are polled, and call
 //!   [`Paxos::on_persisted`] only then. Report a failed log with [`Paxos::on_log_failure`].
-//! * Report every link failure with [`Paxos::on_link_down`] and [`Paxos::on_link_up`]. Reset the
-//!   link when [`Paxos::on_accept`] returns a [`Gap`].
+//! * Report every link failure with [`Paxos::on_link_down`] and [`Paxos::on_link_up`], and the
+//!   loss of both channels with [`Paxos::on_disconnected`]. Reset the link when
+//!   [`Paxos::on_accept`] returns a [`Gap`].
 //! * Verify checksums of received data.
 //!
 //! # Modules

@@ -1,14 +1,44 @@
-//! A leader that takes over a large window of its predecessor.
+//! When a leader is replaced, and one that takes over a large window of its predecessor.
 
 use quorate_consensus::Nanos;
 use quorate_rig::machines::Nothing;
-use quorate_rig::{Driven, Start, Turns, members};
+use quorate_rig::{Driven, Start, Turns, members, peers_of};
 use quorate_support_network::MemoryNetwork;
+use quorate_transport::Channel;
 
 const VALUE_BYTES: usize = 400 << 10;
 const VALUES: usize = 60;
 /// Payload bytes that a replica may append between two heartbeats.
 const TURN_BYTES_MAX: u64 = 9 << 20;
+
+// Rule E5.
+#[test]
+fn only_the_loss_of_both_channels_to_a_leader_starts_an_election_at_once() {
+    let network = MemoryNetwork::new(1);
+    let nodes = members().into_iter().map(|node| Start::of(node).node_in(&network, Nothing));
+    let mut cluster = Driven::new(nodes, Nanos(100_000));
+    cluster.within(50_000, "a leader", |cluster| cluster.leader().is_some());
+    cluster.turns(1_000);
+    let at = cluster.leader().unwrap();
+    let ballot = cluster.core(at).leader_ballot();
+    let leader = members()[at];
+
+    // As in a return to RDMA. The pause keeps the leader's heartbeats from ending a campaign.
+    for channel in [Channel::Data, Channel::Control] {
+        for follower in peers_of(leader) {
+            network.fail(leader, follower, channel);
+        }
+        cluster.pause_only(&[at]);
+        cluster.turns(100);
+        cluster.pause_only(&[]);
+        cluster.turns(1_000);
+        assert!((0..3).all(|at| cluster.core(at).leader_ballot() == ballot), "{channel:?}");
+    }
+
+    network.isolate(&[leader]);
+    let others = [(at + 1) % 3, (at + 2) % 3];
+    cluster.within(100, "a new leader", |cluster| cluster.leader_among(&others).is_some());
+}
 
 // Rule E6: the log does not keep a new leader from sending heartbeats.
 #[test]

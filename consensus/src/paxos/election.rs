@@ -65,13 +65,13 @@ impl Election<'_> {
         self.begin_pre_vote();
     }
 
-    /// The link to the leader broke, so the leader may have failed (rule E5). The pre-votes of the
+    /// Both channels to the leader broke, so it may have failed (rule E5). The pre-votes of the
     /// other replicas protect a leader that they are still in contact with.
     ///
     /// The followers of a crashed leader lose their links one after the other. The first one asks
     /// the others too early, and would wait for an election timeout if none of them can lead. Each
     /// of them therefore answers the last request again.
-    pub(super) fn on_leader_link_down(&mut self) {
+    pub(super) fn on_leader_disconnected(&mut self) {
         self.state.leader.last_contact = None;
         self.timers.election.expire_within(self.state.now, self.state.settings.campaign_delay_max);
 

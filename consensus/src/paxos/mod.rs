@@ -477,13 +477,22 @@ impl Paxos {
         }
         self.reads.forget_peer(peer);
         self.catch_up.give_up(peer, self.state.now);
-        if let Some(leader) = self.state.role.leader_mut() {
-            if let Some(progress) = leader.progress_mut(peer) {
-                progress.next = None;
-                progress.passive = false;
-            }
-        } else if self.state.leader.node() == Some(peer) {
-            self.election().on_leader_link_down();
+        if let Some(leader) = self.state.role.leader_mut()
+            && let Some(progress) = leader.progress_mut(peer)
+        {
+            progress.next = None;
+            progress.passive = false;
+        }
+    }
+
+    /// Both channels to `peer` are down, as after the end of its process (rule E5). One channel
+    /// alone is no such evidence: a transport resets it to change its carrier, while the other one
+    /// stays up.
+    pub fn on_disconnected(&mut self, now: Nanos, peer: NodeId) {
+        self.advance_clock(now);
+        if !self.state.is_leader() && self.state.leader.node() == Some(peer) {
+            self.timers.leave_quiescence(&mut self.state);
+            self.election().on_leader_disconnected();
         }
     }
 

@@ -173,6 +173,11 @@ impl Links {
         true
     }
 
+    /// Whether neither channel to the peer is up.
+    pub(crate) fn is_disconnected(&self, peer: NodeId) -> bool {
+        !self.channels.iter().any(|it| it.peer == peer && (it.control_up || it.data_up))
+    }
+
     /// The peer wrote into a region of this replica.
     pub(crate) fn on_written(&mut self, peer: NodeId, region: RegionId) {
         if let Some(channels) = self.channels_of(peer) {

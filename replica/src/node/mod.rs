@@ -411,6 +411,12 @@ impl Node {
                 core.on_link_down(env.now(), peer);
             }
         }
+
+        if let Phase::Running { core, .. } = &mut self.phase
+            && links.is_disconnected(peer)
+        {
+            core.on_disconnected(env.now(), peer);
+        }
     }
 
     fn on_message(&mut self, from: NodeId, message: Message) {

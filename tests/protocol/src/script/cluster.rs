@@ -531,7 +531,10 @@ impl Cluster {
 
     fn bring_down(&mut self, a: NodeId, b: NodeId) {
         if a != b && self.network.bring_down(a, b) {
-            self.link_event(a, b, |core, now, peer| core.on_link_down(now, peer));
+            self.link_event(a, b, |core, now, peer| {
+                core.on_link_down(now, peer);
+                core.on_disconnected(now, peer);
+            });
         }
     }
 
