@@ -98,6 +98,8 @@ fn long_a_follower_at_half_the_speed_slows_no_writes() {
     let (cluster, cards) = start("mlx5-roce", "file", |config| {
         // Over TCP the follower would not be slow.
         config.rdma.stall_ms = Some(600_000);
+        // A follower counts as catching up only when the leader's cache no longer has its values.
+        config.limits.cache_bytes_max = Some(1 << 20);
         slow_elections(config);
     });
     let [leader, slow, _] = roles(&cluster);
@@ -117,7 +119,29 @@ fn long_a_follower_at_half_the_speed_slows_no_writes() {
 
     cards.way(leader.into(), slow.into()).set_rate(write_for(1) / 2);
     // The follower's ring must overflow, and the throttle would then wait for two seconds.
-    write_for(8);
+    write_for(10);
+}
+
+// Rule E5.
+#[test]
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_the_return_to_rdma_deposes_no_leader() {
+    let (cluster, cards) = start("mlx5-roce", "file", slow_elections);
+    let ballot = |node| cluster.report(node).unwrap().ballot;
+
+    for _ in 0..3 {
+        // All links fall back, so that whichever replica leads afterwards has none over RDMA.
+        (1..=3).for_each(|host| cards.card(host).remove());
+        cluster.carried_by("tcp");
+        let leader = cluster.leader();
+        assert!(Client::new(&cluster.address(leader)).insist("SET key value").is_ok());
+        let before = ballot(leader);
+
+        (1..=3).for_each(|host| cards.card(host).bring_back());
+        cluster.carried_by("rdma");
+        (1..=3).for_each(|node| await_problem(&cluster, node, |problem| problem.is_none()));
+        assert_eq!(ballot(leader), before);
+    }
 }
 
 #[test]
@@ -220,7 +244,8 @@ fn long_followers_whose_cards_were_all_reset_elect_their_leader_again() {
     assert_eq!(reply, Reply::text("value"));
 }
 
-/// Causes one fault after the other, for `QUORATE_STORM_SECONDS`. RDMA must return after each.
+/// Causes one fault after the other, for `QUORATE_STORM_SECONDS`. After each, both channels of all
+/// links must return to RDMA, and carry writes again.
 fn storm(durability: &str, adjust: impl Fn(&mut Config)) {
     let seconds = environment("QUORATE_STORM_SECONDS", 30);
     let (mut cluster, cards) = start("mlx5-roce", durability, adjust);
@@ -258,6 +283,14 @@ fn storm(durability: &str, adjust: impl Fn(&mut Config)) {
         }
         clients.advance(20);
         cluster.carried_by("rdma");
+        cluster.wait("messages over RDMA", || {
+            let reports: Option<Vec<_>> = cluster.reports().into_iter().collect();
+            let mut links = reports?.into_iter().flat_map(|report| report.peers);
+            links.all(|peer| peer.link.control_up && !peer.link.is_fallback()).then_some(())
+        });
+        for node in 1..=3 {
+            assert!(Client::new(&cluster.address(node)).insist("SET probe value").is_ok());
+        }
     }
     judge(&History::merge(clients.stop()), cluster.root.path());
     cluster.converged();

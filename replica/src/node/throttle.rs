@@ -6,8 +6,8 @@
 //! account is positive:
 //!
 //! * While the peer reads a log, it earns half of what it reads. Its lag then shrinks.
-//! * While it fetches a checkpoint, its time does not depend on the writes, but it has to read
-//!   them afterwards. They get room for four times the checkpoint, if the log can keep that.
+//! * While it fetches or restores a checkpoint, its time does not depend on the writes, but it has
+//!   to read them afterwards. They get room for four times the checkpoint, if the log keeps that.
 //!   The peer earns a tenth of the remaining room per second, so the room never runs out.
 //!
 //! Only a peer that reports progress has an account: a failed one must not slow anything. And no
@@ -32,6 +32,9 @@ use quorate_pmem_log::Log;
 const GRACE: Nanos = Nanos::from_millis(2_000);
 /// Progress counts as recent for this long.
 const RECENT: Nanos = Nanos::from_millis(3_000);
+/// A restore counts as progress for this long. It reports nothing before its end, so a state
+/// machine that hangs in it would otherwise slow the cluster for ever.
+const RESTORE_MAX: Nanos = Nanos::from_millis(30_000);
 /// A peer has been absent if its newest row has been older than this, for this long.
 const ABSENCE: Nanos = Nanos::from_millis(500);
 /// The most that an account holds, and what it starts with.
@@ -42,7 +45,9 @@ const CAUGHT_UP_BYTES: u64 = 256 << 10;
 /// Both ends of a catch-up: the progress of this replica, and the accounts of a leader.
 #[derive(Debug, Default)]
 pub(crate) struct Throttle {
-    /// When this replica last received or restored a part of what it lacks.
+    /// When this replica last received a part of what it lacks.
+    received_at: Option<Nanos>,
+    /// The same, or when it last worked on the restore of what it has received.
     progressed_at: Option<Nanos>,
     accounts: Vec<Account>,
     /// The peers that have been in contact ever since they were last caught up.
@@ -112,7 +117,16 @@ impl Pace {
 impl Throttle {
     /// This replica received values or blocks that it lacked.
     pub(super) fn on_own_progress(&mut self, now: Nanos) {
+        self.received_at = Some(now);
         self.progressed_at = Some(now);
+    }
+
+    /// The restore of a fetched checkpoint is a part of the catch-up, although nothing arrives.
+    /// That of a replica's own checkpoint at its start is not: it has received nothing then.
+    fn on_restoring(&mut self, now: Nanos) {
+        if self.received_at.is_some_and(|at| now.since(at) < RESTORE_MAX) {
+            self.progressed_at = Some(now);
+        }
     }
 
     /// Whether the rows of this replica carry [`RowFlags::CATCHING_UP`].
@@ -150,9 +164,8 @@ impl Throttle {
     ) {
         let now = env.now();
         let elapsed = now.since(std::mem::replace(&mut self.updated_at, now));
-        // The restore of a fetched checkpoint is a part of the catch-up, although nothing arrives.
-        if checkpoints.is_restoring() && self.progressed_at.is_some() {
-            self.on_own_progress(now);
+        if checkpoints.is_restoring() {
+            self.on_restoring(now);
         }
         if !core.is_leader() || !env.options.slow_writes_for_catch_up {
             self.present.clear();
@@ -201,9 +214,8 @@ impl Throttle {
             let paced = if has_jumped { 0 } else { read };
             account.pace.update(paced, row.applied_slot, now);
 
-            // It may read the log of a follower, which has kept more than this one.
-            let has_advanced = account.advanced_at.is_some_and(|at| now.since(at) < RECENT);
-            if has_advanced || row.commit_slot.next() >= core.log_first() {
+            // A peer whose commit slot stands still is busy with a checkpoint.
+            if account.advanced_at.is_some_and(|at| now.since(at) < RECENT) {
                 account.earn(read / 2, hold_max, now);
             } else {
                 let room = checkpoints.log_bytes_for_peers(log).saturating_sub(account.proposed);
@@ -285,8 +297,23 @@ mod tests {
 
     // Rule K10.
     #[test]
-    fn a_batch_passes_each_second_while_a_peer_restores() {
+    fn a_batch_passes_each_second_while_a_peer_earns_nothing() {
         assert_eq!(rates(0, true, 0)[5..], [100_000; 5]);
+    }
+
+    // Rule K10.
+    #[test]
+    fn only_the_restore_of_what_was_received_is_progress_and_not_for_ever() {
+        let mut throttle = Throttle::default();
+        let is_catching_up_at = |throttle: &mut Throttle, seconds: u64| {
+            throttle.on_restoring(Nanos::from_millis(1_000 * seconds));
+            throttle.is_catching_up(Nanos::from_millis(1_000 * seconds))
+        };
+        assert!(!is_catching_up_at(&mut throttle, 0));
+
+        throttle.on_own_progress(Nanos(0));
+        let until = (1..100).find(|seconds| !is_catching_up_at(&mut throttle, *seconds));
+        assert_eq!(until, Some(32));
     }
 
     // Rule K10.
