@@ -159,14 +159,20 @@ fn payload(image: &[u8]) -> Option<(&[u8], &'static str)> {
         return None;
     }
 
-    let setup_sectors = usize::from(*image.get(0x1f1)?).max(1);
+    // The protocol defines that 0 sectors mean 4.
+    let setup_sectors = match *image.get(0x1f1)? {
+        0 => 4,
+        sectors => usize::from(sectors),
+    };
     let begin = (setup_sectors + 1) * 512 + word(0x248)?;
-    // The last four bytes are the decompressed length.
-    let payload = image.get(begin..(begin + word(0x24c)?).checked_sub(4)?)?;
-    let program = match payload.get(..4)? {
-        [0xfd, b'7', b'z', b'X'] => "xz",
-        [0x28, 0xb5, 0x2f, 0xfd] => "zstd",
-        [0x1f, 0x8b, ..] => "gzip",
+    let payload = image.get(begin..begin + word(0x24c)?)?;
+
+    // The last four bytes are the decompressed length. Only in gzip they belong to the format.
+    let without_length = &payload[..payload.len().checked_sub(4)?];
+    let (payload, program) = match payload {
+        [0xfd, b'7', b'z', b'X', ..] => (without_length, "xz"),
+        [0x28, 0xb5, 0x2f, 0xfd, ..] => (without_length, "zstd"),
+        [0x1f, 0x8b, ..] => (payload, "gzip"),
         _ => return None,
     };
     Some((payload, program))
@@ -239,6 +245,9 @@ mod tests {
         assert_eq!(payload(&image), Some((&b"\xfd7zXbody"[..], "xz")));
         assert_eq!(payload(&image[..1040]), None);
         assert_eq!(payload(b"short"), None);
+
+        image[1040..1042].copy_from_slice(&[0x1f, 0x8b]);
+        assert_eq!(payload(&image), Some((&image[1040..1052], "gzip")));
 
         image[1040] = 0;
         assert_eq!(payload(&image), None, "unknown compression");

@@ -188,7 +188,9 @@ impl Repairer<'_> {
     fn replaces_lost_entry(&self, entry: &Entry) -> bool {
         let Some(repair) = &self.state.eligibility.repair else { return false };
         // A finalizing entry is evidence about the entries below it (rule C7) only in a log that
-        // accepted it in order.
+        // accepted it in order. A copy must be at least as new as the lost entry, or a promise
+        // would report less than this replica has voted for. It must not be above the own promise,
+        // since no acceptor holds an entry under a ballot that it has not promised.
         entry.slot == repair.hole
             && entry.slot == self.state.acceptor.window.last().next()
             && (repair.lost_ballot(entry.slot)..=self.state.acceptor.promised())
@@ -262,6 +264,8 @@ impl State {
             && repair.ticket.is_some_and(|ticket| through >= ticket)
         {
             repair.ticket = None;
+            // Each answer was given after the loss, so each alone bounds the lost votes. The lowest
+            // one ends the repair first, also while a busy leader keeps proposing.
             repair.proposed = Some(repair.proposed.map_or(newest, |slot| slot.min(newest)));
         }
     }
