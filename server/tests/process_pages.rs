@@ -18,9 +18,10 @@ use std::process::Command;
 
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
-/// Programs whose commands cannot run here.
-const MISSING: [&str; 7] =
-    ["-- hosts ", "soft-roce ", "apt ", "cargo install ", "kubectl ", "ndctl ", "rdma"];
+/// Programs whose commands cannot run here. `soft-roce/tests/machines/tutorial.rs` runs those of
+/// the RDMA tutorial.
+const MISSING: [&str; 8] =
+    ["-- hosts ", "soft-roce ", "apt ", "cargo install ", "kubectl ", "ndctl ", "nft ", "rdma"];
 
 /// The page with the configuration of the cluster that other pages use.
 const CLUSTER: &str = "docs/tutorials/server.md";

@@ -29,7 +29,7 @@ const fn optional(name: &'static str, package: &'static str, purpose: &'static s
 /// The emulator that runs the virtual machines.
 pub const EMULATOR: &str = "qemu-system-x86_64";
 
-const REQUIREMENTS: [Requirement; 15] = [
+const REQUIREMENTS: [Requirement; 17] = [
     required(EMULATOR, "qemu-system-x86", "runs the virtual machines"),
     required("busybox", "busybox-static", "the first program in a virtual machine"),
     required("setpriv", "util-linux", "ends the emulator when its parent dies"),
@@ -45,6 +45,8 @@ const REQUIREMENTS: [Requirement; 15] = [
     optional("ib_write_lat", "perftest", "measures the device (tests)"),
     optional("ndctl", "ndctl", "--pmem-file"),
     optional("redis-benchmark", "redis-tools", "load on a cluster (tests)"),
+    optional("/lib/systemd/systemd", "systemd", "runs the shipped unit (tests)"),
+    optional("nft", "nftables", "the drill of the RDMA tutorial (tests)"),
 ];
 
 /// A missing requirement.

@@ -22,6 +22,7 @@ mod rdma;
 mod redis;
 mod side_by_side;
 mod three_hosts;
+mod tutorial;
 mod valkey;
 
 use anyhow::{Result, bail, ensure};
@@ -54,9 +55,11 @@ type Test = (&'static str, Hosts, fn(&Lab) -> Result<()>);
 enum Hosts {
     One,
     Three,
+    /// Three for one test, which installs a service on them.
+    Installed,
 }
 
-const TESTS: [Test; 42] = [
+const TESTS: [Test; 43] = [
     (
         "program: output and exit code are passed through",
         Hosts::One,
@@ -111,6 +114,7 @@ const TESTS: [Test; 42] = [
     ("cluster: linearizable with clients over rdma", Hosts::Three, linearizable::clients_over_rdma),
     ("operator: one command checks and measures three hosts", Hosts::Three, operator::report),
     (LONG, Hosts::Three, linearizable::over_passive),
+    ("tutorial: RDMA under systemd, with its drill", Hosts::Installed, tutorial::rdma),
 ];
 
 /// A benchmark, which runs only if the variable `QUORATE_TURNS` sets its length.
@@ -236,6 +240,7 @@ fn start(hosts: Hosts) -> Result<Lab> {
             .disk_mebibytes(1024)
             .pmem(Pmem::Volatile { mebibytes: 64 })
             .start(),
+        Hosts::Installed => builder.hosts(3).memory_mebibytes(1024).disk_mebibytes(2048).start(),
         Hosts::Three => {
             // The build's directory for temporary files.
             let root = PathBuf::from(env!("CARGO_TARGET_TMPDIR"));
