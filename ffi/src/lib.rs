@@ -4,6 +4,7 @@
 //!   no intrinsic for them.
 //! * [`crc`]: short checksums without a call.
 //! * `memory` (feature `memory`): memory that others may write while this process reads it.
+//! * `pool` (the same feature): buffers from which a device sends without a copy.
 //! * `verbs` (feature `rdma`): safe objects over libibverbs and librdmacm, which are loaded at run
 //!   time.
 //! * `provider` (feature `provider`): the same functions in front of a device written in Rust.
@@ -16,6 +17,8 @@ pub mod cache;
 pub mod crc;
 #[cfg(feature = "memory")]
 pub mod memory;
+#[cfg(feature = "memory")]
+pub mod pool;
 #[cfg(feature = "provider")]
 pub mod provider;
 #[cfg(feature = "shm")]

@@ -106,7 +106,7 @@ impl Objects {
                 self.pairs.with(random, post)??.ok()?;
             }
             19 | 20 => self.add_fitting_objects(random)?,
-            12 => self.queues.with(random, |it, _| it.arm())?.ok()?,
+            12 => self.queues.with(random, |it, _| it.arm(Notify::All))?.ok()?,
             13 => self.channels.with(random, |it, _| it.drain()).map(drop)?,
             14 => self.memories.with(random, |memory, random| {
                 let mut bytes = vec![7; random.usize(..300)];

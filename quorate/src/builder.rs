@@ -331,7 +331,8 @@ impl Builder {
     }
 
     /// Replicates over RDMA, with the device of the listening address. The setup of connections,
-    /// and peers without RDMA, use TCP. [`Builder::start`] fails without a device.
+    /// and peers without RDMA, use TCP. So does a replica without a device, until it has one.
+    /// Its status reports that.
     #[cfg(feature = "rdma")]
     #[must_use]
     pub fn rdma(self) -> Self {

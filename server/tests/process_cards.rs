@@ -149,6 +149,18 @@ fn siw_replicates_by_rdma() {
 }
 
 #[test]
+fn erdma_carries_the_messages_too() {
+    let (cluster, _cards) = start("erdma");
+    cluster.wait("messages over RDMA", || {
+        let peers = cluster.report(1)?.peers;
+        peers.iter().all(|peer| peer.link.control_carrier == "rdma").then_some(())
+    });
+    for node in 1..=3 {
+        assert!(Client::new(&cluster.address(node)).insist("SET key value").is_ok());
+    }
+}
+
+#[test]
 fn doctor_measures_the_connection_between_two_hosts() {
     let (cluster, _cards) = prepare("irdma");
     let address = cluster.ports.peer(1);

@@ -43,7 +43,7 @@ pub(crate) struct Planned {
     pub(crate) bytes: usize,
     /// The queued write that this request completes.
     pub(crate) number: Option<u64>,
-    /// Number of staging chunks that it reads.
+    /// Number of its pieces in the link's [`Holdings`].
     pub(crate) chunks: usize,
     /// Whether it consumes a receive, which wakes the peer.
     pub(crate) wakes: bool,
@@ -235,8 +235,9 @@ impl Planner<'_> {
         true
     }
 
-    /// Copies the data of the next request into staging memory, and describes it in `sources`.
-    /// Returns its length and the number of chunks that it uses, or `None` if no memory is free.
+    /// Copies the data of the next request into staging memory, unless it lies in the pool, and
+    /// describes it in `sources`. Returns its length and the number of pieces that it adds to the
+    /// holdings, or `None` if no memory is free.
     fn stage_request(&mut self, cursor: &mut Cursor<'_>) -> Option<(usize, usize)> {
         self.sources.clear();
         self.staging.align();
@@ -249,6 +250,22 @@ impl Planner<'_> {
         {
             let Some(piece) = cursor.piece() else { break };
             let limit = self.request_bytes_max - bytes;
+
+            let rest = &piece[cursor.done..];
+            let part = &rest[..rest.len().min(limit).min(REQUEST_BYTES)];
+            if let Some(source) = self.staging.pooled(part) {
+                if self.sources.len() == self.pieces_max {
+                    break;
+                }
+                self.holdings.hold_pooled(piece);
+                chunks += 1;
+                self.sources.push(source);
+                last = None;
+                bytes += part.len();
+                cursor.advance(part.len());
+                continue;
+            }
+
             let Some(staged) = self.staging.stage(piece, cursor.done, limit) else { break };
 
             match &mut last {

@@ -241,8 +241,18 @@ impl RdmaTransport {
     /// Whether the control channel to `peer` is up, and carried by a stream over RDMA.
     #[must_use]
     pub fn messages_use_rdma(&self, peer: NodeId) -> bool {
-        let stream = self.tcp.stream(peer, Channel::Control);
-        stream.is_some_and(|stream| (stream as &dyn Any).is::<Stream>())
+        self.control_stream(peer).is_some()
+    }
+
+    fn control_stream(&self, peer: NodeId) -> Option<&Stream> {
+        (self.tcp.stream(peer, Channel::Control)? as &dyn Any).downcast_ref()
+    }
+
+    /// Takes the completions of all streams. If this `will_repeat` soon, their queues are not
+    /// armed, so that a message costs no interrupt.
+    pub(crate) fn poll_streams(&self, will_repeat: bool) {
+        let streams = self.peers.iter().filter_map(|peer| self.control_stream(peer.id));
+        streams.for_each(|stream| stream.poll(will_repeat));
     }
 
     /// Lets the control channels follow the `events` of this poll, and advances their setup.

@@ -5,7 +5,7 @@
 //!
 //! Other writes are queued until [`Link::pump`] posts them in one chain, which costs one doorbell
 //! and whose last request is signaled. Large ones are copied into registered memory, once for all
-//! peers.
+//! peers, unless they were built there.
 //!
 //! With iWARP a write completes when the local TCP stack has taken it. Wake-ups and timeouts need
 //! completions that the peer's device has caused. There, every write is therefore queued, and every
@@ -24,8 +24,8 @@ use crate::wakeup::{PROBE_IMMEDIATE, WAKEUP_IMMEDIATE, WakeUps};
 use crate::{Statistics, mailbox};
 use bytes::Bytes;
 use quorate_ffi::verbs::{
-    Completion, CompletionQueue, Connection, InlineWrite, MemoryRegion, Poster, QueuePair, Remote,
-    Source, Status, VerbsError,
+    Completion, CompletionQueue, Connection, InlineWrite, MemoryRegion, Notify, Poster, QueuePair,
+    Remote, Source, Status, VerbsError,
 };
 use quorate_transport::{OpNumber, RegionId, Signaling};
 use std::collections::VecDeque;
@@ -167,6 +167,8 @@ pub(crate) struct Link {
     unsignaled_since: Option<Instant>,
     is_pulse_read_due: bool,
     pub(crate) established: Instant,
+    /// Bytes that this connection has copied into staging memory.
+    pub(crate) staged_bytes: u64,
 }
 
 impl Link {
@@ -208,6 +210,7 @@ impl Link {
             unsignaled_since: None,
             is_pulse_read_due: false,
             established: now,
+            staged_bytes: 0,
         }
     }
 
@@ -357,6 +360,7 @@ impl Link {
             self.progress.last_id + 1,
             !self.is_iwarp,
         );
+        let copied_before = shared.staging.copied;
         let mut planner = Planner {
             grants: &self.grants,
             staging: shared.staging,
@@ -372,6 +376,7 @@ impl Link {
             let missing = MissingGrant { region, requested: false };
             self.missing_grant = self.missing_grant.or(Some(missing));
         }
+        self.staged_bytes += shared.staging.copied - copied_before;
 
         // The last write of the chain wakes the peer, so that a separate one is rarely needed.
         let Remote { address, key } = self.peer_mailbox;
@@ -609,9 +614,26 @@ impl Link {
         self.wakeups.set_may_block(may_block);
     }
 
-    /// Makes the next completion signal the completion channel.
-    pub(crate) fn arm(&mut self) -> Result<(), Failure> {
-        self.queue.arm().map_err(Failure::unreachable)
+    /// Makes the peer's next wake-up signal the completion channel, and any failure. The successes
+    /// of this end's own requests would only interrupt its sleep, unless it waits for one.
+    pub(crate) fn arm(&mut self, now: Instant) -> Result<(), Failure> {
+        let which = if self.awaits_completion(now) { Notify::All } else { Notify::Solicited };
+        self.queue.arm(which).map_err(Failure::unreachable)
+    }
+
+    /// Whether this end must act on the completion of a request that is in flight or due: to post
+    /// further writes, for the steps of `wakeup.rs`, or to judge the peer's pulse.
+    fn awaits_completion(&self, now: Instant) -> bool {
+        let is_awaited =
+            |posted: &Posted| matches!(posted.kind, Kind::State { .. } | Kind::PulseRead);
+        let is_idle =
+            self.idle_since.0 == self.progress.last_id && now - self.idle_since.1 >= PULSE_INTERVAL;
+        !self.sends.is_empty()
+            || self.rejected_write
+            || self.wakeups.unannounced_writes()
+            || self.wakeups.state_due()
+            || is_idle
+            || self.in_flight.iter().any(is_awaited)
     }
 
     /// The time at which the connection must be checked even without a completion.

@@ -4,12 +4,16 @@
 //! hold only its share of the chunks. A link that falls behind by more than that waits for its own
 //! completions, and later copies the data again; it does not delay another link.
 //!
+//! A payload that was built in the transport's [`BufferPool`] needs no copy and no share. Each link
+//! keeps a reference to it until its requests have completed.
+//!
 //! The shares shrink when a peer is added. A link that is stalled at that moment keeps its former
 //! share, and so slows the new one, until its timeout ends it.
 
 use bytes::Bytes;
 use quorate_ffi::memory::SharedMemory;
-use quorate_ffi::verbs::{Access, MemoryRegion, ProtectionDomain, Source, VerbsError};
+use quorate_ffi::verbs::{Access, MemoryRegion, PoolRegion, ProtectionDomain, Source, VerbsError};
+use quorate_transport::BufferPool;
 use std::collections::{HashMap, VecDeque};
 
 /// Size of the staging memory in bytes. It is pinned.
@@ -30,6 +34,7 @@ const ALIGNMENT: usize = 8;
 #[derive(Debug)]
 pub(crate) struct Staging {
     region: MemoryRegion,
+    pool: Option<PoolRegion>,
     chunks: Vec<Chunk>,
     free: Vec<usize>,
     /// The chunk that is being filled, and its fill level.
@@ -48,11 +53,21 @@ struct Chunk {
     keys: Vec<(usize, usize)>,
 }
 
-/// The chunks that the requests in flight of one link read.
+/// The memory of a piece in flight.
+#[derive(Debug)]
+enum Held {
+    Chunk(usize),
+    /// The reference keeps the pool from lending these bytes again.
+    Pooled {
+        _piece: Bytes,
+    },
+}
+
+/// The memory that the requests in flight of one link read.
 #[derive(Debug, Default)]
 pub(crate) struct Holdings {
     /// In the order of the requests. A chunk occurs once for each piece in it.
-    pieces: VecDeque<usize>,
+    pieces: VecDeque<Held>,
     /// By chunk: how often it occurs.
     counts: [u16; CHUNKS],
     /// Number of different chunks.
@@ -68,7 +83,7 @@ impl Holdings {
 
     /// A new request reads a piece of `chunk`.
     pub(crate) fn hold(&mut self, chunk: usize, staging: &mut Staging) {
-        self.pieces.push_back(chunk);
+        self.pieces.push_back(Held::Chunk(chunk));
         self.counts[chunk] += 1;
         if self.counts[chunk] == 1 {
             self.chunks += 1;
@@ -76,19 +91,24 @@ impl Holdings {
         }
     }
 
+    /// A new request reads a part of `piece`, which lies in the pool.
+    pub(crate) fn hold_pooled(&mut self, piece: &Bytes) {
+        self.pieces.push_back(Held::Pooled { _piece: piece.clone() });
+    }
+
     /// The requests with the oldest `pieces` have completed.
     pub(crate) fn release_oldest(&mut self, pieces: usize, staging: &mut Staging) {
         for _ in 0..pieces {
-            let chunk = self.pieces.pop_front().expect("each piece is released once");
-            self.release(chunk, staging);
+            let held = self.pieces.pop_front().expect("each piece is released once");
+            self.release(&held, staging);
         }
     }
 
     /// The requests with the newest `pieces` were not posted.
     pub(crate) fn release_newest(&mut self, pieces: usize, staging: &mut Staging) {
         for _ in 0..pieces {
-            let chunk = self.pieces.pop_back().expect("each piece is released once");
-            self.release(chunk, staging);
+            let held = self.pieces.pop_back().expect("each piece is released once");
+            self.release(&held, staging);
         }
     }
 
@@ -97,7 +117,8 @@ impl Holdings {
         self.release_oldest(self.pieces.len(), staging);
     }
 
-    fn release(&mut self, chunk: usize, staging: &mut Staging) {
+    fn release(&mut self, held: &Held, staging: &mut Staging) {
+        let Held::Chunk(chunk) = *held else { return };
         self.counts[chunk] -= 1;
         if self.counts[chunk] == 0 {
             self.chunks -= 1;
@@ -123,18 +144,27 @@ impl Staged {
 }
 
 impl Staging {
-    pub(crate) fn new(domain: &ProtectionDomain) -> Result<Self, VerbsError> {
+    pub(crate) fn new(
+        domain: &ProtectionDomain,
+        pool: Option<&BufferPool>,
+    ) -> Result<Self, VerbsError> {
         let memory = SharedMemory::new(STAGING_BYTES)
             .map_err(|source| VerbsError::Register { length: STAGING_BYTES, source })?;
         let region = domain.register(&memory, Access::Source)?;
         Ok(Self {
             region,
+            pool: pool.map(|pool| domain.register_pool(pool)).transpose()?,
             chunks: (0..CHUNKS).map(|_| Chunk::default()).collect(),
             free: (0..CHUNKS).rev().collect(),
             current: None,
             copies: HashMap::new(),
             copied: 0,
         })
+    }
+
+    /// `bytes` for a request, if they need no copy.
+    pub(crate) fn pooled(&self, bytes: &[u8]) -> Option<Source> {
+        self.pool.as_ref()?.source(bytes)
     }
 
     /// Copies the part of `piece` that starts at `from` into staging memory: at most `limit` bytes.

@@ -17,8 +17,8 @@ use bytes::{Bytes, BytesMut};
 use quorate_consensus::NodeId;
 use quorate_ffi::verbs::{AsyncEvent, Library};
 use quorate_transport::{
-    Event, Level, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId, Signaling,
-    Transport, Wake,
+    BufferPool, Event, Level, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId,
+    Signaling, Transport, Wake,
 };
 use quorate_transport_tcp::{BindError, StreamOptions, StreamTransport, Tcp};
 use std::io;
@@ -35,7 +35,8 @@ const FULL_POLL_INTERVAL: Duration = Duration::from_micros(50);
 const BUSY_POLL_INTERVAL: Duration = Duration::from_micros(5);
 /// The sockets count as busy for this number of full polls after their last input.
 const BUSY_SOCKET_POLLS: u32 = 40;
-/// Number of polls without `park` after which the peers are informed that this end does not block.
+/// Number of polls without `park` after which this end counts as one that does not block: the peers
+/// stop their wake-ups, and the streams are polled.
 const BUSY_POLLS: u32 = 256;
 /// The size of buffers for the copies of short writes.
 const COPIES_CHUNK_BYTES: usize = 64 << 10;
@@ -360,6 +361,9 @@ impl RdmaTransport {
         self.full_poll = false;
         self.is_flush_due = true;
 
+        if self.polls_since_park >= BUSY_POLLS {
+            self.poll_streams(true);
+        }
         let first_event = events.len();
         self.tcp.poll(&mut self.tcp_events);
         let had_events = !self.tcp_events.is_empty();
@@ -419,13 +423,13 @@ impl RdmaTransport {
         self.write(peer, region, offset, &[copy])
     }
 
-    /// Lets the next completion of any connection end `park`, and makes the peers send wake-ups.
-    fn arm(&mut self) {
+    /// Lets the completions that matter end `park`, and makes the peers send wake-ups.
+    fn arm(&mut self, now: Instant) {
         for index in 0..self.peers.len() {
             let armed = match &mut self.peers[index].channel {
                 DataChannel::Rdma(link) => {
                     link.set_may_block(true);
-                    link.arm()
+                    link.arm(now)
                 }
                 DataChannel::Connecting(negotiation) | DataChannel::Tcp(Some(negotiation)) => {
                     negotiation.arm();
@@ -554,6 +558,10 @@ impl Transport for RdmaTransport {
         }
     }
 
+    fn buffer_pool(&self) -> Option<Arc<BufferPool>> {
+        self.hardware.pool.clone()
+    }
+
     fn write_inline(
         &mut self,
         peer: NodeId,
@@ -620,20 +628,23 @@ impl Transport for RdmaTransport {
         let mut done = self.events.iter().any(ends_park);
         done |=
             self.peers.iter().any(|peer| peer.is_registration_due && peer.registering.is_none());
-        self.polls_since_park = 0;
+        if std::mem::take(&mut self.polls_since_park) >= BUSY_POLLS {
+            self.poll_streams(false);
+        }
         self.answer_grant_requests();
 
         loop {
             if let Some(adapter) = self.adapter() {
                 adapter.channel().drain();
             }
-            self.arm();
+            let armed_at = Instant::now();
+            self.arm(armed_at);
 
             // Completions before the arming cause no event: check once more. This also posts the
             // state of this end to the peers. Its completion ends `park`, so that the caller checks
             // the regions a last time before it blocks.
             let mut events = std::mem::take(&mut self.events);
-            done |= self.turn_links(Some(Instant::now()), &mut events);
+            done |= self.turn_links(Some(armed_at), &mut events);
             self.events = events;
 
             let now = Instant::now();
@@ -697,6 +708,7 @@ impl Transport for RdmaTransport {
             control_carrier: if self.messages_use_rdma(peer) { self.medium } else { "tcp" },
             configured_carrier: self.medium,
             queued_bytes: tcp.queued_bytes + link.map_or(0, Link::queued_bytes),
+            staged_bytes: link.map_or(0, |link| link.staged_bytes),
             last_error: if entry.last_error.is_empty() {
                 tcp.last_error
             } else {

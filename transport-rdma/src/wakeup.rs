@@ -11,7 +11,8 @@
 //! missed: either the peer's last check finds it, or the peer's state was here before the write
 //! completed.
 //!
-//! A write that carries a wake-up cannot be missed, and needs no completion.
+//! A write that carries a wake-up cannot be missed, and needs no completion. If it has one, as
+//! the end of a chain, that does not interrupt its sender: see `Link::arm`.
 //!
 //! An end that does not block needs no completions for this. It reads the peer's state in every
 //! poll. Before it blocks it posts its own state, which is signaled and completes after its writes.

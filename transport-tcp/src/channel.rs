@@ -214,6 +214,7 @@ impl Peer {
             control_carrier: carrier,
             configured_carrier: carrier,
             queued_bytes: connections.map(Connection::queued_bytes).sum(),
+            staged_bytes: 0,
             reconnects: self.reconnects,
             last_error: self.last_error.clone(),
         }

@@ -20,6 +20,7 @@
 
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::{Incarnation, NodeId};
+use quorate_ffi::pool::BufferPool;
 use std::fmt;
 use std::io;
 use std::os::fd::BorrowedFd;
@@ -239,6 +240,9 @@ pub struct LinkStatus {
     pub configured_carrier: &'static str,
     /// Bytes in the send queues.
     pub queued_bytes: usize,
+    /// Bytes that were copied into registered memory for the peer, since the data channel came up.
+    /// A copy that serves several peers counts for the first of them.
+    pub staged_bytes: u64,
     /// The number of times a channel was rebuilt after a failure.
     pub reconnects: u64,
     /// The last failure; empty if there was none.
@@ -385,6 +389,12 @@ pub trait Transport: Send {
         offset: usize,
         pieces: &[Bytes],
     ) -> Result<OpNumber, PostError>;
+
+    /// Memory from which [`Transport::write`] sends without a copy, if other memory needs one.
+    #[doc(hidden)]
+    fn buffer_pool(&self) -> Option<Arc<BufferPool>> {
+        None
+    }
 
     /// As [`Transport::write`], for a few hundred bytes that are copied before this returns. The
     /// write may start without a [`Transport::flush`].

@@ -22,3 +22,4 @@ pub use contract::{
     Signaling, Transport, Wake,
 };
 pub use quorate_consensus::Incarnation;
+pub use quorate_ffi::pool::{Buffer, BufferPool};

@@ -483,9 +483,11 @@ unsafe extern "C" fn poll_cq<P: Provider>(
     polled.map_or(-1, |()| count as c_int)
 }
 
-unsafe extern "C" fn req_notify_cq<P: Provider>(queue: *mut sys::ibv_cq, _only: c_int) -> c_int {
+unsafe extern "C" fn req_notify_cq<P: Provider>(queue: *mut sys::ibv_cq, only: c_int) -> c_int {
+    use crate::verbs::Notify;
+
     // SAFETY: the caller's promise.
     let (provider, number) = unsafe { queue_of::<P>(queue) };
-    provider.arm(number);
+    provider.arm(number, if only == 0 { Notify::All } else { Notify::Solicited });
     0
 }

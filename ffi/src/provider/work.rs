@@ -12,6 +12,8 @@ pub struct Request<'r> {
     pub opcode: sys::ibv_wr_opcode,
     /// Whether a success has a completion. A failure always has one.
     pub signaled: bool,
+    /// Whether the receive that it consumes wakes a peer that waits for solicited ones only.
+    pub solicited: bool,
     /// Whether the pieces are read during the call, and need no region.
     pub inline: bool,
     /// Address in the memory of the peer.
@@ -86,6 +88,7 @@ impl<'r> Iterator for Requests<'r> {
             id: send.wr_id,
             opcode: send.opcode,
             signaled: send.send_flags & sys::ibv_send_flags::IBV_SEND_SIGNALED.0 != 0,
+            solicited: send.send_flags & sys::ibv_send_flags::IBV_SEND_SOLICITED.0 != 0,
             inline: send.send_flags & sys::ibv_send_flags::IBV_SEND_INLINE.0 != 0,
             remote: target.remote_addr,
             key: target.rkey,

@@ -136,8 +136,8 @@ unsafe impl Provider for SharedMemoryDevice {
         self.objects().remove_queue(queue);
     }
 
-    fn arm(&self, queue: u32) {
-        self.objects().arm(queue);
+    fn arm(&self, queue: u32, which: crate::verbs::Notify) {
+        self.objects().arm(queue, which);
     }
 
     fn poll(

@@ -6,6 +6,7 @@ use super::table::{Arrived, RECEIVES_MAX, Table, Writer};
 use crate::memory::copy_racing;
 use crate::provider::{Entry, Keys, Overrun, Receive, Request, Signal};
 use crate::sys::verbs as sys;
+use crate::verbs::Notify;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::os::fd::AsRawFd;
@@ -42,7 +43,7 @@ struct Queue {
     depth: usize,
     entries: VecDeque<Entry>,
     overrun: bool,
-    armed: bool,
+    armed: Option<Notify>,
     channel: Option<Signal>,
     /// The queue pairs that report to it.
     pairs: Vec<u32>,
@@ -155,7 +156,7 @@ impl Objects {
         let number = self.number();
         let entries = VecDeque::new();
         let queue =
-            Queue { depth, entries, overrun: false, armed: false, channel, pairs: Vec::new() };
+            Queue { depth, entries, overrun: false, armed: None, channel, pairs: Vec::new() };
         self.queues.insert(number, queue);
         number
     }
@@ -316,10 +317,11 @@ impl Objects {
         if queue.overrun { Err(Overrun) } else { Ok(queue.entries.pop_front()) }
     }
 
-    /// Makes the next completion signal the queue's channel.
-    pub(super) fn arm(&mut self, number: u32) {
+    /// Makes the next completion of `which` signal the queue's channel. The peer signals receives,
+    /// and treats all of them as solicited.
+    pub(super) fn arm(&mut self, number: u32, which: Notify) {
         let Some(queue) = self.queues.get_mut(&number) else { return };
-        queue.armed = true;
+        queue.armed = queue.armed.max(Some(which));
         for pair in &queue.pairs {
             if let Some(entry) = self.table.pair(*pair) {
                 entry.armed.store(1, SeqCst);
@@ -335,7 +337,8 @@ impl Queue {
             return;
         }
         self.entries.push_back(entry);
-        if std::mem::take(&mut self.armed)
+        let is_failure = entry.status != s::IBV_WC_SUCCESS;
+        if self.armed.take_if(|which| *which == Notify::All || is_failure).is_some()
             && let Some(channel) = &self.channel
         {
             channel.raise();

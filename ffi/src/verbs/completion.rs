@@ -75,6 +75,16 @@ impl fmt::Debug for CompletionQueue {
     }
 }
 
+/// The completions that signal the channel of an armed queue (ibv_req_notify_cq(3)). If a queue is
+/// armed twice before its event, the greater of both counts.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Notify {
+    /// Failures, and receives that the peer has marked as solicited. This crate marks all.
+    Solicited,
+    /// Also the successes of this end's own requests.
+    All,
+}
+
 /// Result of a work request. After a failure only `id`, `status` and `pair` are valid.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Completion {
@@ -232,17 +242,17 @@ impl CompletionQueue {
         Ok(count)
     }
 
-    /// Makes the next completion signal the channel, once. Poll once more afterwards: completions
-    /// that arrived earlier cause no event.
+    /// Makes the next completion of `which` signal the channel, once. Poll once more afterwards:
+    /// completions that arrived earlier cause no event.
     ///
     /// # Errors
     /// [`VerbsError::CompletionQueue`].
-    pub fn arm(&mut self) -> Result<(), VerbsError> {
+    pub fn arm(&mut self, which: Notify) -> Result<(), VerbsError> {
         let queue = self.inner.queue;
         let notify = self.inner.device.ops().req_notify_cq;
         let notify = notify.expect("every provider has req_notify_cq");
         // SAFETY: `req_notify_cq` requires a live queue.
-        let code = unsafe { notify(queue, 0) };
+        let code = unsafe { notify(queue, (which == Notify::Solicited).into()) };
         if code == 0 { Ok(()) } else { Err(VerbsError::CompletionQueue(code)) }
     }
 }

@@ -46,7 +46,7 @@ mod queue_pair;
 mod region;
 
 pub use cm_id::PRIVATE_DATA_BYTES_MAX;
-pub use completion::{Completion, CompletionChannel, CompletionQueue, Status};
+pub use completion::{Completion, CompletionChannel, CompletionQueue, Notify, Status};
 pub use connection::{
     ConnectOptions, ConnectRequest, Connection, ConnectionEvent, Listener, Route,
 };
@@ -55,4 +55,4 @@ pub use error::{VerbsError, memlock_limit};
 pub use library::Library;
 pub use post::{Chain, InlineWrite, PostFailure, Poster, Remote, Sink, Source};
 pub use queue_pair::{InitQueuePair, NewQueuePair, QueueDepths, QueuePair};
-pub use region::{Access, MemoryRegion, ProtectionDomain};
+pub use region::{Access, MemoryRegion, PoolRegion, ProtectionDomain};

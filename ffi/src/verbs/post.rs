@@ -217,7 +217,7 @@ impl<'d> Chain<'_, 'd> {
         let first = self.begin_request();
         self.poster.pieces.push(piece(&source));
         let nowhere = Remote { address: 0, key: 0 };
-        self.push(id, nowhere, first, sys::ibv_wr_opcode::IBV_WR_SEND, 0, None);
+        self.push(id, nowhere, first, sys::ibv_wr_opcode::IBV_WR_SEND, SOLICITED, None);
     }
 
     /// Requests a completion for the last request. It covers all requests before it.
@@ -232,6 +232,7 @@ impl<'d> Chain<'_, 'd> {
     pub fn set_immediate_last(&mut self, immediate: u32) {
         if let Some(request) = self.poster.requests.last_mut() {
             request.opcode = write_opcode(Some(immediate));
+            request.send_flags |= SOLICITED;
             request.__bindgen_anon_1.imm_data = immediate.to_be();
         }
     }
@@ -308,6 +309,10 @@ impl<'d> Chain<'_, 'd> {
     }
 }
 
+/// The flag of every request that consumes a receive, so that it wakes a peer that has armed its
+/// queue with [`super::Notify::Solicited`].
+const SOLICITED: u32 = sys::ibv_send_flags::IBV_SEND_SOLICITED.0;
+
 /// A request without pieces and without a successor.
 #[inline]
 fn request(
@@ -317,6 +322,7 @@ fn request(
     send_flags: u32,
     immediate: Option<u32>,
 ) -> sys::ibv_send_wr {
+    let send_flags = send_flags | if immediate.is_some() { SOLICITED } else { 0 };
     let mut request = sys::ibv_send_wr { wr_id: id, opcode, send_flags, ..Default::default() };
     request.__bindgen_anon_1.imm_data = immediate.unwrap_or(0).to_be();
     request.wr.rdma = sys::ibv_send_wr__bindgen_ty_2__bindgen_ty_1 {

@@ -4,6 +4,7 @@ use super::device::{Device, DeviceInner};
 use super::error::registration;
 use super::{Sink, Source, VerbsError};
 use crate::memory::SharedMemory;
+use crate::pool::BufferPool;
 use crate::sys::verbs as sys;
 use core::fmt;
 use std::io;
@@ -117,7 +118,8 @@ impl ProtectionDomain {
         let register = self.inner.device.library.verbs.ibv_reg_mr;
         // SAFETY: `ibv_reg_mr` requires a live domain and memory that stays mapped while it is
         // registered. The region keeps `memory` until it is deregistered, and all accesses to it
-        // are atomics or copies that expect concurrent writes.
+        // are atomics or copies that expect concurrent writes. A pool has plain references, but is
+        // registered without any right to write.
         let region = unsafe { register(self.inner.domain, address, memory.len(), flags as i32) };
         if region.is_null() {
             return Err(registration(memory.len(), io::Error::last_os_error()));
@@ -130,6 +132,29 @@ impl ProtectionDomain {
         let memory = Arc::clone(memory);
         let domain = Arc::clone(&self.inner);
         Ok(MemoryRegion { region, local_key, remote_key, memory, domain })
+    }
+
+    /// Pins all of `pool` and lets the device read it.
+    ///
+    /// # Errors
+    /// [`VerbsError::Memlock`] or [`VerbsError::Register`].
+    pub fn register_pool(&self, pool: &BufferPool) -> Result<PoolRegion, VerbsError> {
+        self.register(pool.memory(), Access::Source).map(PoolRegion)
+    }
+}
+
+/// A registered [`BufferPool`]. It hides its region, through which the memory could be written.
+#[derive(Debug)]
+pub struct PoolRegion(MemoryRegion);
+
+impl PoolRegion {
+    /// `bytes` for a work request, if they lie in the pool. The device reads them until the request
+    /// has completed: if their buffer is changed or dropped before, it sends other bytes.
+    #[must_use]
+    pub fn source(&self, bytes: &[u8]) -> Option<Source> {
+        let memory = self.0.memory();
+        let offset = bytes.as_ptr().addr().checked_sub(memory.address() as usize)?;
+        (offset + bytes.len() <= memory.len()).then(|| self.0.source(offset, bytes.len()))
     }
 }
 

@@ -18,7 +18,8 @@ pub enum ClientNetwork {
     /// Only TCP.
     #[default]
     Tcp,
-    /// RDMA, to replicas with `Builder::rdma`. iWARP devices use TCP.
+    /// RDMA, to replicas with `Builder::rdma`. iWARP devices without writes with immediate use
+    /// TCP.
     #[cfg(feature = "rdma")]
     Rdma,
     /// Shared memory, to replicas of this machine and user that pass the same file to

@@ -1,9 +1,11 @@
 //! [`Commands`]: the payload of a proposal.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_consensus::batch::{BATCH_HEADER_BYTES, GROUP_HEADER_BYTES, put_item};
+use quorate_consensus::batch::{BATCH_HEADER_BYTES, GROUP_HEADER_BYTES, put_item, put_varint};
 use quorate_consensus::{Payload, Value};
+use quorate_transport::{Buffer, BufferPool};
 use std::ops::Deref;
+use std::sync::Arc;
 
 /// The longest prefix of an item.
 pub(crate) const LENGTH_BYTES_MAX: usize = 5;
@@ -16,6 +18,9 @@ const HEADROOM_BYTES: usize = BATCH_HEADER_BYTES + GROUP_HEADER_BYTES;
 #[derive(Debug)]
 pub struct Commands {
     buffer: Payload,
+    /// A buffer of the transport stands in for `buffer` until its headers are written. It could not
+    /// be changed any more as a payload.
+    pooled: Option<Box<Buffer>>,
     /// Bytes before the first item.
     headroom: usize,
 }
@@ -30,7 +35,38 @@ impl Commands {
         let mut buffer = BytesMut::with_capacity(HEADROOM_BYTES + capacity);
         buffer.put_bytes(0, HEADROOM_BYTES);
         write(&mut buffer);
-        Self { headroom: HEADROOM_BYTES.min(buffer.len()), buffer: buffer.freeze().into() }
+        Self {
+            headroom: HEADROOM_BYTES.min(buffer.len()),
+            buffer: buffer.freeze().into(),
+            pooled: None,
+        }
+    }
+
+    /// One command of `length` bytes, which `write` fills. A large one is built in `pool`, if that
+    /// has room.
+    pub(crate) fn build(
+        length: usize,
+        pool: Option<&Arc<BufferPool>>,
+        write: impl FnOnce(&mut [u8]),
+    ) -> Self {
+        let mut prefix = BytesMut::new();
+        put_varint(&mut prefix, length as u64);
+        let item_bytes = prefix.len() + length;
+        let fill = |item: &mut [u8]| {
+            item[..prefix.len()].copy_from_slice(&prefix);
+            write(&mut item[prefix.len()..]);
+        };
+
+        let pool = pool.filter(|_| item_bytes >= Self::LARGE_BYTES);
+        if let Some(mut pooled) = pool.and_then(|pool| pool.allocate(HEADROOM_BYTES + item_bytes)) {
+            fill(&mut pooled[HEADROOM_BYTES..]);
+            let pooled = Some(Box::new(pooled));
+            return Self { buffer: Payload::default(), pooled, headroom: HEADROOM_BYTES };
+        }
+        Self::encode(item_bytes, |out| {
+            out.put_bytes(0, item_bytes);
+            fill(&mut out[HEADROOM_BYTES..]);
+        })
     }
 
     /// One command. A short one needs no allocation.
@@ -44,7 +80,7 @@ impl Commands {
             item[0] = command.len() as u8;
             item[1..].copy_from_slice(command);
         });
-        Self { buffer, headroom: 0 }
+        Self { buffer, pooled: None, headroom: 0 }
     }
 
     /// Whether [`Commands::prepend_headers`] may succeed.
@@ -56,6 +92,11 @@ impl Commands {
     /// Writes `headers` before the items, and returns both. `None` if the items must be copied:
     /// they are small, their buffer is too large to keep, or an earlier batch still uses it.
     pub(crate) fn prepend_headers(&mut self, headers: impl FnOnce() -> BytesMut) -> Option<Bytes> {
+        if let Some(mut pooled) = self.pooled.take() {
+            pooled[..HEADROOM_BYTES].copy_from_slice(&headers());
+            self.buffer = Bytes::from_owner(*pooled).into();
+            return self.buffer.as_shared().cloned();
+        }
         if !self.is_large() || !self.buffer.as_shared()?.is_unique() {
             return None;
         }
@@ -70,7 +111,7 @@ impl Commands {
 
 impl From<Bytes> for Commands {
     fn from(buffer: Bytes) -> Self {
-        Self { buffer: buffer.into(), headroom: 0 }
+        Self { buffer: buffer.into(), pooled: None, headroom: 0 }
     }
 }
 
@@ -79,6 +120,9 @@ impl Deref for Commands {
 
     #[inline]
     fn deref(&self) -> &[u8] {
-        &self.buffer[self.headroom..]
+        match &self.pooled {
+            None => &self.buffer[self.headroom..],
+            Some(pooled) => &pooled[self.headroom..],
+        }
     }
 }

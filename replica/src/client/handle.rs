@@ -3,7 +3,7 @@
 use crate::client::commands::{Commands, LENGTH_BYTES_MAX};
 use crate::client::local_client::Caller;
 use crate::client::operations::Operation;
-use crate::client::outcome::{Committed, GroupOutcome};
+use crate::client::outcome::{Committed, Failure, GroupOutcome, Reason};
 use crate::client::pending::{Pending, ReplySender};
 use crate::client::request::{Body, Consistency, Proposal, Queries, Request, Shared, Terms};
 use crate::client::subscription::Subscription;
@@ -80,7 +80,31 @@ impl Handle {
     /// and applied here.
     #[must_use]
     pub fn propose(&self, command: &[u8]) -> Pending {
+        if command.len() >= Commands::LARGE_BYTES && self.shared.buffer_pool.is_some() {
+            return self.propose_with(command.len(), |place| place.copy_from_slice(command));
+        }
         self.propose_items(1, Commands::single(command)).single()
+    }
+
+    /// As [`Handle::propose`], for a command of `length` bytes that `write` builds in place, before
+    /// this returns. It must fill all of them: they may hold parts of earlier commands. It is not
+    /// called if the command exceeds [`Handle::command_bytes_max`].
+    ///
+    /// From [`Commands::LARGE_BYTES`] on, that place becomes the leader's log entry. With RDMA and
+    /// `AdapterOptions::buffer_pool_bytes` it lies in registered memory, so that the card sends it
+    /// to all followers without any copy.
+    #[must_use]
+    pub fn propose_with(&self, length: usize, write: impl FnOnce(&mut [u8])) -> Pending {
+        // The limit is checked again with the length prefix. This check precedes the allocation.
+        let limit = self.command_bytes_max();
+        if length > limit {
+            let (reply, receiver) = oneshot::channel();
+            let _ = reply.send(Err(Failure::Rejected(Reason::TooLarge { length, limit })));
+            return Pending::receiving(receiver);
+        }
+
+        let commands = Commands::build(length, self.shared.buffer_pool.as_ref(), write);
+        self.propose_items(1, commands).single()
     }
 
     /// Proposes `count` commands, each an *item*: its length as LEB128, and its bytes. They are

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use crossbeam_queue::SegQueue;
 use quorate_consensus::batch::{CommandLimit, GROUP_HEADER_BYTES};
 use quorate_consensus::{Ballot, Nanos, NodeId, RoleName, Slot};
-use quorate_transport::Wake;
+use quorate_transport::{BufferPool, Wake};
 use std::sync::atomic::{
     AtomicBool, AtomicU8, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering,
 };
@@ -265,6 +265,8 @@ pub(crate) struct Shared {
     /// Start of the monotonic clock of the thread that drives the replica, if there is one.
     pub(crate) clock_start: OnceLock<Instant>,
     pub(crate) waker: Arc<dyn Wake>,
+    /// Memory from which the transport sends without a copy.
+    pub(crate) buffer_pool: Option<Arc<BufferPool>>,
 }
 
 impl std::fmt::Debug for Shared {
@@ -280,7 +282,12 @@ impl Wake for Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(waker: Arc<dyn Wake>, status: Status, options: &NodeOptions) -> Arc<Self> {
+    pub(crate) fn new(
+        waker: Arc<dyn Wake>,
+        buffer_pool: Option<Arc<BufferPool>>,
+        status: Status,
+        options: &NodeOptions,
+    ) -> Arc<Self> {
         Arc::new(Self {
             requests: SegQueue::new(),
             quota: Quota::new(options.requests_max, options.command_bytes_max),
@@ -302,6 +309,7 @@ impl Shared {
             status: SharedStatus::new(status),
             clock_start: OnceLock::new(),
             waker,
+            buffer_pool,
         })
     }
 

@@ -78,7 +78,7 @@ impl Parts {
 
         let metrics = Metrics::new();
         let status = report::initial_status(&options, &log, &metrics);
-        let shared = Shared::new(waker, status, &options);
+        let shared = Shared::new(waker, links.transport.buffer_pool(), status, &options);
 
         let session = options.consensus.seed | 1;
         let request_timeout = shared.request_timeout;

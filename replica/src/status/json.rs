@@ -219,6 +219,8 @@ pub(super) struct LinkForm {
     #[serde(deserialize_with = "carrier")]
     configured_carrier: Name,
     queued_bytes: usize,
+    #[serde(default)]
+    staged_bytes: u64,
     reconnects: u64,
     last_error: String,
 }

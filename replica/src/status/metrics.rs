@@ -120,6 +120,12 @@ impl Page {
             |peer| peer.link.queued_bytes as f64,
         );
         family(
+            Kind::Counter,
+            "quorate_peer_staged_bytes_total",
+            "Bytes copied into registered memory for the peer.",
+            |peer| peer.link.staged_bytes as f64,
+        );
+        family(
             Kind::Gauge,
             "quorate_peer_last_contact_seconds",
             "Time since the last contact; -1: never.",

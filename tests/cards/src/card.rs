@@ -128,7 +128,7 @@ impl Process {
         let descriptor = fields.async_fd;
         self.contexts().insert(address, opened);
         let context = context.expose_provenance();
-        std::thread::spawn(move || {
+        let watch = move || {
             while self.has_context(address) {
                 // Peers lose their rights even if this process makes no call.
                 self.is_gone(core::ptr::with_exposed_provenance_mut(context));
@@ -138,7 +138,8 @@ impl Process {
                 self.late_halves.land_due();
                 std::thread::sleep(TICK);
             }
-        });
+        };
+        std::thread::Builder::new().name("card".into()).spawn(watch).expect("a thread");
     }
 
     /// Makes the descriptor of asynchronous events readable.

@@ -4,6 +4,7 @@ use memmap2::MmapRaw;
 use quorate_ffi::declarations::ibv_send_flags;
 use std::fs::File;
 use std::io;
+use std::mem::offset_of;
 use std::path::Path;
 use std::sync::atomic::{AtomicU16, AtomicU32, AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
@@ -27,6 +28,10 @@ pub(crate) struct Controls {
     /// The host of each recent queue pair, by the remainder of its number.
     hosts: [AtomicU32; RECENT_PAIRS],
 }
+
+// `benches/cards/run` maps the file too.
+const _: () = assert!(size_of::<Controls>() == 31_480 && size_of::<Way>() == 56);
+const _: () = assert!(offset_of!(Controls, ways) == 768 && offset_of!(Way, requests) == 24);
 
 /// One direction between two cards: its speed, its faults, and what it has carried.
 #[derive(Debug)]

@@ -30,9 +30,10 @@ pub struct Profile {
     /// Whether there are reliable connections (RC). Otherwise `ibv_create_qp` fails with
     /// `EOPNOTSUPP`.
     pub reliable_connections: bool,
-    /// Whether the transport type is `IBV_TRANSPORT_IWARP`. The fake device then rejects writes
-    /// with immediate, as `siw` does.
+    /// Whether the transport type is `IBV_TRANSPORT_IWARP`.
     pub is_iwarp: bool,
+    /// Whether there are writes with immediate. Otherwise their post fails with `EINVAL`.
+    pub has_immediate: bool,
     /// Path MTU in bytes.
     pub mtu: u32,
     /// Whether the driver ignores `IBV_SEND_INLINE`: it sends the pieces by reference, with the
@@ -54,7 +55,7 @@ pub enum LinkLayer {
 
 /// All profiles.
 pub const PROFILES: &[Profile] =
-    &[MLX5_INFINIBAND, MLX5_ROCE, IRDMA, BNXT_RE, QEDR, MANA, EFA, SIW, RXE];
+    &[MLX5_INFINIBAND, MLX5_ROCE, IRDMA, BNXT_RE, QEDR, MANA, EFA, SIW, ERDMA, RXE];
 
 /// NVIDIA ConnectX-4 and later on InfiniBand.
 ///
@@ -74,6 +75,7 @@ pub const MLX5_INFINIBAND: Profile = Profile {
     reads_max: 16,
     reliable_connections: true,
     is_iwarp: false,
+    has_immediate: true,
     mtu: 4096,
     ignores_inline_flag: false,
     // `MLX5_QP_FLAG_SCATTER_CQE`, the default in `providers/mlx5/verbs.c`.
@@ -108,6 +110,7 @@ pub const IRDMA: Profile = Profile {
     reads_max: 8,
     reliable_connections: true,
     is_iwarp: false,
+    has_immediate: true,
     mtu: 1024,
     ignores_inline_flag: false,
     completion_bytes_max: 0,
@@ -131,6 +134,7 @@ pub const BNXT_RE: Profile = Profile {
     reads_max: 126,
     reliable_connections: true,
     is_iwarp: false,
+    has_immediate: true,
     mtu: 1024,
     ignores_inline_flag: false,
     completion_bytes_max: 0,
@@ -153,6 +157,7 @@ pub const QEDR: Profile = Profile {
     reads_max: 64,
     reliable_connections: true,
     is_iwarp: false,
+    has_immediate: true,
     mtu: 1024,
     ignores_inline_flag: false,
     completion_bytes_max: 0,
@@ -176,6 +181,7 @@ pub const MANA: Profile = Profile {
     reads_max: 16,
     reliable_connections: true,
     is_iwarp: false,
+    has_immediate: true,
     mtu: 1024,
     ignores_inline_flag: true,
     completion_bytes_max: 0,
@@ -197,6 +203,7 @@ pub const EFA: Profile = Profile {
     reads_max: 0,
     reliable_connections: false,
     is_iwarp: false,
+    has_immediate: true,
     mtu: 4096,
     ignores_inline_flag: false,
     completion_bytes_max: 0,
@@ -218,9 +225,25 @@ pub const SIW: Profile = Profile {
     reads_max: 128,
     reliable_connections: true,
     is_iwarp: true,
+    has_immediate: false,
     mtu: 1024,
     ignores_inline_flag: false,
     completion_bytes_max: 0,
+};
+
+/// Alibaba eRDMA with iWARP.
+///
+/// Behavior: rdma-core `providers/erdma/erdma_verbs.c` implements `IBV_WR_RDMA_WRITE_WITH_IMM`.
+/// Pieces and inline data: `ERDMA_MAX_SEND_SGE` and `ERDMA_MAX_INLINE`. The other limits are from
+/// memory.
+pub const ERDMA: Profile = Profile {
+    name: "erdma",
+    device: "erdma_0",
+    inline_bytes_max: 96,
+    requests_max: 8192,
+    completions_max: 1_048_575,
+    has_immediate: true,
+    ..SIW
 };
 
 /// Soft-RoCE of the kernel, on an interface with an MTU of 4200 or more.
@@ -239,6 +262,7 @@ pub const RXE: Profile = Profile {
     reads_max: 128,
     reliable_connections: true,
     is_iwarp: false,
+    has_immediate: true,
     mtu: 4096,
     ignores_inline_flag: false,
     completion_bytes_max: 0,

@@ -58,7 +58,9 @@ impl Wire {
     /// The requests of `pair` take `way` from now on.
     pub(crate) fn connect(&'static self, pair: *mut sys::ibv_qp, way: &'static Way) {
         static THREAD: Once = Once::new();
-        THREAD.call_once(|| drop(std::thread::spawn(|| self.run())));
+        // `benches/cards/run` tells the card's work from the replica's by this name.
+        let thread = std::thread::Builder::new().name("card".into());
+        THREAD.call_once(|| drop(thread.spawn(|| self.run()).expect("a thread")));
 
         let connected = Pair {
             way,
@@ -179,6 +181,9 @@ pub(crate) unsafe extern "C" fn post_send(
 
     wire.posted.notify_one();
     let send = |single: &mut sys::ibv_send_wr| {
+        if single.opcode == op::IBV_WR_RDMA_WRITE_WITH_IMM && !PROCESS.profile.has_immediate {
+            return libc::EINVAL;
+        }
         // SAFETY: as for the caller.
         unsafe { connected.send(pair, *single) };
         0

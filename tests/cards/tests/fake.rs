@@ -181,7 +181,7 @@ fn a_write_in_progress_is_observed_in_part() {
 #[test]
 fn a_write_with_immediate_consumes_a_receive_and_signals_the_channel() {
     let mut wire = wire(Fabric::new(1));
-    wire.ends[1].queue.arm().unwrap();
+    wire.ends[1].queue.arm(quorate_ffi::verbs::Notify::All).unwrap();
     assert_eq!(wire.ends[1].channel.drain(), 0);
 
     let to = wire.remote(0);

@@ -9,7 +9,7 @@ use quorate_cards::fake::Fabric;
 use quorate_consensus::batch::put_item;
 use quorate_consensus::{Nanos, NodeId};
 use quorate_replica::NodeOptions;
-use quorate_rig::machines::Counter;
+use quorate_rig::machines::{CommandLog, Counter};
 use quorate_rig::{Driven, Turns};
 use quorate_transport::{
     Event, LinkStatus, OpNumber, PostError, RegionError, RegionId, Signaling, Transport, Wake,
@@ -264,6 +264,33 @@ fn passive_followers_send_no_votes_and_need_not_run() {
     cluster.driven.step = Nanos(50_000);
     let goal = commit(&cluster).0;
     cluster.until("the others know of it", |cluster| cluster.applied() >= goal);
+}
+
+#[test]
+fn a_large_command_is_sent_from_where_it_was_built_or_else_copied_once() {
+    const LENGTH: usize = 1_000_000;
+    let machines = <[CommandLog; 3]>::default();
+    let mut unused = machines.iter().cloned();
+    let machine = || unused.next().unwrap();
+    let mut cluster = fake_device::three(Fabric::new(13), |_| {}, |below| below, machine);
+    let leader = cluster.leader().unwrap();
+    let handle = cluster.node(leader).handle();
+
+    // The log in memory keeps each command, so that the pool fills up.
+    let fitting = fake_device::POOL_BYTES / LENGTH;
+    for number in 0..fitting + 2 {
+        let _reply = handle.propose_with(LENGTH, |place| place.fill(number as u8));
+        cluster.until("all have applied it", |_| {
+            machines.iter().all(|machine| machine.commands().len() > number)
+        });
+        assert!(machines.iter().all(|it| it.commands()[number] == vec![number as u8; LENGTH]));
+
+        let peers = cluster.node(leader).status().peers;
+        let staged: u64 = peers.iter().map(|peer| peer.link.staged_bytes).sum();
+        assert_eq!(staged as usize / LENGTH, (number + 1).saturating_sub(fitting));
+    }
+
+    let _too_large = handle.propose_with(usize::MAX, |_| panic!("no memory is allocated for it"));
 }
 
 /// Counts the operations for two sizes of commands.

@@ -47,6 +47,12 @@ pub struct AdapterOptions {
     pub stall: Option<Duration>,
     /// Traffic class of the packets: the DSCP, and 2 bits for ECN. By default that of the host.
     pub traffic_class: Option<u8>,
+    /// Size of the registered memory in which `Handle::propose_with` builds large commands, in
+    /// bytes. It is pinned; by default there is none. A command occupies it for as long as the
+    /// replica keeps that command: in its cache of 64 MiB, in a log with the durability `memory`,
+    /// or in the state machine. While it is full, a command is copied once, which
+    /// `LinkStatus::staged_bytes` shows.
+    pub buffer_pool_bytes: usize,
     /// Whether the fence must be proved before the device is used.
     #[doc(hidden)]
     pub fence_proof: FenceProof,

@@ -9,7 +9,8 @@ use crate::setup::reaper::Reaper;
 use crate::setup::tasks::{Task, Tasks};
 use crate::staging::Staging;
 use crate::{Adapter, AdapterOptions, StartError};
-use quorate_ffi::verbs::{Library, ProtectionDomain};
+use quorate_ffi::verbs::{Library, ProtectionDomain, VerbsError};
+use quorate_transport::BufferPool;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,6 +18,8 @@ use std::time::{Duration, Instant};
 pub(crate) struct Hardware {
     library: Library,
     options: AdapterOptions,
+    /// It outlives the devices, each of which registers it.
+    pub(crate) pool: Option<Arc<BufferPool>>,
     state: State,
     /// Delay before the next attempt to open the lost device.
     retry_after: Duration,
@@ -43,9 +46,13 @@ enum State {
 impl Open {
     /// Opens the device, and proves its fence if this is required. If another device takes its
     /// place meanwhile, this one reports that it was lost.
-    fn new(library: &Library, options: &AdapterOptions) -> Result<Self, StartError> {
+    fn new(
+        library: &Library,
+        options: &AdapterOptions,
+        pool: Option<&BufferPool>,
+    ) -> Result<Self, StartError> {
         let adapter = Adapter::open(library, options)?;
-        let staging = Staging::new(adapter.domain())?;
+        let staging = Staging::new(adapter.domain(), pool)?;
         proof::prove(library, &adapter)?;
         Ok(Self { adapter: Arc::new(adapter), staging })
     }
@@ -53,7 +60,11 @@ impl Open {
 
 impl Hardware {
     pub(crate) fn open(library: &Library, options: &AdapterOptions) -> Result<Self, StartError> {
-        let (state, last_error) = match Open::new(library, options) {
+        let length = options.buffer_pool_bytes;
+        let pool = (length > 0).then(|| BufferPool::new(length)).transpose();
+        let pool = pool.map_err(|source| VerbsError::Register { length, source })?;
+
+        let (state, last_error) = match Open::new(library, options, pool.as_deref()) {
             Ok(open) => (State::Open(open), String::new()),
             Err(error) if error.is_absence() => {
                 tracing::warn!(%error, "no RDMA device: channels use TCP until there is one");
@@ -70,6 +81,7 @@ impl Hardware {
         Ok(Self {
             library: library.clone(),
             options: AdapterOptions { fence_proof, ..options.clone() },
+            pool,
             state,
             retry_after: RETRY_MIN,
             last_error,
@@ -119,7 +131,8 @@ impl Hardware {
             State::Lost { retry_at } if *retry_at <= now => {
                 let library = self.library.clone();
                 let options = self.options.clone();
-                match tasks.start(move || Open::new(&library, &options)) {
+                let pool = self.pool.clone();
+                match tasks.start(move || Open::new(&library, &options, pool.as_deref())) {
                     Ok(task) => {
                         self.state = State::Opening(task);
                         return false;

@@ -20,7 +20,7 @@ use crate::setup::end::{End, NewEnd, Rendezvous, Role};
 use crate::setup::handshake::{Attempt, Message, Offer, Purpose};
 use crate::setup::tasks::{Task, Tasks};
 use crate::wakeup::PROBE_IMMEDIATE;
-use quorate_ffi::verbs::{Completion, Poster, Remote, Source, Status, VerbsError};
+use quorate_ffi::verbs::{Completion, Notify, Poster, Remote, Source, Status, VerbsError};
 use quorate_transport::Wake;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
@@ -245,7 +245,7 @@ impl Negotiation {
     pub(crate) fn arm(&mut self) {
         if let Stage::Connected(end) = &mut self.stage {
             // After an error the negotiation ends at its deadline.
-            let _ = end.queue.arm();
+            let _ = end.queue.arm(Notify::All);
         }
     }
 

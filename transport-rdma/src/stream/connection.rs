@@ -5,12 +5,13 @@
 //! Reading and writing share one completion queue, so that either can take the completion that the
 //! other waits for. Every call therefore ends with [`Connection::settle`]: a direction that waits
 //! and can now proceed is woken through the waker, and for one that cannot, the queue is armed.
+//! An owner that does not block polls instead: see [`Connection::poll`].
 
 use super::StreamError;
 use super::buffers::Buffers;
 use super::protocol::{MESSAGE_BYTES, Protocol};
 use super::send_ring::SendRing;
-use quorate_ffi::verbs::{Completion, Poster, QueuePair, Remote, Status};
+use quorate_ffi::verbs::{Completion, Notify, Poster, QueuePair, Remote, Status};
 use std::io;
 use std::task::Waker;
 
@@ -52,6 +53,8 @@ pub(super) struct Connection {
     end: Option<StreamError>,
     /// Whether the queue was armed, and no completion was seen since.
     is_armed: bool,
+    /// Whether the owner calls [`Connection::poll`], so that the queue need not be armed.
+    is_polled: bool,
     /// By [`Interest`]: whether its last call has failed with `WouldBlock`.
     waits: [bool; 3],
     waker: Waker,
@@ -70,6 +73,7 @@ impl Connection {
             completions: Vec::new(),
             end: None,
             is_armed: false,
+            is_polled: false,
             waits: [false; 3],
             waker: Waker::noop().clone(),
             stalled_probes: 0,
@@ -119,6 +123,8 @@ impl Connection {
 
     /// Succeeds when the peer's device has acknowledged all bytes.
     pub(super) fn deliver(&mut self) -> io::Result<()> {
+        // The endpoint's thread calls this for a dropped stream, which has no owner to poll it.
+        self.is_polled = false;
         self.progress();
         if !self.ring.is_idle() && !self.ring.awaits_completion() {
             self.post(Request::Probe);
@@ -133,6 +139,13 @@ impl Connection {
         self.progress();
         self.settle();
         self.is_ready(Interest::Read)
+    }
+
+    /// See [`super::Stream::poll`].
+    pub(super) fn poll(&mut self, will_repeat: bool) {
+        self.is_polled = will_repeat;
+        self.progress();
+        self.settle();
     }
 
     /// Checks that the peer's device still responds, with an empty write that its process does not
@@ -197,11 +210,11 @@ impl Connection {
 
     /// Makes the next completion signal the channel, and takes those that came too early for that.
     fn arm(&mut self) {
-        if self.is_armed || self.end.is_some() {
+        if self.is_armed || self.is_polled || self.end.is_some() {
             return;
         }
         self.buffers.channel.drain();
-        if let Err(error) = self.buffers.queue.arm() {
+        if let Err(error) = self.buffers.queue.arm(Notify::All) {
             self.fail(StreamError::Device(error.to_string()));
         }
         self.is_armed = true;

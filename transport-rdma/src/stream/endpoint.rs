@@ -2,7 +2,7 @@
 
 use super::buffers::Buffers;
 use super::supervisor::{Command, Mailbox, Supervisor};
-use super::{Stream, StreamOptions, lock};
+use super::{Stream, StreamOptions, lock, probe};
 use quorate_ffi::verbs::{
     ConnectOptions, Device, InitQueuePair, Library, NewQueuePair, VerbsError,
 };
@@ -65,6 +65,7 @@ impl Endpoint {
             library: library.clone(),
             options,
             devices: Mutex::default(),
+            probed: Mutex::default(),
             registered_bytes: AtomicUsize::new(0),
         });
         let mailbox = Supervisor::start(Arc::clone(&resources))?;
@@ -203,6 +204,8 @@ pub(super) struct Resources {
     pub(super) library: Library,
     pub(super) options: EndpointOptions,
     devices: Mutex<BTreeMap<String, Device>>,
+    /// By name, whether an iWARP device has passed its probe.
+    probed: Mutex<BTreeMap<String, bool>>,
     registered_bytes: AtomicUsize,
 }
 
@@ -250,12 +253,21 @@ impl Resources {
         }
     }
 
+    fn passes_probe(&self, name: &str) -> io::Result<bool> {
+        // The lock makes other connections wait for the result.
+        let mut probed = lock(&self.probed);
+        if !probed.contains_key(name) {
+            probed.insert(name.to_owned(), probe::carries_streams(&self.library, name)?);
+        }
+        Ok(probed[name])
+    }
+
     /// Allocates buffers. The device stays open until the last stream ends, or it is removed.
     fn buffers(&self, name: &str) -> io::Result<Buffers> {
         let known = lock(&self.devices).get(name).cloned();
         let device = known.map_or_else(|| self.library.open(name), Ok).map_err(io::Error::other)?;
-        if device.is_iwarp() {
-            let text = format!("{name} uses iWARP, which has no writes with immediate: use TCP");
+        if device.is_iwarp() && !self.passes_probe(name)? {
+            let text = format!("{name} is an iWARP device without writes with immediate: use TCP");
             return Err(io::Error::new(io::ErrorKind::Unsupported, text));
         }
 

@@ -14,6 +14,7 @@ mod connection;
 mod endpoint;
 #[cfg(feature = "tokio")]
 mod poller;
+mod probe;
 pub mod protocol;
 mod send_ring;
 mod supervisor;
@@ -131,6 +132,12 @@ impl Stream {
     /// Whether a read would not block. It makes no system call, unless another call waits.
     pub fn has_input(&mut self) -> bool {
         lock(&self.connection).has_input()
+    }
+
+    /// Wakes the calls that can proceed now. While the caller promises that it `will_repeat` this,
+    /// the descriptor signals nothing.
+    pub(crate) fn poll(&self, will_repeat: bool) {
+        lock(&self.connection).poll(will_repeat);
     }
 
     /// Succeeds when the peer's device has acknowledged all written bytes.

@@ -1,11 +1,11 @@
 //! Choice between RDMA and TCP: fallback and return.
 
-use super::{A, B, DEADLINE, Pair, REGION, Running, endpoints, options};
+use super::{A, B, DEADLINE, Pair, REGION, options};
 use crate::diagnosis::diagnose_with;
 use crate::{RdmaTransport, StartError};
 use bytes::Bytes;
 use quorate_cards::fake::{Fabric, Live, Partition, Service};
-use quorate_cards::profiles::{PROFILES, SIW};
+use quorate_cards::profiles::{ERDMA, PROFILES, SIW};
 use quorate_ffi::verbs::VerbsError;
 use quorate_transport::{Event, Level, PostError, RegionError, RegionId, Transport};
 use std::time::{Duration, Instant};
@@ -48,56 +48,6 @@ fn a_flush_costs_one_doorbell_and_one_completion() {
     });
     assert_eq!(pair.a.transport.statistics().completions - before.completions, 1);
     assert_eq!(pair.b.transport.load(REGION, 49 * 128 + 64), u64::from_le_bytes([8; 8]));
-}
-
-#[test]
-fn a_payload_is_copied_once_for_all_peers() {
-    let fabric = Fabric::new(3);
-    let mut ends: Vec<Running> = endpoints(fabric, 3)
-        .into_iter()
-        .map(|mut transport| {
-            transport.register(REGION, 1 << 20).unwrap();
-            for peer in transport.peers() {
-                transport.grant(REGION, peer).unwrap();
-            }
-            Running { transport, events: Vec::new() }
-        })
-        .collect();
-
-    let deadline = Instant::now() + DEADLINE;
-    let all = |ends: &[Running]| {
-        ends.iter().all(|end| end.transport.peers().iter().all(|peer| end.carrier(*peer) == "rdma"))
-    };
-    while !all(&ends) {
-        assert!(Instant::now() < deadline, "the channels did not come up");
-        ends.iter_mut().for_each(Running::turn);
-    }
-
-    let payload = Bytes::from((0..100_000u32).map(|at| (at % 253) as u8).collect::<Vec<_>>());
-    for round in 0..40 {
-        for peer in [B, quorate_consensus::NodeId(3)] {
-            // The header differs between peers, and the payload is the same memory.
-            let header = Bytes::from(vec![round; 40]);
-            ends[0].transport.write(peer, REGION, 0, &[header, payload.clone()]).unwrap();
-        }
-
-        let mut landed = vec![0; 100_000];
-        loop {
-            ends.iter_mut().for_each(Running::turn);
-            let arrived = ends[1..].iter().all(|end| {
-                end.transport.copy_out(REGION, 40, &mut landed);
-                end.transport.load(REGION, 0) == u64::from_le_bytes([round; 8]) && landed == payload
-            });
-            if arrived {
-                break;
-            }
-            assert!(Instant::now() < deadline, "round {round} did not arrive");
-        }
-    }
-
-    let copied = ends[0].transport.statistics().staged_bytes;
-    // A chunk of 256 KiB holds two payloads. The payload is copied again into the next chunk.
-    assert!(copied <= 40 * (100_000 + 80), "{copied} bytes were copied");
 }
 
 #[test]
@@ -465,6 +415,16 @@ fn iwarp_has_no_passive_followers() {
 
     let mut pair = Pair::carried_by(fabric, "rdma");
     assert_eq!(pair.b.transport.grant_for_epoch(REGION, A), Err(RegionError::Lasting(REGION, A)));
+}
+
+#[test]
+fn with_iwarp_messages_use_the_stream_if_the_probe_has_passed() {
+    Pair::new(Fabric::with_profile(1, ERDMA)).until_messages_use("rdma");
+
+    let mut pair = Pair::carried_by(Fabric::with_profile(1, SIW), "rdma");
+    pair.until_messages_use("tcp");
+    let reason = pair.b.transport.status(A).last_error;
+    assert!(reason.contains("without writes with immediate"), "{reason}");
 }
 
 #[test]

@@ -18,6 +18,7 @@ mod epochs;
 mod inline;
 mod members;
 mod proof;
+mod send_memory;
 mod wakeup;
 
 /// A transport and all its events.

@@ -162,6 +162,58 @@ fn the_last_write_of_a_chain_is_the_wakeup() {
 }
 
 #[test]
+fn a_wakeup_interrupts_its_receiver_and_not_its_sender() {
+    let mut pair = manual_pair();
+    let mut exchange = |number: u64| {
+        // Too long to be inline, so that it is a chain, which has a completion.
+        let bytes = Bytes::from(number.to_le_bytes().repeat(256));
+        pair.a.transport.write(B, REGION, 0, &[bytes]).unwrap();
+        for end in [&mut pair.a, &mut pair.b] {
+            end.turn();
+            end.transport.park(Duration::ZERO);
+        }
+        let before = pair.fabric.counts().interrupts;
+        while pair.fabric.step(1) > 0 {}
+        assert_eq!(pair.b.transport.load(REGION, 0), number);
+        pair.fabric.counts().interrupts - before
+    };
+
+    // First the ends exchange their states. Later the receiver's credits cause some interrupts.
+    (1..5).for_each(|number| _ = exchange(number));
+    let interrupts: u64 = (5..105).map(exchange).sum();
+    assert!((100..130).contains(&interrupts), "{interrupts} for 100 writes");
+}
+
+#[test]
+fn messages_interrupt_no_end_that_polls_and_wake_one_that_blocks() {
+    let mut pair = Pair::carried_by(Fabric::new(9), "rdma");
+    pair.until_messages_use("rdma");
+    let exchange = |pair: &mut Pair| {
+        pair.b.events.clear();
+        pair.a.transport.send(B, Bytes::from_static(b"message")).unwrap();
+        pair.until("the message arrived", |pair| {
+            pair.b.events.iter().any(|event| matches!(event, Event::Control { .. }))
+        });
+    };
+
+    (0..300).for_each(|_| exchange(&mut pair));
+    let before = pair.fabric.counts().interrupts;
+    (0..100).for_each(|_| exchange(&mut pair));
+    assert_eq!(pair.fabric.counts().interrupts, before);
+
+    // The first calls return for the exchange of the states.
+    for _ in 0..5 {
+        pair.turn();
+        pair.b.transport.park(Duration::ZERO);
+    }
+    let before = pair.fabric.counts().interrupts;
+    pair.a.transport.send(B, Bytes::from_static(b"message")).unwrap();
+    pair.a.transport.flush();
+    while pair.fabric.step(1) > 0 {}
+    assert!(pair.fabric.counts().interrupts > before, "the stream was not armed again");
+}
+
+#[test]
 fn a_slow_poller_receives_a_message_within_a_few_polls() {
     let mut pair = Pair::carried_by(Fabric::new(8), "rdma");
     // Long enough for the sockets to count as quiet.

@@ -21,13 +21,14 @@ const COPY: &str = "target/mutations";
 const VARIABLE: &str = "QUORATE_MUTATION";
 
 /// Suites, with the package and the program of each.
-const SUITES: [(&str, &str, &str); 6] = [
+const SUITES: [(&str, &str, &str); 7] = [
     ("contracts", "quorate-tests", "contracts"),
     ("scripts", "quorate-tests", "scripts"),
     ("walks", "quorate-tests", "random_walk"),
     ("sim", "quorate-sim", "quorate-sim"),
     ("redis", "quorate-sim-redis", "quorate-sim-redis"),
     ("conform", "quorate-tests", "steps"),
+    ("rdma", "quorate-transport-rdma", "quorate_transport_rdma"),
 ];
 
 /// Last seed to search for a failure.
@@ -191,18 +192,31 @@ pub fn active(name: &str) -> bool {{
 /// Builds the suites in the copy, and returns the program of each.
 fn build() -> Result<BTreeMap<&'static str, PathBuf>, String> {
     let directory = root().join(COPY);
-    let mut build = cargo();
-    build.current_dir(directory.join("source")).env("CARGO_TARGET_DIR", directory.join("build"));
-    build.env("RUSTFLAGS", "--cap-lints=allow");
-    let format = "--message-format=json-render-diagnostics";
-    build.args(["build", "-q", "--locked", "--profile=search", format, "--bins"]);
+    let command = |verb| {
+        let mut build = cargo();
+        build
+            .current_dir(directory.join("source"))
+            .env("CARGO_TARGET_DIR", directory.join("build"));
+        build.env("RUSTFLAGS", "--cap-lints=allow");
+        let format = "--message-format=json-render-diagnostics";
+        build.args([verb, "-q", "--locked", "--profile=search", format]);
+        build
+    };
+
+    let mut build = command("build");
+    build.arg("--bins");
     for package in ["quorate-tests", "quorate-sim", "quorate-sim-redis"] {
         build.args(["-p", package]);
     }
     for test in ["contracts", "scripts", "random_walk"] {
         build.args(["--test", test]);
     }
-    let printed = output(&mut build)?;
+    let mut printed = output(&mut build)?;
+
+    // Unit tests need a command of their own: `--lib` would build those of all packages above.
+    printed +=
+        &output(command("test").args(["--no-run", "--lib", "-p", "quorate-transport-rdma"]))?;
+
     let messages = printed.lines().filter_map(|line| serde_json::from_str(line).ok());
     let messages: Vec<serde_json::Value> = messages.collect();
     let mut programs = BTreeMap::new();

@@ -5,7 +5,8 @@ use super::{ShardId, region_of, shard_of};
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_consensus::NodeId;
 use quorate_transport::{
-    Event, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId, Transport, Wake,
+    BufferPool, Event, LinkStatus, OpNumber, PeerError, PostError, RegionError, RegionId,
+    Transport, Wake,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -146,6 +147,10 @@ impl Transport for ShardTransport {
     /// Marks this shard as ready, and wakes the thread that drives the multiplexer.
     fn waker(&self) -> Arc<dyn Wake> {
         Arc::clone(&self.ready.0)
+    }
+
+    fn buffer_pool(&self) -> Option<Arc<BufferPool>> {
+        self.multiplexer.lock().transport.buffer_pool()
     }
 
     fn hints(&self) -> bool {

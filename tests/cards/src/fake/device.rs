@@ -204,7 +204,7 @@ unsafe impl Provider for FakeDevice {
             context: self.context,
             depth,
             entries: VecDeque::new(),
-            armed: false,
+            armed: None,
             overrun: false,
             channel,
         };
@@ -216,10 +216,10 @@ unsafe impl Provider for FakeDevice {
         self.state().queues.remove(&queue);
     }
 
-    fn arm(&self, queue: u32) {
+    fn arm(&self, queue: u32, which: quorate_ffi::verbs::Notify) {
         let mut state = self.state();
         if let Some(queue) = state.queues.get_mut(&queue) {
-            queue.armed = true;
+            queue.armed = queue.armed.max(Some(which));
         }
         // The caller is about to block, so that no later call may move packets: move all now.
         if state.pace > 0 {

@@ -40,7 +40,7 @@ pub(super) unsafe fn post_send(
     );
     let ready =
         matches!(pair.state, sys::ibv_qp_state::IBV_QPS_RTS | sys::ibv_qp_state::IBV_QPS_ERR);
-    let is_missing = state.profile.is_iwarp && send.opcode == o::IBV_WR_RDMA_WRITE_WITH_IMM;
+    let is_missing = !state.profile.has_immediate && send.opcode == o::IBV_WR_RDMA_WRITE_WITH_IMM;
     if !supported || is_missing || !ready || send.pieces.len() > pair.pieces_max {
         return Err(Errno::INVAL);
     }
@@ -70,12 +70,13 @@ pub(super) unsafe fn post_send(
         }
     }
 
-    let Request { id, opcode, signaled, remote, key, immediate, .. } = *send;
+    let Request { id, opcode, signaled, solicited, remote, key, immediate, .. } = *send;
     pair.occupied += 1;
     pair.sends.push_back(Queued {
         id,
         opcode,
         signaled,
+        solicited,
         remote,
         key,
         immediate,

@@ -4,6 +4,7 @@ use crate::profiles::Profile;
 use quorate_ffi::declarations as sys;
 use quorate_ffi::memory::copy_racing;
 use quorate_ffi::provider::{Entry, Event, Receive, Signal};
+use quorate_ffi::verbs::Notify;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::os::fd::RawFd;
 use std::time::Duration;
@@ -42,6 +43,8 @@ pub struct Counts {
     pub bytes: u64,
     /// Completions polled.
     pub completions: u64,
+    /// Completions that signaled the channel of an armed queue.
+    pub interrupts: u64,
     /// Packets rejected because an access right was missing.
     pub refused: u64,
 }
@@ -100,6 +103,7 @@ pub(super) struct Queued {
     pub(super) id: u64,
     pub(super) opcode: sys::ibv_wr_opcode,
     pub(super) signaled: bool,
+    pub(super) solicited: bool,
     pub(super) remote: u64,
     pub(super) key: u32,
     pub(super) immediate: u32,
@@ -140,7 +144,7 @@ pub(super) struct Queue {
     pub(super) context: u32,
     pub(super) depth: usize,
     pub(super) entries: VecDeque<Unpolled>,
-    pub(super) armed: bool,
+    pub(super) armed: Option<Notify>,
     pub(super) overrun: bool,
     pub(super) channel: Option<Signal>,
 }
@@ -157,7 +161,7 @@ pub(super) struct Unpolled {
 
 impl Queue {
     pub(super) fn signal(&mut self) {
-        if std::mem::take(&mut self.armed)
+        if self.armed.take().is_some()
             && let Some(channel) = &self.channel
         {
             channel.raise();
@@ -405,7 +409,7 @@ impl State {
 
         request.done += length;
         if carries && request.done == request.length {
-            self.receive(peer, Some(request.immediate), 0, None);
+            self.receive(peer, request, 0, None);
         }
         Outcome::Moved
     }
@@ -440,7 +444,7 @@ impl State {
             return Outcome::Failed(sys::ibv_wc_status::IBV_WC_LOC_PROT_ERR);
         }
         request.done = request.length;
-        self.receive(peer, None, request.length as u32, message);
+        self.receive(peer, request, request.length as u32, message);
         Outcome::Moved
     }
 
@@ -523,10 +527,12 @@ impl State {
     fn receive(
         &mut self,
         number: u32,
-        immediate: Option<u32>,
+        request: &Queued,
         length: u32,
         message: Option<(Vec<u8>, u64)>,
     ) {
+        let is_send = request.opcode == sys::ibv_wr_opcode::IBV_WR_SEND;
+        let immediate = (!is_send).then_some(request.immediate);
         let Some(pair) = self.pairs.get_mut(&number) else { return };
         let Some(Receive { id, .. }) = pair.receives.pop_front() else { return };
         let queue = pair.queue;
@@ -541,7 +547,7 @@ impl State {
             immediate,
             length,
         };
-        self.push_unpolled(queue, Unpolled { entry, frees: 0, message });
+        self.push_unpolled(queue, Unpolled { entry, frees: 0, message }, request.solicited);
     }
 
     fn complete(&mut self, number: u32, request: &Queued, status: sys::ibv_wc_status) {
@@ -589,10 +595,11 @@ impl State {
     }
 
     fn push(&mut self, queue: u32, entry: Entry, frees: usize) {
-        self.push_unpolled(queue, Unpolled { entry, frees, message: None });
+        let is_failure = entry.status != sys::ibv_wc_status::IBV_WC_SUCCESS;
+        self.push_unpolled(queue, Unpolled { entry, frees, message: None }, is_failure);
     }
 
-    fn push_unpolled(&mut self, queue: u32, completion: Unpolled) {
+    fn push_unpolled(&mut self, queue: u32, completion: Unpolled, is_solicited: bool) {
         let Some(into) = self.queues.get_mut(&queue) else { return };
         if into.entries.len() == into.depth {
             into.overrun = true;
@@ -603,7 +610,10 @@ impl State {
         }
 
         into.entries.push_back(completion);
-        into.signal();
+        if into.armed.is_some_and(|which| which == Notify::All || is_solicited) {
+            self.counts.interrupts += 1;
+            into.signal();
+        }
     }
 
     /// Takes the next completion off a queue.

@@ -8,6 +8,9 @@ use quorate_transport::Transport;
 use quorate_transport_rdma::{AdapterOptions, RdmaOptions, RdmaTransport};
 use quorate_transport_tcp::TcpOptions;
 
+/// The size of the pool in which large commands are built.
+pub(crate) const POOL_BYTES: usize = 4 << 20;
+
 /// A transport for each replica, on `fabric`.
 fn transports(fabric: &'static Fabric) -> Vec<RdmaTransport> {
     let addresses = loopback_addresses(3);
@@ -17,7 +20,8 @@ fn transports(fabric: &'static Fabric) -> Vec<RdmaTransport> {
         let listen = addresses[at].parse().unwrap();
         let tcp = TcpOptions::new(local, listen, peers, 0);
         let device = Some(fabric.name().to_owned());
-        let adapter = AdapterOptions { device, ..AdapterOptions::default() };
+        let adapter =
+            AdapterOptions { device, buffer_pool_bytes: POOL_BYTES, ..AdapterOptions::default() };
         RdmaTransport::bind(&Fabric::library(), RdmaOptions { tcp, adapter }).unwrap()
     };
     members().into_iter().enumerate().map(transport).collect()

@@ -489,6 +489,7 @@ impl State {
                 .iter()
                 .map(|channel| channel.directions[side].queued_bytes)
                 .sum(),
+            staged_bytes: 0,
             reconnects: link.reconnects,
             last_error: link.last_error.clone(),
         }
