@@ -1,10 +1,12 @@
 //! CRC-32C (RFC 3720, appendix B.4), without a call for short inputs.
 //!
-//! A commit computes 14 checksums, of about 64 bytes each. The crate `crc32c` is made for long
-//! inputs, and needs 110 to 180 instructions for each of these. The intrinsics of the standard
-//! library are no alternative: they are inlined only into programs that require SSE 4.2.
+//! A commit computes 14 checksums, of about 64 bytes each. Libraries are made for long inputs, and
+//! need over a hundred instructions for each of these. The intrinsics of the standard library are
+//! no alternative: they are inlined only into programs that require SSE 4.2.
 
-/// Length from which the library is used, which computes three streams side by side.
+use crc_fast::{CrcAlgorithm, Digest};
+
+/// Length from which the library is used, which adds carry-less multiplication.
 const LONG_BYTES: usize = 512;
 
 /// The checksum of `bytes`.
@@ -26,7 +28,10 @@ pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
 
 #[cold]
 fn by_library(crc: u32, bytes: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc, bytes)
+    // The state of a CRC-32C is the complement of its checksum.
+    let mut digest = Digest::new_with_init_state(CrcAlgorithm::Crc32Iscsi, (!crc).into());
+    digest.update(bytes);
+    digest.finalize() as u32
 }
 
 /// Proof that this processor has the instruction `crc32` of SSE 4.2.
@@ -105,8 +110,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn checksums_equal_those_of_the_library_at_every_length_and_alignment() {
-        let bytes: Vec<u8> = std::iter::repeat_with(|| fastrand::u8(..)).take(600).collect();
+    fn checksums_equal_those_of_another_library_at_every_length_and_alignment() {
+        let bytes: Vec<u8> = std::iter::repeat_with(|| fastrand::u8(..)).take(2_200).collect();
         for start in 0..9 {
             for end in start..bytes.len() {
                 let appended = crc32c_append(crc32c(&bytes[..start]), &bytes[start..end]);

@@ -18,6 +18,7 @@ use crate::recovery::Segment;
 use crate::scan::pad;
 use bytes::Bytes;
 use quorate_consensus::{Entry, Slot, Value};
+use quorate_ffi::crc::crc32c;
 use std::collections::VecDeque;
 use std::io;
 
@@ -163,7 +164,7 @@ impl Reader<'_> {
                 continue;
             }
             let bytes = self.payload(at + HEADER_BYTES as u64, header.payload_bytes as usize)?;
-            if crc32c::crc32c(&bytes) != header.value_checksum {
+            if crc32c(&bytes) != header.value_checksum {
                 return Err(damaged("the value does not match its checksum"));
             }
             let value = Value { kind, checksum: header.value_checksum, bytes: bytes.into() };

@@ -32,6 +32,7 @@ use crate::error::is_lost;
 use crate::format::{Geometry, HEADER_BYTES, Header, Kind, SegmentHeader, WORD_BYTES};
 use crate::medium::Area;
 use crate::superblock::Superblock;
+use quorate_ffi::crc::crc32c;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -385,9 +386,7 @@ impl Scanner<'_> {
         let from = offset as usize + HEADER_BYTES;
         let payload = self.buffer.get(from..from + header.payload_bytes as usize);
         match payload {
-            Some(payload) if crc32c::crc32c(payload) == header.value_checksum => {
-                Found::Whole(header)
-            }
+            Some(payload) if crc32c(payload) == header.value_checksum => Found::Whole(header),
             _ => Found::BadPayload(header),
         }
     }

@@ -19,6 +19,7 @@ use crate::format::{
 use crate::medium::{Area, Medium};
 use bytes::Bytes;
 use quorate_consensus::{Ballot, Incarnation, NodeId, Slot};
+use quorate_ffi::crc::crc32c;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -143,7 +144,7 @@ impl Superblock {
         bytes[132] = u8::from(self.end_lost);
         bytes[133] = u8::from(self.diverged);
         bytes[BOOTSTRAP_RECORD_OFFSET..].copy_from_slice(bootstrap_record);
-        let checksum = crc32c::crc32c(&bytes[16..]);
+        let checksum = crc32c(&bytes[16..]);
         bytes[12..16].copy_from_slice(&checksum.to_le_bytes());
         bytes
     }
@@ -157,7 +158,7 @@ impl Superblock {
         let used = bytes.get(
             16..BOOTSTRAP_RECORD_OFFSET + bootstrap_record_bytes.min(BOOTSTRAP_RECORD_BYTES_MAX),
         );
-        let whole = used.is_some_and(|used| crc32c::crc32c(used) == u32_at(bytes, 12));
+        let whole = used.is_some_and(|used| crc32c(used) == u32_at(bytes, 12));
         let version = u32_at(bytes, 8);
 
         // All versions have the magic number, the version and the checksum at the same offsets. A

@@ -1,10 +1,9 @@
 //! Checksums and mixing functions shared by rings, rows and frames.
 
 use quorate_consensus::{Incarnation, prng};
-pub(crate) use quorate_ffi::crc::crc32c_append;
 
 pub use quorate_consensus::prng::Prng as Randomness;
-pub use quorate_ffi::crc::crc32c;
+pub use quorate_ffi::crc::{crc32c, crc32c_append};
 
 /// CRC-32C (RFC 3720, appendix B.4) of `incarnation` followed by `parts`. Bytes of another epoch of
 /// the channel do not match: this implements contract TC5.

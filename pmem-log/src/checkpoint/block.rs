@@ -3,6 +3,7 @@
 use super::{Checkpoint, CheckpointId};
 use crate::format::{u32_at, u64_at};
 use quorate_consensus::Slot;
+use quorate_ffi::crc::{crc32c, crc32c_append};
 
 /// The size of a full block, including its header.
 pub const BLOCK_BYTES: usize = 64 << 10;
@@ -47,7 +48,7 @@ impl BlockHeader {
         bytes[48..52].copy_from_slice(&self.image_crc.to_le_bytes());
         bytes[52] = VERSION;
         bytes[53] = if self.last { LAST } else { 0 };
-        let crc = crc32c::crc32c(&bytes[8..]);
+        let crc = crc32c(&bytes[8..]);
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
         bytes
     }
@@ -55,7 +56,7 @@ impl BlockHeader {
     /// Decodes a header; `None` if it is damaged or of another version.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.get(..HEADER_BYTES)?;
-        if bytes[0..4] != BLOCK_MAGIC || crc32c::crc32c(&bytes[8..]) != u32_at(bytes, 4) {
+        if bytes[0..4] != BLOCK_MAGIC || crc32c(&bytes[8..]) != u32_at(bytes, 4) {
             return None;
         }
 
@@ -113,13 +114,13 @@ impl Progress {
 
     /// The header of the next block, for this payload.
     pub(super) fn header(&self, payload: &[u8], last: bool) -> BlockHeader {
-        let crc = crc32c::crc32c(payload);
+        let crc = crc32c(payload);
         BlockHeader {
             id: self.id,
             index: self.next,
             length: payload.len() as u32,
             crc,
-            image_crc: crc32c::crc32c_append(self.crc, payload),
+            image_crc: crc32c_append(self.crc, payload),
             last,
         }
     }
@@ -140,8 +141,8 @@ impl Progress {
 
         let payload = block.get(HEADER_BYTES..header.bytes()).ok_or("it is cut off")?;
         // A CRC is linear: the checksum of the image detects the same damage as that of the block.
-        if crc32c::crc32c_append(self.crc, payload) != header.image_crc {
-            return Err(match crc32c::crc32c(payload) == header.crc {
+        if crc32c_append(self.crc, payload) != header.image_crc {
+            return Err(match crc32c(payload) == header.crc {
                 true => OTHER_IMAGE,
                 false => "its contents do not match their checksum",
             });
@@ -178,7 +179,7 @@ impl Certificate {
         bytes[56..60].copy_from_slice(&checkpoint.crc.to_le_bytes());
         bytes[60..64].copy_from_slice(&(BLOCK_BYTES as u32).to_le_bytes());
         bytes[64..72].copy_from_slice(&checkpoint.log_from.0.to_le_bytes());
-        let crc = crc32c::crc32c(&bytes[16..]);
+        let crc = crc32c(&bytes[16..]);
         bytes[12..16].copy_from_slice(&crc.to_le_bytes());
         bytes
     }
@@ -187,7 +188,7 @@ impl Certificate {
         let bytes = bytes.get(..CERTIFICATE_BYTES)?;
         let whole = bytes[0..8] == CERTIFICATE_MAGIC
             && u32_at(bytes, 8) == u32::from(VERSION)
-            && crc32c::crc32c(&bytes[16..]) == u32_at(bytes, 12)
+            && crc32c(&bytes[16..]) == u32_at(bytes, 12)
             && u32_at(bytes, 60) as usize == BLOCK_BYTES;
 
         let checkpoint = Checkpoint {

@@ -15,6 +15,7 @@ use quorate_pmem_log::{
     BLOCK_BYTES, Checkpoint, CheckpointError, CheckpointId, CheckpointReceiver, CheckpointStore,
     CheckpointWriter, Finished,
 };
+use quorate_transport::integrity::crc32c_append;
 use std::io::{self, BufReader};
 use std::sync::Arc;
 use std::time::Duration;
@@ -122,7 +123,7 @@ impl Worker {
             Err(error) => return tracing::error!(%error, "the state cannot be compared"),
         };
 
-        digesting.checksum = crc32c::crc32c_append(digesting.checksum, &self.piece);
+        digesting.checksum = crc32c_append(digesting.checksum, &self.piece);
         if more {
             self.digesting = Some(digesting);
         } else {

@@ -13,12 +13,12 @@ use crate::collection::Collection;
 use crate::database::DATABASES;
 use crate::page::{NewValue, Value};
 use crate::store::Store;
-use crc::{CRC_64_REDIS, Crc, Digest, Table};
+use crc_fast::{CrcAlgorithm, Digest};
 use decoder::Decoder;
 use encoder::Encoder;
 use std::io::{self, Read, Write};
 
-static CHECKSUM: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
+const CRC: CrcAlgorithm = CrcAlgorithm::Crc64Redis;
 
 /// The version that is written.
 const VERSION: u16 = 10;
@@ -103,7 +103,7 @@ impl From<io::Error> for Error {
 /// Computes the checksum of what passes through.
 struct Checked<T> {
     inner: T,
-    digest: Digest<'static, u64, Table<16>>,
+    digest: Digest,
 }
 
 impl<R: Read> Read for Checked<R> {
@@ -143,7 +143,7 @@ fn is_known(version: u16) -> bool {
 /// # Errors
 /// If any part of the file cannot be imported.
 pub fn import(input: impl Read, limits: Limits, hash_key: [u64; 2]) -> Result<Store, Error> {
-    let input = Checked { inner: input, digest: CHECKSUM.digest() };
+    let input = Checked { inner: input, digest: Digest::new(CRC) };
     let mut decoder = Decoder { input, work: u64::MAX, bytes_max: limits.max_reply_bytes };
     let version = version(&decoder.array::<HEADER_BYTES>()?).ok_or(Error::Damaged("no header"))?;
     if !is_known(version) {
@@ -212,7 +212,7 @@ fn name_key(error: Error, key: &[u8]) -> Error {
 /// # Errors
 /// Those of `output`.
 pub fn export(store: &Store, output: impl Write) -> io::Result<()> {
-    let mut encoder = Encoder(Checked { inner: output, digest: CHECKSUM.digest() });
+    let mut encoder = Encoder(Checked { inner: output, digest: Digest::new(CRC) });
     write!(encoder.0, "REDIS{VERSION:04}")?;
     for (number, database) in (0..).zip(store.databases()).filter(|(_, it)| it.table.len() > 0) {
         encoder.0.write_all(&[tag::SELECT, number])?;
@@ -236,7 +236,7 @@ pub(crate) fn dump(string: &[u8], collection: Option<&Collection>) -> Vec<u8> {
     let mut payload = Vec::new();
     Encoder(&mut payload).record(None, string, collection).expect("writing to memory");
     payload.extend(VERSION.to_le_bytes());
-    payload.extend(CHECKSUM.checksum(&payload).to_le_bytes());
+    payload.extend(crc_fast::checksum(CRC, &payload).to_le_bytes());
     payload
 }
 
@@ -245,7 +245,7 @@ pub(crate) fn load(payload: &[u8], limits: Limits, work: &mut u64) -> Result<Val
     let (checked, checksum) = payload.split_last_chunk().ok_or(Error::Checksum)?;
     let (input, version) = checked.split_last_chunk().ok_or(Error::Checksum)?;
     if !is_known(u16::from_le_bytes(*version))
-        || CHECKSUM.checksum(checked) != u64::from_le_bytes(*checksum)
+        || crc_fast::checksum(CRC, checked) != u64::from_le_bytes(*checksum)
     {
         return Err(Error::Checksum);
     }

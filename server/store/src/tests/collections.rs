@@ -353,6 +353,6 @@ fn equal_states_have_equal_images_whatever_was_restored_or_undone() {
     }
 
     // If this fails, the bytes have changed: raise the version in `MAGIC`, and note both here.
-    let checksum = crc::Crc::<u32>::new(&crc::CRC_32_ISCSI).checksum(&image(&follower.freeze()));
+    let checksum = crc_fast::crc32_iscsi(&image(&follower.freeze()));
     assert_eq!((&IMAGE_FORMAT.to_be_bytes(), checksum), (b"MG05", 2_830_722_681));
 }
