@@ -136,12 +136,12 @@ impl Throttle {
 
     /// Whether commands may be proposed.
     pub(super) fn is_open(&self) -> bool {
-        self.accounts.iter().all(|account| account.credit > 0)
+        self.accounts.iter().all(|account| account.pace.is_free || account.credit > 0)
     }
 
     /// A peer for which writes are slowed.
     pub(super) fn slowed_for(&self) -> Option<NodeId> {
-        let is_low = |account: &&Account| account.credit < CREDIT_BYTES_MAX / 16;
+        let is_low = |it: &&Account| !it.pace.is_free && it.credit < CREDIT_BYTES_MAX / 16;
         self.accounts.iter().find(is_low).map(|account| account.peer)
     }
 
@@ -240,6 +240,7 @@ impl Account {
     }
 
     fn earn(&mut self, bytes: u64, hold_max: Nanos, now: Nanos) {
+        // What a free period has proposed is no debt of the next one.
         let bytes = if self.pace.is_free { u64::MAX } else { bytes };
         self.credit = self.credit.saturating_add_unsigned(bytes).min(CREDIT_BYTES_MAX);
         if self.credit > 0 || now.since(self.solvent_at) >= hold_max {
@@ -293,6 +294,15 @@ mod tests {
         let rates = rates(30_000, false, 0);
         assert_eq!(rates[..2], [100_000_000; 2]);
         assert_eq!(rates[3..], [15_000_000; 7]);
+    }
+
+    // Rule K10.
+    #[test]
+    fn a_free_period_passes_any_amount_between_two_updates() {
+        let accounts = vec![Account::new(NodeId(2), &Row::default(), Nanos(0))];
+        let mut throttle = Throttle { accounts, ..Throttle::default() };
+        throttle.on_proposed(100 << 20);
+        assert!(throttle.is_open() && throttle.slowed_for().is_none());
     }
 
     // Rule K10.
