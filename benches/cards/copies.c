@@ -9,7 +9,8 @@ void *__memmove_chk(void *to, const void *from, size_t length, size_t room);
 static unsigned long *copied;
 
 __attribute__((constructor)) static void open_counter(void) {
-    void *mapped = mmap(0, 8, PROT_READ | PROT_WRITE, MAP_SHARED, open(getenv("COPIES"), O_RDWR), 0);
+    int file = open(getenv("COPIES"), O_RDWR);
+    void *mapped = mmap(0, 8, PROT_READ | PROT_WRITE, MAP_SHARED, file, 0);
     copied = mapped == MAP_FAILED ? 0 : mapped;
 }
 

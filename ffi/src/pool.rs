@@ -10,7 +10,7 @@ use std::io;
 use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Buffers start at a multiple of this, and occupy one.
+/// Buffers start at a multiple of this, and their lengths are rounded up to one.
 const GRANULE_BYTES: usize = 4096;
 
 /// Memory that is lent as [`Buffer`]s, to any thread.

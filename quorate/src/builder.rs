@@ -339,7 +339,8 @@ impl Builder {
         self.rdma_with(quorate_transport_rdma::AdapterOptions::default())
     }
 
-    /// [`Builder::rdma`] with another device, port or class of service.
+    /// [`Builder::rdma`] with another device, port or class of service, or with registered memory
+    /// for [`crate::Handle::propose_with`].
     #[cfg(feature = "rdma")]
     #[must_use]
     pub fn rdma_with(mut self, adapter: quorate_transport_rdma::AdapterOptions) -> Self {

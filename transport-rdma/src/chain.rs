@@ -21,7 +21,7 @@ const SIGNAL_EVERY: usize = 64;
 pub(crate) enum Kind {
     /// A write of queued data that the request itself carries.
     Inline,
-    /// A write of queued data from staging memory.
+    /// A write of queued data from registered memory: staging memory, or the pool.
     Staged,
     /// A write or a send with no other purpose than to wake the peer.
     WakeUp,
@@ -44,14 +44,14 @@ pub(crate) struct Planned {
     /// The queued write that this request completes.
     pub(crate) number: Option<u64>,
     /// Number of its pieces in the link's [`Holdings`].
-    pub(crate) chunks: usize,
+    pub(crate) held: usize,
     /// Whether it consumes a receive, which wakes the peer.
     pub(crate) wakes: bool,
 }
 
 impl Planned {
     const fn control(kind: Kind) -> Self {
-        Self { kind, bytes: 0, number: None, chunks: 0, wakes: false }
+        Self { kind, bytes: 0, number: None, held: 0, wakes: false }
     }
 }
 
@@ -205,7 +205,7 @@ impl Planner<'_> {
         batch.chain.write_inline(batch.next_id, to, data, None);
         let bytes = write.length;
         let number = Some(write.number);
-        batch.record_data(Planned { kind: Kind::Inline, bytes, number, chunks: 0, wakes: false });
+        batch.record_data(Planned { kind: Kind::Inline, bytes, number, held: 0, wakes: false });
         true
     }
 
@@ -224,13 +224,13 @@ impl Planner<'_> {
             if batch.len() >= self.requests_max {
                 return false;
             }
-            let Some((bytes, chunks)) = self.stage_request(&mut cursor) else { return false };
+            let Some((bytes, held)) = self.stage_request(&mut cursor) else { return false };
 
             let to = Remote { address: to.address.wrapping_add(added as u64), key: to.key };
             batch.chain.write(batch.next_id, to, self.sources, None);
             added += bytes;
             let number = (added == write.length).then_some(write.number);
-            batch.record_data(Planned { kind: Kind::Staged, bytes, number, chunks, wakes: false });
+            batch.record_data(Planned { kind: Kind::Staged, bytes, number, held, wakes: false });
         }
         true
     }
@@ -242,12 +242,10 @@ impl Planner<'_> {
         self.sources.clear();
         self.staging.align();
         let mut bytes = 0;
-        let mut chunks = 0;
+        let mut held = 0;
         let mut last: Option<Staged> = None;
         // A request ends between two parts, unless the device's limit is shorter than one.
-        while bytes < self.request_bytes_max.min(REQUEST_BYTES)
-            && self.holdings.is_below_share(self.links)
-        {
+        while bytes < self.request_bytes_max.min(REQUEST_BYTES) {
             let Some(piece) = cursor.piece() else { break };
             let limit = self.request_bytes_max - bytes;
 
@@ -258,7 +256,7 @@ impl Planner<'_> {
                     break;
                 }
                 self.holdings.hold_pooled(piece);
-                chunks += 1;
+                held += 1;
                 self.sources.push(source);
                 last = None;
                 bytes += part.len();
@@ -266,8 +264,13 @@ impl Planner<'_> {
                 continue;
             }
 
+            if !self.holdings.is_below_share(self.links) {
+                break;
+            }
             let Some(staged) = self.staging.stage(piece, cursor.done, limit) else { break };
 
+            // Only the copy shows whether it needs another source. If the request has none left,
+            // the next request finds this copy, or repeats it if it is short.
             match &mut last {
                 // Adjacent pieces become one source.
                 Some(last) if last.precedes(&staged) => {
@@ -278,7 +281,7 @@ impl Planner<'_> {
                 _ if self.sources.len() == self.pieces_max => break,
                 _ => {
                     self.holdings.hold(staged.chunk, self.staging);
-                    chunks += 1;
+                    held += 1;
                     self.sources.push(self.staging.source(&staged));
                     last = Some(staged);
                 }
@@ -286,7 +289,7 @@ impl Planner<'_> {
             bytes += staged.length;
             cursor.advance(staged.length);
         }
-        (bytes > 0).then_some((bytes, chunks))
+        (bytes > 0).then_some((bytes, held))
     }
 }
 

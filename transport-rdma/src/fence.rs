@@ -49,6 +49,7 @@ impl RdmaTransport {
         let id = peer.id;
         peer.grant_requests.clear();
         if let DataChannel::Rdma(mut link) = std::mem::take(&mut peer.channel) {
+            peer.staged_bytes += link.staged_bytes;
             let holdings = link.take_holdings();
             let destroyed = self.reaper.run(move || link.close());
             self.closing.push(Closing { peer: id, destroyed, holdings });

@@ -54,7 +54,7 @@ struct Posted {
     number: u64,
     bytes: usize,
     /// Number of its pieces in [`Link::holdings`].
-    chunks: usize,
+    held: usize,
     kind: Kind,
     /// Since when it is known to be the oldest request.
     oldest_since: Option<Instant>,
@@ -122,6 +122,8 @@ struct Progress {
     last_number: u64,
     /// Number of the last write that was posted as a whole.
     posted: u64,
+    /// Number of the last write whose completion the caller waits for.
+    awaited: u64,
     /// Inline writes since the last signaled request.
     unsignaled: u32,
     /// The last write that completed, and the last one that was reported as completed.
@@ -235,6 +237,11 @@ impl Link {
         OpNumber(self.progress.last_number)
     }
 
+    /// Makes the completions of all writes so far end `park`.
+    pub(crate) const fn await_writes(&mut self) {
+        self.progress.awaited = self.progress.last_number;
+    }
+
     /// Posts a short write now. `None` if it must be queued: behind other writes, without a grant,
     /// or if the device does not take it. A lasting error of the device recurs in [`Link::pump`].
     #[inline]
@@ -267,6 +274,9 @@ impl Link {
         self.progress =
             Progress { last_id: id, last_number: number, posted: number, ..self.progress };
         self.progress.unsignaled += 1;
+        if signaling == Signaling::Prompt {
+            self.await_writes();
+        }
         if is_signaled {
             self.track(Kind::Inline, 0, 0);
             self.on_signaled();
@@ -427,7 +437,7 @@ impl Link {
     fn record_posted(&mut self, posted: usize, shared: &mut Shared<'_>) {
         let mut chain = std::mem::take(&mut self.buffers.planned);
         for planned in chain.drain(..posted) {
-            let Planned { kind, bytes, number, chunks, wakes } = planned;
+            let Planned { kind, bytes, number, held, wakes } = planned;
             match kind {
                 Kind::Inline | Kind::Staged => {
                     self.sends.advance(bytes);
@@ -443,20 +453,20 @@ impl Link {
 
             self.progress.last_id += 1;
             self.progress.posted = number.unwrap_or(self.progress.posted);
-            self.track(kind, bytes, chunks);
+            self.track(kind, bytes, held);
         }
 
         // Data that was not posted is staged again by the next call.
-        let unused: usize = chain.drain(..).map(|planned| planned.chunks).sum();
+        let unused: usize = chain.drain(..).map(|planned| planned.held).sum();
         self.buffers.planned = chain;
         self.holdings.release_newest(unused, shared.staging);
     }
 
     /// Adds the last request that was posted to the requests in flight.
-    fn track(&mut self, kind: Kind, bytes: usize, chunks: usize) {
+    fn track(&mut self, kind: Kind, bytes: usize, held: usize) {
         let Progress { last_id: id, posted: number, .. } = self.progress;
         self.bytes_in_flight += bytes;
-        self.in_flight.push_back(Posted { id, number, bytes, chunks, kind, oldest_since: None });
+        self.in_flight.push_back(Posted { id, number, bytes, held, kind, oldest_since: None });
     }
 
     fn on_signaled(&mut self) {
@@ -581,10 +591,11 @@ impl Link {
     /// Removes the completed requests up to `id` from the requests in flight.
     fn retire(&mut self, id: u64, staging: &mut Staging) {
         while let Some(posted) = self.in_flight.pop_front_if(|posted| posted.id <= id) {
+            self.ends_park |= self.progress.completed < self.progress.awaited.min(posted.number);
             self.progress.completed_id = posted.id;
             self.progress.completed = posted.number;
             self.bytes_in_flight -= posted.bytes;
-            self.holdings.release_oldest(posted.chunks, staging);
+            self.holdings.release_oldest(posted.held, staging);
 
             // A caller whose write was rejected can retry. And once the peer has the state of this
             // end, the regions must be checked a last time before it blocks.
@@ -621,14 +632,17 @@ impl Link {
         self.queue.arm(which).map_err(Failure::unreachable)
     }
 
-    /// Whether this end must act on the completion of a request that is in flight or due: to post
-    /// further writes, for the steps of `wakeup.rs`, or to judge the peer's pulse.
+    /// Whether this end must act on the completion of a request that is in flight or due: to count
+    /// a passive follower's vote, to post further writes, for the steps of `wakeup.rs`, or to judge
+    /// the peer's pulse.
     fn awaits_completion(&self, now: Instant) -> bool {
         let is_awaited =
             |posted: &Posted| matches!(posted.kind, Kind::State { .. } | Kind::PulseRead);
+        // `park` arms before it checks the timers, which then make the read of the pulse due.
         let is_idle =
             self.idle_since.0 == self.progress.last_id && now - self.idle_since.1 >= PULSE_INTERVAL;
-        !self.sends.is_empty()
+        self.progress.completed < self.progress.awaited
+            || !self.sends.is_empty()
             || self.rejected_write
             || self.wakeups.unannounced_writes()
             || self.wakeups.state_due()

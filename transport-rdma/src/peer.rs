@@ -37,6 +37,8 @@ pub(crate) struct Peer {
     /// one.
     pub(crate) retry_at: Option<Instant>,
     pub(crate) last_error: String,
+    /// Bytes that its earlier connections have copied into staging memory.
+    pub(crate) staged_bytes: u64,
     /// Regions whose grant the peer has requested in this epoch, without an answer yet.
     pub(crate) grant_requests: Vec<RegionId>,
     /// Whether a grant to this peer may lack its registration.
@@ -77,6 +79,7 @@ impl Peer {
             retry_after: RETRY_MIN,
             retry_at: None,
             last_error: String::new(),
+            staged_bytes: 0,
             grant_requests: Vec::new(),
             is_registration_due: false,
             registering: None,

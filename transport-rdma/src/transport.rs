@@ -79,6 +79,8 @@ pub struct RdmaTransport {
     /// Side messages of the TCP transport that are not processed yet.
     pub(crate) side_messages: Vec<(NodeId, Bytes)>,
 
+    /// The region of the last write with [`Signaling::Prompt`].
+    prompt_region: Option<RegionId>,
     /// Whether [`Transport::wake_on`] has added a descriptor.
     has_source: bool,
     pub(crate) has_polled: bool,
@@ -141,6 +143,7 @@ impl RdmaTransport {
             tcp_events: Vec::new(),
             side_messages: Vec::new(),
 
+            prompt_region: None,
             has_source: false,
             has_polled: false,
             polled_at: Instant::now(),
@@ -552,7 +555,11 @@ impl Transport for RdmaTransport {
                 if !link.has_room(length, pieces.len()) {
                     return Err(PostError::Full(peer));
                 }
-                Ok(link.write(region, offset, pieces))
+                let number = link.write(region, offset, pieces);
+                if self.prompt_region == Some(region) {
+                    link.await_writes();
+                }
+                Ok(number)
             }
             DataChannel::Down | DataChannel::Connecting(_) => Err(PostError::Down(peer)),
         }
@@ -570,6 +577,9 @@ impl Transport for RdmaTransport {
         bytes: &[u8],
         signaling: Signaling,
     ) -> Result<OpNumber, PostError> {
+        if signaling == Signaling::Prompt {
+            self.prompt_region = Some(region);
+        }
         let link = self.peers.iter_mut().find(|entry| entry.id == peer).and_then(Peer::link_mut);
         let place = (region, offset);
         let posted =
@@ -619,12 +629,14 @@ impl Transport for RdmaTransport {
         self.full_poll || self.is_flush_due || !self.events.is_empty()
     }
 
-    /// Returns after a wake-up, TCP traffic or the timeout. Only two completions end it: one that
-    /// makes room after a write was rejected, and that of the write which tells a peer to send
-    /// wake-ups.
+    /// Returns after a wake-up, TCP traffic or the timeout. Only three completions end it: that of
+    /// a write with [`Signaling::Prompt`], one that makes room after a write was rejected, and that
+    /// of the write which tells a peer to send wake-ups.
     fn park(&mut self, timeout: Duration) {
         let end = Instant::now() + timeout.min(PARK_MAX);
-        let ends_park = |event: &Event| !matches!(event, Event::Completed { .. });
+        let counts_completions = self.prompt_region.is_some();
+        let ends_park =
+            |event: &Event| counts_completions || !matches!(event, Event::Completed { .. });
         let mut done = self.events.iter().any(ends_park);
         done |=
             self.peers.iter().any(|peer| peer.is_registration_due && peer.registering.is_none());
@@ -708,7 +720,7 @@ impl Transport for RdmaTransport {
             control_carrier: if self.messages_use_rdma(peer) { self.medium } else { "tcp" },
             configured_carrier: self.medium,
             queued_bytes: tcp.queued_bytes + link.map_or(0, Link::queued_bytes),
-            staged_bytes: link.map_or(0, |link| link.staged_bytes),
+            staged_bytes: entry.staged_bytes + link.map_or(0, |link| link.staged_bytes),
             last_error: if entry.last_error.is_empty() {
                 tcp.last_error
             } else {

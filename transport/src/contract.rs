@@ -157,7 +157,8 @@ pub struct OpNumber(pub u64);
 /// When the completion of a write is reported.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Signaling {
-    /// As soon as possible: the caller waits for it.
+    /// As soon as possible: the caller waits for it, so it also ends [`Transport::park`]. The same
+    /// holds for a later [`Transport::write`] to that region.
     Prompt,
     /// Within some milliseconds while the caller polls, or with that of a later write.
     Lazy,
@@ -240,8 +241,8 @@ pub struct LinkStatus {
     pub configured_carrier: &'static str,
     /// Bytes in the send queues.
     pub queued_bytes: usize,
-    /// Bytes that were copied into registered memory for the peer, since the data channel came up.
-    /// A copy that serves several peers counts for the first of them.
+    /// Bytes that were copied into registered memory for the peer. A copy that serves several
+    /// peers counts for the first of them.
     pub staged_bytes: u64,
     /// The number of times a channel was rebuilt after a failure.
     pub reconnects: u64,

@@ -150,6 +150,9 @@ pub struct PoolRegion(MemoryRegion);
 impl PoolRegion {
     /// `bytes` for a work request, if they lie in the pool. The device reads them until the request
     /// has completed: if their buffer is changed or dropped before, it sends other bytes.
+    ///
+    /// # Panics
+    /// If they lie in the pool, and have 4 GiB or more.
     #[must_use]
     pub fn source(&self, bytes: &[u8]) -> Option<Source> {
         let memory = self.0.memory();

@@ -14,12 +14,13 @@ const HEADROOM_BYTES: usize = BATCH_HEADER_BYTES + GROUP_HEADER_BYTES;
 
 /// Commands for [`crate::Handle::propose_items`], each a length-prefixed item.
 ///
-/// The replica copies them into a batch, unless they are large and come from [`Commands::encode`].
+/// The replica copies them into a batch, unless they are large and come from [`Commands::encode`]
+/// or [`crate::Handle::propose_with`].
 #[derive(Debug)]
 pub struct Commands {
     buffer: Payload,
-    /// A buffer of the transport stands in for `buffer` until its headers are written. It could not
-    /// be changed any more as a payload.
+    /// A buffer of the transport stands in for `buffer` until its headers are written. It becomes
+    /// a payload only then, since `Bytes` over foreign memory never become mutable again.
     pooled: Option<Box<Buffer>>,
     /// Bytes before the first item.
     headroom: usize,
@@ -102,6 +103,7 @@ impl Commands {
         }
 
         let mut buffer = BytesMut::from(Bytes::from(std::mem::take(&mut self.buffer)));
+        // A reference keeps the whole buffer, so decision 40 limits it to twice its contents.
         let is_compact = buffer.capacity() <= 2 * buffer.len();
         buffer[..HEADROOM_BYTES].copy_from_slice(&headers());
         self.buffer = buffer.freeze().into();

@@ -88,11 +88,22 @@ impl Handle {
 
     /// As [`Handle::propose`], for a command of `length` bytes that `write` builds in place, before
     /// this returns. It must fill all of them: they may hold parts of earlier commands. It is not
-    /// called if the command exceeds [`Handle::command_bytes_max`].
+    /// called if `length` exceeds [`Handle::command_bytes_max`]. If it panics, nothing is proposed.
     ///
     /// From [`Commands::LARGE_BYTES`] on, that place becomes the leader's log entry. With RDMA and
     /// `AdapterOptions::buffer_pool_bytes` it lies in registered memory, so that the card sends it
-    /// to all followers without any copy.
+    /// to all followers without any copy. Both hold only at the leader: a follower copies the
+    /// command in order to forward it.
+    ///
+    /// ```
+    /// # fn store(replica: &quorate_replica::Handle, image: &std::fs::File) {
+    /// use std::os::unix::fs::FileExt;
+    ///
+    /// let reply = replica.propose_with(1 << 20, |command| {
+    ///     image.read_exact_at(command, 0).expect("the image is readable");
+    /// });
+    /// # }
+    /// ```
     #[must_use]
     pub fn propose_with(&self, length: usize, write: impl FnOnce(&mut [u8])) -> Pending {
         // The limit is checked again with the length prefix. This check precedes the allocation.
@@ -286,7 +297,8 @@ impl Handle {
     }
 
     /// Maximum size of a submission: the cluster's limit, as far as this replica has applied the
-    /// log. [`Handle::set_command_bytes_max`] changes it.
+    /// log. Each command counts with its length prefix, of up to four bytes.
+    /// [`Handle::set_command_bytes_max`] changes the limit.
     #[inline]
     #[must_use]
     pub fn command_bytes_max(&self) -> usize {

@@ -3,7 +3,7 @@
 //! A quorum does not wait for the other replicas. If it writes faster than a peer catches up, that
 //! peer never becomes useful, and the cluster stays one failure away from an outage. The leader
 //! therefore keeps an account in bytes for such a peer, and proposes commands only while every
-//! account is positive:
+//! account is positive or in a free period (see [`Pace`]):
 //!
 //! * While the peer reads a log, it earns half of what it reads. Its lag then shrinks.
 //! * While it fetches or restores a checkpoint, its time does not depend on the writes, but it has
@@ -109,6 +109,7 @@ impl Pace {
         let is_rising = self.demand.is_some_and(|before| demand / 2 > before);
         // A peer that applies nothing is busy with a checkpoint, and shows no pace yet.
         let is_too_slow = applied_slot > self.applied_slot && self.read < demand / 4;
+        // A peer earns half of what it reads, so a demand below that needs no limit.
         let is_free = demand <= self.read / 2 || is_rising || is_too_slow;
         *self = Self { is_free, demand: Some(demand), ..Self::new(applied_slot, now) };
     }
@@ -139,7 +140,8 @@ impl Throttle {
         self.accounts.iter().all(|account| account.pace.is_free || account.credit > 0)
     }
 
-    /// A peer for which writes are slowed.
+    /// A peer for which writes are slowed. Its account hovers about zero then, so one that is
+    /// nearly empty counts too: the status would flicker otherwise.
     pub(super) fn slowed_for(&self) -> Option<NodeId> {
         let is_low = |it: &&Account| !it.pace.is_free && it.credit < CREDIT_BYTES_MAX / 16;
         self.accounts.iter().find(is_low).map(|account| account.peer)

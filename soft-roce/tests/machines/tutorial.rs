@@ -15,7 +15,9 @@ const FALLBACK: &str = "uses tcp instead of rdma";
 
 /// What the package does, and what a boot would have done. The guests have no init system, so
 /// systemd runs in namespaces of its own, with no units but the one under test. The drop-in removes
-/// the dependencies on a whole boot, and none of the restrictions.
+/// the dependencies on a whole boot, and none of the restrictions. The generators are hidden, since
+/// they would add units for the host's file systems. The state lies on the guest's disk, since a
+/// replica rejects a directory in memory.
 const INSTALL: &str = r#"set -e
 id quorate 2>/dev/null || useradd --system quorate
 mkdir -p /etc/quorate /etc/units/quorate.service.d /var/lib/quorate /quorate/disk/state
@@ -71,6 +73,7 @@ pub(crate) fn rdma(lab: &Lab) -> Result<()> {
     std::fs::write(lab.share().join("quorate.service"), UNIT)?;
     let program = crate::built("quorate")?;
     let config = block(SERVER_PAGE, "# /etc/quorate/replica.toml")?;
+    // Each systemd ends when its handle is dropped.
     let mut systemds = Vec::new();
     for host in lab.hosts() {
         let config = config.replacen("node = 1", &format!("node = {}", host.number()), 1);

@@ -6,7 +6,7 @@ use super::{Stream, StreamOptions, lock, probe};
 use quorate_ffi::verbs::{
     ConnectOptions, Device, InitQueuePair, Library, NewQueuePair, VerbsError,
 };
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
@@ -204,8 +204,8 @@ pub(super) struct Resources {
     pub(super) library: Library,
     pub(super) options: EndpointOptions,
     devices: Mutex<BTreeMap<String, Device>>,
-    /// By name, whether an iWARP device has passed its probe.
-    probed: Mutex<BTreeMap<String, bool>>,
+    /// The iWARP devices that have passed their probe.
+    probed: Mutex<BTreeSet<String>>,
     registered_bytes: AtomicUsize,
 }
 
@@ -253,22 +253,23 @@ impl Resources {
         }
     }
 
-    fn passes_probe(&self, name: &str) -> io::Result<bool> {
+    /// A failure is not remembered, since it may be that of a reset or of a port that is down.
+    fn probe(&self, name: &str) -> io::Result<()> {
         // The lock makes other connections wait for the result.
         let mut probed = lock(&self.probed);
-        if !probed.contains_key(name) {
-            probed.insert(name.to_owned(), probe::carries_streams(&self.library, name)?);
+        if !probed.contains(name) {
+            probe::run(&self.library, name)?;
+            probed.insert(name.to_owned());
         }
-        Ok(probed[name])
+        Ok(())
     }
 
     /// Allocates buffers. The device stays open until the last stream ends, or it is removed.
     fn buffers(&self, name: &str) -> io::Result<Buffers> {
         let known = lock(&self.devices).get(name).cloned();
         let device = known.map_or_else(|| self.library.open(name), Ok).map_err(io::Error::other)?;
-        if device.is_iwarp() && !self.passes_probe(name)? {
-            let text = format!("{name} is an iWARP device without writes with immediate: use TCP");
-            return Err(io::Error::new(io::ErrorKind::Unsupported, text));
+        if device.is_iwarp() {
+            self.probe(name)?;
         }
 
         // Streams learn of failures from their completions. The events only must not pile up.

@@ -16,11 +16,9 @@ use std::time::{Duration, Instant};
 const TIMEOUT: Duration = Duration::from_millis(500);
 const MESSAGE: &[u8] = b"quorate";
 
-/// Whether a stream works on the device `name`. The call blocks.
-///
-/// # Errors
-/// The test had no result, for example since the port is down. A later one may have.
-pub(super) fn carries_streams(library: &Library, name: &str) -> io::Result<bool> {
+/// Succeeds if a stream works on the device `name`. The call blocks.
+pub(super) fn run(library: &Library, name: &str) -> io::Result<()> {
+    // The driver decides, so any port and address of the device will do, and the least buffers.
     let options = AdapterOptions { device: Some(name.to_owned()), ..AdapterOptions::default() };
     let adapter = Adapter::open(library, &options).map_err(io::Error::other)?;
     let connect = || -> Result<_, VerbsError> {
@@ -35,7 +33,8 @@ pub(super) fn carries_streams(library: &Library, name: &str) -> io::Result<bool>
     };
     let (mut ends, buffers) = connect().map_err(io::Error::other)?;
 
-    // A stream sends as soon as it exists, so both ends need their receives before.
+    // A stream sends as soon as it exists, so both ends need their receives before. The
+    // connections would end if they were dropped.
     for ((pair, _), buffers) in ends.iter_mut().zip(&buffers) {
         buffers.receives().try_for_each(|(id, into)| pair.post_receive_into(id, into))?;
     }
@@ -43,11 +42,13 @@ pub(super) fn carries_streams(library: &Library, name: &str) -> io::Result<bool>
     let mut one = Stream::new(first, dialer);
     let mut other = Stream::new(second, acceptor);
 
-    match pass(&mut one, &mut other).and_then(|()| pass(&mut other, &mut one)) {
-        Ok(()) => Ok(true),
-        Err(error) if error.kind() == io::ErrorKind::TimedOut => Err(error),
-        Err(_) => Ok(false),
-    }
+    pass(&mut one, &mut other).and_then(|()| pass(&mut other, &mut one)).map_err(|error| {
+        let text = format!(
+            "{name} seems to be an iWARP device without writes with immediate, since a stream to \
+             itself has failed ({error}): use TCP"
+        );
+        io::Error::new(io::ErrorKind::Unsupported, text)
+    })
 }
 
 /// Sends [`MESSAGE`] from one end to the other.
@@ -71,8 +72,7 @@ fn repeat_while_blocked(mut call: impl FnMut() -> io::Result<usize>) -> io::Resu
             result => return result,
         }
         if Instant::now() >= deadline {
-            let text = "a stream from the iWARP device to itself timed out";
-            return Err(io::Error::new(io::ErrorKind::TimedOut, text));
+            return Err(io::ErrorKind::TimedOut.into());
         }
         std::thread::sleep(Duration::from_micros(100));
     }

@@ -5,7 +5,7 @@ use crate::Statistics;
 use bytes::Bytes;
 use quorate_cards::fake::Fabric;
 use quorate_consensus::NodeId;
-use quorate_transport::{Event, Transport};
+use quorate_transport::{Event, Signaling, Transport};
 use std::time::{Duration, Instant};
 
 /// The read of the peer's pulse ends `park` after 500 ms. If it took nearly as long, a wake-up was
@@ -182,6 +182,40 @@ fn a_wakeup_interrupts_its_receiver_and_not_its_sender() {
     (1..5).for_each(|number| _ = exchange(number));
     let interrupts: u64 = (5..105).map(exchange).sum();
     assert!((100..130).contains(&interrupts), "{interrupts} for 100 writes");
+}
+
+#[test]
+fn a_completion_that_the_caller_waits_for_ends_park() {
+    let mut pair = manual_pair();
+    for _ in 0..3 {
+        pair.turn();
+        pair.a.transport.park(Duration::ZERO);
+        pair.b.transport.park(Duration::ZERO);
+        while pair.fabric.step(1) > 0 {}
+    }
+
+    // A short record, and then a long one. The peer is a passive follower, and does not run.
+    for is_short in [true, false] {
+        let transport = &mut pair.a.transport;
+        match is_short {
+            true => transport.write_inline(B, REGION, 0, &[7; 8], Signaling::Prompt).unwrap(),
+            false => transport.write(B, REGION, 0, &[Bytes::from(vec![7; 2048])]).unwrap(),
+        };
+        pair.a.turn();
+
+        let start = Instant::now();
+        let fabric = pair.fabric;
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                std::thread::sleep(MISSED / 10);
+                while fabric.step(1) > 0 {}
+            });
+            pair.a.transport.park(Duration::from_secs(60));
+        });
+        // Otherwise it ends at the stall timeout, after a second.
+        assert!(start.elapsed() < 2 * MISSED, "{is_short}");
+        pair.a.turn();
+    }
 }
 
 #[test]
