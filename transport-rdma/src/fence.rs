@@ -49,7 +49,7 @@ impl RdmaTransport {
         let id = peer.id;
         peer.grant_requests.clear();
         if let DataChannel::Rdma(mut link) = std::mem::take(&mut peer.channel) {
-            peer.staged_bytes += link.staged_bytes;
+            peer.on_closed(&link);
             let holdings = link.take_holdings();
             let destroyed = self.reaper.run(move || link.close());
             self.closing.push(Closing { peer: id, destroyed, holdings });
@@ -224,7 +224,7 @@ impl RdmaTransport {
         }
     }
 
-    fn is_iwarp(&self) -> bool {
+    pub(crate) fn is_iwarp(&self) -> bool {
         self.adapter().is_some_and(|adapter| adapter.device().is_iwarp())
     }
 

@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 
 /// Delay before a channel over TCP tries RDMA again. It doubles with each failure.
 pub const RETRY_MIN: Duration = Duration::from_secs(1);
-/// Maximum delay before a channel over TCP tries RDMA again.
-pub const RETRY_MAX: Duration = Duration::from_secs(30);
+/// Maximum delay before a channel over TCP tries RDMA again. The device, the data channel and the
+/// control channel return one after the other, and all three must fit into half a minute.
+pub const RETRY_MAX: Duration = Duration::from_secs(8);
 /// A channel uses TCP after three connections in a row that failed early, or six whose writes the
 /// peer's device has rejected. Once is not enough: a connection also ends when an address changes,
 /// and writes are rejected when the peer has revoked a grant.
@@ -110,6 +111,15 @@ impl Peer {
             Cause::Rejected => PENALTY_REJECTION,
             Cause::Peer => 0,
         };
+    }
+
+    /// Records the end of an RDMA connection. It may be the peer that has ended it, so that this
+    /// end has seen no failure; the delays of earlier outages must not add up then either.
+    pub(crate) fn on_closed(&mut self, link: &Link) {
+        self.staged_bytes += link.staged_bytes;
+        if link.established.elapsed() >= STEADY_AFTER {
+            self.retry_after = RETRY_MIN;
+        }
     }
 
     /// Records that RDMA works again, as tested while the channel used TCP. After another early

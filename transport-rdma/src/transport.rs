@@ -714,18 +714,25 @@ impl Transport for RdmaTransport {
         let Some(index) = self.peer_index(peer) else { return tcp };
         let entry = &self.peers[index];
         let link = entry.link();
+        let messages_use_rdma = self.messages_use_rdma(peer);
+        let last_error = if !entry.last_error.is_empty() {
+            entry.last_error.clone()
+        } else if link.is_some() && tcp.control_up && !messages_use_rdma {
+            // Only the end that dials a stream learns why that fails.
+            format!("messages use TCP: no stream is connected; replica {peer} may have the reason")
+        } else {
+            tcp.last_error
+        };
+
         LinkStatus {
             data_up: entry.announced && !matches!(entry.channel, DataChannel::Down),
             carrier: if link.is_some() { self.medium } else { "tcp" },
-            control_carrier: if self.messages_use_rdma(peer) { self.medium } else { "tcp" },
+            control_carrier: if messages_use_rdma { self.medium } else { "tcp" },
             configured_carrier: self.medium,
+            control_may_differ: self.is_iwarp(),
             queued_bytes: tcp.queued_bytes + link.map_or(0, Link::queued_bytes),
             staged_bytes: entry.staged_bytes + link.map_or(0, |link| link.staged_bytes),
-            last_error: if entry.last_error.is_empty() {
-                tcp.last_error
-            } else {
-                entry.last_error.clone()
-            },
+            last_error,
             ..tcp
         }
     }

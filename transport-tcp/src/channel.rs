@@ -213,6 +213,7 @@ impl Peer {
             carrier,
             control_carrier: carrier,
             configured_carrier: carrier,
+            control_may_differ: false,
             queued_bytes: connections.map(Connection::queued_bytes).sum(),
             staged_bytes: 0,
             reconnects: self.reconnects,

@@ -239,6 +239,9 @@ pub struct LinkStatus {
     pub control_carrier: &'static str,
     /// The carrier that both channels should have. Empty if the transport has no fallback.
     pub configured_carrier: &'static str,
+    /// Whether the device may be unable to carry the control channel, as most iWARP devices are.
+    /// Another carrier of that channel is then no fallback, since no repair would end it.
+    pub control_may_differ: bool,
     /// Bytes in the send queues.
     pub queued_bytes: usize,
     /// Bytes that were copied into registered memory for the peer. A copy that serves several
@@ -256,7 +259,8 @@ impl LinkStatus {
     pub fn is_fallback(&self) -> bool {
         let differs =
             |carrier| !self.configured_carrier.is_empty() && carrier != self.configured_carrier;
-        self.data_up && differs(self.carrier) || self.control_up && differs(self.control_carrier)
+        self.data_up && differs(self.carrier)
+            || self.control_up && !self.control_may_differ && differs(self.control_carrier)
     }
 }
 

@@ -218,6 +218,8 @@ pub(super) struct LinkForm {
     control_carrier: Name,
     #[serde(deserialize_with = "carrier")]
     configured_carrier: Name,
+    #[serde(default)]
+    control_may_differ: bool,
     queued_bytes: usize,
     #[serde(default)]
     staged_bytes: u64,

@@ -425,6 +425,11 @@ fn with_iwarp_messages_use_the_stream_if_the_probe_has_passed() {
     pair.until_messages_use("tcp");
     let reason = pair.b.transport.status(A).last_error;
     assert!(reason.contains("without writes with immediate"), "{reason}");
+    let status = pair.a.transport.status(B);
+    assert!(
+        status.last_error.starts_with("messages use TCP") && !status.is_fallback(),
+        "{status:?}"
+    );
 }
 
 #[test]

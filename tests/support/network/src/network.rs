@@ -484,6 +484,7 @@ impl State {
             carrier: "memory",
             control_carrier: "memory",
             configured_carrier: "memory",
+            control_may_differ: false,
             queued_bytes: link
                 .channels
                 .iter()
