@@ -88,3 +88,30 @@ fn command_is_not_shared_if_it_is_small_or_keeps_other_commands_in_memory() {
     cluster.within(100, "the commits", |_| machines.iter().all(|one| one.commands().len() == 3));
     assert!(machines.iter().flat_map(SharingMachine::commands).all(|command| command.is_empty()));
 }
+
+#[test]
+fn the_lag_of_a_follower_falls_while_it_catches_up() {
+    let (mut cluster, leader) = cluster(&Default::default());
+    let late = (leader + 1) % 3;
+    let lag = |cluster: &Driven| {
+        let peers = cluster.node(leader).status().peers;
+        peers.iter().find(|peer| peer.node == members()[late]).unwrap().lag.unwrap()
+    };
+
+    // Several times what its ring holds, so that it reads the leader's log and casts no votes.
+    cluster.pause_only(&[late]);
+    for _ in 0..60 {
+        let _reply = cluster.node(leader).handle().propose(&vec![7; LARGE_BYTES]);
+        cluster.turns(5);
+    }
+    assert!(lag(&cluster) >= 60);
+
+    cluster.pause_only(&[]);
+    let mut lags = Vec::new();
+    while lags.last() != Some(&0) {
+        assert!(lags.len() < 5_000, "no catch-up");
+        cluster.turns(1);
+        lags.push(lag(&cluster));
+    }
+    assert!(lags.iter().any(|lag| (5..40).contains(lag)), "{lags:?}");
+}

@@ -49,7 +49,8 @@ impl RdmaTransport {
         let id = peer.id;
         peer.grant_requests.clear();
         if let DataChannel::Rdma(mut link) = std::mem::take(&mut peer.channel) {
-            peer.on_closed(&link);
+            peer.on_closed(link.established.elapsed());
+            peer.staged_bytes += link.staged_bytes;
             let holdings = link.take_holdings();
             let destroyed = self.reaper.run(move || link.close());
             self.closing.push(Closing { peer: id, destroyed, holdings });

@@ -113,11 +113,11 @@ impl Peer {
         };
     }
 
-    /// Records the end of an RDMA connection. It may be the peer that has ended it, so that this
-    /// end has seen no failure; the delays of earlier outages must not add up then either.
-    pub(crate) fn on_closed(&mut self, link: &Link) {
-        self.staged_bytes += link.staged_bytes;
-        if link.established.elapsed() >= STEADY_AFTER {
+    /// Records the end of an RDMA connection that was up for `uptime`. It may be the peer that has
+    /// ended it, so that this end has seen no failure; the delays of earlier outages must not add
+    /// up then either.
+    pub(crate) fn on_closed(&mut self, uptime: Duration) {
+        if uptime >= STEADY_AFTER {
             self.retry_after = RETRY_MIN;
         }
     }
@@ -158,5 +158,26 @@ impl Peer {
             }
             _ => None,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_delay_starts_anew_after_a_steady_connection_whichever_end_has_closed_it() {
+        let now = Instant::now();
+        let mut peer = Peer::new(NodeId(2));
+        let next_delay = |peer: &mut Peer| {
+            peer.retry_later(now);
+            peer.retry_at.map(|at| (at - now).as_secs())
+        };
+        assert_eq!([(); 5].map(|()| next_delay(&mut peer)), [1, 2, 4, 8, 8].map(Some));
+
+        peer.on_closed(STEADY_AFTER / 2);
+        assert_eq!(next_delay(&mut peer), Some(8));
+        peer.on_closed(STEADY_AFTER);
+        assert_eq!(next_delay(&mut peer), Some(1));
     }
 }

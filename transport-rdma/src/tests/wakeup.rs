@@ -186,16 +186,18 @@ fn a_wakeup_interrupts_its_receiver_and_not_its_sender() {
 
 #[test]
 fn a_completion_that_the_caller_waits_for_ends_park() {
+    // The peer is a passive follower. It never blocks, so every interrupt is one of the writer.
     let mut pair = manual_pair();
-    for _ in 0..3 {
-        pair.turn();
-        pair.a.transport.park(Duration::ZERO);
-        pair.b.transport.park(Duration::ZERO);
-        while pair.fabric.step(1) > 0 {}
-    }
+    let settle = |pair: &mut Pair| {
+        for _ in 0..3 {
+            pair.turn();
+            pair.a.transport.park(Duration::ZERO);
+            while pair.fabric.step(1) > 0 {}
+        }
+    };
 
-    // A short record, and then a long one. The peer is a passive follower, and does not run.
     for is_short in [true, false] {
+        settle(&mut pair);
         let transport = &mut pair.a.transport;
         match is_short {
             true => transport.write_inline(B, REGION, 0, &[7; 8], Signaling::Prompt).unwrap(),
@@ -203,18 +205,15 @@ fn a_completion_that_the_caller_waits_for_ends_park() {
         };
         pair.a.turn();
 
+        // This arms the queue as a `park` that blocks does. Only then does the write complete.
+        pair.a.transport.park(Duration::ZERO);
+        let before = pair.fabric.counts().interrupts;
+        while pair.fabric.step(1) > 0 {}
+        assert_eq!(pair.fabric.counts().interrupts, before + 1, "short: {is_short}");
+
         let start = Instant::now();
-        let fabric = pair.fabric;
-        std::thread::scope(|scope| {
-            scope.spawn(|| {
-                std::thread::sleep(MISSED / 10);
-                while fabric.step(1) > 0 {}
-            });
-            pair.a.transport.park(Duration::from_secs(60));
-        });
-        // Otherwise it ends at the stall timeout, after a second.
-        assert!(start.elapsed() < 2 * MISSED, "{is_short}");
-        pair.a.turn();
+        pair.a.transport.park(Duration::from_secs(60));
+        assert!(start.elapsed() < MISSED, "short: {is_short}");
     }
 }
 
