@@ -172,6 +172,11 @@ fn inject_faults(cluster: &mut Cluster<'_>, clients: &Clients, operations: u64) 
                 if cluster.transport == "rdma" {
                     clients.advance(200);
                     renew_device(cluster, leader)?;
+                } else {
+                    // The next test uses the same machines. On Linux 6.12 the queue pair of the
+                    // connection manager can stay in its error state after this, unused as it was.
+                    lab.host(leader).device(false)?;
+                    lab.host(leader).device(true)?;
                 }
                 faults.interfaces_down += 1;
             }

@@ -190,8 +190,12 @@ pub(super) fn nothing_of_another_epoch(build: &mut Build<'_>) -> Outcome {
 }
 
 /// Revoking works as for lasting grants, and the grant can only be renewed in another epoch.
+///
+/// The writer may see its last write time out instead of being rejected, and then falls back to a
+/// carrier with lasting grants for a while. The next round waits until it has returned.
 pub(super) fn fenced_until_another_epoch(build: &mut Build<'_>) -> Outcome {
     let mut rig = granted(build, 64)?;
+    let carrier = rig.ends[1].transport.status(A).carrier;
     for round in 1..=3u64 {
         let op = write(&mut rig, 0, text(round))?;
         rig.until("a granted write completed", |rig| completed(&rig.ends[0]) >= op)?;
@@ -206,9 +210,10 @@ pub(super) fn fenced_until_another_epoch(build: &mut Build<'_>) -> Outcome {
         rig.until("a write after the fence failed the channel", |rig| {
             rig.ends[0].downs(B, Channel::Data) > downs
         })?;
-        rig.until("the channels are rebuilt", |rig| {
+        rig.until("the channels are rebuilt on the same carrier", |rig| {
             let epochs = (rig.ends[0].epoch(B, Channel::Data), rig.ends[1].epoch(A, Channel::Data));
-            rig.ends[0].up(B) && rig.ends[1].up(A) && epochs.0 == epochs.1
+            let has_returned = rig.ends[1].transport.status(A).carrier == carrier;
+            rig.ends[0].up(B) && rig.ends[1].up(A) && epochs.0 == epochs.1 && has_returned
         })?;
         let word = rig.ends[1].transport.load(EPOCH, 0);
         check(word == round, || format!("{word} landed after the fence"))?;
