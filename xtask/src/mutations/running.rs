@@ -65,7 +65,9 @@ pub(crate) fn run(selection: &Selection) -> Result<Report, String> {
     let texts = mutated(&all).map_err(|faults| faults.join("\n"))?;
     copy(texts)?;
     let selected = select(&all, selection);
-    let suites = Suites { programs: build()?, passed: Mutex::default() };
+    let commands = selected.iter().flat_map(|mutation| &mutation.found_by);
+    let needed: Vec<_> = commands.filter_map(|command| Some(suite(command)?.0)).collect();
+    let suites = Suites { programs: build(&needed)?, passed: Mutex::default() };
 
     let next = AtomicUsize::new(0);
     let missed = Mutex::new(Vec::new());
@@ -189,8 +191,8 @@ pub fn active(name: &str) -> bool {{
     )
 }
 
-/// Builds the suites in the copy, and returns the program of each.
-fn build() -> Result<BTreeMap<&'static str, PathBuf>, String> {
+/// Builds the `needed` suites in the copy, and returns the program of each.
+fn build(needed: &[&str]) -> Result<BTreeMap<&'static str, PathBuf>, String> {
     let directory = root().join(COPY);
     let command = |verb| {
         let mut build = cargo();
@@ -211,16 +213,21 @@ fn build() -> Result<BTreeMap<&'static str, PathBuf>, String> {
     for test in ["contracts", "scripts", "random_walk"] {
         build.args(["--test", test]);
     }
-    let mut printed = output(&mut build)?;
+    let mut printed = String::new();
+    if needed.iter().any(|suite| *suite != "rdma") {
+        printed += &output(&mut build)?;
+    }
 
     // Unit tests need a command of their own: `--lib` would build those of all packages above.
-    printed +=
-        &output(command("test").args(["--no-run", "--lib", "-p", "quorate-transport-rdma"]))?;
+    if needed.contains(&"rdma") {
+        let mut test = command("test");
+        printed += &output(test.args(["--no-run", "--lib", "-p", "quorate-transport-rdma"]))?;
+    }
 
     let messages = printed.lines().filter_map(|line| serde_json::from_str(line).ok());
     let messages: Vec<serde_json::Value> = messages.collect();
     let mut programs = BTreeMap::new();
-    for (suite, _, target) in SUITES {
+    for (suite, _, target) in SUITES.into_iter().filter(|(suite, ..)| needed.contains(suite)) {
         let built = messages.iter().filter(|message| message["target"]["name"] == target);
         let path = built.filter_map(|message| message["executable"].as_str()).next_back();
         programs.insert(suite, path.ok_or_else(|| format!("{target} was not built"))?.into());
