@@ -111,7 +111,7 @@ groups:
           action: Renew it. The replica loads the new files without a restart.
 
       - alert: QuorateUsersDiffer
-        expr: max by (job) (quorate_users_digest) != min by (job) (quorate_users_digest)
+        expr: max by (job) (quorate_users_differ) == 1
         for: 5m
         labels: {severity: warning}
         annotations:

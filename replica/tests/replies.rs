@@ -1,25 +1,38 @@
-//! Long replies delay other commands, and never change their outcome.
+//! Long replies and large work delay other commands, and never change their outcome.
 
 use bytes::BytesMut;
 use quorate_consensus::Nanos;
 use quorate_consensus::batch::{put_item, take_item};
-use quorate_replica::{Context, StateMachine};
+use quorate_replica::{Consistency, Context, StateMachine};
 use quorate_rig::{Driven, Start, Turns, members};
 use quorate_support_network::MemoryNetwork;
+use std::cell::Cell;
+use std::time::Duration;
 
 const REPLY_BYTES: usize = 6 << 20;
 
-/// Counts its commands. Replies with the count, and to `long` with many copies of it.
+/// Counts its commands. Replies with the count, and to `long` with many copies of it. The command
+/// `slow` reports 15 ms of work, and replies with its slot.
 #[derive(Default)]
-struct Counter(u8);
+struct Counter(u8, Cell<Duration>);
 
 impl StateMachine for Counter {
-    fn apply(&mut self, _: &Context, command: &[u8], reply: &mut BytesMut) {
+    fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         self.0 += 1;
+        if command == b"slow" {
+            self.1.set(Duration::from_millis(15));
+            return reply.extend_from_slice(&[self.0, context.slot.0 as u8]);
+        }
         reply.extend_from_slice(&vec![self.0; if command == b"long" { REPLY_BYTES } else { 1 }]);
     }
 
-    fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+    fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {
+        self.1.set(Duration::from_millis(15));
+    }
+
+    fn last_work(&self) -> Duration {
+        self.1.take()
+    }
 }
 
 fn start() -> Driven {
@@ -61,4 +74,27 @@ fn a_request_ends_with_the_command_that_spends_its_budget() {
     let lengths: Vec<_> = std::iter::from_fn(|| take_item(&mut rest).map(<[u8]>::len)).collect();
     assert_eq!(lengths, [REPLY_BYTES; 3]);
     assert_eq!(next.wait().unwrap()[..], [4], "a command without a reply had an effect");
+}
+
+// Rule S7.
+#[test]
+fn work_ends_a_batch_a_request_and_a_read_as_long_replies_do() {
+    let mut cluster = start();
+    let handle = cluster.node(cluster.leader().unwrap()).handle();
+    let pending: Vec<_> = (0..9).map(|_| handle.propose(b"slow")).collect();
+    cluster.turns(500);
+    let replies: Vec<_> = pending.into_iter().map(|it| it.wait().unwrap()).collect();
+    assert!(replies.iter().map(|reply| reply[0]).eq(1..=9), "each ran once, in order");
+    assert!(replies.chunk_by(|a, b| a[1] == b[1]).all(|slot| slot.len() <= 3), "{replies:?}");
+
+    let mut items = BytesMut::new();
+    (0..5).for_each(|_| put_item(&mut items, b"slow"));
+    let items = items.freeze();
+    let request = handle.propose_items(5, items.clone());
+    let read = handle.query_items(5, items, Consistency::Stale);
+    cluster.turns(500);
+    for replies in [request.wait().unwrap(), read.wait().unwrap()] {
+        let mut rest = &replies[..];
+        assert_eq!(std::iter::from_fn(|| take_item(&mut rest)).count(), 3);
+    }
 }

@@ -351,6 +351,10 @@ pub struct RestoreArgs {
     /// several replicas run on this machine.
     #[arg(long, value_name = "CONFIG", group = "target")]
     pub config: Vec<PathBuf>,
+    /// Import an RDB file without the records that Quorate does not support, such as functions and
+    /// the data of modules. Without this option they are listed, and nothing is imported.
+    #[arg(long)]
+    pub skip_unsupported: bool,
 }
 
 /// `quorate member`

@@ -20,6 +20,7 @@ use std::process::ExitCode;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    #[cfg(feature = "scripts")]
     if std::env::args_os().nth(1).is_some_and(|word| word == quorate_server::SCRIPT_WORKER) {
         return quorate_resp::scripts::serve_scripts()
             .map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);

@@ -281,8 +281,8 @@ fn no_client_publishes_on_the_channels_of_sentinel() {
         assert_refused(client.words(&format!("PUBLISH {channel} mymaster")));
         assert_refused(client.call(&[b"EVAL", script, b"0", channel.as_bytes()]));
         client.reply("MULTI");
-        client.reply(&format!("PUBLISH {channel} mymaster"));
-        assert_refused(client.words("EXEC"));
+        assert_refused(client.words(&format!("PUBLISH {channel} mymaster")));
+        assert!(format!("{:?}", client.words("EXEC")).contains("EXECABORT"));
     }
     for channel in ["+4930123456", "+news", "sentinel", "switch-master-room"] {
         assert_eq!(client.insist(&format!("PUBLISH {channel} text")), Reply::Integer(0));

@@ -13,7 +13,7 @@ use quorate::{
 use quorate_rig::loopback_addresses;
 use quorate_server::config::Millis;
 use quorate_server::node::machine::KvMachine;
-use quorate_store::{Command, Limits};
+use quorate_store::{Command, Items, Limits, OwnedArgs};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -94,7 +94,7 @@ fn measure_library(args: &LeaseArgs) -> Result<Rates> {
 
 async fn query_until(until: Instant, handle: Handle) -> Result<u64> {
     let mut query = BytesMut::new();
-    Command::Get { key: b"k" }.encode(&mut query);
+    Command::call("get", Items::Args(OwnedArgs::from_iter(["k"]).args())).encode(&mut query);
     let mut count = 0;
     while Instant::now() < until {
         handle.query(&query, Consistency::Linearizable).await?;

@@ -5,7 +5,9 @@
 use crate::checkpoint::{Contents, Head, Preamble};
 use crate::state::durable::Durable;
 use crate::state::omissions::Omissions;
-use crate::state::replies::{DueCommands, PREPARED, REPLY_BUDGET_BYTES, Replies, next_items};
+use crate::state::replies::{
+    Applied, DueCommands, PREPARED, REPLY_BUDGET_BYTES, Replies, WORK_BUDGET, next_items,
+};
 use crate::state::state_machine::{Context, REPLY_BYTES_MAX, StateMachine, catch};
 use bytes::Bytes;
 use quorate_consensus::batch::{
@@ -21,6 +23,7 @@ use quorate_pmem_log::CheckpointId;
 use quorate_transport::integrity::crc32c;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 /// Everything that is equal on all replicas that have applied the same slots.
 pub(crate) struct ReplicatedState<M: StateMachine + ?Sized> {
@@ -47,7 +50,7 @@ pub(crate) struct ReplicatedState<M: StateMachine + ?Sized> {
     pub(super) replies: Replies,
     /// [`REPLY_BUDGET_BYTES`], except in a simulation.
     pub(crate) budget: usize,
-    /// Bytes of replies that the value that is being applied may still add.
+    /// Bytes of replies, or their worth in work, that the value being applied may still add.
     room: usize,
 }
 
@@ -289,14 +292,15 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         let position = |rest: usize| self.position.set(bytes_after + rest);
         let room = if header.is_one_request { self.budget } else { self.room };
         let due = DueCommands { group, duplicates, value, room };
-        let (replies, end) = self.replies.apply(&mut *self.machine, &context, due, position);
+        let Applied { replies, end, spent } =
+            self.replies.apply(&mut *self.machine, &context, due, position);
         if end < header.count {
             self.omissions.note(place(end), false);
         }
         // The rest of one request is skipped. Other requests are deferred.
         let count = if header.is_one_request { header.count } else { end } - duplicates;
         self.extend_digest(u64::from(crc32c(&replies)));
-        self.room = self.room.saturating_sub(replies.len());
+        self.room = self.room.saturating_sub(spent);
 
         let commands = AppliedCommands { session, first, count, duplicates, replies: &replies };
         outcomes.on_applied(&commands);
@@ -338,9 +342,9 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         stamp_ms.max(self.time_ms).saturating_sub(self.set_back_ms)
     }
 
-    /// Runs queries, each a length-prefixed item, until their replies have spent the budget of a
-    /// read. `applied` is the newest applied slot, `now_ms` the replicated time between two time
-    /// stamps.
+    /// Runs queries, each a length-prefixed item, until their replies or their work have spent the
+    /// budget of a read. `applied` is the newest applied slot, `now_ms` the replicated time between
+    /// two time stamps.
     ///
     /// # Errors
     /// The message of a panic, or of the error of a durable state machine. A query cannot change
@@ -364,14 +368,16 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
 
     fn run_queries(&mut self, context: &Context, queries: &[u8]) {
         let mut rest = queries;
+        let mut work = Duration::ZERO;
         self.replies.reserve(64);
         for index in 0usize.. {
             if index.is_multiple_of(PREPARED) {
                 self.machine.prepare_queries(next_items(rest, &mut [&[]; PREPARED]));
             }
-            let query = take_item(&mut rest).filter(|_| self.replies.has_room_for_query());
-            let Some(query) = query else { break };
+            let has_room = self.replies.has_room_for_query() && work < WORK_BUDGET;
+            let Some(query) = take_item(&mut rest).filter(|_| has_room) else { break };
             self.replies.add(|reply| self.machine.query(context, query, reply));
+            work = work.saturating_add(self.machine.last_work());
         }
     }
 

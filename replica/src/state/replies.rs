@@ -12,6 +12,9 @@
 //! * If other requests have, it is *deferred*: it keeps its sequence number, and its session sends
 //!   it again. The caller notices only the delay.
 //!
+//! Work ([`StateMachine::last_work`]) is unknown in advance in the same way, and is taken from the
+//! same budget.
+//!
 //! # Why a request has the budget of a batch
 //!
 //! A request that spends its budget has then spent that of its batch, too. So the replies of a
@@ -23,12 +26,25 @@ use crate::state::state_machine::{Context, StateMachine};
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::batch::{Group, put_item, take_item};
 use quorate_consensus::{Payload, ReplyPayload, Value};
+use std::time::Duration;
 
 /// Size of the replies to a request, or to a batch, from which on its further commands are left
 /// out. A session with as many unacknowledged replies waits for a later batch.
 pub(crate) const REPLY_BUDGET_BYTES: usize = 16 << 20;
 /// The same for the queries of a read. It is lower, since to repeat them costs no log.
 pub(crate) const READ_BYTES_MAX: usize = 2 << 20;
+/// Work that spends a whole budget: of a request, of a batch, or of a read.
+pub(crate) const WORK_BUDGET: Duration = Duration::from_millis(40);
+
+/// The bytes of replies that this work counts as.
+#[inline]
+fn bytes_of(work: Duration) -> usize {
+    if work.is_zero() {
+        return 0;
+    }
+    let share = work.min(WORK_BUDGET).as_nanos() as u64 * REPLY_BUDGET_BYTES as u64;
+    (share / WORK_BUDGET.as_nanos() as u64) as usize
+}
 
 /// Number of commands that the state machine prepares together.
 pub(crate) const PREPARED: usize = 32;
@@ -47,8 +63,17 @@ pub(crate) struct DueCommands<'a> {
     pub(crate) duplicates: u32,
     /// The value that contains the group.
     pub(crate) value: &'a Payload,
-    /// Size of the replies from which on no further command starts; above 0.
+    /// Size of the replies, with their work, from which on no further command starts; above 0.
     pub(crate) room: usize,
+}
+
+/// What [`Replies::apply`] has done.
+pub(crate) struct Applied {
+    pub(crate) replies: ReplyPayload,
+    /// The index in the group at which it stopped.
+    pub(crate) end: u32,
+    /// What the replies and the work take from the budget.
+    pub(crate) spent: usize,
 }
 
 impl Replies {
@@ -82,22 +107,23 @@ impl Replies {
         }
     }
 
-    /// Applies commands. Returns their replies, and the index in the group at which it stopped.
-    /// Calls `position` before each one, with the distance of its item from the end of the group.
+    /// Applies commands. Calls `position` before each one, with the distance of its item from the
+    /// end of the group.
     pub(crate) fn apply<M: StateMachine + ?Sized>(
         &mut self,
         machine: &mut M,
         context: &Context,
         DueCommands { group, duplicates, value, room }: DueCommands<'_>,
         position: impl Fn(usize),
-    ) -> (ReplyPayload, u32) {
+    ) -> Applied {
         let count = group.header.count;
         self.reserve(16 * count as usize);
         let shared_bytes_min = Value::LARGE_BYTES.max(value.len() - value.len() / 8);
 
         let mut commands = group.commands;
         let mut index = 0;
-        while index < count && self.items.len() < room {
+        let mut work_bytes = 0;
+        while index < count && self.items.len() + work_bytes < room {
             if count > 1 && (index as usize).is_multiple_of(PREPARED) {
                 machine.prepare(next_items(commands, &mut [&[]; PREPARED]));
             }
@@ -112,12 +138,13 @@ impl Replies {
                         machine.apply(context, command, reply);
                     }
                 });
+                work_bytes += bytes_of(machine.last_work());
             }
             index += 1;
         }
         self.release_large_buffer();
         let replies = arena::take_payload(&mut self.items);
-        (replies, index)
+        Applied { spent: replies.len() + work_bytes, replies, end: index }
     }
 }
 

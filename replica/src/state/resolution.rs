@@ -12,9 +12,9 @@
 //! [`ReplicatedState::apply`] itself runs the batch, on a copy of the sessions and with a state
 //! machine that only notes which commands reach it.
 //!
-//! The real run differs from this dry run in one input, the replies, and those can only end a batch
-//! early (see `replies.rs`). So every replica applies the commands that were passed to the state
-//! machine, in that order, up to some point, and nothing before or between them.
+//! The real run differs from this dry run in the replies and the work, and those can only end a
+//! batch early (see `replies.rs`). So every replica applies the commands that were passed to the
+//! state machine, in that order, up to some point, and nothing before or between them.
 
 use super::replicated_state::{Position, ReplicatedState};
 use super::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};

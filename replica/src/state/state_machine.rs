@@ -6,6 +6,7 @@ use quorate_consensus::Slot;
 use std::cell::Cell;
 use std::io::{self, Read};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::Duration;
 
 /// The slot and the time at which a command or query runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -62,6 +63,16 @@ pub trait StateMachine: Send + 'static {
     /// nothing, also not through a lock or a cell.
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut);
 
+    /// The work of the last command or query, as the time that it takes on a typical machine.
+    ///
+    /// A batch ends when its commands have had 40 ms, as it does after long replies, and the others
+    /// follow in later ones. So many large commands do not become one log entry that occupies every
+    /// replica for minutes, and again at each restart. For a command the result **must be the same
+    /// on every replica**: count steps, and never read a clock.
+    fn last_work(&self) -> Duration {
+        Duration::ZERO
+    }
+
     /// Returns a function that describes a command to the operator, for example if it takes long.
     /// By default it shows the first bytes.
     fn describe(&self) -> fn(&[u8]) -> String {
@@ -93,9 +104,10 @@ pub trait StateMachine: Send + 'static {
     /// `room` bytes longer than their commands.
     ///
     /// If the batch is committed, every replica applies exactly these commands, in this order, to
-    /// this state, in the slot and at the time of `context`. Long replies may end the batch early;
-    /// its other commands are then passed here again with a later one. So a replacement always
-    /// meets the state that the commands before it have left, and need not check that.
+    /// this state, in the slot and at the time of `context`. Long replies or much work may end the
+    /// batch early; its other commands are then passed here again with a later one. So a
+    /// replacement always meets the state that the commands before it have left, and need not check
+    /// that.
     ///
     /// A command may also reach `apply` without being replaced: all of them do if the replacements
     /// exceed `room`, and so do those behind [`StateMachine::enter_new_cluster`] or

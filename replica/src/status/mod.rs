@@ -70,7 +70,7 @@ pub struct Status {
     /// Time since a command of this replica last came back; `None` if none has since the start.
     #[serde(default)]
     pub last_reply_ms: Option<u64>,
-    /// See [`crate::Handle::set_app_tag`]. In the server, a digest of the users.
+    /// See [`crate::Handle::set_app_tag`].
     #[serde(default)]
     pub app_tag: u32,
     /// Digest of all commands and replies up to `applied_slot`. Replicas with the same applied slot

@@ -244,6 +244,11 @@ pub enum Problem {
     )]
     MemoryFull { bytes: u64 },
     #[error(
+        "the command {command} keeps meeting a ceiling, so the application that repeats it may be \
+         stuck. Its last error was \"{error}\""
+    )]
+    CeilingMet { command: String, error: String },
+    #[error(
         "disk space is low: replica {node} has room for the log and the checkpoints of {bytes} \
          bytes of data, so commands that add data fail. Delete data, or give that replica more \
          disk space; they then work again by themselves"
@@ -316,6 +321,7 @@ impl Problem {
                 | WritesSlowed { .. }
                 | CertificateExpires { seconds_left: 0.., .. }
                 | MemoryFull { .. }
+                | CeilingMet { .. }
                 | DiskLow { .. }
                 | DiskTooSmall { .. }
                 | UsersDiffer { .. }

@@ -8,6 +8,7 @@ use quorate::Commands;
 use quorate::PROTOCOL_NEWEST;
 use std::future::Future;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::mpsc;
 
 /// Required freshness of a connection's reads.
@@ -26,8 +27,8 @@ pub enum Freshness {
 ///
 /// A batch contains `count` consecutive [frame]s, each with an encoded
 /// [`Command`](quorate_store::Command). The result contains as many frames, each with one reply in
-/// the encoding of [`Token`](quorate_store::Token)s. After long replies it may end early, with at
-/// least one frame: the other commands were not executed.
+/// the encoding of [`Token`](quorate_store::Token)s. After long replies or much work it may end
+/// early, with at least one frame: the other commands were not executed.
 ///
 /// Each connection has at most one call in flight, besides the reads for changes of its
 /// subscriptions. [`Broker::query`] answers those.
@@ -171,6 +172,9 @@ pub trait Backend: Clone + Send + Sync + 'static {
     fn memory(&self) -> Memory {
         Memory::default()
     }
+
+    /// See [`quorate_store::Store::time_limit`].
+    fn time_limit(&self) -> Duration;
 
     /// The number of keys that have expired at this replica since it started or was restored.
     fn expired_keys(&self) -> u64 {

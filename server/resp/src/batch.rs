@@ -1,11 +1,11 @@
 //! The requests of one socket read: commands for the backend, and local replies.
 
 use crate::commands::transaction::Queued;
-use crate::wire::owned_args::OwnedArgs;
 use crate::wire::writer::Protocol;
 use bytes::BytesMut;
 use quorate::Commands;
-use quorate_store::{Command, WORK_MAX, estimated_work};
+use quorate_store::OwnedArgs;
+use quorate_store::{Address, Command, Payer, SubscriptionKind};
 
 /// Batches of store commands in a row after which a connection moves to the replica's thread. A
 /// move costs about as much as one batch gains.
@@ -17,13 +17,18 @@ const STREAK_BYTES_MAX: usize = 256 << 10;
 /// Size of the local replies at which a batch ends.
 const LOCAL_BYTES_MAX: usize = 64 << 10;
 
+/// Steps of matching published channels against patterns at which a batch ends: some tens of
+/// milliseconds at most.
+const MATCH_STEPS_MAX: u64 = 40_000_000;
+
 /// The source of a part of the batch's replies, in order.
 #[derive(Debug)]
 pub(crate) enum Slot {
     /// The next N bytes of [`Batch::locals`].
     Local(usize),
-    /// A reply of the backend. A lookup is a read of keys: it counts as a hit or a miss.
-    Store { protocol: Protocol, muted: bool, is_lookup: bool },
+    /// The backend's reply to the command `name`. A lookup is a read of keys: it counts as a hit or
+    /// a miss.
+    Store { protocol: Protocol, muted: bool, name: &'static str, is_lookup: bool },
     /// The backend's reply to the read before `PUBSUB`.
     PubSub { protocol: Protocol, muted: bool, args: OwnedArgs },
     /// The backend's reply to a transaction. Its elements belong to the queued requests.
@@ -31,7 +36,7 @@ pub(crate) enum Slot {
     /// The backend's reply to `WATCH`: the versions of the keys. The client gets `OK`.
     Watch { protocol: Protocol, muted: bool, keys: OwnedArgs },
     /// The backend's reply to `PUBLISH`. The client gets the number of receivers.
-    Publish { protocol: Protocol, muted: bool, channel: Vec<u8> },
+    Publish { protocol: Protocol, muted: bool, kind: SubscriptionKind, channel: Vec<u8> },
     /// The backend's reply to `QUORATE WATCH`: the revision of the store.
     WatchChanges { protocol: Protocol, prefix: Vec<u8>, after: Option<u64> },
 }
@@ -47,10 +52,11 @@ pub(crate) struct Batch {
     pub(crate) count: usize,
     /// The number of frames up to the last write. The reads behind them can be repeated.
     pub(crate) through_writes: usize,
-    /// Whether a command of the batch visits keys that it does not name.
-    pub(crate) scans: bool,
-    /// The estimated work of the commands.
-    pub(crate) work: u64,
+    /// Who is charged for the commands. It is the same for all, so that the store postpones none
+    /// of them without the later ones.
+    pub(crate) payer: Option<Payer>,
+    /// The most steps that it may take to count the receivers of its messages.
+    pub(crate) match_steps: u64,
     /// Local replies, encoded for the client.
     pub(crate) locals: BytesMut,
     pub(crate) slots: Vec<Slot>,
@@ -76,10 +82,12 @@ impl Batch {
         self.count > 0
     }
 
-    /// Whether the batch must end, because it is large, or because other clients wait until all its
-    /// commands have run.
+    /// Whether the batch must end, because it is large, or because the other clients of this thread
+    /// wait while its replies are written.
     pub(crate) fn is_complete(&self) -> bool {
-        self.large.is_some() || self.work >= WORK_MAX || self.locals.len() >= LOCAL_BYTES_MAX
+        self.large.is_some()
+            || self.match_steps >= MATCH_STEPS_MAX
+            || self.locals.len() >= LOCAL_BYTES_MAX
     }
 
     /// Whether the connection belongs on the replica's thread.
@@ -98,15 +106,9 @@ impl Batch {
         std::mem::take(&mut self.streak) >= STREAK_MIN
     }
 
-    /// Whether a command must wait for the next batch. The reads in a batch with a write go through
-    /// the log and run on every replica, which a scan must not.
-    pub(crate) fn excludes(&self, writes: bool, scans: bool) -> bool {
-        (writes && self.scans) || (scans && self.through_writes > 0)
-    }
-
-    /// Adds work that the reply to the last command will cost.
-    pub(crate) fn add_work(&mut self, work: u64) {
-        self.work += work;
+    /// The address of a command of this batch.
+    pub(crate) fn address(&self, database: u8) -> Address {
+        Address { payer: self.payer, database }
     }
 
     pub(crate) fn push_command(&mut self, slot: Slot, command: &Command<'_>) {
@@ -115,8 +117,6 @@ impl Batch {
         if command.is_write() {
             self.through_writes = self.count;
         }
-        self.scans |= command.is_scan();
-        self.work += estimated_work(command);
         self.requests += 1;
     }
 
@@ -142,8 +142,8 @@ impl Batch {
         self.arguments = 0;
         self.errors = 0;
         self.through_writes = 0;
-        self.scans = false;
-        self.work = 0;
+        self.payer = None;
+        self.match_steps = 0;
     }
 
     /// Releases buffers that are larger than `usual_bytes`.

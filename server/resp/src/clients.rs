@@ -1,15 +1,19 @@
 //! The open connections of this replica, for `CLIENT LIST` and `CLIENT KILL`.
 
 use crate::wire::writer::Protocol;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 use tokio::task::AbortHandle;
 
-/// All open connections, by their IDs.
+/// All open connections.
 #[derive(Debug, Default)]
-pub(crate) struct Clients(Mutex<BTreeMap<u64, Arc<Client>>>);
+pub(crate) struct Clients {
+    by_id: Mutex<BTreeMap<u64, Arc<Client>>>,
+    /// The IDs of those that need a login, and have none.
+    strangers: Mutex<BTreeSet<u64>>,
+}
 
 /// What other connections can see of one.
 #[derive(Debug)]
@@ -98,7 +102,26 @@ impl Client {
 
 impl Clients {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Client>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.by_id.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn strangers(&self) -> MutexGuard<'_, BTreeSet<u64>> {
+        self.strangers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn set_stranger(&self, id: u64, is_stranger: bool) {
+        if is_stranger {
+            self.strangers().insert(id);
+        } else {
+            self.strangers().remove(&id);
+        }
+    }
+
+    /// Closes the oldest connection without a login. Returns whether there was one.
+    pub(crate) fn displace_stranger(&self) -> bool {
+        let oldest = self.strangers().pop_first();
+        let client = oldest.and_then(|id| self.lock().get(&id).cloned());
+        client.inspect(|client| self.kill(client)).is_some()
     }
 
     /// Lists a new connection, until [`Clients::remove`].
@@ -117,6 +140,7 @@ impl Clients {
 
     pub(crate) fn remove(&self, id: u64) {
         self.lock().remove(&id);
+        self.set_stranger(id, false);
     }
 
     /// All connections, the oldest first.

@@ -1,8 +1,7 @@
 //! The Redis front end: RESP2 and RESP3 over any byte stream, in front of any [`Backend`].
 //!
 //! The [`wire::parser`] splits the input into requests. The table in [`commands`] identifies each
-//! one, and `arguments` turns it into an encoded [`Command`](quorate_store::Command); some commands
-//! are answered locally.
+//! one. Most become an encoded [`Command`](quorate_store::Command); some are answered locally.
 //!
 //! The requests of one socket read form a batch: one backend call and one socket write. If a batch
 //! contains a write, its reads pass through the log as well, in order. A mixed pipeline therefore
@@ -13,6 +12,7 @@
 
 mod backend;
 mod batch;
+mod ceilings;
 mod clients;
 pub mod commands;
 mod connection;
@@ -27,6 +27,7 @@ pub mod scripts;
 mod sequel;
 mod session;
 mod settings;
+mod shares;
 mod slow_log;
 mod statistics;
 #[cfg(test)]
@@ -36,6 +37,7 @@ pub mod users;
 pub mod wire;
 
 pub use backend::{Backend, Freshness, Grace, Memory, SubmitError, Topology};
+pub use ceilings::Ceilings;
 pub use commands::cluster_protocol::ClusterProtocol;
 pub use commands::sentinel::announce_leader;
 pub use connection::Connection;
@@ -45,5 +47,6 @@ pub use connection::listener::{Duplex, StreamListener, serve};
 pub use quorate::Commands;
 pub use session::Session;
 pub use settings::{Settings, SizeLimits, Tls};
+pub use shares::Shares;
 pub use statistics::Statistics;
 pub use wire::errors::ErrorText;

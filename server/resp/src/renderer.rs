@@ -4,14 +4,16 @@ use crate::backend::Backend;
 use crate::batch::Slot;
 use crate::commands::transaction::Queued;
 use crate::commands::{Local, local};
+use crate::pubsub::Kind;
 use crate::sequel::{RequestedChanges, Sequel};
 use crate::session::Session;
-use crate::wire::owned_args::OwnedArgs;
 use crate::wire::writer::{Protocol, Writer};
 use bytes::{Buf, BytesMut};
+use quorate_store::OwnedArgs;
 use quorate_store::frame::take_bytes;
 use quorate_store::{Token, take_reply};
 use std::sync::atomic::Ordering;
+use tokio::time::Instant;
 
 const MISSING_REPLY: &str = "ERR internal error: malformed reply";
 /// Size of the replies to commands of the front end in a transaction, from which on further ones
@@ -32,23 +34,28 @@ pub(crate) struct Renderer<'a, B> {
 
 impl<'a, B: Backend> Renderer<'a, B> {
     /// Writes the replies of a slot. `locals` holds the remaining local replies of the batch.
-    pub(crate) fn slot(&mut self, slot: Slot, locals: &mut BytesMut) -> Option<Sequel> {
+    pub(crate) async fn slot(&mut self, slot: Slot, locals: &mut BytesMut) -> Option<Sequel> {
         match slot {
             Slot::Local(length) => {
                 self.out.extend_from_slice(&locals[..length]);
                 locals.advance(length);
             }
-            Slot::Store { protocol, muted, is_lookup } => self.store(protocol, muted, is_lookup),
+            Slot::Store { protocol, muted, name, is_lookup } => {
+                self.store(protocol, muted, name, is_lookup)
+            }
             Slot::PubSub { muted: true, .. } => drop(self.next_reply()),
             Slot::PubSub { protocol, args, .. } => match self.next_reply() {
-                Ok(_) => {
-                    local::run(self.session, Local::PubSub, args.args(), self.backend, self.out);
-                }
+                Ok(_) => drop(Box::pin(self.run_local(Local::PubSub, &args)).await),
                 Err(error) => Writer::new(self.out, protocol).error(error),
             },
-            Slot::Exec { protocol, muted, queue } => return self.exec(protocol, muted, &queue),
+            // Boxed, since every connection would otherwise take the memory of this future.
+            Slot::Exec { protocol, muted, queue } => {
+                return Box::pin(self.exec(protocol, muted, &queue)).await;
+            }
             Slot::Watch { protocol, muted, keys } => self.watch(protocol, muted, &keys),
-            Slot::Publish { protocol, muted, channel } => self.publish(protocol, muted, &channel),
+            Slot::Publish { protocol, muted, kind, channel } => {
+                self.publish(protocol, muted, (kind, &channel))
+            }
             Slot::WatchChanges { protocol, prefix, after } => {
                 return self.watch_changes(protocol, prefix, after);
             }
@@ -64,8 +71,29 @@ impl<'a, B: Backend> Renderer<'a, B> {
         take_bytes(&mut self.replies).ok_or(MISSING_REPLY)
     }
 
-    fn store(&mut self, protocol: Protocol, muted: bool, is_lookup: bool) {
-        let reply = self.next_reply();
+    /// Runs a command of the front end that may take long, and charges it. While its payer waits,
+    /// the other connections of this thread run.
+    async fn run_local(&mut self, local: Local, args: &OwnedArgs) -> Option<Sequel> {
+        let payer = self.session.payer();
+        self.session.statistics.shares.wait(payer.id).await;
+        let started = Instant::now();
+        let sequel = local::run(self.session, local, args.args(), self.backend, self.out);
+        self.session.statistics.shares.charge_local(payer.id, started.elapsed());
+        tokio::task::coop::consume_budget().await;
+        sequel
+    }
+
+    /// Takes the reply to the command `name`, and notes if that has met a ceiling.
+    fn next_reply_to(&mut self, name: &'static str) -> Result<&'a [u8], &'a str> {
+        let reply = self.next_reply()?;
+        if let Some(Token::Ceiling(error)) = Token::take(&mut &*reply) {
+            self.session.statistics.ceilings.note(name, error);
+        }
+        Ok(reply)
+    }
+
+    fn store(&mut self, protocol: Protocol, muted: bool, name: &'static str, is_lookup: bool) {
+        let reply = self.next_reply_to(name);
         if is_lookup && let Ok(mut reply) = reply {
             use Token::{Array, Map, Nil, NilArray, Pairs, Set};
             let statistics = &self.session.statistics;
@@ -88,7 +116,7 @@ impl<'a, B: Backend> Renderer<'a, B> {
         }
     }
 
-    fn publish(&mut self, protocol: Protocol, muted: bool, channel: &[u8]) {
+    fn publish(&mut self, protocol: Protocol, muted: bool, channel: (Kind, &[u8])) {
         let reply = self.next_reply();
         if muted {
             return;
@@ -127,13 +155,14 @@ impl<'a, B: Backend> Renderer<'a, B> {
 
     /// Writes the reply to `EXEC`. The commands of the front end run now, even if their replies are
     /// muted.
-    fn exec(&mut self, protocol: Protocol, muted: bool, queue: &[Queued]) -> Option<Sequel> {
+    async fn exec(&mut self, protocol: Protocol, muted: bool, queue: &[Queued]) -> Option<Sequel> {
         let start = self.out.len();
         let mut sequel = None;
-        let reply = self.next_reply();
-        if let Err(error) =
-            reply.and_then(|reply| self.exec_elements(protocol, queue, reply, &mut sequel))
-        {
+        let written = match self.next_reply_to("exec") {
+            Ok(reply) => self.exec_elements(protocol, queue, reply, &mut sequel).await,
+            Err(error) => Err(error),
+        };
+        if let Err(error) = written {
             self.out.truncate(start);
             Writer::new(self.out, protocol).error(error);
         }
@@ -143,7 +172,7 @@ impl<'a, B: Backend> Renderer<'a, B> {
         sequel
     }
 
-    fn exec_elements(
+    async fn exec_elements(
         &mut self,
         protocol: Protocol,
         queue: &[Queued],
@@ -174,9 +203,9 @@ impl<'a, B: Backend> Renderer<'a, B> {
                     self.session.database = *database;
                     writer.ok();
                 }
-                Queued::Publish(channel) => {
+                Queued::Publish(kind, channel) => {
                     let reply = take_reply(&mut reply).ok_or(MISSING_REPLY)?;
-                    put_receivers(reply, channel, self.backend, &mut writer);
+                    put_receivers(reply, (*kind, channel), self.backend, &mut writer);
                 }
                 Queued::Local(kind, args)
                     if local_bytes >= LOCAL_REPLY_BYTES_MAX && kind.only_reports(args.args()) =>
@@ -185,9 +214,7 @@ impl<'a, B: Backend> Renderer<'a, B> {
                 }
                 Queued::Local(kind, args) => {
                     let start = self.out.len();
-                    if let Some(later) =
-                        local::run(self.session, *kind, args.args(), self.backend, self.out)
-                    {
+                    if let Some(later) = self.run_local(*kind, args).await {
                         *sequel = Some(sequel.take().unwrap_or(Sequel::NextBatch).and(later));
                     }
                     local_bytes += self.out.len() - start;
@@ -229,9 +256,14 @@ impl<'a, B: Backend> Renderer<'a, B> {
 }
 
 /// The reply to `PUBLISH`: the number of receivers at all replicas.
-fn put_receivers(reply: &[u8], channel: &[u8], backend: &impl Backend, writer: &mut Writer<'_>) {
+fn put_receivers(
+    reply: &[u8],
+    (kind, channel): (Kind, &[u8]),
+    backend: &impl Backend,
+    writer: &mut Writer<'_>,
+) {
     match Token::take(&mut &*reply) {
-        Some(Token::Int(_)) => writer.int(backend.broker().receivers(channel) as i64),
+        Some(Token::Int(_)) => writer.int(backend.broker().receivers(kind, channel) as i64),
         _ => {
             writer.reply(reply);
         }

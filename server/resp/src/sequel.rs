@@ -2,9 +2,9 @@
 
 use crate::backend::Grace;
 use crate::commands::Spec;
-use crate::wire::owned_args::OwnedArgs;
 use bytes::Bytes;
 use quorate_store::Operation;
+use quorate_store::OwnedArgs;
 use std::time::Duration;
 use tokio::sync::mpsc;
 

@@ -4,21 +4,25 @@ use crate::backend::{Backend, Freshness};
 use crate::batch::{Batch, Slot};
 use crate::clients::Client;
 use crate::commands::transaction::{Queued, Transaction};
-use crate::commands::{Control, Handler, Local, Parser, Spec, resolve};
+use crate::commands::{Control, Handler, Local, Parser, Spec, arguments, published, resolve};
 use crate::logins::{Denied, FAILURES_MAX, LOGIN_TIMEOUT};
 use crate::pubsub::{Kind, Subscriber};
 use crate::sequel::{Blocking, Sequel};
 use crate::settings::Settings;
+use crate::shares::{CONNECTION_BIT, payer_id};
 use crate::statistics::Statistics;
-use crate::users::{Access, PasswordHash, User};
+use crate::users::{PasswordHash, User};
 use crate::wire::errors::ErrorText;
 use crate::wire::keyword::is;
-use crate::wire::owned_args::OwnedArgs;
 use crate::wire::writer::{Protocol, Writer};
 use bytes::BytesMut;
 use quorate::Commands;
 use quorate::PROTOCOL_FIRST;
-use quorate_store::{Args, Command, Items, Operation, PackedItems, TRANSACTION_OVERHEAD_BYTES};
+use quorate_store::OwnedArgs;
+use quorate_store::{
+    Address, Args, Command, Items, Operation, PackedItems, Payer, TRANSACTION_OVERHEAD_BYTES,
+    category,
+};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -72,6 +76,8 @@ struct Login {
     /// Since when there is no user, once that was noticed.
     missing_since: Option<Instant>,
     failures: u8,
+    /// The number of `user` as a payer, unless the connection pays for itself.
+    payer_id: Option<u32>,
 }
 
 /// The outcome of `AUTH`.
@@ -101,6 +107,8 @@ pub struct Session {
     pub(crate) settings: Arc<Settings>,
     pub(crate) name: Vec<u8>,
     login: Login,
+    /// The number of this connection as a payer (`shares.rs`).
+    own_payer_id: u32,
     /// Name and version of the client library (`CLIENT SETINFO`).
     pub(crate) library: [Vec<u8>; 2],
     pub(crate) protocol: Protocol,
@@ -138,9 +146,22 @@ impl Session {
         let users = &settings.users;
         let users_version = users.version();
         let user = users.of_new_connection();
+        let client = statistics.clients.add(id, peer, user.as_deref().map_or("", User::name));
+        if user.is_none() {
+            statistics.clients.set_stranger(id, true);
+        }
         Session {
-            client: statistics.clients.add(id, peer, user.as_deref().map_or("", User::name)),
-            login: Login { users_version, user, password: None, missing_since: None, failures: 0 },
+            client,
+            login: Login {
+                users_version,
+                user,
+                password: None,
+                missing_since: None,
+                failures: 0,
+                payer_id: None,
+            },
+            // Each replica numbers its own connections, so the number alone would not do.
+            own_payer_id: payer_id(format!("{id} {peer:?}").as_bytes()) | CONNECTION_BIT,
             statistics,
             settings,
             name: Vec::new(),
@@ -171,7 +192,7 @@ impl Session {
         }
         state.protocol = self.protocol;
         state.database = self.database;
-        state.channels = count(Kind::Channel);
+        state.channels = count(Kind::Channel) + count(Kind::Shard);
         state.patterns = count(Kind::Pattern);
         state.queued = self.queued_len();
         state.is_blocked = false;
@@ -198,6 +219,9 @@ impl Session {
             self.login.missing_since = None;
             return None;
         }
+        if self.login.missing_since.is_none() {
+            self.statistics.clients.set_stranger(self.client.id, true);
+        }
         Some(*self.login.missing_since.get_or_insert_with(Instant::now) + LOGIN_TIMEOUT)
     }
 
@@ -222,6 +246,7 @@ impl Session {
         self.freshness = Freshness::Linearizable;
         self.login.user = self.settings.users.of_new_connection();
         self.login.password = None;
+        self.login.payer_id = None;
     }
 
     /// The authenticated user. A change of the users applies to open connections.
@@ -232,6 +257,7 @@ impl Session {
             self.login.users_version = version;
             self.login.user =
                 self.login.user.take().and_then(|user| users.refresh(&user, self.login.password));
+            self.login.payer_id = self.login.user.as_ref().and_then(|user| users.payer_id(user));
         }
         self.login.user.as_deref()
     }
@@ -248,6 +274,9 @@ impl Session {
         let mut sequel = (!delay.is_zero()).then_some(Sequel::Delay(delay));
         let is_refused = matches!(login, Err(Denied::TooManyFailures));
         if let Ok((user, password)) = login {
+            self.statistics.clients.set_stranger(self.client.id, false);
+            self.login.missing_since = None;
+            self.login.payer_id = self.settings.users.payer_id(&user);
             self.login.user = Some(user);
             self.login.password = password;
             return LoginAttempt { error: None, sequel };
@@ -271,6 +300,11 @@ impl Session {
             "WRONGPASS invalid username-password pair or user is disabled."
         };
         LoginAttempt { error: Some(error), sequel }
+    }
+
+    /// Who is charged for the next commands.
+    pub(crate) fn payer(&self) -> Payer {
+        self.statistics.shares.payer(self.login.payer_id.unwrap_or(self.own_payer_id))
     }
 
     /// Checks the permission for a command.
@@ -315,7 +349,11 @@ impl Session {
         }
         let resolved = resolve(args).and_then(|spec| {
             self.authorize(spec, args)?;
-            if spec.access == Access::Scripting && !self.settings.allows_scripts {
+            let is_scripting = spec.categories & category::SCRIPTING != 0;
+            if is_scripting && !cfg!(feature = "scripts") {
+                return Err("ERR this server was built without the feature `scripts`".into());
+            }
+            if is_scripting && !self.settings.allows_scripts {
                 return Err("ERR scripts are turned off at this replica (client.scripts)".into());
             }
             check_context(self, spec)?;
@@ -328,23 +366,27 @@ impl Session {
 
         self.command = Some(spec);
 
-        // Only store commands have a limit of work, and never wait for the replica's thread.
-        // The reply to `PUBLISH` is matched against the patterns of all subscribers.
-        let mut match_work = 0;
-        if spec.name == "publish" {
+        // Only store commands are short for the thread of their connection, and never wait for
+        // that of the replica. The reply to `PUBLISH` is matched against the patterns of all
+        // subscribers.
+        let mut match_steps = 0;
+        if matches!(spec.name, "publish" | "spublish") {
             backend.broker().note_publish();
-            match_work = backend.broker().match_work();
+            match_steps = backend.broker().match_steps();
         }
-        let is_limited =
-            matches!(spec.handler, Handler::Store(parser) if parser.is_short()) && match_work == 0;
-        if !is_limited && batch.end_streak() {
+        let is_short =
+            matches!(spec.handler, Handler::Store(parser) if parser.is_short()) && match_steps == 0;
+        if !is_short && batch.end_streak() {
             return Flow::Defer;
         }
-        batch.add_work(match_work);
+        batch.match_steps += match_steps;
+        if !batch.has_commands() {
+            batch.payer = Some(self.payer());
+        }
         match spec.handler {
             Handler::Control(control) => self.control(control, args, batch, backend),
             _ if self.transaction.is_some() => self.queue(spec, args, batch, backend),
-            Handler::Store(Parser::Collection(operation)) if operation.timeout.is_some() => {
+            Handler::Store(Parser::Call(operation)) if operation.timeout.is_some() => {
                 self.submit_blocking((spec, operation), args, batch, backend)
             }
             Handler::Store(parser) => self.submit_request((spec, parser), args, batch, backend),
@@ -387,7 +429,7 @@ impl Session {
         backend: &B,
     ) -> Flow {
         let mut buffer = Vec::new();
-        match parser.parse(args, self.user_name(), self.client.id, &mut buffer) {
+        match parser.parse(args, self.user_name(), &mut buffer) {
             Ok(Command::Select { database }) => {
                 self.database = database;
                 self.answer(batch, |writer| writer.ok())
@@ -409,7 +451,7 @@ impl Session {
         if timeout_ms.is_some() && batch.requests > 0 {
             return Flow::Defer;
         }
-        let flow = self.submit_request((spec, Parser::Collection(operation)), args, batch, backend);
+        let flow = self.submit_request((spec, Parser::Call(operation)), args, batch, backend);
         let Some(timeout_ms) = timeout_ms.filter(|_| batch.has_commands()) else { return flow };
         let args = OwnedArgs::new(args);
         Flow::Then(Sequel::Block(Box::new(Blocking { spec, operation, args, timeout_ms })))
@@ -470,7 +512,7 @@ impl Session {
     /// Adds a command of the store to the batch. A transaction comes with its queue.
     fn submit<B: Backend>(
         &mut self,
-        name: &str,
+        name: &'static str,
         command: &Command<'_>,
         queue: Option<Vec<Queued>>,
         batch: &mut Batch,
@@ -481,11 +523,13 @@ impl Session {
         }
 
         let start = batch.commands.len();
-        let is_large = start == 0 && command.bytes_min() >= Commands::LARGE_BYTES;
-        let large =
-            is_large.then(|| Commands::encode(0, |out| command.encode_framed(self.database, out)));
+        // A large `SET` is built in the buffer of its log entry, which it cannot get back to be
+        // sent again. So it has no payer. Its work is that of its bytes, which admission limits.
+        let is_large = start == 0 && name == "set" && arguments::is_large_set(command);
+        let unpaid = Address { payer: None, database: self.database };
+        let large = is_large.then(|| Commands::encode(0, |out| command.encode_framed(unpaid, out)));
         if !is_large {
-            command.encode_framed(self.database, &mut batch.commands);
+            command.encode_framed(batch.address(self.database), &mut batch.commands);
         }
 
         let length = large.as_ref().map_or(batch.commands.len() - start, |large| large.len());
@@ -498,8 +542,7 @@ impl Session {
 
         // `exec` has checked the batch before it took the transaction from the session.
         let is_full = start > 0 && start + length > self.max_batch_bytes(backend);
-        let is_excluded = batch.excludes(command.is_write(), command.is_scan());
-        if (is_full || is_excluded) && queue.is_none() {
+        if is_full && queue.is_none() {
             batch.commands.truncate(start);
             return Flow::Defer;
         }
@@ -507,13 +550,13 @@ impl Session {
         let muted = self.take_muted();
         let protocol = self.protocol;
         let slot = match queue {
-            None => match *command {
-                Command::Publish { channel, .. } => {
-                    Slot::Publish { protocol, muted, channel: channel.to_vec() }
+            None => match published(command) {
+                Some((kind, channel)) => {
+                    Slot::Publish { protocol, muted, kind, channel: channel.to_vec() }
                 }
-                _ => {
+                None => {
                     let is_lookup = !command.is_write() && self.command.is_some_and(Spec::has_keys);
-                    Slot::Store { protocol, muted, is_lookup }
+                    Slot::Store { protocol, muted, name, is_lookup }
                 }
             },
             Some(queue) => Slot::Exec { protocol, muted, queue },
@@ -602,7 +645,7 @@ impl Session {
 
         let protocol = self.protocol;
         let muted = self.take_muted();
-        command.encode_framed(self.database, &mut batch.commands);
+        command.encode_framed(batch.address(self.database), &mut batch.commands);
         batch.push_command(Slot::Watch { protocol, muted, keys: OwnedArgs::new(keys) }, &command);
         Flow::Execute
     }
@@ -617,8 +660,7 @@ impl Session {
         let bytes =
             transaction.commands.bytes() + self.watches.bytes() + TRANSACTION_OVERHEAD_BYTES;
         let is_full = batch.commands.len() + bytes > self.max_batch_bytes(backend);
-        let is_excluded = batch.excludes(transaction.writes, !transaction.writes);
-        if batch.has_commands() && (is_full || has_local || is_excluded) {
+        if batch.has_commands() && (is_full || has_local) {
             return Flow::Defer;
         }
 
@@ -686,7 +728,7 @@ impl Session {
             }
             Handler::Local(local) => Queued::Local(local, OwnedArgs::new(args)),
             Handler::Store(parser) => {
-                match parser.parse(args, self.user_name(), self.client.id, &mut buffer) {
+                match parser.parse(args, self.user_name(), &mut buffer) {
                     Ok(command) => {
                         self.check_protocol(spec.name, &command, backend)?;
                         if let Some(transaction) = &mut self.transaction {

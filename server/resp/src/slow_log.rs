@@ -7,8 +7,8 @@
 use crate::clients::address_text;
 use crate::session::Session;
 use crate::wire::keyword::is;
-use crate::wire::owned_args::OwnedArgs;
 use crate::wire::writer::Writer;
+use quorate_store::OwnedArgs;
 use quorate_store::{Args, parse_integer};
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicI64, Ordering};

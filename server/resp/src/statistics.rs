@@ -1,9 +1,11 @@
 //! Counters over all connections, for `INFO` and the metrics.
 
+use crate::ceilings::Ceilings;
 use crate::clients::Clients;
 use crate::commands::table;
 use crate::logins::Penalties;
 use crate::memory::ClientMemory;
+use crate::shares::Shares;
 use crate::slow_log::SlowLog;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -40,8 +42,10 @@ pub struct Statistics {
     pub(crate) clients: Clients,
     pub(crate) memory: Arc<ClientMemory>,
     pub(crate) penalties: Penalties,
-    /// Held by the connection that sends a script again.
-    pub(crate) script_retries: tokio::sync::Mutex<()>,
+    /// What each user owes for its large commands. The state machine charges them.
+    pub shares: Arc<Shares>,
+    /// The commands that have met a ceiling lately.
+    pub ceilings: Ceilings,
     /// Second of the last warning about an HTTP request, plus [`WARNING_INTERVAL_SECONDS`]; 0
     /// before the first.
     http_warned: AtomicU64,
@@ -110,7 +114,8 @@ impl Default for Statistics {
             clients: Clients::default(),
             memory: Arc::default(),
             penalties: Penalties::default(),
-            script_retries: tokio::sync::Mutex::default(),
+            shares: Arc::default(),
+            ceilings: Ceilings::default(),
             login_warned: AtomicU64::new(0),
             http_warned: AtomicU64::new(0),
             tls_warned: AtomicU64::new(0),

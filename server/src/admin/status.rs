@@ -210,7 +210,6 @@ fn problems(polls: &[Poll], missing: &[Problem]) -> Vec<String> {
     let unreported = missing.iter().filter(|problem| !(is_reported && is_stuck(problem)));
     problems.extend(unreported.map(advice::for_problem));
     problems.extend(polls.iter().filter_map(|poll| not_joined(poll, newest?)));
-    problems.extend(leader.iter().flat_map(|leader| other_users(polls, leader)));
 
     for poll in polls.iter().filter(|poll| is_member(poll, newest)) {
         match &poll.status {
@@ -285,18 +284,6 @@ fn not_joined(poll: &Poll, newest: &Status) -> Option<String> {
             status.node, poll.address, newest.node
         )
     })
-}
-
-/// The members whose users differ from those of the leader. The most permissive one decides what
-/// a client can do to the cluster.
-fn other_users(polls: &[Poll], leader: &Status) -> Vec<String> {
-    let differs = |status: &&Status| {
-        let is_known = status.app_tag != 0 && leader.app_tag != 0;
-        is_known && status.app_tag != leader.app_tag && is_named(leader, status.node)
-    };
-    let problem = advice::for_problem(&Problem::UsersDiffer { peer: leader.node });
-    let replicas = polls.iter().filter_map(Poll::reachable).filter(differs);
-    replicas.map(|status| format!("replica {}: {problem}", status.node)).collect()
 }
 
 fn reason(poll: &Poll, status: &Status) -> String {

@@ -504,6 +504,10 @@ impl Backend for ReplicaBackend {
         self.health.keyspace.memory()
     }
 
+    fn time_limit(&self) -> Duration {
+        self.health.keyspace.time_limit()
+    }
+
     fn expired_keys(&self) -> u64 {
         self.health.keyspace.expired.load(Ordering::Relaxed)
     }

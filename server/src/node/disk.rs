@@ -2,9 +2,9 @@
 //!
 //! The replica keeps its log from filling the disk (rule K15), but for that two checkpoints must
 //! fit. This module computes how much data allows that, and reports it to the store
-//! (`server/store/src/disks.rs`). It is a limit, and not an alarm, since writes can be faster than
-//! any measurement. It follows from the free space *and* the replica's own files, so it does not
-//! move with checkpoints, and a deletion ends the rejections at once.
+//! (`server/store/src/limits/disks.rs`). It is a limit, and not an alarm, since writes can be
+//! faster than any measurement. It follows from the free space *and* the replica's own files, so it
+//! does not move with checkpoints, and a deletion ends the rejections at once.
 
 use super::health::Health;
 use bytes::BytesMut;

@@ -9,7 +9,8 @@ use super::machine::Keyspace;
 use super::pause::Pauses;
 use crate::advice;
 use bytes::BytesMut;
-use quorate::{Availability, Handle, MediumKind, Problem, Slot, Status};
+use quorate::{Availability, Handle, MediumKind, NodeId, Problem, Slot, Status};
+use quorate_resp::Statistics;
 use quorate_resp::pubsub::Broker;
 use quorate_resp::tls::Certificates;
 use quorate_resp::users::Users;
@@ -40,6 +41,8 @@ pub struct Checked {
     pub certificates: Vec<(&'static str, Certificates)>,
     /// The users of the client port.
     pub users: Arc<Users>,
+    /// The counters of the client port.
+    pub statistics: Arc<Statistics>,
     /// The secret of the cluster, if it has one.
     pub secret: Vec<u8>,
 }
@@ -78,10 +81,25 @@ impl Health {
     #[must_use]
     pub fn status(&self) -> Status {
         let mut status = self.replica.status();
-        status.app_tag = self.checked.users.digest(&self.checked.secret);
         let problems = status.problem.take().into_iter().chain(self.own_problems(&status));
         status.problem = problems.min_by_key(Problem::is_warning);
+
+        // The tags are digests of the users, against which a reader could test guesses.
+        status.app_tag = 0;
+        status.peers.iter_mut().for_each(|peer| peer.app_tag = 0);
         status
+    }
+
+    /// Sends a digest of the users to the peers, and returns the leader if it has another. The most
+    /// permissive replica decides what a client can do to the cluster.
+    pub(crate) fn leader_with_other_users(&self, status: &Status) -> Option<NodeId> {
+        let digest = self.checked.users.digest(&self.checked.secret);
+        // Setting it wakes the replica, which may be quiescent.
+        if status.app_tag != digest {
+            self.replica.set_app_tag(digest);
+        }
+        let leader = status.peers.iter().find(|peer| Some(peer.node) == status.leader)?;
+        (!leader.outdated && ![0, digest].contains(&leader.app_tag)).then_some(leader.node)
     }
 
     fn own_problems(&self, status: &Status) -> Vec<Problem> {
@@ -109,6 +127,11 @@ impl Health {
         } else if memory.used >= own_limit {
             problems.push(Problem::DiskTooSmall { bytes: own_limit });
         }
+        if let Some((command, error)) = self.checked.statistics.ceilings.repeated() {
+            problems.push(Problem::CeilingMet { command: command.to_ascii_uppercase(), error });
+        }
+        problems
+            .extend(self.leader_with_other_users(status).map(|peer| Problem::UsersDiffer { peer }));
         problems
     }
 
@@ -118,7 +141,7 @@ impl Health {
         if probed_at.is_none_or(|at| at.elapsed() >= PROBE_INTERVAL) {
             *probed_at = Some(Instant::now());
             let mut command = BytesMut::new();
-            Command::DbSize.encode(&mut command);
+            Command::NOTHING.encode(&mut command);
             drop(self.replica.propose(&command));
         }
     }

@@ -1,16 +1,17 @@
 //! The key-value store as a replicated state machine.
 
 use quorate::{Bytes, BytesMut, CheckpointView, Context, NodeId, StateMachine};
-use quorate_resp::Memory;
 use quorate_resp::pubsub::{Broker, Publisher};
-use quorate_resp::scripts::Runner;
-use quorate_store::{DATABASES, FrozenView, Limits, Store};
+use quorate_resp::{Memory, Shares};
+use quorate_store::{Address, Cost, DATABASES, FrozenView, Interpreter, Limits, Store, Token};
+use std::cell::Cell;
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// A [`Store`] as a [`StateMachine`].
-#[derive(Debug)]
 pub struct KvMachine {
     store: Store,
     keyspace: Arc<Keyspace>,
@@ -19,7 +20,16 @@ pub struct KvMachine {
     /// The subscriptions of `publisher`.
     broker: Option<Arc<Broker>>,
     /// Runs scripts while this replica leads.
-    runner: Option<Runner>,
+    interpreter: Box<dyn Interpreter + Send>,
+    /// Is charged for large commands and reads.
+    shares: Arc<Shares>,
+    last_work: Cell<Duration>,
+}
+
+impl std::fmt::Debug for KvMachine {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("KvMachine").field("store", &self.store).finish_non_exhaustive()
+    }
 }
 
 /// The size of the store, for other threads.
@@ -35,6 +45,7 @@ pub struct Keyspace {
     pub initialized: AtomicBool,
     memory: AtomicU64,
     memory_max: AtomicU64,
+    time_limit_ms: AtomicU64,
     /// The replica of [`Store::reached_disk_limit`], 0 for none, and its limit.
     low_disk: AtomicU16,
     low_disk_bytes: AtomicU64,
@@ -52,6 +63,7 @@ impl Keyspace {
         self.expired.store(store.expired(), Ordering::Relaxed);
         self.memory.store(store.memory_bytes() as u64, Ordering::Relaxed);
         self.memory_max.store(store.memory_max().unwrap_or(0), Ordering::Relaxed);
+        self.time_limit_ms.store(store.time_limit().as_millis() as u64, Ordering::Relaxed);
         self.initialized.store(store.memory_max().is_some(), Ordering::Relaxed);
         self.smallest_disk.store(store.smallest_disk().unwrap_or(0), Ordering::Relaxed);
         let limit = store.reached_disk_limit();
@@ -73,6 +85,11 @@ impl Keyspace {
         valid.map(|counts| counts.each_ref().map(|count| count.load(Ordering::Relaxed)))
     }
 
+    /// See [`Store::time_limit`].
+    pub fn time_limit(&self) -> Duration {
+        Duration::from_millis(self.time_limit_ms.load(Ordering::Relaxed))
+    }
+
     /// Bytes of keys and values, and their limit.
     pub fn memory(&self) -> Memory {
         Memory {
@@ -87,7 +104,15 @@ impl KvMachine {
     #[must_use]
     pub fn new(limits: Limits) -> Self {
         let store = Store::new(limits);
-        Self { store, keyspace: Arc::default(), publisher: None, broker: None, runner: None }
+        Self {
+            store,
+            keyspace: Arc::default(),
+            publisher: None,
+            broker: None,
+            interpreter: Box::new(()),
+            shares: Arc::default(),
+            last_work: Cell::default(),
+        }
     }
 
     /// Sends events to the subscribers of this replica.
@@ -96,10 +121,16 @@ impl KvMachine {
         Self { broker: Some(publisher.broker()), publisher: Some(publisher), ..self }
     }
 
-    /// Runs the scripts of the cluster while this replica leads. Without a runner they fail.
+    /// Runs the scripts of the cluster while this replica leads. Without one they fail.
     #[must_use]
-    pub fn with_runner(self, runner: Runner) -> Self {
-        Self { runner: Some(runner), ..self }
+    pub fn with_interpreter(self, interpreter: impl Interpreter + Send + 'static) -> Self {
+        Self { interpreter: Box::new(interpreter), ..self }
+    }
+
+    /// Charges large commands to the payers that the connections of this replica consult.
+    #[must_use]
+    pub fn with_shares(self, shares: Arc<Shares>) -> Self {
+        Self { shares, ..self }
     }
 
     /// The number of keys, kept up to date.
@@ -112,6 +143,16 @@ impl KvMachine {
     #[must_use]
     pub fn store(&self) -> &Store {
         &self.store
+    }
+
+    /// Takes note of a command or query that began at `started`. The clock decides only how long
+    /// its payer waits at this replica, and never what a command does.
+    #[inline]
+    fn charge(&self, cost: Cost, started: Instant) {
+        self.last_work.set(cost.work);
+        if let Some(payer) = cost.payer {
+            self.shares.charge(payer, started.elapsed() + cost.ahead);
+        }
     }
 
     fn change<T>(&mut self, with: impl FnOnce(&mut Store) -> T) -> T {
@@ -136,12 +177,22 @@ impl CheckpointView for KvView {
 impl StateMachine for KvMachine {
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         let Context { time_ms, reply_bytes_max, .. } = *context;
-        self.change(|store| store.apply_within(reply_bytes_max, time_ms, command, reply));
+        let started = Instant::now();
+        let cost =
+            self.change(|store| store.apply_within(reply_bytes_max, time_ms, command, reply));
+        self.charge(cost, started);
     }
 
     fn apply_shared(&mut self, context: &Context, command: Bytes, reply: &mut BytesMut) {
         let Context { time_ms, reply_bytes_max, .. } = *context;
-        self.change(|store| store.apply_shared(reply_bytes_max, time_ms, &command, reply));
+        let started = Instant::now();
+        let cost =
+            self.change(|store| store.apply_shared(reply_bytes_max, time_ms, &command, reply));
+        self.charge(cost, started);
+    }
+
+    fn last_work(&self) -> Duration {
+        self.last_work.take()
     }
 
     fn unresolved(&self) -> Option<fn(&[u8]) -> bool> {
@@ -154,11 +205,9 @@ impl StateMachine for KvMachine {
         commands: &[&[u8]],
         room: usize,
     ) -> Vec<Option<Bytes>> {
-        let Some(mut runner) = self.runner.take() else { return Vec::new() };
+        // The store is the same afterwards, so there is nothing to publish.
         let context = (context.reply_bytes_max, context.time_ms);
-        let replacements = self.change(|store| runner.resolve(store, context, commands, room));
-        self.runner = Some(runner);
-        replacements
+        self.store.resolve(context, commands, room, &mut *self.interpreter)
     }
 
     fn prepare(&self, commands: &[&[u8]]) {
@@ -171,9 +220,18 @@ impl StateMachine for KvMachine {
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
         // The broker answers the query for a change of subscriptions.
-        if !self.broker.as_ref().is_some_and(|broker| broker.query(query, reply)) {
-            self.store.query_within(context.reply_bytes_max, context.time_ms, query, reply);
+        if self.broker.as_ref().is_some_and(|broker| broker.query(query, reply)) {
+            return;
         }
+        // Its payer has come into debt while it waited in the queue.
+        if let Some(payer) = Address::split(query).0.payer
+            && self.shares.waits_until(payer.id).is_some()
+        {
+            return Token::Postponed(payer.turn).encode(reply);
+        }
+        let started = Instant::now();
+        let cost = self.store.query_within(context.reply_bytes_max, context.time_ms, query, reply);
+        self.charge(cost, started);
     }
 
     fn next_deadline_ms(&self) -> Option<u64> {

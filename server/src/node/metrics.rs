@@ -29,9 +29,9 @@ pub fn text(server: &Monitored) -> String {
     let status = server.health.status();
     let mut page = Page::new(&status);
     page.gauges([(
-        "quorate_users_digest",
-        "A digest of the users, which should be equal on all replicas.",
-        f64::from(status.app_tag),
+        "quorate_users_differ",
+        "1 if the users of this replica differ from those of the leader.",
+        f64::from(server.health.leader_with_other_users(&server.health.replica.status()).is_some()),
     )]);
     let expiry = |(key, certificates): &(&str, Certificates)| {
         (format!("key=\"{key}\""), certificates.validity().not_after as f64)

@@ -153,14 +153,21 @@ async fn start(
         tokio::spawn(http::serve(http::listen(address).await?, Arc::clone(&started)));
     }
 
-    let runner = resp::scripts::Runner::new(settings, publisher.broker(), &[crate::SCRIPT_WORKER]);
-    let machine = KvMachine::new(Limits::default()).with_publisher(publisher).with_runner(runner);
+    let machine = KvMachine::new(Limits::default()).with_shares(Arc::clone(&statistics.shares));
+    #[cfg(feature = "scripts")]
+    let machine = machine.with_interpreter(resp::scripts::Runner::new(
+        settings,
+        publisher.broker(),
+        &[crate::SCRIPT_WORKER],
+    ));
+    let machine = machine.with_publisher(publisher);
     let keyspace = machine.keyspace();
     let client_certificates = settings.tls.iter().map(|tls| tls.certificates.clone());
     let mut checked = Checked {
         directory: Some(config.replica.directory.clone()),
         certificates: client_certificates.map(|it| ("client.tls_certificate", it)).collect(),
         users: Arc::clone(&settings.users),
+        statistics: Arc::clone(statistics),
         secret: Vec::new(),
     };
     let replica = start_replica(config, machine, event_loop, &mut checked)?;
@@ -306,9 +313,7 @@ fn start_replica(
 /// The first unusable file, and what to do.
 pub fn check_files(config: &Config) -> Result<()> {
     check_exposure(config)?;
-    if let Some(file) = &config.client.users {
-        Users::open(file, resp::commands::exists).map_err(anyhow::Error::msg)?;
-    }
+    users(config)?;
     if let Some(file) = &config.replica.secret_file {
         read_secret(file)?;
     }
@@ -318,33 +323,48 @@ pub fn check_files(config: &Config) -> Result<()> {
     Ok(())
 }
 
+/// Whether strangers can reach a port with this address.
+fn is_exposed(config: &Config, address: &str) -> bool {
+    // An address that is invalid has an error of its own.
+    let resolved = quorate::sockets::listen_addresses(address);
+    !config.replica.trusted_network
+        && resolved.is_ok_and(|all| !all.iter().all(|it| it.ip().to_canonical().is_loopback()))
+}
+
+/// Where strangers can reach a port for clients, if they can.
+fn exposed_client_port(config: &Config) -> Option<&str> {
+    let own = config.member(config.replica.node).filter(|_| !config.replica.trusted_network)?;
+    let client = config.client.listen.as_ref().unwrap_or(&own.client);
+    // For the connection manager, a loopback address stands for all devices.
+    let over_rdma = config.client.listen_rdma.as_ref().map(|_| "an RDMA device of this host");
+    if is_exposed(config, client) { Some(client) } else { over_rdma }
+}
+
+/// The users of the client port. If strangers can reach it, none may be open to them.
+fn users(config: &Config) -> Result<Users> {
+    let Some(file) = &config.client.users else { return Ok(Users::default()) };
+    let users = Users::open(file, resp::commands::exists).map_err(anyhow::Error::msg)?;
+    match exposed_client_port(config) {
+        Some(_) => users.exposed().map_err(|error| anyhow::anyhow!("{}: {error}", file.display())),
+        None => Ok(users),
+    }
+}
+
 /// Refuses ports beyond loopback that anything could use.
 fn check_exposure(config: &Config) -> Result<()> {
     let ReplicaConfig { secret_file, tls_certificate, listen_peer, .. } = &config.replica;
-    let Some(own) = config.member(config.replica.node).filter(|_| !config.replica.trusted_network)
-    else {
-        return Ok(());
-    };
-    let is_exposed = |address: &&String| {
-        // An address that is invalid has an error of its own.
-        let resolved = quorate::sockets::listen_addresses(address);
-        resolved.is_ok_and(|all| !all.iter().all(|it| it.ip().to_canonical().is_loopback()))
-    };
+    let Some(own) = config.member(config.replica.node) else { return Ok(()) };
 
     let mut missing = String::new();
     let peer = listen_peer.as_ref().unwrap_or(&own.peer);
-    if secret_file.is_none() && tls_certificate.is_none() && is_exposed(&peer) {
+    if secret_file.is_none() && tls_certificate.is_none() && is_exposed(config, peer) {
         missing += &format!(
             "Anything that reaches {peer} could act as a replica. Create a secret, copy it to all \
              replicas, and set `secret_file` in [replica]:\n\n    \
              (umask 027; openssl rand -hex 32 > /etc/quorate/secret)\n\n"
         );
     }
-    let client = config.client.listen.as_ref().unwrap_or(&own.client);
-    // For the connection manager, a loopback address stands for all devices.
-    let over_rdma = config.client.listen_rdma.as_ref().map(|_| "an RDMA device of this host");
-    let exposed = if is_exposed(&client) { Some(client.as_str()) } else { over_rdma };
-    if let (None, Some(client)) = (&config.client.users, exposed) {
+    if let (None, Some(client)) = (&config.client.users, exposed_client_port(config)) {
         missing += &format!(
             "Anything that reaches {client} could read and delete all data. Create users, copy them \
              to all replicas, and set `users` in [client]. The file shows the password:\n\n    \
@@ -410,12 +430,7 @@ fn connections_max(configured: usize, descriptors: u64) -> usize {
 }
 
 fn front_end_settings(config: &Config, event_loop: &Arc<EventLoop>) -> Result<resp::Settings> {
-    let users = match &config.client.users {
-        Some(file) => {
-            Arc::new(Users::open(file, resp::commands::exists).map_err(anyhow::Error::msg)?)
-        }
-        None => Arc::default(),
-    };
+    let users = Arc::new(users(config)?);
     let tls = certificates(client_certificate_files(config))?
         .map(|certificates| resp::Tls { certificates, is_required: config.client.tls_only });
     let idle_timeout = Duration::from_secs(config.client.idle_timeout_s);

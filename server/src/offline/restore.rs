@@ -5,11 +5,12 @@ use crate::config::Config;
 use crate::local::cluster_directory::ClusterDirectory;
 use crate::local::manifest::{self, Manifest};
 use crate::node::machine::{KvMachine, KvView};
+use crate::node::memory::default_limit;
 use crate::progress::{Counted, Progress, megabytes};
 use crate::shell::quoted;
 use anyhow::{Context, Result, bail};
 use quorate::{Builder, MediumKind, Replica, random};
-use quorate_store::{Limits, rdb};
+use quorate_store::{Limits, Store, rdb};
 use sha2::{Digest, Sha256};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read, Seek, Write};
@@ -25,12 +26,12 @@ const BUFFER_BYTES: usize = 1 << 20;
 /// When the backup is damaged or incomplete, or a directory is not empty. Then nothing is restored.
 pub fn run(args: &RestoreArgs) -> Result<ExitCode> {
     if let Some(directory) = &args.dir {
-        return restore_local(&args.file, directory);
+        return restore_local(args, directory);
     }
 
     let configs = args.config.iter().map(|path| Ok(Config::read(path)?));
     let configs = configs.collect::<Result<Vec<_>>>()?;
-    restore(&args.file, &configs)?;
+    restore(args, &configs)?;
     let is_member = |node: u16| configs.iter().any(|config| config.replica.node == node);
     let mut listed = configs.iter().flat_map(|config| &config.members);
     print("Next: start all replicas, and run `quorate init` to create the new cluster.\n");
@@ -41,7 +42,7 @@ pub fn run(args: &RestoreArgs) -> Result<ExitCode> {
 }
 
 /// Restores a cluster for `quorate cluster`.
-fn restore_local(backup: &Path, directory: &Path) -> Result<ExitCode> {
+fn restore_local(args: &RestoreArgs, directory: &Path) -> Result<ExitCode> {
     let directory = ClusterDirectory::lock(manifest::directory(Some(directory))?)?;
     let path = &directory.path;
     if Manifest::read(path)?.is_some() {
@@ -51,7 +52,7 @@ fn restore_local(backup: &Path, directory: &Path) -> Result<ExitCode> {
     let manifest = Manifest::default();
     let configs: Vec<Config> =
         (1..=manifest.replicas).map(|node| manifest.config(path, node)).collect();
-    restore(backup, &configs).inspect_err(|_| directory.discard())?;
+    restore(args, &configs).inspect_err(|_| directory.discard())?;
     directory.request_init()?;
     manifest.write(path)?;
     print(&format!("Start it with: quorate cluster --dir {}\n", quoted(path)));
@@ -59,7 +60,8 @@ fn restore_local(backup: &Path, directory: &Path) -> Result<ExitCode> {
 }
 
 /// Writes the backup into the directories of these replicas.
-fn restore(backup: &Path, configs: &[Config]) -> Result<()> {
+fn restore(args: &RestoreArgs, configs: &[Config]) -> Result<()> {
+    let backup = &args.file;
     let started = Instant::now();
     let members: Vec<Builder> = configs.iter().map(builder).collect();
     if configs.iter().any(|config| config.replica.durability == MediumKind::Memory) {
@@ -90,7 +92,11 @@ fn restore(backup: &Path, configs: &[Config]) -> Result<()> {
     progress.set_total(bytes);
     let mut input = Counted { input: header.chain(input), progress };
     if is_rdb {
-        let keys = import(input, identity, &members).with_context(failed)?;
+        let [digest, hash_key @ ..] = identity;
+        let store = read_rdb(input, hash_key, configs, args).with_context(failed)?;
+        let view = Box::new(KvView(store.freeze().into_view()));
+        quorate::backup::import(view, digest, &members).with_context(failed)?;
+        let keys = store.len();
         let seconds = started.elapsed().as_secs_f64();
         print(&format!("imported {keys} keys in {seconds:.1} s\n"));
         return Ok(());
@@ -122,17 +128,49 @@ fn identify(input: impl Read) -> io::Result<[u64; 3]> {
     Ok([0, 1, 2].map(|index| u64::from_le_bytes(digest.as_chunks().0[index])))
 }
 
-/// Imports an RDB file, and returns its number of keys. Nothing is written before its end is read.
-fn import(
+/// Reads an RDB file to its end, for the replicas with these configurations.
+fn read_rdb(
     input: impl Read,
-    [digest, hash_key @ ..]: [u64; 3],
-    members: &[Builder],
-) -> Result<usize> {
+    hash_key: [u64; 2],
+    configs: &[Config],
+    args: &RestoreArgs,
+) -> Result<Store> {
+    let limit_of = |config: &Config| match config.limits.memory_max {
+        Some(0) => u64::MAX,
+        Some(bytes) => bytes,
+        None => default_limit(1, config.client.connections_max),
+    };
+    let memory_max = configs.iter().map(limit_of).min().unwrap_or(u64::MAX);
     let input = BufReader::with_capacity(BUFFER_BYTES, input);
-    let store = rdb::import(input, Limits::default(), hash_key)?;
-    let view = Box::new(KvView(store.freeze().into_view()));
-    quorate::backup::import(view, digest, members)?;
-    Ok(store.len())
+    let imported = match rdb::import(input, (Limits::default(), memory_max), hash_key) {
+        Err(rdb::Error::TooLarge) => bail!(
+            "its data takes more than {} MB, the limit of memory: raise `memory_max` in [limits] of \
+             the configuration, or use a machine with more memory",
+            megabytes(memory_max)
+        ),
+        imported => imported?,
+    };
+
+    if imported.skipped > 0 {
+        let mut list: String = imported.named.iter().map(|what| format!("  {what}\n")).collect();
+        if imported.skipped > imported.named.len() {
+            list += &format!("  and {} more\n", imported.skipped - imported.named.len());
+        }
+        if !args.skip_unsupported {
+            bail!(
+                "these records are not supported:\n{list}Remove them and save again, or import the \
+                 rest with --skip-unsupported"
+            );
+        }
+        print(&format!("warning: these records were skipped:\n{list}"));
+    }
+    if imported.is_append_only_base {
+        print(
+            "warning: this file is the base of an append-only directory. It lacks the writes since \
+             the last rewrite: for all data, use the file of `redis-cli --rdb`\n",
+        );
+    }
+    Ok(imported.store)
 }
 
 /// A replica with those options that its directory depends on.

@@ -3,6 +3,7 @@
 //! Events are not part of the state. Each replica records those that its own clients subscribed to,
 //! and its caller takes them after each command.
 
+use crate::subscriptions::SubscriptionKind;
 use bytes::Bytes;
 use std::collections::VecDeque;
 
@@ -20,8 +21,8 @@ const COPY_BYTES_MAX: usize = 32 << 20;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[allow(missing_docs, reason = "named in the description of each variant")]
 pub enum Event {
-    /// `PUBLISH channel message`.
-    Message { channel: Bytes, message: Bytes },
+    /// `PUBLISH channel message`, or `SPUBLISH` for the kind of shard channels.
+    Message { kind: SubscriptionKind, channel: Bytes, message: Bytes },
     /// A change of a key, with its name in Redis' keyspace notifications, such as `set`.
     Key { name: &'static str, database: u8, key: Bytes },
     /// A key has received elements for which a blocked client may wait.
@@ -57,7 +58,7 @@ impl Event {
     pub fn bytes(&self) -> usize {
         EVENT_OVERHEAD_BYTES
             + match self {
-                Self::Message { channel, message } => channel.len() + message.len(),
+                Self::Message { channel, message, .. } => channel.len() + message.len(),
                 Self::Key { key, .. } | Self::Ready { key, .. } => key.len(),
                 Self::Watch { prefix, .. } | Self::Unwatch { prefix } => prefix.len(),
                 Self::Change(change) => change.bytes(),

@@ -6,56 +6,46 @@
 //! Two stores that applied the same commands with the same timestamps are equal in every observable
 //! way, on every machine: the order of keys depends only on the keys, and decimals are added in
 //! fixed point.
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | `commands` | the table of Redis commands ([`OPERATIONS`]), and a function for each |
+//! | `data` | databases, their hash table, and the trees of collections |
+//! | `atomic` | savepoints, transactions and the effects of scripts |
+//! | `limits` | what a command may cost, the room for data, and whose turn it is |
+//! | `formats` | commands and replies in the log, checkpoints, RDB files |
 #![forbid(unsafe_code)]
 
-mod budget;
-mod checkpoint;
-mod code;
-mod collection;
-mod command;
-mod database;
-mod deadlines;
-mod disks;
+mod atomic;
+mod commands;
+mod data;
 mod events;
-pub mod frame;
+mod execution;
+mod formats;
 pub mod glob;
-mod groups;
-mod items;
-mod journal;
-mod keys;
+mod limits;
 mod number;
-mod operations;
-mod page;
-mod queries;
-pub mod rdb;
 mod recording;
-mod reply;
-mod restore;
-mod scripts;
 mod store;
-mod strings;
 mod subscriptions;
-mod table;
 #[cfg(test)]
 mod tests;
-mod transaction;
-mod tree;
 
-pub use budget::{Limits, WORK_MAX, estimated_work};
-pub use checkpoint::{FrozenStore, FrozenView, IMAGE_FORMAT};
-pub use collection::{Collection, Kind};
-pub use command::{Command, Condition, ExpireOptions, Expiry, Malformed, SetForm, TtlForm};
-pub use database::{DATABASES, Database, Item};
-pub use disks::{DISK_LIMIT_LIFETIME_MS, DISK_LIMIT_MARGIN, DISK_LOW, DiskLimit};
+pub use atomic::scripts::{Aborted, Interpreter, Script, Workspace, is_unresolved};
+pub use atomic::transaction::TRANSACTION_OVERHEAD_BYTES;
+pub use commands::{Keys, OPERATIONS, Operation, Timeout, accepts, category};
+pub use data::collection::{Collection, Kind};
+pub use data::database::{DATABASES, Database, Item};
 pub use events::{Change, Event, Recorded, TooManyEvents};
-pub use items::{Args, Items, ItemsIter, PackedItems, Span};
+pub use formats::checkpoint::{FrozenStore, FrozenView, IMAGE_FORMAT};
+pub use formats::command::{Address, Command, Malformed, Setting};
+pub use formats::items::{Args, Items, ItemsIter, OwnedArgs, PackedItems, Span};
+pub use formats::reply::{Token, take_reply};
+pub use formats::restore::CheckpointError;
+pub use formats::{frame, rdb};
+pub use limits::budget::{Cost, Limits, TIME_LIMIT_RANGE_MS};
+pub use limits::disks::{DISK_LIMIT_LIFETIME_MS, DISK_LIMIT_MARGIN, DISK_LOW, DiskLimit};
+pub use limits::turns::{Payer, TURN_SLOTS};
 pub use number::{FloatError, add_decimals, format_double, parse_integer};
-pub use operations::{Keys, OPERATIONS, Operation, Timeout, accepts};
-pub use reply::{Token, take_reply};
-pub use restore::CheckpointError;
-pub use scripts::{
-    Aborted, Interpreter, NOT_RESOLVED, Script, Workspace, is_unresolved, repeatable_from,
-};
 pub use store::Store;
-pub use subscriptions::Subscriptions;
-pub use transaction::{TRANSACTION_OVERHEAD_BYTES, TRANSACTION_REJECTED};
+pub use subscriptions::{SubscriptionKind, Subscriptions};

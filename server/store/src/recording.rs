@@ -2,6 +2,7 @@
 
 use crate::events::{Change, EVENT_BYTES_MAX, Event, Recorded, TooManyEvents};
 use crate::store::Store;
+use crate::subscriptions::SubscriptionKind;
 use bytes::Bytes;
 
 /// Maximum number of prefixes with recorded changes. Each write compares its key with them.
@@ -137,12 +138,12 @@ impl Store {
         self.events.update_observers();
     }
 
-    /// `PUBLISH`.
-    pub(crate) fn publish(&mut self, channel: &[u8], message: &[u8]) {
+    /// `PUBLISH` and `SPUBLISH`.
+    pub(crate) fn publish(&mut self, kind: SubscriptionKind, channel: &[u8], message: &[u8]) {
         if self.events.recorded.messages {
             let channel = Bytes::copy_from_slice(channel);
             let message = Bytes::copy_from_slice(message);
-            self.events.push(Event::Message { channel, message });
+            self.events.push(Event::Message { kind, channel, message });
         }
     }
 

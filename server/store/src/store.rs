@@ -1,27 +1,24 @@
 //! The state: keys, values, deadlines and versions, with the primitives that keep them consistent.
 //!
-//! The commands are in the sibling modules `queries` (reads), `strings` (values), `keys` (key
-//! space), `operations` (collections), `transaction` and `scripts`.
+//! `execution.rs` has the way of a command, and `commands` what each one does.
 
-use crate::budget::{Budget, Limits};
-use crate::collection::{Collection, Kind};
-use crate::command::Command;
-use crate::database::Database;
-use crate::disks::{DISK_LOW, Disks};
+use crate::atomic::journal::Journal;
+use crate::commands::Outcome;
+use crate::data::collection::{Collection, Kind};
+use crate::data::database::Database;
+use crate::data::page::{Entry, NewValue, Value};
+use crate::data::table::{HashKey, Table};
 use crate::events::Events;
-use crate::frame::take_bytes;
-use crate::journal::Journal;
-use crate::operations::Outcome;
-use crate::page::{Entry, NewValue, Value};
-use crate::reply::Token;
-use crate::strings::OUT_OF_MEMORY;
+use crate::limits::budget::{Limits, TIME_LIMIT_DEFAULT_MS};
+use crate::limits::disks::Disks;
+use crate::limits::turns::Turns;
 use crate::subscriptions::Subscriptions;
-use crate::table::{HashKey, Table};
 use bytes::{Bytes, BytesMut};
 use siphasher::sip::SipHasher13;
 use std::borrow::Cow;
 use std::hash::Hasher;
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Most keys that one step of time removes, and their length after which it ends. The others are
 /// removed by the next steps; for every command they have expired already.
@@ -36,11 +33,19 @@ const FREED_VALUE_BYTES: usize = 16 << 20;
 /// Number of keys from which on a store keeps its hash function.
 const LARGE_TABLE: usize = 10_000;
 
-/// The reply to a command that has a code but no implementation.
-pub(crate) const NOT_IMPLEMENTED: &str = "ERR the store does not implement this command";
-
 /// Upper bound of the modification count. Versions are sent to clients as `i64`.
 pub(crate) const MODIFICATIONS_MAX: u64 = 1 << 62;
+
+/// The replicated settings.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Settings {
+    /// Limit of [`Store::memory_bytes`]; 0 for none. `None` until it was set for the first time.
+    pub(crate) memory_max: Option<u64>,
+    /// The ceiling above that limit (`limits/room.rs`).
+    pub(crate) memory_ceiling: u64,
+    /// See [`Store::time_limit`].
+    pub(crate) time_limit_ms: u64,
+}
 
 /// The key-value state machine. Equal sequences of [`Store::apply`] and [`Store::advance`] produce
 /// equal states on every machine.
@@ -54,8 +59,8 @@ pub struct Store {
     pub(crate) databases: Vec<Database>,
     /// The database of the current write; 0 between commands.
     pub(crate) selected: u8,
-    /// Limit of [`Store::memory_bytes`]; 0 for none. `None` until it was set for the first time.
-    pub(crate) memory_max: Option<u64>,
+    pub(crate) settings: Settings,
+    pub(crate) turns: Turns,
     /// Number of key modifications and removals so far. Key versions are taken from it.
     pub(crate) modifications: u64,
     /// Number of applied commands.
@@ -69,7 +74,7 @@ pub struct Store {
     pub(crate) events: Events,
     pub(crate) journal: Journal,
     /// The command of [`Store::apply_shared`], while it runs.
-    shared_command: Option<Bytes>,
+    pub(crate) shared_command: Option<Bytes>,
     /// Removed values and their total length.
     discarded: Vec<Value>,
     pub(crate) discarded_bytes: usize,
@@ -103,7 +108,12 @@ impl Store {
             limits,
             databases: vec![Database::new(Table::new(hash_key), 0)],
             selected: 0,
-            memory_max: None,
+            settings: Settings {
+                memory_max: None,
+                memory_ceiling: u64::MAX,
+                time_limit_ms: TIME_LIMIT_DEFAULT_MS,
+            },
+            turns: Turns::default(),
             modifications: 0,
             sequence: 0,
             scripts: Collection::new(Kind::Hash),
@@ -115,94 +125,6 @@ impl Store {
             shared_command: None,
             discarded: Vec::new(),
             discarded_bytes: 0,
-        }
-    }
-
-    /// Applies a command from the log and appends one reply in the encoding of [`Token`].
-    ///
-    /// `now_ms` is the replicated time in milliseconds since the Unix epoch; it is ignored if it is
-    /// before the store's time. A malformed command returns an error and advances only the time.
-    pub fn apply(&mut self, now_ms: u64, command: &[u8], reply: &mut BytesMut) {
-        self.apply_within(self.limits.max_reply_bytes, now_ms, command, reply);
-    }
-
-    /// As [`Store::apply`], with a lower limit for the reply.
-    pub fn apply_within(
-        &mut self,
-        max_reply_bytes: usize,
-        now_ms: u64,
-        command: &[u8],
-        reply: &mut BytesMut,
-    ) {
-        self.advance(now_ms);
-        self.sequence += 1;
-        let length = command.len();
-        self.events.earn(length);
-        let (database, command) = match Command::decode_addressed(command) {
-            Ok(addressed) => addressed,
-            Err(malformed) => return put_error(reply, &format!("ERR {malformed}")),
-        };
-
-        let max_bytes = max_reply_bytes.min(self.limits.max_reply_bytes);
-        self.select(database);
-        let mut budget = Budget::new(max_bytes);
-        if self.may_outgrow_disks(&command, length) {
-            self.execute_below_ceiling(&command, &mut budget, reply);
-        } else {
-            self.execute(&command, &mut budget, reply);
-        }
-        self.selected = 0;
-        self.free_discarded();
-    }
-
-    /// As [`Store::apply_within`]. A value that fills seven eighths of `command` is not copied: the
-    /// store keeps a reference.
-    pub fn apply_shared(
-        &mut self,
-        max_reply_bytes: usize,
-        now_ms: u64,
-        command: &Bytes,
-        reply: &mut BytesMut,
-    ) {
-        self.shared_command = Some(command.clone());
-        self.apply_within(max_reply_bytes, now_ms, command, reply);
-        self.shared_command = None;
-    }
-
-    /// Loads the keys of commands into the processor's cache.
-    pub fn prepare(&self, commands: &[&[u8]]) {
-        if commands.len() < 2 {
-            return;
-        }
-        // Most commands begin with a key. For others this reads something else, without effect.
-        let keys = commands.iter().filter_map(|&command| take_bytes(&mut command.get(1..)?));
-        self.table.prefetch(keys);
-    }
-
-    /// Answers a read, and a write with an error.
-    ///
-    /// `now_ms` only affects the remaining time that `TTL` returns. Whether a key has expired
-    /// depends on the replicated time.
-    pub fn query(&self, now_ms: u64, query: &[u8], reply: &mut BytesMut) {
-        self.query_within(self.limits.max_reply_bytes, now_ms, query, reply);
-    }
-
-    /// As [`Store::query`], with a lower limit for the reply.
-    pub fn query_within(
-        &self,
-        max_reply_bytes: usize,
-        now_ms: u64,
-        query: &[u8],
-        reply: &mut BytesMut,
-    ) {
-        match Command::decode_addressed(query) {
-            Ok((database, command)) if !command.is_write() => {
-                let max_bytes = max_reply_bytes.min(self.limits.max_reply_bytes);
-                let mut budget = Budget::new(max_bytes);
-                self.read((database, now_ms.max(self.time_ms)), &command, &mut budget, reply);
-            }
-            Ok(_) => put_error(reply, "ERR a write cannot be answered as a read"),
-            Err(malformed) => put_error(reply, &format!("ERR {malformed}")),
         }
     }
 
@@ -321,31 +243,23 @@ impl Store {
     }
 
     /// The limit of [`Store::memory_bytes`], 0 for none. Beyond it commands that add data fail.
-    /// `None` until [`Command::Initialize`] was applied.
+    /// `None` until [`Command::Initialize`](crate::Command::Initialize) was applied.
     pub fn memory_max(&self) -> Option<u64> {
-        self.memory_max
+        self.settings.memory_max
     }
 
-    /// Checks the limits of memory and disks for a command that adds data, as if the store had
-    /// `added` more bytes already.
-    ///
-    /// # Errors
-    /// The reply to that command.
-    pub(crate) fn check_room(&self, added: usize) -> Result<(), &'static str> {
-        let is_full = |max| max > 0 && (self.memory_bytes() + added) as u64 >= max;
-        if self.memory_max.is_some_and(is_full) {
-            return Err(OUT_OF_MEMORY);
-        }
-        let bytes = || self.stored_bytes() + added as u64;
-        self.disks.reached(bytes, self.time_ms).map_or(Ok(()), |_| Err(DISK_LOW))
+    /// The ceiling for the work of one command or transaction, and for the processor time of one
+    /// script: `command-time-limit`.
+    pub fn time_limit(&self) -> Duration {
+        Duration::from_millis(self.settings.time_limit_ms)
     }
 
     /// Sets the parameters of a new store. Has no effect if they are set already.
     pub(crate) fn initialize(&mut self, hash_key: HashKey, memory_max: u64) {
-        if self.memory_max.is_some() {
+        if self.settings.memory_max.is_some() {
             return;
         }
-        self.memory_max = Some(memory_max);
+        self.set_memory_max(memory_max);
 
         // A store from before this command is large, and keeps its order of keys.
         if self.len() >= LARGE_TABLE {
@@ -517,8 +431,18 @@ impl Store {
         }
     }
 
+    /// Removes a key at the request of a client. Returns whether it existed.
+    pub(crate) fn delete(&mut self, key: &[u8]) -> bool {
+        let existed = self.remove(key);
+        if existed {
+            self.notify("del", key);
+        }
+        existed
+    }
+
     /// Changes the value of a key in place. An absent key starts with an empty value.
     pub(crate) fn grow<R>(&mut self, key: &[u8], change: impl FnOnce(&mut BytesMut) -> R) -> R {
+        self.count_copy(key);
         let (value, deadline_ms) = match self.take(key) {
             Some((Value::String(value), deadline_ms)) => (value, deadline_ms),
             _ => Default::default(),
@@ -649,8 +573,4 @@ pub(crate) fn entry_bytes(key: &[u8], value: &[u8], collection: Option<&Arc<Coll
     // Metadata, the room that pages keep free, and a deadline.
     const OVERHEAD: usize = 64;
     OVERHEAD + key.len() + value.len() + collection.map_or(0, |collection| collection.bytes())
-}
-
-pub(crate) fn put_error(reply: &mut BytesMut, text: &str) {
-    Token::Error(text.as_bytes()).encode(reply);
 }

@@ -4,20 +4,36 @@
 //! receivers of a message. They are not data: no command of a client reads them from the store, and
 //! they do not count as its memory.
 
-use crate::collection::{Collection, Kind};
-use crate::frame::{put_varint, take_byte, take_varint};
-use crate::items::{Items, PackedItems};
-use crate::tree::Element;
+use crate::data::collection::{Collection, Kind};
+use crate::data::tree::Element;
+use crate::formats::frame::{put_varint, take_byte, take_varint};
+use crate::formats::items::{Items, PackedItems};
 use bytes::BufMut;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// What a subscription names. The numbers are part of the formats of commands and checkpoints.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SubscriptionKind {
+    /// A channel (`SUBSCRIBE`).
+    Channel = 0,
+    /// A pattern of channels (`PSUBSCRIBE`).
+    Pattern = 1,
+    /// A shard channel (`SSUBSCRIBE`). There is one shard, so they differ from channels only in
+    /// having names of their own, which no pattern matches.
+    Shard = 2,
+}
+
+impl SubscriptionKind {
+    /// All kinds, indexed by their numbers.
+    pub const ALL: [Self; 3] = [Self::Channel, Self::Pattern, Self::Shard];
+}
+
 /// The reported subscriptions. A clone shares them.
 #[derive(Clone, Debug, Default)]
 pub struct Subscriptions(
-    /// Hashes from names to numbers, by replica and by whether the names are patterns. All have
-    /// elements.
-    pub(crate) Arc<BTreeMap<(u16, bool), Collection>>,
+    /// Hashes from names to numbers, by replica and kind. All have elements.
+    pub(crate) Arc<BTreeMap<(u16, SubscriptionKind), Collection>>,
 );
 
 fn count_of(element: &Element) -> usize {
@@ -26,9 +42,9 @@ fn count_of(element: &Element) -> usize {
 
 impl Subscriptions {
     /// Adds a number of subscribers to the list for [`crate::Command::Subscribed`].
-    pub fn push_count(list: &mut PackedItems, name: &[u8], is_pattern: bool, count: usize) {
+    pub fn push_count(list: &mut PackedItems, name: &[u8], kind: SubscriptionKind, count: usize) {
         list.push(|out| {
-            out.put_u8(is_pattern.into());
+            out.put_u8(kind as u8);
             put_varint(out, count as u64);
             out.put_slice(name);
         });
@@ -39,29 +55,33 @@ impl Subscriptions {
         Arc::as_ptr(&self.0).addr()
     }
 
-    /// The replicas that have subscriptions, each once or twice.
+    /// The replicas that have subscriptions, once for each kind.
     pub fn replicas(&self) -> impl Iterator<Item = u16> {
         self.0.keys().map(|(replica, _)| *replica)
     }
 
     /// The number of channels or patterns of a replica.
-    pub fn name_count(&self, replica: u16, is_pattern: bool) -> usize {
-        self.0.get(&(replica, is_pattern)).map_or(0, Collection::len)
+    pub fn name_count(&self, replica: u16, kind: SubscriptionKind) -> usize {
+        self.0.get(&(replica, kind)).map_or(0, Collection::len)
     }
 
     /// The number of subscribers of a channel at all replicas but one.
-    pub fn subscribers(&self, channel: &[u8], except: u16) -> usize {
-        self.of_others(false, except).filter_map(|names| names.find(channel)).map(count_of).sum()
+    pub fn subscribers(&self, kind: SubscriptionKind, channel: &[u8], except: u16) -> usize {
+        self.of_others(kind, except).filter_map(|names| names.find(channel)).map(count_of).sum()
     }
 
     /// The channels or patterns of all replicas but one, with their numbers of subscribers.
-    pub fn names(&self, is_pattern: bool, except: u16) -> impl Iterator<Item = (&[u8], usize)> {
-        let elements = self.of_others(is_pattern, except).flat_map(|names| names.elements().iter());
+    pub fn names(
+        &self,
+        kind: SubscriptionKind,
+        except: u16,
+    ) -> impl Iterator<Item = (&[u8], usize)> {
+        let elements = self.of_others(kind, except).flat_map(|names| names.elements().iter());
         elements.map(|element| (element.name(), count_of(element)))
     }
 
-    fn of_others(&self, is_pattern: bool, except: u16) -> impl Iterator<Item = &Collection> {
-        let wanted = self.0.iter().filter(move |(key, _)| key.0 != except && key.1 == is_pattern);
+    fn of_others(&self, kind: SubscriptionKind, except: u16) -> impl Iterator<Item = &Collection> {
+        let wanted = self.0.iter().filter(move |(key, _)| key.0 != except && key.1 == kind);
         wanted.map(|(_, names)| names)
     }
 
@@ -72,11 +92,12 @@ impl Subscriptions {
             all.retain(|(other, _), _| *other != replica);
         }
         for mut rest in counts.iter() {
-            let Some(is_pattern) = take_byte(&mut rest) else { continue };
+            let kind = take_byte(&mut rest).and_then(|it| SubscriptionKind::ALL.get(it as usize));
+            let Some(kind) = kind else { continue };
             let encoded = rest;
             let Some(count) = take_varint(&mut rest) else { continue };
 
-            let names = all.entry((replica, is_pattern != 0));
+            let names = all.entry((replica, *kind));
             let names = names.or_insert_with(|| Collection::new(Kind::Hash));
             if count == 0 {
                 names.remove(rest);

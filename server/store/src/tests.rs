@@ -2,28 +2,71 @@
 
 mod collections;
 mod disks;
+mod formats;
+mod limits;
+mod scripts;
 
 use super::*;
-use crate::frame::{put_bytes, put_varint};
+use crate::atomic::transaction::TRANSACTION_REJECTED;
+use crate::frame::put_varint;
+use crate::limits::budget::REPLY_TOO_LONG;
 use bytes::BytesMut;
 use proptest::prelude::*;
 
-fn encode(command: &Command<'_>) -> BytesMut {
-    let mut out = BytesMut::new();
-    command.encode(&mut out);
-    out
+/// What a test passes as a command: one as it is, its encoding, or words with spaces in between.
+trait Request {
+    fn encoded(&self) -> BytesMut;
 }
 
-fn apply(store: &mut Store, now_ms: u64, command: &Command<'_>) -> String {
+impl Request for Command<'_> {
+    fn encoded(&self) -> BytesMut {
+        let mut out = BytesMut::new();
+        self.encode(&mut out);
+        out
+    }
+}
+
+impl Request for BytesMut {
+    fn encoded(&self) -> BytesMut {
+        self.clone()
+    }
+}
+
+impl Request for str {
+    fn encoded(&self) -> BytesMut {
+        let mut words = self.split(' ');
+        let name = words.next().expect("not empty");
+        let args: OwnedArgs = words.collect();
+        let operation = OPERATIONS.iter().find(|it| it.name == name).expect(name);
+        Command::Call { operation, seed: 1, args: Items::Args(args.args()) }.encoded()
+    }
+}
+
+impl Request for String {
+    fn encoded(&self) -> BytesMut {
+        self.as_str().encoded()
+    }
+}
+
+fn apply(store: &mut Store, now_ms: u64, command: &(impl Request + ?Sized)) -> String {
     let mut reply = BytesMut::new();
-    store.apply(now_ms, &encode(command), &mut reply);
+    store.apply(now_ms, &command.encoded(), &mut reply);
     show(&reply)
 }
 
-fn query(store: &Store, now_ms: u64, command: &Command<'_>) -> String {
+/// Applies a command at the time 1.
+fn run(store: &mut Store, command: &(impl Request + ?Sized)) -> String {
+    apply(store, 1, command)
+}
+
+fn query(store: &Store, now_ms: u64, command: &(impl Request + ?Sized)) -> String {
     let mut reply = BytesMut::new();
-    store.query(now_ms, &encode(command), &mut reply);
+    store.query(now_ms, &command.encoded(), &mut reply);
     show(&reply)
+}
+
+fn restored(store: &Store) -> Store {
+    Store::restore(store.limits(), &image(&store.freeze())).expect("its own image")
 }
 
 fn show(mut reply: &[u8]) -> String {
@@ -37,178 +80,141 @@ fn show(mut reply: &[u8]) -> String {
             Token::NilArray => "*nil".to_owned(),
             Token::Simple(text) => format!("+{}", String::from_utf8_lossy(text)),
             Token::Bulk(text) => format!("{:?}", String::from_utf8_lossy(text)),
-            Token::Error(text) => format!("-{}", String::from_utf8_lossy(text)),
+            Token::Error(text) | Token::Ceiling(text) => {
+                format!("-{}", String::from_utf8_lossy(text))
+            }
             other => format!("{other:?}"),
         });
     }
     tokens.join(" ")
 }
 
-fn set<'a>(key: &'a str, value: &'a str, expiry: Expiry) -> Command<'a> {
-    Command::Set {
-        key: key.as_bytes(),
-        value: value.as_bytes(),
-        condition: Condition::Always,
-        expiry,
-        get: false,
-        form: SetForm::Set,
-    }
-}
-
-fn get(key: &str) -> Command<'_> {
-    Command::Get { key: key.as_bytes() }
-}
-
-fn packed(items: &[&[u8]]) -> BytesMut {
-    let mut out = BytesMut::new();
-    items.iter().for_each(|item| put_bytes(&mut out, item));
-    out
-}
-
 #[test]
 fn key_expires_when_replicated_time_reaches_its_deadline() {
     let mut store = Store::default();
-    assert_eq!(apply(&mut store, 1_000, &set("k", "v", Expiry::In(500))), "OK");
+    assert_eq!(apply(&mut store, 1_000, "set k v px 500"), "OK");
     assert_eq!(store.next_deadline_ms(), Some(1_500));
 
-    let pttl = Command::Ttl { key: b"k", form: TtlForm { absolute: false, milliseconds: true } };
-    assert_eq!(query(&store, 1_200, &pttl), "300");
+    let pttl = "pttl k";
+    assert_eq!(query(&store, 1_200, pttl), "300");
 
     // The reader's clock has passed the deadline, but the replicated time has not.
-    assert_eq!(query(&store, 9_000, &get("k")), "\"v\"");
-    assert_eq!(query(&store, 9_000, &pttl), "1");
+    assert_eq!(query(&store, 9_000, "get k"), "\"v\"");
+    assert_eq!(query(&store, 9_000, pttl), "1");
 
     store.advance(1_499);
     assert_eq!(store.len(), 1);
     store.advance(1_500);
     assert_eq!((store.len(), store.next_deadline_ms()), (0, None));
-    assert_eq!(query(&store, 1_500, &get("k")), "nil");
-    assert_eq!(query(&store, 1_500, &pttl), "-2");
+    assert_eq!(query(&store, 1_500, "get k"), "nil");
+    assert_eq!(query(&store, 1_500, pttl), "-2");
 }
 
 // Rule T2.
 #[test]
 fn replicated_time_never_decreases() {
     let mut store = Store::default();
-    apply(&mut store, 5_000, &set("a", "1", Expiry::None));
-    apply(&mut store, 1_000, &set("b", "1", Expiry::In(10)));
+    apply(&mut store, 5_000, "set a 1");
+    apply(&mut store, 1_000, "set b 1 px 10");
     assert_eq!((store.time_ms(), store.next_deadline_ms()), (5_000, Some(5_010)));
 }
 
 #[test]
 fn deadline_in_the_past_removes_the_key() {
     let mut store = Store::default();
-    apply(&mut store, 5_000, &set("k", "v", Expiry::None));
-    assert_eq!(apply(&mut store, 5_000, &set("k", "w", Expiry::At(4_000))), "OK");
+    apply(&mut store, 5_000, "set k v");
+    assert_eq!(apply(&mut store, 5_000, "set k w pxat 4000"), "OK");
     assert_eq!((store.len(), store.expiring_len()), (0, 0));
 
-    apply(&mut store, 5_000, &set("k", "v", Expiry::None));
-    let expire = Command::Expire {
-        key: b"k",
-        expiry: Expiry::In(-6_000),
-        options: ExpireOptions::default(),
-        seconds: true,
-    };
-    assert_eq!(apply(&mut store, 5_000, &expire), "1");
+    apply(&mut store, 5_000, "set k v");
+    assert_eq!(apply(&mut store, 5_000, "expire k -6"), "1");
     assert!(store.is_empty());
 }
 
 #[test]
 fn deadline_index_follows_every_change() {
     let mut store = Store::default();
-    apply(&mut store, 1, &set("k", "v", Expiry::At(100)));
-    apply(&mut store, 1, &set("k", "v", Expiry::At(200)));
+    apply(&mut store, 1, "set k v pxat 100");
+    apply(&mut store, 1, "set k v pxat 200");
     assert_eq!((store.expiring_len(), store.next_deadline_ms()), (1, Some(200)));
-    apply(&mut store, 1, &set("k", "w", Expiry::Keep));
+    apply(&mut store, 1, "set k w keepttl");
     assert_eq!(store.next_deadline_ms(), Some(200));
 
-    let rename = Command::Rename { from: b"k", to: b"l", only_if_absent: false };
-    assert_eq!(apply(&mut store, 1, &rename), "OK");
+    assert_eq!(apply(&mut store, 1, "rename k l"), "OK");
     assert_eq!((store.expiring_len(), store.next_deadline_ms()), (1, Some(200)));
 
-    assert_eq!(apply(&mut store, 1, &Command::Persist { key: b"l" }), "1");
+    assert_eq!(apply(&mut store, 1, "persist l"), "1");
     assert_eq!(store.expiring_len(), 0);
     store.advance(1_000);
-    assert_eq!(query(&store, 1, &get("l")), "\"w\"");
+    assert_eq!(query(&store, 1, "get l"), "\"w\"");
 }
 
 #[test]
 fn expiry_that_overflows_is_rejected() {
     let mut store = Store::default();
-    let reply = apply(&mut store, 1_000, &set("k", "v", Expiry::In(i64::MAX)));
+    let reply = apply(&mut store, 1_000, &format!("set k v px {}", i64::MAX));
     assert_eq!(reply, "-ERR invalid expire time in 'set' command");
     assert!(store.is_empty());
 }
 
-fn exec(watches: &[(u64, &str)], commands: &[Command<'_>]) -> BytesMut {
-    let mut keys = BytesMut::new();
-    let mut bodies = BytesMut::new();
-    for (version, key) in watches {
-        let mut item = BytesMut::new();
-        put_varint(&mut item, *version);
-        item.extend_from_slice(&[b"\0", key.as_bytes()].concat());
-        put_bytes(&mut keys, &item);
+/// A transaction with the versions of watched keys.
+fn exec(watches: &[(u64, &str)], commands: &[impl AsRef<str>]) -> BytesMut {
+    let commands: Vec<_> = commands.iter().map(|command| command.as_ref().encoded()).collect();
+    exec_encoded(watches, &commands)
+}
+
+fn exec_encoded(watches: &[(u64, &str)], commands: &[BytesMut]) -> BytesMut {
+    let mut watched = PackedItems::default();
+    watches.iter().for_each(|(version, key)| watched.push_watch(0, key.as_bytes(), *version));
+    let writes = commands.iter().any(|it| Command::decode(it).is_ok_and(|it| it.is_write()));
+    let commands: OwnedArgs = commands.iter().collect();
+    Command::Transaction {
+        writes,
+        watches: watched.items(),
+        commands: Items::Args(commands.args()),
     }
-    commands.iter().for_each(|command| put_bytes(&mut bodies, &encode(command)));
-    encode(&Command::Transaction {
-        writes: commands.iter().any(Command::is_write),
-        watches: Items::Packed { count: watches.len(), bytes: &keys },
-        commands: Items::Packed { count: commands.len(), bytes: &bodies },
-    })
+    .encoded()
 }
 
 fn version(store: &Store, key: &str) -> u64 {
-    let keys = packed(&[key.as_bytes()]);
-    let reply =
-        query(store, 0, &Command::Versions { keys: Items::Packed { count: 1, bytes: &keys } });
+    let keys = OwnedArgs::from_iter([key]);
+    let reply = query(store, 0, &Command::Versions { keys: Items::Args(keys.args()) });
     reply.strip_prefix("*1 ").and_then(|v| v.parse().ok()).expect("one version")
-}
-
-#[track_caller]
-fn check_exec(store: &mut Store, command: &[u8], expected: &str) {
-    let mut reply = BytesMut::new();
-    store.apply(0, command, &mut reply);
-    assert_eq!(show(&reply), expected);
 }
 
 #[test]
 fn transaction_runs_only_if_no_watched_key_was_modified() {
     let mut store = Store::default();
-    apply(&mut store, 1, &set("k", "1", Expiry::None));
+    run(&mut store, "set k 1");
     let seen = version(&store, "k");
-    let incr = Command::IncrBy { key: b"k", by: 1 };
-    check_exec(&mut store, &exec(&[(seen, "k"), (0, "absent")], &[incr, get("k")]), "*2 2 \"2\"");
-    check_exec(&mut store, &exec(&[(seen, "k")], &[incr]), "*nil");
+    let both = exec(&[(seen, "k"), (0, "absent")], &["incr k", "get k"]);
+    assert_eq!(run(&mut store, &both), "*2 2 \"2\"");
+    assert_eq!(run(&mut store, &exec(&[(seen, "k")], &["incr k"])), "*nil");
 
     // A key that is removed and set to the same value has another version.
     let seen = version(&store, "k");
-    let keys = packed(&[b"k"]);
-    apply(&mut store, 1, &Command::Del { keys: Items::Packed { count: 1, bytes: &keys } });
-    apply(&mut store, 1, &set("k", "2", Expiry::None));
-    check_exec(&mut store, &exec(&[(seen, "k")], &[incr]), "*nil");
+    run(&mut store, "del k");
+    run(&mut store, "set k 2");
+    assert_eq!(run(&mut store, &exec(&[(seen, "k")], &["incr k"])), "*nil");
 
     // The key was absent when it was watched.
-    check_exec(&mut store, &exec(&[(0, "k")], &[incr]), "*nil");
+    assert_eq!(run(&mut store, &exec(&[(0, "k")], &["incr k"])), "*nil");
 
     // A transaction of reads is a read.
-    let mut reply = BytesMut::new();
-    store.query(1, &exec(&[(version(&store, "k"), "k")], &[get("k")]), &mut reply);
-    assert_eq!(show(&reply), "*1 \"2\"");
+    assert_eq!(query(&store, 1, &exec(&[(version(&store, "k"), "k")], &["get k"])), "*1 \"2\"");
 }
 
 #[test]
 fn write_in_a_transaction_of_reads_is_rejected() {
     let mut store = Store::default();
-    let bodies = packed(&[&encode(&set("k", "v", Expiry::None))]);
-    let commands = Items::Packed { count: 1, bytes: &bodies };
+    let bodies = OwnedArgs::from_iter(["set k v".encoded()]);
     let watches = Items::Packed { count: 0, bytes: &[] };
-    let command = encode(&Command::Transaction { writes: false, watches, commands });
-    check_exec(&mut store, &command, "*1 -ERR a write cannot be answered as a read");
+    let reads =
+        Command::Transaction { writes: false, watches, commands: Items::Args(bodies.args()) };
+    assert_eq!(run(&mut store, &reads), "*1 -ERR a write cannot be answered as a read");
 
-    let nested = packed(&[&command]);
-    let commands = Items::Packed { count: 1, bytes: &nested };
-    let command = encode(&Command::Transaction { writes: true, watches, commands });
-    check_exec(&mut store, &command, "*1 -ERR malformed command");
+    let nested = exec_encoded(&[], &[reads.encoded()]);
+    assert_eq!(run(&mut store, &nested), "*1 -ERR malformed command");
     assert!(store.is_empty());
 }
 
@@ -217,44 +223,36 @@ fn reply_that_exceeds_the_limit_becomes_an_error() {
     let limits = Limits { max_value_bytes: 100, max_reply_bytes: 150 };
     let mut store = Store::new(limits);
     let value = "x".repeat(100);
-    apply(&mut store, 1, &set("k", &value, Expiry::None));
-    let keys = packed(&[b"k", b"k"]);
-    let mget = Command::MGet { keys: Items::Packed { count: 2, bytes: &keys } };
-    assert_eq!(query(&store, 1, &mget), "-ERR the reply exceeds the limit of the server");
+    run(&mut store, &format!("set k {value}"));
+    assert_eq!(query(&store, 1, "mget k k"), format!("-{REPLY_TOO_LONG}"));
 
-    let long = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
-    let append = Command::Append { key: b"k", value: b"y" };
-    assert_eq!(apply(&mut store, 1, &append), format!("-{long}"));
-    let far = Command::SetRange { key: b"k", offset: u64::MAX, value: b"y" };
-    assert_eq!(apply(&mut store, 1, &far), format!("-{long}"));
+    let long = "-ERR string exceeds maximum allowed size (proto-max-bulk-len)";
+    assert_eq!(run(&mut store, "append k y"), long);
+    assert_eq!(run(&mut store, &format!("setrange k {} y", i64::MAX)), long);
 
-    let mut reply = BytesMut::new();
-    store.apply(1, &exec(&[], &[get("k"), get("k"), Command::DbSize]), &mut reply);
-    let expected = format!("*3 {value:?} -ERR the reply exceeds the limit of the server 1");
-    assert_eq!(show(&reply), expected);
+    let reads = exec(&[], &["get k", "get k", "dbsize"]);
+    assert_eq!(run(&mut store, &reads), format!("*3 {value:?} -{REPLY_TOO_LONG} 1"));
 
     // A transaction must not delete what it could not return.
-    reply.clear();
-    let take = [set("other", "v", Expiry::None), get("k"), Command::GetDel { key: b"k" }];
-    store.apply(1, &exec(&[], &take), &mut reply);
-    assert_eq!(show(&reply), format!("-{TRANSACTION_REJECTED}{}", reply::REPLY_TOO_LONG));
+    let take = exec(&[], &["set other v", "get k", "getdel k"]);
+    assert_eq!(run(&mut store, &take), format!("-{TRANSACTION_REJECTED}{REPLY_TOO_LONG}"));
     assert!(store.contains(b"k") && !store.contains(b"other"));
 }
 
 #[test]
 fn lower_limit_leaves_a_read_empty_and_a_write_without_effect() {
     let mut store = Store::default();
-    apply(&mut store, 1, &set("k", &"x".repeat(100), Expiry::None));
-    let mut apply_within = |max_bytes, command: &Command<'_>| {
+    run(&mut store, &format!("set k {}", "x".repeat(100)));
+    let mut apply_within = |max_bytes, command: &str| {
         let mut reply = BytesMut::new();
-        store.apply_within(max_bytes, 1, &encode(command), &mut reply);
+        store.apply_within(max_bytes, 1, &command.encoded(), &mut reply);
         show(&reply)
     };
 
-    let too_long = "-ERR the reply exceeds the limit of the server";
-    assert_eq!(apply_within(99, &Command::GetDel { key: b"k" }), too_long);
-    assert_eq!(apply_within(99, &Command::GetEx { key: b"k", expiry: Expiry::At(1) }), too_long);
-    assert_eq!(apply_within(100, &get("k")), format!("{:?}", "x".repeat(100)));
+    for write in ["getdel k", "getex k pxat 1", "getset k v", "set k v get"] {
+        assert_eq!(apply_within(99, write), format!("-{REPLY_TOO_LONG}"));
+    }
+    assert_eq!(apply_within(100, "get k"), format!("{:?}", "x".repeat(100)));
 }
 
 #[test]
@@ -262,15 +260,15 @@ fn scan_step_is_limited_in_bytes_whatever_its_count() {
     let mut store = Store::default();
     for i in 0..40 {
         let key = format!("{i}:{}", "k".repeat(100_000));
-        apply(&mut store, 1, &set(&key, "v", Expiry::None));
+        apply(&mut store, 1, &format!("set {key} v"));
     }
 
-    let mut cursor = 0;
+    let mut cursor = 0u64;
     let mut found = 0;
     loop {
-        let scan = Command::Scan { cursor, count: u64::MAX, pattern: b"*", kinds: 1 };
+        let scan = format!("scan {cursor} count {}", i64::MAX);
         let mut reply = BytesMut::new();
-        store.query(1, &encode(&scan), &mut reply);
+        store.query(1, &scan.encoded(), &mut reply);
         assert!(reply.len() < 2 << 20, "{} bytes", reply.len());
 
         let mut input = &reply[..];
@@ -290,16 +288,16 @@ fn scan_step_is_limited_in_bytes_whatever_its_count() {
 fn scan_returns_every_lasting_key_exactly_once() {
     let mut store = Store::default();
     for i in 0..1_000 {
-        apply(&mut store, 1, &set(&format!("stay:{i}"), "v", Expiry::None));
+        apply(&mut store, 1, &format!("set stay:{i} v"));
     }
 
-    let mut cursor = 0;
+    let mut cursor = 0u64;
     let mut found = Vec::new();
     let mut rounds = 0;
     loop {
-        let scan = Command::Scan { cursor, count: 7, pattern: b"stay:*", kinds: 1 };
+        let scan = format!("scan {cursor} count 7 match stay:*");
         let mut reply = BytesMut::new();
-        store.query(1, &encode(&scan), &mut reply);
+        store.query(1, &scan.encoded(), &mut reply);
 
         let mut input = &reply[..];
         assert_eq!(Token::take(&mut input), Some(Token::Array(2)));
@@ -310,7 +308,7 @@ fn scan_returns_every_lasting_key_exactly_once() {
             found.push(key.to_vec());
         }
 
-        apply(&mut store, 1, &set(&format!("come:{rounds}"), "v", Expiry::None));
+        apply(&mut store, 1, &format!("set come:{rounds} v"));
         rounds += 1;
         if cursor == 0 {
             break;
@@ -336,13 +334,13 @@ fn checkpoint_is_not_affected_by_later_writes() {
     let mut store = Store::default();
     for i in 0..500 {
         let key = format!("k{i}");
-        apply(&mut store, 10, &set(&key, "old", Expiry::At(1_000 + i)));
+        apply(&mut store, 10, &format!("set {key} old pxat {}", 1_000 + i));
     }
 
     let frozen = store.freeze();
     let digest = store.digest();
     for i in 0..500 {
-        apply(&mut store, 10, &set(&format!("k{i}"), "new", Expiry::None));
+        apply(&mut store, 10, &format!("set k{i} new"));
     }
     assert_ne!(store.digest(), digest);
 
@@ -359,9 +357,9 @@ fn checkpoint_is_not_affected_by_later_writes() {
 fn large_checkpoint_is_restored_by_several_threads() {
     let mut store = Store::default();
     for i in 0..40_000i64 {
-        let deadline = if i % 3 == 0 { Expiry::At(1_000 + i / 5) } else { Expiry::None };
+        let deadline = if i % 3 == 0 { format!(" pxat {}", 1_000 + i / 5) } else { String::new() };
         let value = "v".repeat(if i % 1_000 == 0 { 600 } else { 64 });
-        apply(&mut store, 10, &set(&format!("key-{i}"), &value, deadline));
+        apply(&mut store, 10, &format!("set key-{i} {value}{deadline}"));
     }
     let image = image(&store.freeze());
     assert!(image.len() > 2 << 20);
@@ -384,7 +382,7 @@ fn large_checkpoint_is_restored_by_several_threads() {
 fn damaged_checkpoint_never_panics() {
     let mut store = Store::default();
     for i in 0..20 {
-        apply(&mut store, 10, &set(&format!("k{i}"), "value", Expiry::At(1_000 + i)));
+        apply(&mut store, 10, &format!("set k{i} value pxat {}", 1_000 + i));
     }
     let image = image(&store.freeze());
 
@@ -401,187 +399,32 @@ fn damaged_checkpoint_never_panics() {
 }
 
 #[test]
-fn full_store_rejects_data_and_accepts_everything_else() {
-    const FULL: &str = "-OOM command not allowed when used memory > 'maxmemory'.";
-    let mut store = Store::default();
-    apply(&mut store, 1, &set("a", "1", Expiry::None));
-    let initialize = Command::Initialize { hash_key: [1, 2], memory_max: 1_000 };
-    assert_eq!(apply(&mut store, 1, &initialize), "OK");
-    let again = Command::Initialize { hash_key: [3, 4], memory_max: 0 };
-    assert_eq!(apply(&mut store, 1, &again), "OK");
-    assert_eq!((store.memory_max(), store.memory_bytes()), (Some(1_000), 66));
-
-    // A few bytes can become a large value: each command checks the limit.
-    let grow = Command::SetRange { key: b"b", offset: 5_000, value: b"x" };
-    assert_eq!(apply(&mut store, 1, &grow), "5001");
-    let keys = packed(&[b"a", b"x"]);
-    let pair = Items::Packed { count: 2, bytes: &keys };
-    let additions = [
-        set("c", "1", Expiry::None),
-        grow,
-        Command::MSet { pairs: pair, only_if_absent: false },
-        Command::IncrBy { key: b"a", by: 1 },
-        Command::IncrByFloat { key: b"a", by: b"1" },
-        Command::Append { key: b"a", value: b"1" },
-    ];
-    for command in additions {
-        assert_eq!(apply(&mut store, 1, &command), FULL, "{command:?}");
-    }
-    let mut reply = BytesMut::new();
-    store.apply(1, &exec(&[], &[get("a"), grow]), &mut reply);
-    assert!(show(&reply).starts_with("-EXECABORT Transaction discarded because of: OOM"));
-
-    let mut restored = Store::restore(Limits::default(), &image(&store.freeze())).expect("own");
-    assert_eq!(restored.memory_bytes(), store.memory_bytes());
-    assert_eq!(apply(&mut restored, 1, &set("c", "1", Expiry::None)), FULL);
-
-    assert_eq!(apply(&mut store, 1, &get("a")), "\"1\"");
-    assert_eq!(apply(&mut store, 1, &Command::GetDel { key: b"b" }).len(), 10_003);
-    assert_eq!(apply(&mut store, 1, &set("c", "1", Expiry::None)), "OK");
-    assert_eq!(apply(&mut store, 1, &Command::SetMemoryMax { bytes: 1 }), "OK");
-    assert_eq!(apply(&mut store, 1, &set("c", "2", Expiry::None)), FULL);
-    assert_eq!(apply(&mut store, 1, &Command::FlushAll), "OK");
-    assert_eq!(apply(&mut store, 1, &set("c", "2", Expiry::None)), "OK");
-}
-
-#[test]
-fn command_beyond_the_limit_of_work_fails() {
-    const TOO_MUCH: &str = "-ERR the command takes too long";
-    let mut store = Store::default();
-    apply(&mut store, 1, &set(&"a".repeat(96 << 10), "v", Expiry::None));
-    let pattern = [b"*", &[b'a'; 12 << 10][..], b"b"].concat();
-    #[expect(clippy::disallowed_methods, reason = "only the test reads the clock")]
-    let started = std::time::Instant::now();
-    let keys = Command::Keys { pattern: &pattern };
-    assert!(apply(&mut store, 1, &keys).starts_with(TOO_MUCH));
-    let scan = Command::Scan { cursor: 0, count: 10, pattern: &pattern, kinds: 1 };
-    assert!(query(&store, 1, &scan).starts_with(TOO_MUCH));
-    let class = [b"*[", &[b'b'; 12 << 10][..], b"]b"].concat();
-    assert!(query(&store, 1, &Command::Keys { pattern: &class }).starts_with(TOO_MUCH));
-
-    // A few bytes for each large value.
-    let grow = Command::SetRange { key: b"b", offset: (8 << 20) - 1, value: b"x" };
-    let mut reply = BytesMut::new();
-    store.apply(1, &exec(&[], &[grow; 100]), &mut reply);
-    let replies = show(&reply);
-    assert!(replies.starts_with("-EXECABORT") && replies.contains("takes too long"));
-    assert_eq!(query(&store, 1, &get("b")), "nil");
-
-    let many = vec![&b"k"[..]; 500_000];
-    let names = packed(&many);
-    let delete = Command::Del { keys: Items::Packed { count: many.len(), bytes: &names } };
-    assert!(apply(&mut store, 1, &delete).starts_with(TOO_MUCH));
-    assert!(started.elapsed() < std::time::Duration::from_secs(20), "{:?}", started.elapsed());
-}
-
-#[test]
-fn visits_count_as_work_also_if_no_key_is_returned() {
-    let mut store = Store::default();
-    (0..1_000).for_each(|key| drop(apply(&mut store, 1, &set(&key.to_string(), "", Expiry::None))));
-
-    let other_type = Command::Scan { cursor: 0, count: 1_000, pattern: b"*", kinds: 2 };
-    let random = Command::RandomKey { seed: 0 };
-    for (commands, start) in [(vec![other_type; 90], "*90"), (vec![random; 200], "-EXECABORT")] {
-        let mut reply = BytesMut::new();
-        store.apply(1, &exec(&[], &commands), &mut reply);
-        let reply = show(&reply);
-        assert!(reply.starts_with(start) && reply.contains("takes too long"), "{reply}");
-    }
-}
-
-#[test]
-fn restored_store_with_other_pages_has_the_same_replies_and_work() {
-    // A table shrinks later than it grows, but a restored one has the pages for its keys.
-    let mut store = Store::default();
-    let keys: Vec<String> = (0..4_000).map(|key| key.to_string()).collect();
-    keys.iter().for_each(|key| drop(apply(&mut store, 1, &set(key, "", Expiry::None))));
-    for key in &keys[1_100..] {
-        apply(&mut store, 1, &Command::GetDel { key: key.as_bytes() });
-    }
-    let mut view = store.freeze().into_view();
-    let mut image = BytesMut::new();
-    while view.next_piece(&mut image) {}
-    let mut restored = Store::restore(store.limits(), &image).expect("own image");
-
-    let scan = Command::Scan { cursor: 0, count: 3, pattern: b"*", kinds: 1 };
-    for read in [scan, Command::RandomKey { seed: 1 << 60 }, Command::Keys { pattern: b"7" }] {
-        // The reads at the end show how much work was left.
-        let mut commands = vec![read; 90];
-        commands.extend(vec![get("n"); 6_000]);
-        let commands = exec(&[], &commands);
-        let [one, two] = [&mut store, &mut restored].map(|store| {
-            let mut reply = BytesMut::new();
-            store.apply(1, &commands, &mut reply);
-            assert!(show(&reply).starts_with('*'), "it is admitted");
-            (store.digest(), reply)
-        });
-        assert!(one == two, "{read:?}");
-    }
-}
-
-#[test]
-fn no_limit_takes_effect_between_the_writes_of_a_transaction() {
-    let mut store = Store::default();
-    apply(&mut store, 1, &Command::SetMemoryMax { bytes: 1 << 20 });
-
-    // The first write fills the store. Fifty reads exceed the work, and twenty do not.
-    for (reads, length) in [(50, 0), (20, (1 << 20) + 21)] {
-        let mut commands = vec![Command::SetRange { key: b"z", offset: 1 << 20, value: b"x" }];
-        commands.extend([get("z"), Command::Append { key: b"z", value: b"x" }].repeat(reads));
-        commands.push(set("last", "1", Expiry::None));
-        store.apply(1, &exec(&[], &commands), &mut BytesMut::new());
-        assert_eq!(query(&store, 1, &Command::Strlen { key: b"z" }), length.to_string());
-    }
-    assert_eq!(query(&store, 1, &get("last")), "\"1\"");
-}
-
-#[test]
-fn admitted_transaction_has_work_left_for_its_last_write() {
-    let mut commands = vec![Command::Get { key: b"a" }; 45_000];
-    commands.push(set("a", "1", Expiry::None));
-
-    let mut store = Store::default();
-    store.apply(1, &exec(&[], &commands), &mut BytesMut::new());
-    assert_eq!(store.len(), 1);
-}
-
-#[test]
-fn image_of_the_first_format_is_restored() {
-    let image = b"QKVIMG01\x05\x02\x02\x06\x01a\x011\x00\x01\x06\x01b\x012\x09\x02";
-    let mut store = Store::restore(Limits::default(), image).expect("a valid image");
-    assert_eq!((store.time_ms(), store.modifications(), store.len()), (5, 2, 2));
-    assert_eq!((store.next_deadline_ms(), version(&store, "b")), (Some(9), 2));
-    assert_eq!(apply(&mut store, 9, &get("a")), "\"1\"");
-    assert_eq!(apply(&mut store, 9, &get("b")), "nil");
-}
-
-#[test]
 fn mass_expiry_is_removed_in_steps_and_invisible_at_once() {
     const KEYS: u64 = 3_500;
     let mut store = Store::default();
     for number in 0..KEYS {
-        apply(&mut store, 1, &set(&format!("k{number}"), "v", Expiry::At(10)));
+        apply(&mut store, 1, &format!("set k{number} v pxat 10"));
     }
 
     let mut steps = 0;
     while let Some(deadline) = store.next_deadline_ms() {
         let now = deadline + steps;
         store.advance(now);
-        assert_eq!(query(&store, now, &get("k3499")), "nil");
-        assert_eq!(query(&store, now, &Command::RandomKey { seed: 7 }), "nil");
-        assert_eq!(query(&store, now, &Command::Keys { pattern: b"*" }), "*0");
+        assert_eq!(query(&store, now, "get k3499"), "nil");
+        assert_eq!(query(&store, now, "randomkey"), "nil");
+        assert_eq!(query(&store, now, "keys *"), "*0");
         steps += 1;
     }
     assert_eq!((steps, store.len(), store.memory_bytes()), (4, 0, 0));
 
     // A key that is set again has no deadline, although the expired one is not removed yet.
     for number in 0..KEYS {
-        apply(&mut store, 20, &set(&format!("k{number}"), "v", Expiry::At(30)));
+        apply(&mut store, 20, &format!("set k{number} v pxat 30"));
     }
     let last = (0..KEYS).map(|number| format!("k{number}"));
     store.advance(30);
     for key in last {
-        apply(&mut store, 30, &set(&key, "w", Expiry::Keep));
+        apply(&mut store, 30, &format!("set {key} w keepttl"));
     }
     store.advance(1_000);
     assert_eq!((store.len() as u64, store.expiring_len()), (KEYS, 0));
@@ -595,54 +438,36 @@ fn checkpoint_with_numbers_out_of_range_is_rejected() {
         out.to_vec()
     };
 
-    let worn = [&b"QKVIMG01"[..], &varint(5), &varint(u64::MAX), &varint(0)].concat();
+    // The time, modifications and keys, the hash key and sequence, the settings, and no turns.
+    let header = |modifications, keys| {
+        let numbers = [5, modifications, keys, 0, 0, 0, 0, u64::MAX, 1_000, 0];
+        [b"QKVIMG06".to_vec(), numbers.map(varint).concat()].concat()
+    };
+    assert!(Store::restore(Limits::default(), &header(1, 0)).is_ok());
+    let worn = header(u64::MAX, 0);
     assert!(Store::restore(Limits::default(), &worn).is_err(), "the next write would overflow");
 
     let entry = [&b"\x01k\x01v"[..], &varint(u64::MAX), &varint(1)].concat();
-    let frame = [&varint(entry.len() as u64)[..], &entry].concat();
-    let never = [&b"QKVIMG01"[..], &varint(5), &varint(1), &varint(1), &frame].concat();
+    let never = [header(1, 1), varint(entry.len() as u64), entry].concat();
     let refused = Store::restore(Limits::default(), &never).unwrap_err();
     assert!(refused.to_string().contains("deadline"), "{refused}");
 }
 
 fn arbitrary_command() -> impl Strategy<Value = BytesMut> {
-    let key = || "[a-f]";
-    let value = || "[0-9]{0,3}";
-    let expiry = || {
-        prop_oneof![
-            Just(Expiry::None),
-            Just(Expiry::Keep),
-            (-5i64..50).prop_map(Expiry::In),
-            (-5i64..200).prop_map(Expiry::At),
-        ]
-    };
+    let texts = [
+        "set [a-f] [0-9]{0,3}( keepttl| px -?[0-9]{1,2}| pxat [0-9]{1,3})?",
+        "incrby [a-f] -?[0-9]{1,19}",
+        "append [a-f] [0-9]{0,3}",
+        "setrange [a-f] 1?[0-9] [0-9]{0,3}",
+        "rename [a-f] [a-f]",
+        "pexpire(at)? [a-f] -?[0-9]{1,2}",
+        "getex [a-f]( persist| px [0-9]{1,2})?",
+        "(del|persist) [a-f]",
+        "flushall",
+    ];
     prop_oneof![
-        (key(), value(), expiry()).prop_map(|(k, v, e)| encode(&set(&k, &v, e))),
-        (key(), any::<i64>())
-            .prop_map(|(k, by)| encode(&Command::IncrBy { key: k.as_bytes(), by })),
-        (key(), value()).prop_map(|(k, v)| {
-            encode(&Command::Append { key: k.as_bytes(), value: v.as_bytes() })
-        }),
-        (key(), 0u64..20, value()).prop_map(|(k, offset, v)| {
-            encode(&Command::SetRange { key: k.as_bytes(), offset, value: v.as_bytes() })
-        }),
-        (key(), key()).prop_map(|(a, b)| {
-            let from = a.as_bytes();
-            let to = b.as_bytes();
-            encode(&Command::Rename { from, to, only_if_absent: false })
-        }),
-        (key(), expiry()).prop_map(|(k, expiry)| {
-            let options = ExpireOptions::default();
-            encode(&Command::Expire { key: k.as_bytes(), expiry, options, seconds: false })
-        }),
-        (key(), expiry())
-            .prop_map(|(k, expiry)| encode(&Command::GetEx { key: k.as_bytes(), expiry })),
-        key().prop_map(|k| {
-            let keys = packed(&[k.as_bytes()]);
-            encode(&Command::Del { keys: Items::Packed { count: 1, bytes: &keys } })
-        }),
-        key().prop_map(|k| encode(&Command::Persist { key: k.as_bytes() })),
-        Just(encode(&Command::FlushAll)),
+        10 => proptest::strategy::Union::new(texts).prop_map(|text| text.encoded()),
+        1 =>
         proptest::collection::vec(any::<u8>(), 0..30).prop_map(|bytes| BytesMut::from(&bytes[..])),
     ]
 }
@@ -681,8 +506,7 @@ proptest! {
         prop_assert_eq!(expiring, one.expiring_len());
         prop_assert!(entries.iter().all(|entry| !one.is_past(entry.deadline_ms)));
         prop_assert_eq!(one.memory_bytes(), two.memory_bytes());
-        let none = Command::FlushAll;
-        apply(&mut one, now, &none);
+        apply(&mut one, now, "flushall");
         prop_assert_eq!((one.len(), one.expiring_len(), one.memory_bytes()), (0, 0, 0));
     }
 }
@@ -693,15 +517,14 @@ fn value_shares_its_command_only_if_it_is_most_of_it() {
     let value = "v".repeat(8_000);
     let long_key = "k".repeat(2_000);
     for (key, is_shared) in [("k", true), (&long_key, false)] {
-        let encoded = encode(&set(key, &value, Expiry::None));
+        let encoded = format!("set {key} {value}").encoded();
         let command = bytes::Bytes::copy_from_slice(&encoded);
         store.apply_shared(100, 1, &command, &mut BytesMut::new());
         assert_eq!(command.is_unique(), !is_shared);
 
         // A change in place leaves the command as it is, and releases it.
-        let change = Command::SetRange { key: key.as_bytes(), offset: 0, value: b"w" };
-        assert_eq!(apply(&mut store, 1, &change), "8000");
-        assert_eq!(query(&store, 1, &get(key)), format!("\"w{}\"", &value[1..]));
+        assert_eq!(apply(&mut store, 1, &format!("setrange {key} 0 w")), "8000");
+        assert_eq!(query(&store, 1, &format!("get {key}")), format!("\"w{}\"", &value[1..]));
         assert!(command == encoded && command.is_unique());
     }
 }

@@ -1,17 +1,20 @@
-//! Searches for the command that occupies the thread of a replica for the longest time.
+//! Searches for commands whose time the store does not count.
 //!
 //! ```text
 //! cost --seconds 60 --limit-ms 50
 //! ```
 //!
-//! One store receives random commands of up to 8 MiB, the limit of the server. Expensive ones are
-//! varied. The time is processor time of this thread: what other threads free does not count. A
-//! command above the limit is repeated, and reported if it stays above.
+//! One store receives random commands of up to 8 MiB, the limit of the server. A large command may
+//! take long, but the store must notice that: its count of work ends the log entry, and has its
+//! payer charged. So the search looks at the time beyond [`ERROR_FACTOR`] times that count, and
+//! varies the commands that have most of it. The time is processor time of this thread: what other
+//! threads free does not count. A command above the limit is repeated, and reported if it stays
+//! above.
 #![forbid(unsafe_code)]
 
 use bytes::BytesMut;
 use quorate_store::frame::put_bytes;
-use quorate_store::{Command, Condition, Expiry, Items, Limits, SetForm, Store};
+use quorate_store::{Command, Cost, Items, Limits, OwnedArgs, Store};
 use rustix::time::{ClockId, clock_gettime};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -20,6 +23,8 @@ use std::time::{Duration, Instant};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+/// By this factor the count of work may be too low.
+const ERROR_FACTOR: u32 = 8;
 /// Longest encoded command.
 const COMMAND_BYTES_MAX: usize = 8 << 20;
 /// Limit of the store's memory.
@@ -53,6 +58,7 @@ struct Recipe {
 #[derive(Clone, Copy, Debug)]
 struct Measured {
     recipe: Recipe,
+    /// The time that the count of work does not cover.
     time: Duration,
     request_bytes: usize,
     reply_bytes: usize,
@@ -90,7 +96,7 @@ fn main() -> ExitCode {
         findings += u32::from(!search.step());
     }
 
-    println!("{executions} commands, the most expensive ones:");
+    println!("{executions} commands, those with the most time that was not counted:");
     for Measured { recipe, time, request_bytes, reply_bytes } in search.kept.iter().take(10) {
         println!("{time:>10.1?} {request_bytes:>9} B -> {reply_bytes:>9} B  {recipe:?}");
     }
@@ -121,18 +127,17 @@ impl Search {
         apply(Command::Initialize { hash_key: [1, 2], memory_max: MEMORY_MAX });
 
         let large = vec![b'7'; 8 << 20];
-        let mut put = |key: &[u8], value: &[u8], expiry| {
-            let condition = Condition::Always;
-            let form = SetForm::Set;
-            apply(Command::Set { key, value, condition, expiry, get: false, form });
+        let mut put = |key: &[u8], value: &[u8], expires| {
+            let options: &[&[u8]] = if expires { &[b"ex", b"3600"] } else { &[] };
+            let args: OwnedArgs = [key, value].iter().chain(options).collect();
+            apply(Command::call("set", Items::Args(args.args())));
         };
         for number in 0..SMALL_KEYS {
             // Many keys expire at once.
-            let expiry = if number % 2 == 0 { Expiry::In(3_600_000) } else { Expiry::None };
-            put(&key(0, number), &large[..(number % 100) as usize], expiry);
+            put(&key(0, number), &large[..(number % 100) as usize], number % 2 == 0);
         }
-        (0..LARGE_VALUES).for_each(|number| put(&key(1, number), &large, Expiry::In(3_600_000)));
-        (0..LONG_KEYS).for_each(|number| put(&key(2, number), b"1", Expiry::In(3_600_000)));
+        (0..LARGE_VALUES).for_each(|number| put(&key(1, number), &large, true));
+        (0..LONG_KEYS).for_each(|number| put(&key(2, number), b"1", true));
     }
 
     /// Executes one command. Returns `false` if it is a finding.
@@ -178,15 +183,16 @@ impl Search {
         let command = recipe.command();
         let mut reply = BytesMut::new();
         let before = cpu_time();
-        match recipe.kind {
+        let cost = match recipe.kind {
             // A step of expiry.
             0 => {
                 self.now_ms += u64::from(recipe.length);
                 self.store.advance(self.now_ms);
+                Cost::default()
             }
             _ => self.store.apply(self.now_ms, &command, &mut reply),
-        }
-        let time = cpu_time() - before;
+        };
+        let time = (cpu_time() - before).saturating_sub(ERROR_FACTOR * cost.work);
         Measured { recipe, time, request_bytes: command.len(), reply_bytes: reply.len() }
     }
 
@@ -298,38 +304,33 @@ impl Recipe {
         }
 
         let items = Items::Packed { count: packed_count, bytes: &packed };
-        let set = |condition| Command::Set {
-            key,
-            value,
-            condition,
-            expiry: Expiry::In(1_000_000),
-            get: self.pattern == 0,
-            form: SetForm::Set,
+        let count = self.count.to_string();
+        let offset = self.length.to_string();
+        let is_first_form = self.pattern == 0;
+        let (name, args): (&str, &[&[u8]]) = match self.kind {
+            1 => return Command::call("mget", items).encode(out),
+            2 => return Command::call("exists", items).encode(out),
+            3 => return Command::Versions { keys: items }.encode(out),
+            4 => return Command::call("del", items).encode(out),
+            5 if is_first_form => return Command::call("msetnx", items).encode(out),
+            5 => return Command::call("mset", items).encode(out),
+            6 => ("keys", &[pattern]),
+            7 => ("scan", &[b"0", b"count", count.as_bytes(), b"match", pattern]),
+            8 if is_first_form => ("set", &[key, value, b"ex", b"1000", b"get"]),
+            8 => ("set", &[key, value, b"ex", b"1000"]),
+            9 => ("set", &[key, value, b"ifeq", value]),
+            10 => ("append", &[key, &value[..value.len().min(1_000)]]),
+            11 => ("setrange", &[key, offset.as_bytes(), b"1"]),
+            12 => ("incrbyfloat", &[key, value]),
+            13 => ("incr", &[key]),
+            14 => ("rename", &[key, other]),
+            15 => ("getrange", &[key, b"0", b"-1"]),
+            16 => ("randomkey", &[]),
+            _ if self.seed.is_multiple_of(50) => ("flushall", &[]),
+            _ => ("getdel", &[key]),
         };
-        let command = match self.kind {
-            1 => Command::MGet { keys: items },
-            2 => Command::Exists { keys: items },
-            3 => Command::Versions { keys: items },
-            4 => Command::Del { keys: items },
-            5 => Command::MSet { pairs: items, only_if_absent: self.pattern == 0 },
-            6 => Command::Keys { pattern },
-            7 => {
-                let kinds = u8::from(self.seed.is_multiple_of(2));
-                Command::Scan { cursor: 0, count: self.count.into(), pattern, kinds }
-            }
-            8 => set(Condition::Always),
-            9 => set(Condition::Equals(value)),
-            10 => Command::Append { key, value: &value[..value.len().min(1_000)] },
-            11 => Command::SetRange { key, offset: self.length.into(), value: b"1" },
-            12 => Command::IncrByFloat { key, by: value },
-            13 => Command::IncrBy { key, by: 1 },
-            14 => Command::Rename { from: key, to: other, only_if_absent: false },
-            15 => Command::GetRange { key, start: 0, end: -1 },
-            16 => Command::RandomKey { seed: number.into() },
-            _ if self.seed.is_multiple_of(50) => Command::FlushAll,
-            _ => Command::GetDel { key },
-        };
-        command.encode(out);
+        let args: OwnedArgs = args.iter().collect();
+        Command::call(name, Items::Args(args.args())).encode(out);
     }
 
     fn pattern(&self, length: usize) -> Vec<u8> {

@@ -4,8 +4,8 @@ use crate::{Input, put_piece};
 use bytes::BytesMut;
 use quorate_store::frame::{put_bytes, put_varint};
 use quorate_store::{
-    Command, Condition, DiskLimit, ExpireOptions, Expiry, Items, Limits, OPERATIONS, Recorded,
-    Script, SetForm, Store, TtlForm, take_reply,
+    Address, Command, DiskLimit, Items, Limits, OPERATIONS, OwnedArgs, Payer, Recorded, Script,
+    Setting, Store, take_reply,
 };
 
 const LIMITS: Limits = Limits { max_value_bytes: 64 << 10, max_reply_bytes: 64 << 10 };
@@ -125,45 +125,11 @@ fn commands() -> Vec<Vec<u8>> {
     put_bytes(&mut packed, key);
     put_bytes(&mut packed, other);
     let items = Items::Packed { count: 2, bytes: &packed };
-    let options = ExpireOptions::XX.with(ExpireOptions::GT);
-    let set = |value, condition, expiry, get, form| Command::Set {
-        key,
-        value,
-        condition,
-        expiry,
-        get,
-        form,
-    };
 
-    let mut commands: Vec<Vec<u8>> = [
-        set(b"5", Condition::Always, Expiry::None, false, SetForm::Set),
-        set(b"7", Condition::Equals(b"5"), Expiry::At(1_700_000_001_000), true, SetForm::Set),
-        set(b"1.5", Condition::Absent, Expiry::In(10_000), false, SetForm::PSetEx),
-        Command::Get { key },
-        Command::Strlen { key },
-        Command::GetRange { key, start: -5, end: i64::MAX },
-        Command::MGet { keys: items },
-        Command::Exists { keys: items },
-        Command::Ttl { key, form: TtlForm { absolute: false, milliseconds: false } },
-        Command::Ttl { key, form: TtlForm { absolute: true, milliseconds: true } },
-        Command::Type { key },
-        Command::RandomKey { seed: u64::MAX },
-        Command::Keys { pattern: b"*[^a-c]?\\" },
-        Command::Scan { cursor: 0, count: 10, pattern: b"a*", kinds: 1 },
-        Command::DbSize,
+    let mut commands = operations();
+    let others = [
         Command::Versions { keys: items },
-        Command::GetEx { key, expiry: Expiry::In(5_000) },
-        Command::Expire { key, expiry: Expiry::In(1_000_000), options, seconds: true },
-        Command::Persist { key },
-        Command::IncrBy { key, by: i64::MAX },
-        Command::IncrByFloat { key, by: b"-1.5e10" },
-        Command::Append { key, value: b"tail" },
-        Command::SetRange { key, offset: 60_000, value: b"v" },
-        Command::MSet { pairs: items, only_if_absent: false },
-        Command::Rename { from: key, to: other, only_if_absent: false },
-        Command::GetDel { key: other },
-        Command::DelIfEqual { key, value: b"7" },
-        Command::Publish { channel: key, message: b"7" },
+        Command::LastIds { keys: items },
         Command::WatchPrefix { prefix: key },
         Command::Eval(Script {
             sha: key,
@@ -171,16 +137,14 @@ fn commands() -> Vec<Vec<u8>> {
             user: key,
             is_read_only: false,
             only_loads: false,
-            client: 1,
             key_count: 1,
             arguments: items,
         }),
-        Command::Effects { digest: 1, writes: items, reply: b"\0" },
+        Command::Effects { digest: 1, work: 50_000_000, writes: items, reply: b"\0" },
         Command::ScriptLoad { sha: key, source: other },
-        Command::ScriptExists { shas: items },
-        Command::ScriptFlush,
         Command::Initialize { hash_key: [1, u64::MAX], memory_max: 1 << 20 },
-        Command::SetMemoryMax { bytes: 1 << 10 },
+        Command::Configure(Setting::MemoryMax(1 << 10)),
+        Command::Configure(Setting::TimeLimitMs(10)),
         Command::Select { database: 1 },
         Command::Subscribed { replica: 1, is_reset: true, counts: items },
         Command::DiskLimit(DiskLimit {
@@ -189,23 +153,23 @@ fn commands() -> Vec<Vec<u8>> {
             tolerated: 0,
             is_shared: false,
         }),
-        Command::Del { keys: items },
-        Command::FlushDb,
-        Command::FlushAll,
-    ]
-    .iter()
-    .map(encoded)
-    .collect();
-
-    commands.extend(operations());
-    commands.push(transaction(&commands[..8]));
-    commands.push(transaction(&operations()[..8]));
+    ];
+    commands.extend(others.iter().map(encoded));
+    commands.push(transaction(&commands[..16]));
     commands
 }
 
-/// Every command on collections, each on the key of its kind, behind commands that fill these.
+/// Every command of the table, most on the key of their kind, behind commands that fill these.
 fn operations() -> Vec<Vec<u8>> {
     let fills = [
+        "set a 5",
+        "set a 7 ifeq 5 pxat 1700000001000 get",
+        "getex a px 5000",
+        "expire a 1000 xx gt",
+        "setrange a 60000 v",
+        "keys *[^a-c]?\\",
+        "scan 0 count 10 match a* type string",
+        "memory usage a",
         "hset h 1 1",
         "rpush l 1 1",
         "sadd s 1 2",
@@ -217,16 +181,13 @@ fn operations() -> Vec<Vec<u8>> {
     ];
     let any = OPERATIONS.iter().map(|operation| {
         let key = operation.name.trim_start_matches('b').replace('r', "l");
-        let others = " 1".repeat(operation.arity.unsigned_abs() as usize - 2);
-        format!("{} {}{others}", operation.name, &key[..1])
+        let words = [operation.name, &key[..1]].into_iter().chain(std::iter::repeat("1"));
+        words.take(operation.arity.unsigned_abs() as usize).collect::<Vec<_>>().join(" ")
     });
     let encode = |text: String| {
         let mut words = text.split(' ');
-        let name = words.next();
-        let operation = OPERATIONS.iter().find(|it| Some(it.name) == name).expect("an operation");
-        let mut args = quorate_store::PackedItems::default();
-        words.for_each(|word| args.push(|out| out.extend_from_slice(word.as_bytes())));
-        encoded(&Command::Collection { operation, seed: 1, args: args.items() })
+        let name = words.next().expect("not empty");
+        encoded(&Command::call(name, Items::Args(words.collect::<OwnedArgs>().args())))
     };
     fills.map(String::from).into_iter().chain(any).map(encode).collect()
 }
@@ -257,8 +218,13 @@ pub(crate) fn command_seeds() -> Vec<Vec<u8>> {
 pub(crate) fn store_seeds() -> Vec<Vec<u8>> {
     let mut seeds = vec![Vec::new()];
     for (index, command) in commands().iter().enumerate() {
+        let payer = (index % 3 == 0).then_some(Payer { id: 1, turn: 0 });
+        let mut addressed = BytesMut::new();
+        Address { payer, database: 0 }.encode(&mut addressed);
+        addressed.extend_from_slice(command);
+
         let mut step = vec![if index % 5 == 3 { 2 } else { 15 }];
-        put_piece(&mut step, command);
+        put_piece(&mut step, &addressed);
         step.extend_from_slice(if index % 5 == 3 { &[] } else { &[7] });
         seeds[0].extend_from_slice(&step);
         seeds.push([&step[..], &[0], &step, &[1, 200, 7, 0]].concat());
@@ -275,7 +241,7 @@ pub(crate) fn restore_seeds() -> Vec<Vec<u8>> {
         store.apply(1_700_000_000_000 + index as u64, command, &mut BytesMut::new());
         seeds.push(image(&store).to_vec());
     }
-    let mut invalid = BytesMut::from(&b"QKVIMG01"[..]);
+    let mut invalid = BytesMut::from(&b"QKVIMG06"[..]);
     [5, u64::MAX, 0].into_iter().for_each(|number| put_varint(&mut invalid, number));
     seeds.push(invalid.to_vec());
     seeds

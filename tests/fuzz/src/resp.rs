@@ -95,6 +95,9 @@ impl Backend for Single {
     async fn write(&self, count: usize, commands: Commands) -> Result<Bytes, SubmitError> {
         self.run((count, &commands), |store, command, out| {
             let now = store.time_ms() + 1;
+            // As a leader without an interpreter does: a script that is not resolved is sent again.
+            let resolved = store.resolve((usize::MAX, now), &[command], 8 << 20, &mut ());
+            let command = resolved.first().and_then(Option::as_deref).unwrap_or(command);
             self.publisher.observe(store, |store| store.apply(now, command, out));
         })
     }
@@ -129,6 +132,10 @@ impl Backend for Single {
 
     fn info(&self) -> String {
         "# Replication\r\nrole:master\r\n".to_owned()
+    }
+
+    fn time_limit(&self) -> Duration {
+        Duration::ZERO
     }
 
     fn acknowledged_replicas(&self) -> u32 {

@@ -11,6 +11,7 @@ use quorate_server::node::machine::{Keyspace, KvMachine};
 use quorate_sim::Cluster;
 use quorate_store::{Command, Limits};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::io::DuplexStream;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -23,6 +24,7 @@ pub(crate) struct Parts {
     keyspace: Arc<Keyspace>,
     broker: Arc<Broker>,
     dispatcher: Dispatcher,
+    statistics: Arc<Statistics>,
 }
 
 /// The state machine of a new process, and the other ends of it.
@@ -30,8 +32,15 @@ pub(crate) fn machine() -> (Box<dyn StateMachine>, Parts) {
     let (publisher, dispatcher) = pubsub::new();
     let broker = publisher.broker();
     let runner = Runner::new(&Settings::default(), Arc::clone(&broker), &[crate::SCRIPT_WORKER]);
-    let machine = KvMachine::new(Limits::default()).with_publisher(publisher).with_runner(runner);
-    let parts = Parts { keyspace: machine.keyspace(), broker, dispatcher };
+    // Every script is large, so that log entries and turns end all the time, and commands are sent
+    // again. Simulated time stands still while one runs.
+    let runner = runner.with_clock(|_| Duration::from_millis(15));
+    let statistics = Arc::<Statistics>::default();
+    let machine = KvMachine::new(Limits::default())
+        .with_publisher(publisher)
+        .with_interpreter(runner)
+        .with_shares(Arc::clone(&statistics.shares));
+    let parts = Parts { keyspace: machine.keyspace(), broker, dispatcher, statistics };
     (Box::new(machine), parts)
 }
 
@@ -65,7 +74,7 @@ impl Server {
             process,
             backend,
             settings: Arc::default(),
-            statistics: Arc::default(),
+            statistics: parts.statistics,
             shutdown: watch::Sender::new(false),
             tasks,
             accepted: 0,

@@ -8,16 +8,27 @@ use crate::random::Random;
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_replica::{CheckpointView, Context, StateMachine};
 use quorate_store::{
-    Aborted, Command, Condition, DiskLimit, ExpireOptions, Expiry, FrozenView, Interpreter, Limits,
-    OPERATIONS, PackedItems, Script, SetForm, Store, TtlForm, Workspace,
+    Aborted, Address, Command, DiskLimit, FrozenView, Interpreter, Items, Limits, OPERATIONS,
+    OwnedArgs, PackedItems, Payer, Script, Setting, Store, Workspace,
 };
+use std::cell::Cell;
 use std::io::{self, Read};
+use std::time::Duration;
 
 const KEYS: [&[u8]; 8] = [b"a", b"b", b"c", b"d", b"user:1", b"user:2", b"user:3", b""];
 const VALUES: [&[u8]; 6] = [b"", b"0", b"-7", b"1.5", b"text", b"9223372036854775807"];
 /// Small enough that `APPEND`, `SETRANGE` and `MGET` meet them.
 const LIMITS: Limits = Limits { max_value_bytes: 200, max_reply_bytes: 400 };
 
+/// Commands on strings and keys. `K` is a key, `V` a value, and `N` a number below 800.
+#[rustfmt::skip]
+const STRING_WRITES: [&str; 28] = [
+    "set K V", "set K V", "set K V px N", "set K V nx px N", "set K V xx keepttl get",
+    "set K V ifeq 0", "getex K px N", "getex K persist", "getdel K", "mset K V K V",
+    "msetnx K V K V", "del K K", "incr K", "incrby K V", "incrbyfloat K V", "append K V",
+    "setrange K N V", "pexpire K N", "pexpire K N nx", "pexpire K N gt", "persist K", "rename K K",
+    "renamenx K K", "delifeq K V", "publish K V", "setnx K V", "flushdb", "flushall",
+];
 /// Commands on collections. `h`, `l`, `s`, `z` and `x` are mostly keys of their kinds.
 #[rustfmt::skip]
 const WRITES: [&str; 34] = [
@@ -31,7 +42,9 @@ const WRITES: [&str; 34] = [
     "setbit K 77 1", "bitfield K overflow sat incrby u16 #2 9000 get i5 3",
 ];
 #[rustfmt::skip]
-const READS: [&str; 12] = [
+const READS: [&str; 21] = [
+    "get K", "getrange K 1 -2", "mget K K K", "pttl K", "randomkey", "keys user:*", "dbsize",
+    "scan 0 count 3", "memory usage K",
     "hgetall h", "lrange l 0 -1", "srandmember s 2", "sscan s 0", "zrange z 0 -1 withscores",
     "zrangebylex z [0 +", "xrange x - +", "xinfo stream x full", "xpending x g", "dump x", "dump h",
     "bitcount K",
@@ -42,14 +55,14 @@ pub(crate) struct KeyValueStore;
 
 impl Application for KeyValueStore {
     fn machine(&self) -> Box<dyn StateMachine> {
-        Box::new(Machine(Store::new(LIMITS)))
+        Box::new(Machine(Store::new(LIMITS), Cell::default()))
     }
 }
 
 impl Requests for KeyValueStore {
     fn command(&self, random: u64) -> Vec<u8> {
         let random = &mut Random::new(random);
-        let mut out = draw_database(random);
+        let mut out = draw_address(random);
         if random.chance(100_000) {
             draw_transaction(random, &mut out);
         } else if random.chance(200_000) {
@@ -62,18 +75,20 @@ impl Requests for KeyValueStore {
 
     fn query(&self, random: u64) -> Vec<u8> {
         let random = &mut Random::new(random);
-        let mut out = draw_database(random);
+        let mut out = draw_address(random);
         draw_read(random, &mut out);
         out.into()
     }
 }
 
-/// The beginning of a command, which sometimes selects another database than 0.
-fn draw_database(random: &mut Random) -> BytesMut {
+/// The beginning of a command, which sometimes has a payer or another database than 0. The turn of
+/// that payer is a guess, so the store postpones some commands.
+fn draw_address(random: &mut Random) -> BytesMut {
+    let payer = Payer { id: random.below(64) as u32, turn: random.pick(&[0, 0, 1]) };
+    let payer = random.chance(300_000).then_some(payer);
+    let database = if random.chance(150_000) { random.pick(&[1, 2]) } else { 0 };
     let mut out = BytesMut::new();
-    if random.chance(150_000) {
-        Command::Select { database: random.pick(&[1, 2]) }.encode(&mut out);
-    }
+    Address { payer, database }.encode(&mut out);
     out
 }
 
@@ -86,10 +101,11 @@ fn draw_operation(random: &mut Random, templates: &[&'static str], out: &mut Byt
         args.push(|out| match word {
             "K" => out.put_slice(random.pick(&KEYS)),
             "V" => out.put_slice(random.pick(&VALUES)),
+            "N" => out.put_slice(random.between(1, 800).to_string().as_bytes()),
             _ => out.put_slice(word.as_bytes()),
         });
     }
-    Command::Collection { operation, seed: random.word(), args: args.items() }.encode(out);
+    Command::Call { operation, seed: random.word(), args: args.items() }.encode(out);
 }
 
 /// Draws a script for [`Commands`].
@@ -104,8 +120,8 @@ fn draw_script(random: &mut Random, out: &mut BytesMut) {
         user: b"",
         is_read_only,
         only_loads: false,
-        client: 1,
-        key_count: 0,
+        // The milliseconds that it takes. Some end a log entry, and the turn of their payer.
+        key_count: random.pick(&[0, 0, 0, 0, 1, 25, 50]),
         arguments,
     };
     Command::Eval(script).encode(out);
@@ -130,6 +146,7 @@ impl Interpreter for Commands {
         workspace: &mut Workspace<'_>,
         reply: &mut BytesMut,
     ) -> Result<(), Aborted> {
+        workspace.spend(Duration::from_millis(script.key_count));
         workspace.execute(&Command::Select { database: 0 }, &mut BytesMut::new())?;
         with_versions(|query| workspace.execute(query, reply))?;
         for command in script.arguments.iter().flat_map(Command::decode) {
@@ -140,82 +157,36 @@ impl Interpreter for Commands {
 }
 
 fn draw_write(random: &mut Random, out: &mut BytesMut) {
-    if random.chance(400_000) {
-        return draw_operation(random, &WRITES, out);
+    match random.below(20) {
+        0..8 => return draw_operation(random, &WRITES, out),
+        8..18 => return draw_operation(random, &STRING_WRITES, out),
+        _ => {}
     }
-    let key = random.pick(&KEYS);
-    let value = random.pick(&VALUES);
-    let soon = Expiry::In(random.between(1, 800) as i64);
-    let only_if_absent = random.chance(500_000);
-    let list = draw_keys(random);
-
-    let command = match random.below(24) {
-        0..=6 => Command::Set {
-            key,
-            value,
-            condition: random.pick(&[
-                Condition::Always,
-                Condition::Always,
-                Condition::Absent,
-                Condition::Present,
-                Condition::Equals(b"0"),
-            ]),
-            expiry: random.pick(&[Expiry::None, Expiry::Keep, soon]),
-            get: random.chance(300_000),
-            form: SetForm::Set,
+    let names = draw_keys(random);
+    let limit =
+        DiskLimit { replica: random.below(3) as u16, bytes: 1_000, tolerated: 1, is_shared: true };
+    let commands = [
+        Command::Initialize { hash_key: [random.word(), random.word()], memory_max: 0 },
+        Command::Configure(Setting::MemoryMax(random.pick(&[0, 0, 2_000]))),
+        Command::Configure(Setting::TimeLimitMs(random.pick(&[10, 3_000]))),
+        Command::DiskLimit(limit),
+        Command::Subscribed {
+            replica: 1,
+            is_reset: random.chance(500_000),
+            counts: Items::Args(names.args()),
         },
-        7 => Command::GetEx { key, expiry: random.pick(&[Expiry::None, soon]) },
-        8 => Command::GetDel { key },
-        9 => Command::MSet { pairs: list.items(), only_if_absent },
-        10 => Command::Del { keys: list.items() },
-        11 | 12 => Command::IncrBy { key, by: random.pick(&[1, -1, i64::MAX]) },
-        13 => Command::IncrByFloat { key, by: value },
-        14 => Command::Append { key, value },
-        15 => Command::SetRange { key, offset: random.below(220), value },
-        16 | 17 => {
-            let options = [ExpireOptions::default(), ExpireOptions::NX, ExpireOptions::GT];
-            Command::Expire { key, expiry: soon, options: random.pick(&options), seconds: false }
-        }
-        18 => Command::Persist { key },
-        19 => Command::Rename { from: key, to: random.pick(&KEYS), only_if_absent },
-        20 => Command::DelIfEqual { key, value },
-        21 => Command::Initialize { hash_key: [random.word(), random.word()], memory_max: 0 },
-        22 => Command::SetMemoryMax { bytes: random.pick(&[0, 0, 2_000]) },
-        _ => random.pick(&[
-            Command::FlushAll,
-            Command::FlushDb,
-            Command::DiskLimit(DiskLimit {
-                replica: key.len() as u16,
-                bytes: 1_000,
-                tolerated: 1,
-                is_shared: true,
-            }),
-            Command::Subscribed { replica: 1, is_reset: only_if_absent, counts: list.items() },
-            Command::Publish { channel: key, message: value },
-            Command::WatchPrefix { prefix: key },
-        ]),
-    };
-    command.encode(out);
+        Command::WatchPrefix { prefix: random.pick(&KEYS) },
+    ];
+    random.pick(&commands).encode(out);
 }
 
 fn draw_read(random: &mut Random, out: &mut BytesMut) {
-    if random.chance(400_000) {
+    if random.chance(900_000) {
         return draw_operation(random, &READS, out);
     }
-    let key = random.pick(&KEYS);
-    let list = draw_keys(random);
-    let commands = [
-        Command::Get { key },
-        Command::GetRange { key, start: 1, end: -2 },
-        Command::MGet { keys: list.items() },
-        Command::Versions { keys: list.items() },
-        Command::Ttl { key, form: TtlForm { absolute: false, milliseconds: true } },
-        Command::RandomKey { seed: random.word() },
-        Command::Keys { pattern: b"user:*" },
-        Command::Scan { cursor: 0, count: 3, pattern: b"*", kinds: u8::MAX },
-        Command::DbSize,
-    ];
-    random.pick(&commands).encode(out);
+    let keys = draw_keys(random);
+    let keys = Items::Args(keys.args());
+    random.pick(&[Command::Versions { keys }, Command::LastIds { keys }]).encode(out);
 }
 
 /// Draws a transaction. Half of them require that a key is absent, and so some abort.
@@ -235,18 +206,13 @@ fn draw_transaction(random: &mut Random, out: &mut BytesMut) {
         .encode(out);
 }
 
-/// Draws an even number of keys, so that they also serve as the pairs of `MSET`.
-fn draw_keys(random: &mut Random) -> PackedItems {
-    let mut keys = PackedItems::default();
-    for _ in 0..random.pick(&[2, 4]) {
-        keys.push(|out| out.put_slice(random.pick(&KEYS)));
-    }
-    keys
+fn draw_keys(random: &mut Random) -> OwnedArgs {
+    (0..random.between(1, 4)).map(|_| random.pick(&KEYS)).collect()
 }
 
 /// The calls of the server's `KvMachine`, without its subscribers and its statistics. The simulator
 /// does not depend on the server, since it is compiled again for each mutation.
-struct Machine(Store);
+struct Machine(Store, Cell<Duration>);
 
 impl StateMachine for Machine {
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
@@ -255,14 +221,19 @@ impl StateMachine for Machine {
         with_versions(|command| command.encode(&mut query));
         self.0.query(context.time_ms, &query, &mut versions);
         let start = reply.len();
-        self.0.apply_within(context.reply_bytes_max, context.time_ms, command, reply);
+        let cost = self.0.apply_within(context.reply_bytes_max, context.time_ms, command, reply);
+        self.1.set(cost.work);
 
         // Rule S13.
-        if let Ok(Command::Effects { writes, .. }) = Command::decode(command)
+        if let Ok((_, Command::Effects { writes, .. })) = Command::decode_addressed(command)
             && !writes.is_empty()
         {
             assert!(reply[start..] == versions, "S13: a script saw another state");
         }
+    }
+
+    fn last_work(&self) -> Duration {
+        self.1.take()
     }
 
     fn unresolved(&self) -> Option<fn(&[u8]) -> bool> {

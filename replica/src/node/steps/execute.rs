@@ -11,6 +11,7 @@ use crate::node::parts::Running;
 use crate::node::reads::Read;
 use crate::node::sessions::Moment;
 use crate::node::storage::SnapshotState;
+use crate::options::COMMAND_BYTES_LIMIT;
 use crate::state::digests::Sample;
 use crate::state::replicated_state::is_supported;
 use crate::status::Problem;
@@ -18,6 +19,10 @@ use crate::status::stages::Stage;
 use quorate_consensus::buggify::Point;
 use quorate_consensus::{Slot, Value};
 use std::sync::atomic::Ordering;
+
+/// A resolved batch may be as long as this many of the longest commands. What several commands have
+/// stored, one replacement must be able to return (rule S14 lets every replica take it).
+const RESOLVED_COMMANDS: usize = 4;
 
 impl Running<'_> {
     /// The next work for the state machine. `None` while another task runs, or if there is none.
@@ -99,7 +104,9 @@ impl Running<'_> {
     fn next_resolution(&mut self, value: &mut Value) -> Option<Work> {
         *value = self.parts.batcher.begin_resolution(self.core.has_applied_all())?;
         let slot = self.core.applied_slot().next();
-        Some(Work::Resolve { slot, bytes_max: self.parts.env.shared.quota.command_bytes_max() })
+        let command_bytes = self.parts.env.shared.quota.command_bytes_max();
+        let bytes_max = (RESOLVED_COMMANDS * command_bytes).min(COMMAND_BYTES_LIMIT);
+        Some(Work::Resolve { slot, bytes_max })
     }
 
     /// The barrier of a leader follows all slots that were chosen before its start. If it does not

@@ -3,7 +3,6 @@
 use crate::clients::{Client, address_text};
 use crate::sequel::Sequel;
 use crate::session::{ReplyMode, Session};
-use crate::users::Access;
 use crate::users::permissions::Call;
 use crate::wire::errors::{ErrorText, SYNTAX_ERROR};
 use crate::wire::keyword::is;
@@ -91,7 +90,7 @@ fn retain(clients: &mut Vec<Arc<Client>>, name: &[u8], value: &[u8]) -> Result<(
 /// `CLIENT LIST [TYPE type | ID id …]`. A user that may not close connections sees only its own.
 fn list(session: &mut Session, options: Args<'_>) -> Result<String, ErrorText> {
     let mut clients = session.statistics.clients.all();
-    let kill = Call { command: "client", argument: b"kill", access: Access::Admin };
+    let kill = Call { command: "client", argument: b"kill", categories: super::KILL_CATEGORIES };
     if let Some(user) = session.user()
         && user.permissions.check_call(user.name(), kill).is_err()
     {

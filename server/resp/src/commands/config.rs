@@ -10,9 +10,9 @@ use crate::wire::keyword::is;
 use crate::wire::writer::Writer;
 use quorate_store::{Args, DATABASES, glob, parse_integer};
 
-pub(crate) const UNSUPPORTED: &str = "ERR CONFIG SET supports maxmemory or proto-max-bulk-len by itself, notify-keyspace-events, \
-     slowlog-log-slower-than and slowlog-max-len: the other settings are read from the \
-     configuration when the server starts";
+pub(crate) const UNSUPPORTED: &str = "ERR CONFIG SET supports maxmemory, command-time-limit or \
+     proto-max-bulk-len by itself, notify-keyspace-events, slowlog-log-slower-than and \
+     slowlog-max-len: the other settings are read from the configuration when the server starts";
 
 /// Whether these arguments of `CONFIG` change the cluster's limit on values.
 pub(crate) fn sets_max_bulk_bytes(args: Args<'_>) -> bool {
@@ -85,6 +85,7 @@ fn get(session: &Session, patterns: Args<'_>, backend: &impl Backend, writer: &m
     let known = [
         ("appendfsync", "always".to_owned()),
         ("appendonly", "yes".to_owned()),
+        ("command-time-limit", backend.time_limit().as_millis().to_string()),
         ("databases", DATABASES.to_string()),
         ("maxclients", settings.max_clients.to_string()),
         ("maxmemory", backend.memory().max.to_string()),
@@ -99,7 +100,8 @@ fn get(session: &Session, patterns: Args<'_>, backend: &impl Backend, writer: &m
 
     let is_wanted = |name: &str| patterns.iter().any(|it| glob::matches(it, name.as_bytes(), true));
     let wanted: Vec<_> = known.iter().filter(|(name, _)| is_wanted(name)).collect();
-    let is_replicated = |name: &str| matches!(name, "maxmemory" | "proto-max-bulk-len");
+    let is_replicated =
+        |name: &str| name == "proto-max-bulk-len" || super::arguments::is_of_store(name.as_bytes());
     if !backend.knows_settings() && wanted.iter().any(|(name, _)| is_replicated(name)) {
         return writer.error(
             "LOADING the cluster holds this setting, and this replica has not caught up with a \

@@ -117,11 +117,13 @@ fn process(memory: Memory) -> String {
     let ProcessUsage { user_seconds, system_seconds, resident_bytes, peak_bytes, .. } = usage;
     format!(
         "# Memory\r\nused_memory:{}\r\nused_memory_human:{:.2}M\r\n\
-         used_memory_rss:{resident_bytes}\r\nused_memory_peak:{peak_bytes}\r\nmaxmemory:{}\r\n\
+         used_memory_rss:{resident_bytes}\r\nused_memory_peak:{peak_bytes}\r\n\
+         used_memory_peak_human:{:.2}M\r\nmaxmemory:{}\r\n\
          maxmemory_policy:noeviction\r\nmem_fragmentation_ratio:{:.2}\r\n\r\n\
          # CPU\r\nused_cpu_sys:{system_seconds:.6}\r\nused_cpu_user:{user_seconds:.6}\r\n\r\n",
         memory.used,
         memory.used as f64 / f64::from(1 << 20),
+        peak_bytes as f64 / f64::from(1 << 20),
         memory.max,
         resident_bytes as f64 / memory.used.max(1) as f64,
     )

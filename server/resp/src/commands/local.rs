@@ -15,7 +15,7 @@ use crate::wire::errors::{ErrorText, NOT_AN_INTEGER, SYNTAX_ERROR, wrong_arity};
 use crate::wire::keyword::is;
 use crate::wire::writer::{Protocol, Writer};
 use bytes::BytesMut;
-use quorate_store::{Args, accepts, parse_integer};
+use quorate_store::{Args, accepts, category, parse_integer};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Executes a command and appends its reply. `CLIENT REPLY OFF` and `SKIP` have none.
@@ -259,12 +259,14 @@ fn command_info(spec: &Spec, writer: &mut Writer<'_>) {
     writer.array(10);
     writer.bulk(spec.name.as_bytes());
     writer.int(i64::from(spec.arity));
-    writer.set(spec.flags.len());
-    spec.flags.iter().for_each(|flag| writer.simple(flag));
-    spec.keys.iter().for_each(|position| writer.int(*position));
+    let flags = spec.flags();
+    writer.set(flags.len());
+    flags.iter().for_each(|flag| writer.simple(flag));
+    spec.key_positions().iter().for_each(|position| writer.int(*position));
+    writer.set(category::names(spec.categories).count());
+    category::names(spec.categories).for_each(|name| writer.simple(&format!("@{name}")));
 
-    // ACL categories, tips, key specifications and subcommands.
-    writer.set(0);
+    // Tips, key specifications and subcommands.
     (0..3).for_each(|_| writer.array(0));
 }
 

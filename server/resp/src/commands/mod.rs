@@ -1,5 +1,5 @@
-//! The command table: names, arities and handlers. The commands on collections are declared in
-//! the store ([`OPERATIONS`]).
+//! The command table: names, arities and handlers. The commands on data are declared in the store
+//! ([`OPERATIONS`]); the rows here are those that the front end handles itself.
 
 pub(crate) mod arguments;
 mod client;
@@ -14,11 +14,15 @@ pub(crate) mod transaction;
 
 use crate::pubsub::Kind;
 use crate::scripts;
-use crate::users::permissions::{self, Call};
-use crate::users::{Access, User};
+use crate::users::User;
+use crate::users::permissions::{self, Call, Permissions};
 use crate::wire::errors::{ErrorText, wrong_arity};
 use crate::wire::keyword::is;
-use quorate_store::{Args, Command, Items, Keys, OPERATIONS, Operation, accepts, parse_integer};
+use quorate_store::category::{
+    self, ADMIN, CONNECTION, Categories, DANGEROUS, FAST, PUBSUB, READ, SCRIPTING, SLOW,
+    TRANSACTION, WRITE,
+};
+use quorate_store::{Args, Command, Items, Keys, OPERATIONS, Operation, accepts};
 use std::sync::LazyLock;
 
 /// Turns the arguments of a request, including the name, into a command of the store.
@@ -30,7 +34,7 @@ pub enum Parser {
     /// By this function.
     Function(Parse),
     /// The store parses the arguments.
-    Collection(&'static Operation),
+    Call(&'static Operation),
     /// `EVAL` and its relatives.
     Script(Form),
     /// `SCRIPT LOAD`.
@@ -38,31 +42,29 @@ pub enum Parser {
 }
 
 impl Parser {
-    /// The command for a request of `user` on the connection with the ID `client`. `buffer`
-    /// receives what the request does not contain.
+    /// The command for a request of `user`. `buffer` receives what the request does not contain.
     #[inline]
     pub(crate) fn parse<'a>(
         self,
         args: Args<'a>,
         user: &str,
-        client: u64,
         buffer: &'a mut Vec<u8>,
     ) -> Result<Command<'a>, ErrorText> {
         match self {
             Parser::Function(parse) => parse(args),
-            Parser::Collection(operation) => {
+            Parser::Call(operation) => {
                 // The seed is drawn here: the state machine must be deterministic.
                 let seed = if operation.is_random { quorate::random() } else { 0 };
-                Ok(Command::Collection { operation, seed, args: Items::Args(args.from(1)) })
+                Ok(Command::Call { operation, seed, args: Items::Args(args.from(1)) })
             }
-            Parser::Script(form) => scripts::parse_call(form, args, user, client, buffer),
-            Parser::ScriptLoad => scripts::parse_load(args, client, buffer),
+            Parser::Script(form) => scripts::parse_call(form, args, user, buffer),
+            Parser::ScriptLoad => scripts::parse_load(args, buffer),
         }
     }
 
     /// Whether the front end never waits for the keys of such a request.
     pub(crate) fn is_short(self) -> bool {
-        !matches!(self, Parser::Collection(Operation { timeout: Some(_), .. }))
+        !matches!(self, Parser::Call(Operation { timeout: Some(_), .. }))
     }
 }
 
@@ -155,20 +157,35 @@ pub struct Spec {
     key: u128,
     /// The number of arguments, including the name. Negative: the minimum.
     pub arity: i32,
-    /// What a user needs to call the command.
-    pub access: Access,
-    /// The flags of `COMMAND`.
-    pub flags: &'static [&'static str],
-    /// Positions of the first and the last key (negative: from the end), and the step.
-    pub keys: [i64; 3],
+    /// Its ACL categories.
+    pub categories: Categories,
+    /// Where its keys are. Those of a script follow their number.
+    keys: Keys,
     /// The part of the server that executes the command.
     pub handler: Handler,
 }
 
 /// Whether a rule of a user may name this command, and this subcommand of it.
 pub fn exists(command: &str, subcommand: Option<&str>) -> bool {
-    let is_known = |name| subcommands(command).iter().any(|(known, _)| *known == name);
-    lookup(command.as_bytes()).is_some() && subcommand.is_none_or(is_known)
+    // Common files of users deny these. Any other unknown name is an error, since it may be a
+    // misspelled denial.
+    const ONLY_IN_REDIS: &str = "bgrewriteaof bgsave cluster debug failover function lastsave \
+                                 latency migrate module monitor object psync replconf replicaof \
+                                 save shutdown slaveof swapdb sync";
+
+    // These check their subcommands when they run.
+    let checked_late = match command {
+        "memory" => "usage",
+        "xgroup" => "create createconsumer delconsumer destroy setid",
+        "xinfo" => "consumers groups stream",
+        _ => "",
+    };
+    let has = |names: &str, name| names.split_whitespace().any(|known| known == name);
+    let is_known = |name| {
+        has(checked_late, name) || subcommands(command).iter().any(|(known, _)| *known == name)
+    };
+    has(ONLY_IN_REDIS, command)
+        || lookup(command.as_bytes()).is_some() && subcommand.is_none_or(is_known)
 }
 
 impl Spec {
@@ -181,42 +198,50 @@ impl Spec {
     pub(crate) fn authorize(&self, user: &User, args: Args<'_>) -> Result<(), ErrorText> {
         let permissions = &user.permissions;
         let argument = args.get(1).unwrap_or_default();
-        permissions
-            .check_call(user.name(), Call { command: self.name, argument, access: self.access })?;
+        let call = Call { command: self.name, argument, categories: self.categories };
+        permissions.check_call(user.name(), call)?;
+        if self.categories & PUBSUB != 0 {
+            return self.authorize_channels(permissions, args);
+        }
         if permissions.has_all_keys() {
             return Ok(());
         }
 
-        let has_matches = |pattern: &[u8]| {
-            let end = pattern.iter().position(|byte| b"*?[\\".contains(byte));
-            permissions.has_prefix(&pattern[..end.unwrap_or(pattern.len())])
-        };
         let has_keys = match (self.name, self.handler) {
             ("quorate|watch", _) => permissions.has_prefix(args.at(2)),
             ("quorate", _) => !is(argument, "backup"),
-            ("dbsize", _) => true,
             // Its entries show the keys and values of all users.
             ("slowlog", _) => !is(argument, "get"),
             ("sort" | "sort_ro", _) if args.from(2).iter().any(|it| it.contains(&b'*')) => false,
-            ("publish", _) => permissions.may_be_notified(argument),
-            ("pubsub", _) if is(argument, "numsub") => {
-                args.from(2).iter().all(|channel| permissions.may_be_notified(channel))
+            (_, Handler::Store(Parser::Call(operation))) if !self.has_keys() => {
+                let pattern = operation.pattern_of(&args.from(1).iter().collect::<Vec<_>>());
+                pattern.is_none_or(|pattern| permissions.has_matches(pattern))
             }
-            ("subscribe" | "psubscribe", _) => {
-                (1..args.len()).all(|index| permissions.may_be_notified(args.at(index)))
-            }
-            (_, Handler::Store(Parser::Function(parse))) if !self.has_keys() => match parse(args) {
-                Ok(Command::Keys { pattern } | Command::Scan { pattern, .. }) => {
-                    has_matches(pattern)
-                }
-                _ => !matches!(self.access, Access::Read | Access::Write),
-            },
-            _ => {
-                !self.has_keys()
-                    || self.keys_of(args).into_iter().all(|key| permissions.has_key(key))
-            }
+            _ => self.keys_of(args).into_iter().all(|key| permissions.has_key(key)),
         };
         if has_keys { Ok(()) } else { Err(permissions::NO_KEY.into()) }
+    }
+
+    fn authorize_channels(
+        &self,
+        permissions: &Permissions,
+        args: Args<'_>,
+    ) -> Result<(), ErrorText> {
+        let (kind, channels) = match self.handler {
+            // Transactions and scripts pass here too, whatever their user may do.
+            Handler::Store(_) if self.name == "publish" && sentinel::is_reserved(args.at(1)) => {
+                let text =
+                    "ERR this channel belongs to Sentinel, and only the server publishes there";
+                return Err(text.into());
+            }
+            Handler::Store(_) => (Kind::Channel, args.from(1).first(1)),
+            Handler::Control(Control::Subscribe(kind)) => (kind, args.from(1)),
+            Handler::Local(_) if is(args.at(1), "numsub") || is(args.at(1), "shardnumsub") => {
+                (Kind::Channel, args.from(2))
+            }
+            _ => return Ok(()),
+        };
+        channels.iter().try_for_each(|channel| permissions.check_channel(kind, channel))
     }
 
     /// The position in [`table`] of this command, or of the command of this subcommand.
@@ -228,26 +253,63 @@ impl Spec {
 
     /// Whether the command names its keys.
     pub fn has_keys(&self) -> bool {
-        self.keys != NO_KEY || self.flags.contains(&"movablekeys")
+        !matches!(self.keys, Keys::None | Keys::Any | Keys::Matching | Keys::Scanned)
     }
 
     /// The keys among the arguments of a request.
     pub fn keys_of<'a>(&self, args: Args<'a>) -> Vec<&'a [u8]> {
-        match self.handler {
-            Handler::Store(Parser::Collection(operation)) => {
-                operation.keys_of(&args.from(1).iter().collect::<Vec<_>>())
-            }
-            Handler::Store(Parser::Script(_)) => {
-                let count = parse_integer(args.at(2)).and_then(|it| usize::try_from(it).ok());
-                args.from(3).first(count.unwrap_or(0)).iter().collect()
-            }
-            _ => {
-                let [first, last, step] = self.keys;
-                let last = if last < 0 { args.len() as i64 + last } else { last };
-                let positions = (first..=last).step_by(step.max(1) as usize);
-                positions.filter_map(move |at| args.get(at as usize)).collect()
-            }
+        self.keys.among(self.name, &args.from(1).iter().collect::<Vec<_>>())
+    }
+
+    /// For `COMMAND`: the positions of the first and the last key (negative: from the end), and the
+    /// step. All are 0 without keys, and where the positions depend on the arguments.
+    pub fn key_positions(&self) -> [i64; 3] {
+        match self.keys {
+            Keys::First(count) => [1, count as i64, 1],
+            Keys::Second => [2, 2, 1],
+            Keys::AllBut(count) => [1, -1 - count as i64, 1],
+            Keys::Pairs => [1, -1, 2],
+            _ => [0; 3],
         }
+    }
+
+    /// The flags of `COMMAND`.
+    pub fn flags(&self) -> Vec<&'static str> {
+        let has = |categories| self.categories & categories != 0;
+        let operation = self.operation();
+        let is_local = !matches!(self.handler, Handler::Store(_));
+        let flags = [
+            ("write", has(WRITE)),
+            ("readonly", has(READ) && !is_local),
+            ("denyoom", operation.is_some_and(|operation| operation.adds_data)),
+            ("admin", has(ADMIN)),
+            ("pubsub", has(PUBSUB)),
+            ("noscript", has(ADMIN | SCRIPTING) || (has(PUBSUB) && is_local)),
+            ("blocking", has(category::BLOCKING)),
+            ("loading", is_local),
+            ("stale", is_local),
+            ("fast", has(FAST)),
+            ("movablekeys", self.has_keys() && self.key_positions() == [0; 3]),
+        ];
+        flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag).collect()
+    }
+
+    fn operation(&self) -> Option<&'static Operation> {
+        match self.handler {
+            Handler::Store(Parser::Call(operation)) => Some(operation),
+            _ => None,
+        }
+    }
+}
+
+/// The kind and the name of the channel, if this command publishes a message.
+pub(crate) fn published<'a>(command: &Command<'a>) -> Option<(Kind, &'a [u8])> {
+    match command {
+        Command::Call { operation, args, .. } if operation.has(PUBSUB) => {
+            let kind = if operation.name == "spublish" { Kind::Shard } else { Kind::Channel };
+            Some((kind, args.iter().next()?))
+        }
+        _ => None,
     }
 }
 
@@ -282,7 +344,14 @@ pub fn subcommands(name: &str) -> &'static [(&'static str, i32)] {
         // Without `COMMAND DOCS`, redis-cli uses its own texts for help and completion.
         "command" => &[("count", 2), ("getkeys", -4), ("help", 2), ("info", -2), ("list", -2)],
         "config" => &[("get", -3), ("help", 2), ("resetstat", 2), ("set", -4)],
-        "pubsub" => &[("channels", -2), ("help", 2), ("numpat", 2), ("numsub", -2)],
+        "pubsub" => &[
+            ("channels", -2),
+            ("help", 2),
+            ("numpat", 2),
+            ("numsub", -2),
+            ("shardchannels", -2),
+            ("shardnumsub", -2),
+        ],
         "quorate" => &[
             ("backup", 2),
             ("checkpoint", 2),
@@ -335,7 +404,7 @@ pub fn resolve(args: Args<'_>) -> Result<&'static Spec, ErrorText> {
         _ if known.is_empty() => Ok(spec),
         Some((name, arity)) if accepts(*arity, args.len()) => Ok(match (spec.name, *name) {
             ("client", "kill") => &CLIENT_KILL,
-            ("config", "set") if is(args.at(2), "maxmemory") => &CONFIG_SET,
+            ("config", "set") if arguments::is_of_store(args.at(2)) => &CONFIG_SET,
             ("acl", "cat" | "help" | "whoami") => &ACL_ANY,
             ("quorate", "help" | "probe" | "read" | "slot" | "status") => &QUORATE_ANY,
             ("script", "exists") => &SCRIPT_EXISTS,
@@ -408,26 +477,6 @@ pub fn table() -> &'static [Spec] {
     &TABLE
 }
 
-/// What a command needs, and its flags.
-type Class = (Access, &'static [&'static str]);
-
-const READ: Class = (Access::Read, &["readonly", "fast"]);
-const SLOW_READ: Class = (Access::Read, &["readonly"]);
-const WRITE: Class = (Access::Write, &["write", "denyoom", "fast"]);
-const SLOW_WRITE: Class = (Access::Write, &["write", "denyoom"]);
-const REMOVE: Class = (Access::Write, &["write", "fast"]);
-const LOCAL: Class = (Access::Any, &["loading", "stale", "fast"]);
-const MESSAGE: Class = (Access::PubSub, &["pubsub", "loading", "stale", "fast"]);
-const SUBSCRIPTION: Class = (Access::PubSub, &["pubsub", "noscript", "loading", "stale"]);
-const SCRIPTING: Class = (Access::Scripting, &["noscript"]);
-const ADMIN: Class = (Access::Admin, &["admin", "noscript", "loading", "stale"]);
-
-const NO_KEY: [i64; 3] = [0, 0, 0];
-const ONE_KEY: [i64; 3] = [1, 1, 1];
-const TWO_KEYS: [i64; 3] = [1, 2, 1];
-const ALL_KEYS: [i64; 3] = [1, -1, 1];
-const PAIRS: [i64; 3] = [1, -1, 2];
-
 /// The table key of a name, evaluated at compile time.
 const fn key(name: &str) -> u128 {
     match pack(name.as_bytes()) {
@@ -436,172 +485,107 @@ const fn key(name: &str) -> u128 {
     }
 }
 
-const fn spec(
-    name: &'static str,
-    arity: i32,
-    (access, flags): Class,
-    keys: [i64; 3],
-    handler: Handler,
-) -> Spec {
-    Spec { name, key: key(name), arity, access, flags, keys, handler }
+const fn spec(name: &'static str, arity: i32, categories: Categories, handler: Handler) -> Spec {
+    let categories = category::completed(categories);
+    Spec { name, key: key(name), arity, categories, keys: Keys::None, handler }
 }
 
-const fn store(name: &'static str, arity: i32, class: Class, keys: [i64; 3], parse: Parse) -> Spec {
-    spec(name, arity, class, keys, Handler::Store(Parser::Function(parse)))
+const fn local(name: &'static str, arity: i32, categories: Categories, local: Local) -> Spec {
+    spec(name, arity, categories, Handler::Local(local))
 }
 
-const fn local(name: &'static str, arity: i32, local: Local) -> Spec {
-    spec(name, arity, LOCAL, NO_KEY, Handler::Local(local))
+const fn control(name: &'static str, arity: i32, categories: Categories, control: Control) -> Spec {
+    spec(name, arity, categories, Handler::Control(control))
 }
 
-const fn admin(name: &'static str, arity: i32, local: Local) -> Spec {
-    spec(name, arity, ADMIN, NO_KEY, Handler::Local(local))
+const fn parsed(name: &'static str, arity: i32, categories: Categories, parse: Parse) -> Spec {
+    spec(name, arity, categories, Handler::Store(Parser::Function(parse)))
 }
 
-const fn control(name: &'static str, arity: i32, keys: [i64; 3], control: Control) -> Spec {
-    spec(name, arity, LOCAL, keys, Handler::Control(control))
+const fn script(name: &'static str, form: Form) -> Spec {
+    Spec {
+        keys: Keys::Counted(1),
+        ..spec(name, -3, SCRIPTING, Handler::Store(Parser::Script(form)))
+    }
 }
 
-const fn script(name: &'static str, by_sha: bool, is_read_only: bool) -> Spec {
-    let class = (Access::Scripting, &["noscript", "movablekeys"] as &[_]);
-    spec(name, -3, class, NO_KEY, Handler::Store(Parser::Script(Form { by_sha, is_read_only })))
+fn of_store(operation: &'static Operation) -> Spec {
+    let Operation { name, arity, categories, keys, .. } = *operation;
+    Spec { keys, ..spec(name, arity, categories, Handler::Store(Parser::Call(operation))) }
 }
 
-fn collection(operation: &'static Operation) -> Spec {
-    let keys = match operation.keys {
-        Keys::First(count) => [1, count as i64, 1],
-        Keys::Second => [2, 2, 1],
-        Keys::AllBut(count) => [1, -1 - count as i64, 1],
-        Keys::Counted(_) | Keys::StoredCounted | Keys::Streams | Keys::Sorted => NO_KEY,
-    };
-    let class: Class = match (operation.is_write(), operation.adds_data, keys == NO_KEY) {
-        (false, _, false) => SLOW_READ,
-        (false, _, true) => (Access::Read, &["readonly", "movablekeys"]),
-        (true, false, false) => (Access::Write, &["write"]),
-        (true, false, true) => (Access::Write, &["write", "movablekeys"]),
-        (true, true, false) => SLOW_WRITE,
-        (true, true, true) => (Access::Write, &["write", "denyoom", "movablekeys"]),
-    };
-    spec(
-        operation.name,
-        operation.arity,
-        class,
-        keys,
-        Handler::Store(Parser::Collection(operation)),
-    )
+fn subcommand_of_store(name: &str) -> Spec {
+    of_store(OPERATIONS.iter().find(|it| it.name == name).expect("a row of the store"))
 }
 
-const fn subscription(name: &'static str, arity: i32, control: Control) -> Spec {
-    spec(name, arity, SUBSCRIPTION, NO_KEY, Handler::Control(control))
-}
+/// The categories of the commands that change or export the cluster.
+const OPERATOR: Categories = ADMIN | DANGEROUS;
+const KILL_CATEGORIES: Categories = OPERATOR | SLOW;
 
-static CLIENT_KILL: Spec = admin("client|kill", -3, Local::Client);
-/// `CONFIG SET maxmemory` changes the replicated state.
-static CONFIG_SET: Spec = store("config|set", -4, ADMIN, NO_KEY, arguments::config_set);
+static CLIENT_KILL: Spec = local("client|kill", -3, KILL_CATEGORIES, Local::Client);
+/// `CONFIG SET` of a setting in the replicated state.
+static CONFIG_SET: Spec = parsed("config|set", -4, OPERATOR, arguments::config_set);
 /// The subcommands of `ACL` and `QUORATE` for all users.
-static ACL_ANY: Spec = local("acl", -2, Local::Acl);
-static QUORATE_ANY: Spec = local("quorate", -2, Local::Quorate);
-static QUORATE_WATCH: Spec =
-    spec("quorate|watch", -3, SLOW_READ, NO_KEY, Handler::Control(Control::WatchChanges));
+static ACL_ANY: Spec = local("acl", -2, SLOW, Local::Acl);
+static QUORATE_ANY: Spec = local("quorate", -2, SLOW, Local::Quorate);
+static QUORATE_WATCH: Spec = control("quorate|watch", -3, READ, Control::WatchChanges);
 
 /// The scripts are part of the replicated state.
-static SCRIPT_EXISTS: Spec =
-    store("script|exists", -3, SCRIPTING, NO_KEY, arguments::script_exists);
-static SCRIPT_FLUSH: Spec = store("script|flush", -2, SCRIPTING, NO_KEY, arguments::script_flush);
-static SCRIPT_LOAD: Spec =
-    spec("script|load", 3, SCRIPTING, NO_KEY, Handler::Store(Parser::ScriptLoad));
+static SCRIPT_EXISTS: LazyLock<Spec> = LazyLock::new(|| subcommand_of_store("script|exists"));
+static SCRIPT_FLUSH: LazyLock<Spec> = LazyLock::new(|| subcommand_of_store("script|flush"));
+static SCRIPT_LOAD: Spec = spec("script|load", 3, SCRIPTING, Handler::Store(Parser::ScriptLoad));
 
 static TABLE: LazyLock<Vec<Spec>> = LazyLock::new(|| {
-    let mut table: Vec<Spec> = OPERATIONS.iter().map(collection).collect();
+    let commands = OPERATIONS.iter().filter(|operation| !operation.name.contains('|'));
+    let mut table: Vec<Spec> = commands.map(of_store).collect();
     table.extend(ROWS);
     table.sort_unstable_by_key(|spec| spec.key);
     table
 });
 
+/// A few rows differ from Redis in their categories. `ROLE`, `SENTINEL` and `CLIENT LIST` are not
+/// for operators only, since every client of a Sentinel or of a queue needs them. `WATCH` is also a
+/// read, since it shows when a key changes.
 #[rustfmt::skip]
 static ROWS: &[Spec] = &[
-    admin("acl", -2, Local::Acl),
-    store("append", 3, WRITE, ONE_KEY, arguments::append),
-    local("auth", -2, Local::Auth),
-    local("client", -2, Local::Client),
-    local("cluster", -2, Local::Cluster),
-    local("command", -1, Local::Command),
-    admin("config", -2, Local::Config),
-    store("dbsize", 1, READ, NO_KEY, arguments::dbsize),
-    store("decr", 2, WRITE, ONE_KEY, arguments::decr),
-    store("decrby", 3, WRITE, ONE_KEY, arguments::decrby),
-    store("del", -2, REMOVE, ALL_KEYS, arguments::del),
-    store("delex", -2, REMOVE, ONE_KEY, arguments::delex),
-    store("delifeq", 3, REMOVE, ONE_KEY, arguments::delifeq),
-    control("discard", 1, NO_KEY, Control::Discard),
-    local("echo", 2, Local::Echo),
-    script("eval", false, false),
-    script("eval_ro", false, true),
-    script("evalsha", true, false),
-    script("evalsha_ro", true, true),
-    control("exec", 1, NO_KEY, Control::Exec),
-    store("exists", -2, READ, ALL_KEYS, arguments::exists),
-    store("expire", -3, REMOVE, ONE_KEY, arguments::expire),
-    store("expireat", -3, REMOVE, ONE_KEY, arguments::expireat),
-    store("expiretime", 2, READ, ONE_KEY, arguments::expiretime),
-    store("flushall", -1, REMOVE, NO_KEY, arguments::flush),
-    store("flushdb", -1, REMOVE, NO_KEY, arguments::flushdb),
-    store("get", 2, READ, ONE_KEY, arguments::get),
-    store("getdel", 2, REMOVE, ONE_KEY, arguments::getdel),
-    store("getex", -2, REMOVE, ONE_KEY, arguments::getex),
-    store("getrange", 4, SLOW_READ, ONE_KEY, arguments::getrange),
-    store("getset", 3, WRITE, ONE_KEY, arguments::getset),
-    local("hello", -1, Local::Hello),
-    store("incr", 2, WRITE, ONE_KEY, arguments::incr),
-    store("incrby", 3, WRITE, ONE_KEY, arguments::incrby),
-    store("incrbyfloat", 3, WRITE, ONE_KEY, arguments::incrbyfloat),
-    local("info", -1, Local::Info),
-    store("keys", 2, SLOW_READ, NO_KEY, arguments::keys),
-    store("mget", -2, READ, ALL_KEYS, arguments::mget),
-    store("mset", -3, SLOW_WRITE, PAIRS, arguments::mset),
-    store("msetnx", -3, SLOW_WRITE, PAIRS, arguments::msetnx),
-    control("multi", 1, NO_KEY, Control::Multi),
-    store("persist", 2, REMOVE, ONE_KEY, arguments::persist),
-    store("pexpire", -3, REMOVE, ONE_KEY, arguments::pexpire),
-    store("pexpireat", -3, REMOVE, ONE_KEY, arguments::pexpireat),
-    store("pexpiretime", 2, READ, ONE_KEY, arguments::pexpiretime),
-    local("ping", -1, Local::Ping),
-    store("psetex", 4, SLOW_WRITE, ONE_KEY, arguments::psetex),
-    subscription("psubscribe", -2, Control::Subscribe(Kind::Pattern)),
-    store("pttl", 2, READ, ONE_KEY, arguments::pttl),
-    store("publish", 3, MESSAGE, NO_KEY, arguments::publish),
-    spec("pubsub", -2, SUBSCRIPTION, NO_KEY, Handler::Local(Local::PubSub)),
-    subscription("punsubscribe", -1, Control::Unsubscribe(Kind::Pattern)),
-    control("quit", -1, NO_KEY, Control::Quit),
-    admin("quorate", -2, Local::Quorate),
-    store("randomkey", 1, SLOW_READ, NO_KEY, arguments::randomkey),
-    local("readonly", 1, Local::ReadOnly),
-    local("readwrite", 1, Local::ReadWrite),
-    store("rename", 3, REMOVE, TWO_KEYS, arguments::rename),
-    store("renamenx", 3, REMOVE, TWO_KEYS, arguments::renamenx),
-    control("reset", 1, NO_KEY, Control::Reset),
-    local("role", 1, Local::Role),
-    store("scan", -2, SLOW_READ, NO_KEY, arguments::scan),
-    spec("script", -2, SCRIPTING, NO_KEY, Handler::Local(Local::Script)),
-    store("select", 2, LOCAL, NO_KEY, arguments::select),
-    local("sentinel", -2, Local::Sentinel),
-    store("set", -3, SLOW_WRITE, ONE_KEY, arguments::set),
-    store("setex", 4, SLOW_WRITE, ONE_KEY, arguments::setex),
-    store("setnx", 3, WRITE, ONE_KEY, arguments::setnx),
-    store("setrange", 4, SLOW_WRITE, ONE_KEY, arguments::setrange),
-    admin("slowlog", -2, Local::SlowLog),
-    store("strlen", 2, READ, ONE_KEY, arguments::strlen),
-    subscription("subscribe", -2, Control::Subscribe(Kind::Channel)),
-    store("substr", 4, SLOW_READ, ONE_KEY, arguments::getrange),
-    local("time", 1, Local::Time),
-    store("touch", -2, READ, ALL_KEYS, arguments::exists),
-    store("ttl", 2, READ, ONE_KEY, arguments::ttl),
-    store("type", 2, READ, ONE_KEY, arguments::key_type),
-    store("unlink", -2, REMOVE, ALL_KEYS, arguments::del),
-    subscription("unsubscribe", -1, Control::Unsubscribe(Kind::Channel)),
-    local("unwatch", 1, Local::Unwatch),
-    local("wait", 3, Local::Wait),
-    spec("watch", -2, (Access::Read, LOCAL.1), ALL_KEYS, Handler::Control(Control::Watch)),
+    local("acl", -2, OPERATOR, Local::Acl),
+    local("auth", -2, CONNECTION | FAST, Local::Auth),
+    local("client", -2, CONNECTION, Local::Client),
+    local("cluster", -2, SLOW, Local::Cluster),
+    local("command", -1, CONNECTION, Local::Command),
+    local("config", -2, OPERATOR, Local::Config),
+    control("discard", 1, TRANSACTION | FAST, Control::Discard),
+    local("echo", 2, CONNECTION | FAST, Local::Echo),
+    script("eval", Form { by_sha: false, is_read_only: false }),
+    script("eval_ro", Form { by_sha: false, is_read_only: true }),
+    script("evalsha", Form { by_sha: true, is_read_only: false }),
+    script("evalsha_ro", Form { by_sha: true, is_read_only: true }),
+    control("exec", 1, TRANSACTION, Control::Exec),
+    local("hello", -1, CONNECTION | FAST, Local::Hello),
+    local("info", -1, DANGEROUS, Local::Info),
+    control("multi", 1, TRANSACTION | FAST, Control::Multi),
+    local("ping", -1, CONNECTION | FAST, Local::Ping),
+    control("psubscribe", -2, PUBSUB, Control::Subscribe(Kind::Pattern)),
+    local("pubsub", -2, PUBSUB, Local::PubSub),
+    control("punsubscribe", -1, PUBSUB, Control::Unsubscribe(Kind::Pattern)),
+    control("quit", -1, CONNECTION | FAST, Control::Quit),
+    local("quorate", -2, OPERATOR, Local::Quorate),
+    local("readonly", 1, CONNECTION | FAST, Local::ReadOnly),
+    local("readwrite", 1, CONNECTION | FAST, Local::ReadWrite),
+    control("reset", 1, CONNECTION | FAST, Control::Reset),
+    local("role", 1, FAST, Local::Role),
+    local("script", -2, SCRIPTING, Local::Script),
+    parsed("select", 2, CONNECTION | FAST, arguments::select),
+    local("sentinel", -2, SLOW, Local::Sentinel),
+    local("slowlog", -2, OPERATOR, Local::SlowLog),
+    control("ssubscribe", -2, PUBSUB, Control::Subscribe(Kind::Shard)),
+    control("subscribe", -2, PUBSUB, Control::Subscribe(Kind::Channel)),
+    control("sunsubscribe", -1, PUBSUB, Control::Unsubscribe(Kind::Shard)),
+    local("time", 1, FAST, Local::Time),
+    control("unsubscribe", -1, PUBSUB, Control::Unsubscribe(Kind::Channel)),
+    local("unwatch", 1, TRANSACTION | FAST, Local::Unwatch),
+    local("wait", 3, CONNECTION, Local::Wait),
+    Spec { keys: Keys::AllBut(0), ..control("watch", -2, TRANSACTION | READ | FAST, Control::Watch) },
 ];
 
 /// How a client calls a script.
@@ -616,7 +600,6 @@ pub struct Form {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_store::Span;
 
     #[test]
     fn every_command_is_found_by_its_name_in_any_case() {
@@ -629,16 +612,6 @@ mod tests {
         assert!(lookup(b"get\0").is_none());
         assert!(lookup(b"").is_none());
         assert!(lookup(&[b'x'; 1_000]).is_none());
-    }
-
-    #[test]
-    fn commands_that_add_data_have_the_flag_that_says_so() {
-        for spec in table() {
-            let Handler::Store(Parser::Function(parse)) = spec.handler else { continue };
-            let ones = vec![Span { start: 0, end: 1 }; spec.arity.unsigned_abs() as usize];
-            let command = parse(Args::new(b"1", &ones)).expect(spec.name);
-            assert_eq!(command.adds_data(), spec.flags.contains(&"denyoom"), "{}", spec.name);
-        }
     }
 
     #[test]

@@ -5,16 +5,16 @@
 
 use crate::backend::{Backend, Freshness, SubmitError};
 use crate::batch::{Batch, Slot};
-use crate::pubsub::{Broker, Compacted, Delivery, Kind, Request, Subscriber};
+use crate::pubsub::{Broker, Compacted, Delivery, Kind, Message, Request, Subscriber};
 use crate::sequel::RequestedChanges;
 use crate::session::{Flow, Session, receives_only_messages};
+use crate::users::User;
 use crate::users::permissions::Call;
-use crate::users::{Access, User};
 use crate::wire::keyword::is;
-use crate::wire::owned_args::OwnedArgs;
 use crate::wire::writer::Writer;
 use bytes::{Bytes, BytesMut};
-use quorate_store::{Args, Change, Command, glob, parse_integer};
+use quorate_store::OwnedArgs;
+use quorate_store::{Args, Change, Command, category, glob, parse_integer};
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -27,11 +27,12 @@ const MATCH_STEPS_MAX: u64 = 10_000_000;
 const RETRY_TIME: Duration = Duration::from_secs(4);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// What precedes the name of a command about patterns, and of their messages.
+/// What precedes the name of a command about this kind, and of their messages.
 fn prefix(kind: Kind) -> &'static str {
     match kind {
         Kind::Channel => "",
         Kind::Pattern => "p",
+        Kind::Shard => "s",
     }
 }
 
@@ -50,7 +51,7 @@ pub(crate) fn ping(session: &Session, args: Args<'_>, writer: &mut Writer<'_>) {
 }
 
 impl Session {
-    /// `SUBSCRIBE`, `UNSUBSCRIBE` and their forms for patterns.
+    /// `SUBSCRIBE`, `UNSUBSCRIBE` and their forms for patterns and shard channels.
     pub(crate) fn change_subscriptions(
         &mut self,
         batch: &mut Batch,
@@ -84,10 +85,10 @@ impl Session {
 
     /// `PUBSUB`: requests a read, after which this replica has the reports of the others.
     pub(crate) fn request_counts(&mut self, args: Args<'_>, batch: &mut Batch) -> Flow {
-        Command::DbSize.encode_framed(0, &mut batch.commands);
+        Command::NOTHING.encode_framed(batch.address(0), &mut batch.commands);
         let muted = self.take_muted();
         let slot = Slot::PubSub { protocol: self.protocol, muted, args: OwnedArgs::new(args) };
-        batch.push_command(slot, &Command::DbSize);
+        batch.push_command(slot, &Command::NOTHING);
         Flow::Execute
     }
 
@@ -122,7 +123,7 @@ impl Session {
         }
 
         self.take_muted();
-        command.encode_framed(0, &mut batch.commands);
+        command.encode_framed(batch.address(0), &mut batch.commands);
         let slot = Slot::WatchChanges { protocol, prefix: prefix.to_vec(), after };
         batch.push_command(slot, &command);
         Flow::Execute
@@ -216,10 +217,9 @@ impl Session {
         let messages = subscriber.take_messages().map_err(|_| self.missed_messages())?;
         for delivery in messages {
             match delivery {
-                Delivery::Message { pattern, channel, message, .. } => {
-                    let kind = if pattern.is_some() { Kind::Pattern } else { Kind::Channel };
-                    if subscriber.is_confirmed(kind, pattern.as_ref().unwrap_or(&channel)) {
-                        put_message(pattern.as_deref(), &channel, &message, &mut writer);
+                Delivery::Message { kind, name, message } => {
+                    if subscriber.is_confirmed(kind, &name) {
+                        put_message(kind, &name, &message, &mut writer);
                     }
                 }
                 Delivery::Change(change) => put_change(&change, &mut writer),
@@ -258,57 +258,57 @@ fn put_confirmations(request: &Request, subscriber: &mut Subscriber, writer: &mu
                     continue;
                 };
                 subscriber.confirm(kind, name);
-                confirm(&reply, Some(name), subscriber.count(), writer);
+                confirm(&reply, Some(name), subscriber.count_beside(kind), writer);
             }
         }
         Request::Unsubscribe { kind, ref names, is_all } => {
             let reply = format!("{}unsubscribe", prefix(kind));
             if is_all && subscriber.count_of(kind) == 0 {
-                return confirm(&reply, None, subscriber.count(), writer);
+                return confirm(&reply, None, subscriber.count_beside(kind), writer);
             }
             for name in names {
                 if !is_all || subscriber.is_confirmed(kind, name) {
                     subscriber.end(kind, name);
-                    confirm(&reply, Some(name), subscriber.count(), writer);
+                    confirm(&reply, Some(name), subscriber.count_beside(kind), writer);
                 }
             }
         }
     }
 }
 
-fn put_message(pattern: Option<&[u8]>, channel: &[u8], message: &[u8], writer: &mut Writer<'_>) {
-    match pattern {
-        None => {
-            writer.push(3);
-            writer.bulk(b"message");
-        }
-        Some(pattern) => {
-            writer.push(4);
+/// Appends a message for the subscription to `name`.
+fn put_message(kind: Kind, name: &[u8], message: &Message, writer: &mut Writer<'_>) {
+    writer.push(if kind == Kind::Pattern { 4 } else { 3 });
+    match kind {
+        Kind::Channel => writer.bulk(b"message"),
+        Kind::Shard => writer.bulk(b"smessage"),
+        Kind::Pattern => {
             writer.bulk(b"pmessage");
-            writer.bulk(pattern);
+            writer.bulk(name);
         }
     }
-    writer.bulk(channel);
-    writer.bulk(message);
+    writer.bulk(&message.channel);
+    writer.bulk(&message.text);
 }
 
 /// Whether `user` still has the permissions for these subscriptions.
 fn may_receive(user: &User, subscriber: &Subscriber) -> bool {
     let permissions = &user.permissions;
-    let may_call = |command, argument, access| {
-        permissions.check_call(user.name(), Call { command, argument, access }).is_ok()
+    let may_call = |command, argument, categories| {
+        let call = Call { command, argument, categories: category::completed(categories) };
+        permissions.check_call(user.name(), call).is_ok()
     };
     let may_watch = |prefix: &Bytes| {
-        may_call("quorate", b"watch", Access::Read) && permissions.has_prefix(prefix)
+        may_call("quorate", b"watch", category::READ) && permissions.has_prefix(prefix)
     };
-    [(Kind::Channel, "subscribe"), (Kind::Pattern, "psubscribe")].into_iter().all(
-        |(kind, command)| {
-            let mut names = subscriber.names(kind);
-            (names.len() == 0 || may_call(command, b"", Access::PubSub))
-                && (permissions.has_all_keys()
-                    || names.all(|name| permissions.may_be_notified(name)))
-        },
-    ) && subscriber.prefixes().iter().all(may_watch)
+    let may_subscribe = |(kind, command)| {
+        let mut names = subscriber.names(kind);
+        (names.len() == 0 || may_call(command, b"", category::PUBSUB))
+            && (permissions.has_everything()
+                || names.all(|name| permissions.check_channel(kind, name).is_ok()))
+    };
+    Kind::ALL.into_iter().zip(["subscribe", "psubscribe", "ssubscribe"]).all(may_subscribe)
+        && subscriber.prefixes().iter().all(may_watch)
 }
 
 /// `change`, the revision, the key and its value. Without a value the key was removed; without a
@@ -343,13 +343,15 @@ pub(crate) fn run<B: Backend>(
     writer: &mut Writer<'_>,
 ) {
     let broker = backend.broker();
+    let is_of_shards = is(args.at(1), "shardnumsub") || is(args.at(1), "shardchannels");
+    let kind = if is_of_shards { Kind::Shard } else { Kind::Channel };
     match args.at(1) {
         word if is(word, "numpat") => writer.int(broker.names(Kind::Pattern).len() as i64),
-        word if is(word, "numsub") => {
+        word if is(word, "numsub") || is(word, "shardnumsub") => {
             writer.array(2 * (args.len() - 2));
             for channel in args.from(2).iter() {
                 writer.bulk(channel);
-                writer.int(broker.subscribers(channel) as i64);
+                writer.int(broker.subscribers(kind, channel) as i64);
             }
         }
         word if args.len() > 3 => {
@@ -361,9 +363,11 @@ pub(crate) fn run<B: Backend>(
         _ => {
             let pattern = args.get(2).unwrap_or(b"*");
             let mut steps = MATCH_STEPS_MAX;
-            let mut channels = broker.names(Kind::Channel);
+            let mut channels = broker.names(kind);
             let user = session.user();
-            channels.retain(|name| user.is_some_and(|user| user.permissions.may_be_notified(name)));
+            channels.retain(|name| {
+                user.is_some_and(|user| user.permissions.check_channel(kind, name).is_ok())
+            });
             channels.retain(|name| glob::matches_within(pattern, name, false, &mut steps));
             if steps == 0 {
                 return writer.error("ERR the pattern takes too long: use a shorter one");

@@ -1,9 +1,10 @@
 //! The commands that `MULTI` queues until `EXEC`.
 
-use crate::commands::Local;
+use crate::commands::{Local, published};
+use crate::pubsub::Kind;
 use crate::users::User;
 use crate::wire::errors::ErrorText;
-use crate::wire::owned_args::OwnedArgs;
+use quorate_store::OwnedArgs;
 use quorate_store::{Args, Command, PackedItems};
 use std::sync::Arc;
 
@@ -20,7 +21,7 @@ pub(crate) enum Queued {
     /// The given number of consecutive commands of the store.
     Store(usize),
     /// `PUBLISH` to this channel.
-    Publish(Vec<u8>),
+    Publish(Kind, Vec<u8>),
     /// `SELECT`, which also applies to the connection.
     Select(u8),
     /// A command of the front end. Runs after the store has replied.
@@ -34,7 +35,7 @@ impl Queued {
     pub(crate) fn len(&self) -> usize {
         match self {
             Queued::Store(count) => *count,
-            Queued::Publish(_) | Queued::Select(_) | Queued::Local(..) | Queued::Invalid(_) => 1,
+            Queued::Publish(..) | Queued::Select(_) | Queued::Local(..) | Queued::Invalid(_) => 1,
         }
     }
 }
@@ -91,8 +92,8 @@ impl Transaction {
         self.writes |= command.is_write();
 
         match self.queue.last_mut() {
-            _ if let Command::Publish { channel, .. } = command => {
-                self.queue.push(Queued::Publish(channel.to_vec()));
+            _ if let Some((kind, channel)) = published(command) => {
+                self.queue.push(Queued::Publish(kind, channel.to_vec()));
             }
             _ if let Command::Select { database } = command => {
                 self.queue.push(Queued::Select(*database));

@@ -6,12 +6,13 @@
 use super::Connection;
 use super::calls::{Call, INPUT_BYTES_MAX, Outcome};
 use crate::backend::{Backend, SubmitError};
+use crate::memory::LIMIT_BYTES;
 use crate::pubsub::{Competitors, Waiter};
 use crate::sequel::Blocking;
-use crate::wire::owned_args::OwnedArgs;
 use bytes::{Bytes, BytesMut};
+use quorate_store::OwnedArgs;
 use quorate_store::frame::{put_framed, take_bytes};
-use quorate_store::{Command, Items, OPERATIONS, Operation, Timeout, Token};
+use quorate_store::{Command, Items, Timeout, Token};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,14 +27,9 @@ const COPIES: usize = 4;
 /// The memory of a waiter for each key, without its name.
 const KEY_BYTES: usize = 512;
 
-fn encode(database: u8, operation: &'static Operation, words: &[&[u8]]) -> Bytes {
-    let mut args = OwnedArgs::default();
-    words.iter().for_each(|word| args.push(word));
-    let mut out = BytesMut::new();
-    Command::Collection { operation, seed: 0, args: Items::Args(args.args()) }
-        .encode_framed(database, &mut out);
-    out.freeze()
-}
+/// The most that one waiting command may take: about 100,000 keys.
+const BYTES_MAX: usize = LIMIT_BYTES / 4;
+const TOO_MANY_KEYS: &[u8] = b"ERR a blocking command needs too much memory: name fewer keys";
 
 impl Outcome {
     /// The tokens of the first reply.
@@ -63,11 +59,20 @@ where
         let deadline = Instant::now() + timeout.unwrap_or(TIMEOUT_MAX).min(TIMEOUT_MAX);
 
         let mut words: Vec<&[u8]> = args.args().from(1).iter().collect();
-        let mut keys = operation.keys_of(&words);
+        let mut keys = operation.keys.among(operation.name, &words);
         if operation.adds_data {
             // The second key of a move is its destination.
             keys.truncate(1);
         }
+
+        // The memory is taken before anything is registered.
+        let bytes = COPIES * args.total_bytes() + KEY_BYTES * keys.len();
+        if bytes > BYTES_MAX {
+            return Ok(Outcome::of(Token::Ceiling(TOO_MANY_KEYS)));
+        }
+        self.account.wait_for(self.held_bytes() + bytes).await?;
+        self.account.set(self.held_bytes() + bytes);
+
         let is_stream = operation.timeout == Some(Timeout::Block);
         let competitors = match is_stream {
             true => operation.group_of(&words).map(|name| Competitors::Group(name.into())),
@@ -77,20 +82,26 @@ where
         let waiter = Waiter::new(Arc::clone(self.backend.broker()), database, &keys, competitors);
 
         // `$` stands for the newest entry of a stream now, and not at the last attempt.
-        let mut newest = Vec::new();
-        if is_stream && !operation.is_write() {
-            let first_id = words.len() - keys.len();
-            for (at, key) in (first_id..).zip(&keys).filter(|(at, _)| words[*at] == b"$") {
-                match self.newest_id(key).await? {
-                    Ok(id) => newest.push((at, id)),
-                    Err(failed) => return Ok(failed),
+        let last_ids;
+        let first_id = words.len() - keys.len();
+        if is_stream && !operation.is_write() && words[first_id..].contains(&&b"$"[..]) {
+            let streams: OwnedArgs = keys.iter().collect();
+            let query = self.encode(&Command::LastIds { keys: Items::Args(streams.args()) });
+            last_ids = self.call(Call::Reads, 1, &query).await?;
+            if !matches!(last_ids.tokens().next(), Some(Token::Array(_))) {
+                return Ok(last_ids);
+            }
+            for (word, last_id) in words[first_id..].iter_mut().zip(last_ids.tokens().skip(1)) {
+                if let (b"$", Token::Bulk(id)) = (*word, last_id) {
+                    *word = id;
                 }
             }
         }
-        newest.iter().for_each(|(at, id)| words[*at] = id);
 
-        let command = encode(database, operation, &words);
-        let bytes = COPIES * command.len() + KEY_BYTES * keys.len();
+        let words: OwnedArgs = words.into_iter().collect();
+        let command =
+            self.encode(&Command::Call { operation, seed: 0, args: Items::Args(words.args()) });
+        drop(words);
         let call = if operation.is_write() { Call::Pop } else { Call::Reads };
         loop {
             let outcome = self.call(call, 1, &command).await?;
@@ -107,16 +118,11 @@ where
         }
     }
 
-    /// The ID of the newest entry of a stream, or the failure of the backend.
-    async fn newest_id(&mut self, key: &[u8]) -> io::Result<Result<Vec<u8>, Outcome>> {
-        let range = OPERATIONS.iter().find(|it| it.name == "xrevrange").expect("in the table");
-        let query = encode(self.session.database, range, &[key, b"+", b"-", b"count", b"1"]);
-        let outcome = self.read(1, &query).await?;
-        let id = match outcome.tokens().nth(2) {
-            Some(Token::Bulk(id)) => Some(id.to_vec()),
-            _ => matches!(outcome.tokens().next(), Some(Token::Array(0))).then(|| b"0".to_vec()),
-        };
-        Ok(id.ok_or(outcome))
+    /// A command of the batch, as a frame.
+    fn encode(&self, command: &Command<'_>) -> Bytes {
+        let mut out = BytesMut::new();
+        command.encode_framed(self.batch.address(self.session.database), &mut out);
+        out.freeze()
     }
 
     /// Waits until the next attempt is `due`. Returns the reply instead if the command ends. The

@@ -6,18 +6,16 @@
 
 use super::Connection;
 use crate::backend::{Backend, SubmitError};
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use quorate::Commands;
-use quorate_store::repeatable_from;
+use quorate_store::frame::take_bytes;
+use quorate_store::{Address, Payer, Token};
 use std::io;
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::time::{Instant, sleep, timeout};
 
-/// How long a script is sent again while those of other clients fill the log entries.
-const REPEAT_TIME: Duration = Duration::from_secs(10);
 /// Interval at which a connection that waits for a write looks for the end of its stream.
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// A stream that ends after this much silence was abandoned, and not just closed for writing.
@@ -38,6 +36,40 @@ impl From<Result<Bytes, SubmitError>> for Outcome {
     }
 }
 
+/// The offset of the first of these framed replies whose command was postponed, and the turn that
+/// it names. No command behind it was executed.
+fn first_postponed(replies: &[u8]) -> Option<(usize, u8)> {
+    let mut rest = replies;
+    loop {
+        let offset = replies.len() - rest.len();
+        // Most replies are longer, and need not be decoded.
+        if let mut reply @ [_, _] = take_bytes(&mut rest)?
+            && let Some(Token::Postponed(turn)) = Token::take(&mut reply)
+        {
+            return Some((offset, turn));
+        }
+    }
+}
+
+/// The same commands in this turn.
+fn in_turn(commands: &Bytes, turn: u8) -> Bytes {
+    let first = take_bytes(&mut &commands[..]).map(Address::split);
+    if first.and_then(|(address, _)| address.payer).is_none_or(|payer| payer.turn == turn) {
+        return commands.clone();
+    }
+    let mut commands = BytesMut::from(&commands[..]);
+    Address::set_turn(&mut commands, turn);
+    commands.freeze()
+}
+
+/// What a connection proposes.
+enum Proposal<'a> {
+    /// A large `SET` in a buffer of its own. It has no turn, so it is never postponed.
+    Large(Commands),
+    /// Commands that get the turn which their payer has when they leave.
+    InTurn(&'a Bytes),
+}
+
 /// What the commands of a call are.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Call {
@@ -53,7 +85,8 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send,
     B: Backend,
 {
-    /// Passes `count` commands of the batch to the backend.
+    /// Passes `count` commands of the batch to the backend, when their payer may send them
+    /// (`shares.rs`). The outcome has the replies to the first ones, at least one.
     pub(super) async fn call(
         &mut self,
         call: Call,
@@ -63,30 +96,55 @@ where
         if count == 0 {
             return Ok(Ok(Bytes::new()).into());
         }
-        if call == Call::Reads {
-            return self.read(count, commands).await;
-        }
-        // A large `SET` is alone in its batch, in a buffer of its own: there is no script to
-        // send again.
         if let Some(large) = self.batch.large.take() {
-            return self.write(call, count, large).await;
+            return self.write(call, count, Proposal::Large(large)).await;
         }
 
-        // A script that had no room in its log entry counts as not answered, and is sent again:
-        // queues take any error for a failure of the job.
-        let outcome = self.write(call, count, commands.clone().into()).await?;
-        if repeatable_from(commands, &outcome.replies).is_some() {
-            return Box::pin(self.repeat(count, commands, outcome)).await;
+        let id = self.batch.payer.map_or(0, |payer| payer.id);
+        loop {
+            let mut outcome = if call == Call::Reads {
+                self.session.statistics.shares.wait(id).await;
+                self.read(count, commands).await?
+            } else {
+                self.write(call, count, Proposal::InTurn(commands)).await?
+            };
+
+            // A command that was postponed counts as not answered, and is sent again: queues take
+            // any error for a failure of the job.
+            let Some((offset, turn)) = first_postponed(&outcome.replies) else {
+                return Ok(outcome);
+            };
+            // A read is postponed for the debt of its payer, and only repeats the turn that it had.
+            if call != Call::Reads {
+                self.session.statistics.shares.learn_turn(Payer { id, turn });
+            }
+            if offset > 0 {
+                outcome.replies.truncate(offset);
+                return Ok(outcome);
+            }
         }
-        Ok(outcome)
     }
 
     /// Proposes commands, and waits for their outcome.
     ///
     /// # Errors
     /// If the client has gone meanwhile. Dropping the call then gives the commands up.
-    async fn write(&mut self, call: Call, count: usize, commands: Commands) -> io::Result<Outcome> {
-        let mut written = pin!(self.backend.write(count, commands));
+    async fn write(
+        &mut self,
+        call: Call,
+        count: usize,
+        proposal: Proposal<'_>,
+    ) -> io::Result<Outcome> {
+        let (backend, shares) = (&self.backend, &self.session.statistics.shares);
+        let id = self.batch.payer.map_or(0, |payer| payer.id);
+        let mut written = pin!(async {
+            shares.wait(id).await;
+            let commands = match proposal {
+                Proposal::Large(commands) => commands,
+                Proposal::InTurn(commands) => in_turn(commands, shares.payer(id).turn).into(),
+            };
+            backend.write(count, commands).await
+        });
         // One timer serves many writes: to start one for each would cost every batch a lock.
         let timer = self.watch_timer.get_or_insert_with(|| Box::pin(sleep(WATCH_INTERVAL)));
         if timer.is_elapsed() {
@@ -137,37 +195,9 @@ where
         }
     }
 
-    /// Sends commands again until the first one is executed, and drops the replies of those that
-    /// can follow in another call.
-    ///
-    /// The connections take turns, the oldest first. Otherwise the leader would run all waiting
-    /// scripts for each log entry, and keep only a few.
-    async fn repeat(
-        &mut self,
-        count: usize,
-        commands: &Bytes,
-        mut outcome: Outcome,
-    ) -> io::Result<Outcome> {
-        let is_refused = |outcome: &Outcome| repeatable_from(commands, &outcome.replies) == Some(0);
-        let started = Instant::now();
-        let statistics = Arc::clone(&self.session.statistics);
-        if is_refused(&outcome)
-            && let Ok(_turn) = timeout(REPEAT_TIME, statistics.script_retries.lock()).await
-        {
-            while is_refused(&outcome) && started.elapsed() < REPEAT_TIME {
-                outcome = self.write(Call::Writes, count, commands.clone().into()).await?;
-            }
-        }
-
-        if let Some(length @ 1..) = repeatable_from(commands, &outcome.replies) {
-            outcome.replies.truncate(length);
-        }
-        Ok(outcome)
-    }
-
     /// Answers reads. If there is no memory for the replies, they are repeated when there is. They
     /// are also repeated, once, if they may have overtaken a subscription (`pubsub/position.rs`).
-    pub(super) async fn read(&mut self, count: usize, queries: &Bytes) -> io::Result<Outcome> {
+    async fn read(&mut self, count: usize, queries: &Bytes) -> io::Result<Outcome> {
         let freshness = self.session.freshness;
         let mut starts = Some(self.backend.broker().starts());
         loop {

@@ -77,19 +77,22 @@ pub async fn serve<B: Backend>(
         let accepted = tokio::select! {
             biased;
             () = &mut shutdown => break,
+            // Removes finished tasks from the set, before they could count as taking a place.
+            Some(_) = connections.join_next() => continue,
             accepted = listener.accept() => accepted.map(|(it, peer)| (Incoming::Socket(it), peer)),
             accepted = next_stream(&mut streams) => {
                 accepted.map(|(it, peer)| (Incoming::Stream(it), peer))
             }
-            // Removes finished tasks from the set.
-            Some(_) = connections.join_next() => continue,
         };
         let Ok((stream, peer)) = accepted else {
             sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
         let is_reserved = matches!(&stream, Incoming::Socket(it) if takes_reserved_descriptor(it));
-        if connections.len() >= settings.max_clients || is_reserved {
+        // Without credentials nobody can keep users out. Strangers are displaced only when places
+        // are short, since a crowd of good clients also needs some time for its logins.
+        let is_full = connections.len() >= settings.max_clients || is_reserved;
+        if is_full && !statistics.clients.displace_stranger() {
             statistics.rejected.fetch_add(1, Ordering::Relaxed);
             match (stream, Arc::clone(&rejections).try_acquire_owned()) {
                 (Incoming::Socket(stream), Ok(permit))

@@ -127,6 +127,10 @@ where
         while condition(&self.batch) {
             // A request takes more memory once it is parsed.
             self.account.wait_for_room().await?;
+            // A stranger whose input never runs out does not get to the wait for more.
+            if self.session.login_deadline().is_some_and(|deadline| deadline <= Instant::now()) {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
             let started = Instant::now();
             let sequel = self.fill_batch();
             let unparsed = self.input.len();
@@ -275,12 +279,11 @@ where
 
             let args = parser.args(input);
             batch.arguments += args.len();
-            let work = batch.work;
             let flow = session.accept(args, batch, backend, local::run);
             if !matches!(flow, Flow::Defer) {
                 consumed += length;
                 if let Some(spec) = session.command {
-                    self.tally.add(spec, args, batch.work - work);
+                    self.tally.add(spec, args);
                 }
             }
             match flow {
@@ -304,8 +307,9 @@ where
     /// Executes the batch and writes all replies into the output buffer. Returns what is left of
     /// `sequel`, with what the replies add to it.
     ///
-    /// The backend ends a call when its replies are long, and has not executed the commands behind
-    /// them. These follow in another call, after the client has received the replies so far.
+    /// The backend ends a call when its replies are long or its work is large, and has not executed
+    /// the commands behind them. These follow in another call, after the client has received the
+    /// replies so far.
     async fn execute_batch(&mut self, mut sequel: Sequel) -> io::Result<Sequel> {
         let Batch { count, through_writes, .. } = self.batch;
         let mut commands = self.batch.commands.split().freeze();
@@ -355,7 +359,7 @@ where
                 backend: &self.backend,
                 out: &mut self.output,
             };
-            if let Some(later) = renderer.slot(slot, &mut self.batch.locals) {
+            if let Some(later) = renderer.slot(slot, &mut self.batch.locals).await {
                 sequel = sequel.and(later);
             }
             outcome.replies.advance(outcome.replies.len() - renderer.replies.len());
@@ -405,16 +409,20 @@ where
         if connected > BUFFERED_CONNECTIONS_MAX { 0 } else { BUSY_BUFFER_BYTES }
     }
 
-    /// Sends the replies. Fails if the client accepts no byte within the write timeout.
+    /// Sends the replies. Fails if the client accepts no byte within the write timeout, or if the
+    /// time for its login ends meanwhile.
     async fn write_output(&mut self) -> io::Result<()> {
-        let limit = self.settings.write_timeout;
+        let write_timeout = self.settings.write_timeout;
+        let login_deadline = self.session.login_deadline();
+        let limit =
+            || login_deadline.map_or(write_timeout, |at| write_timeout.min(at - Instant::now()));
         let is_large = self.output.len() > BUSY_BUFFER_BYTES;
         self.session.statistics.output_bytes.fetch_add(self.output.len() as u64, Ordering::Relaxed);
         self.account.hold(self.held_bytes());
         while !self.output.is_empty() {
             let written = tokio::select! {
                 biased;
-                written = timeout(limit, self.stream.write(&self.output)) => written,
+                written = timeout(limit(), self.stream.write(&self.output)) => written,
                 error = self.session.is_disconnected() => return Err(error),
                 error = self.account.is_evicted() => return Err(error),
             };
@@ -428,7 +436,7 @@ where
         }
         self.account.set(self.held_bytes());
         // A TLS stream still has the last records.
-        timeout(limit, self.stream.flush()).await?
+        timeout(limit(), self.stream.flush()).await?
     }
 
     /// Reads more input, or waits for messages. Returns `false` at the end of the stream and at
@@ -459,10 +467,6 @@ where
             () = self.session.has_messages() => return Ok(true),
             () = idle => return Err(io::ErrorKind::TimedOut.into()),
         };
-
-        if login_deadline.is_some_and(|deadline| deadline <= Instant::now()) {
-            return Err(io::ErrorKind::TimedOut.into());
-        }
 
         self.has_more_input = count == free_bytes;
         self.account.set(self.held_bytes());

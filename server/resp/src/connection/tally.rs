@@ -3,8 +3,8 @@
 use crate::commands::Spec;
 use crate::session::Session;
 use crate::slow_log::shorten;
-use crate::wire::owned_args::OwnedArgs;
-use quorate_store::Args;
+use quorate_store::OwnedArgs;
+use quorate_store::{Args, category};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
@@ -13,17 +13,19 @@ use std::time::Instant;
 pub(super) struct Tally {
     /// Commands by their index in the table, each with the number of its requests in a row.
     runs: Vec<(usize, u64)>,
-    /// The request with the most work, shortened, and that work.
+    /// The request that is most likely to have taken the time, shortened, and its weight.
     heaviest: OwnedArgs,
-    work: u64,
+    weight: (bool, usize),
 }
 
 impl Tally {
-    /// Adds a request with its estimated work.
-    pub(super) fn add(&mut self, spec: &Spec, request: Args<'_>, work: u64) {
-        if self.runs.is_empty() || work > self.work {
+    /// Adds a request. A command that Redis calls slow outweighs a fast one, and then the number of
+    /// arguments decides.
+    pub(super) fn add(&mut self, spec: &Spec, request: Args<'_>) {
+        let weight = (spec.categories & category::SLOW != 0, request.len());
+        if self.runs.is_empty() || weight > self.weight {
             shorten(spec.name, request, &mut self.heaviest);
-            self.work = work;
+            self.weight = weight;
         }
         let index = spec.index();
         match self.runs.last_mut() {

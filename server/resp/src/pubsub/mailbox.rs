@@ -1,10 +1,11 @@
 //! The messages that wait for one connection.
 
+use super::Kind;
 use bytes::Bytes;
 use quorate_store::Change;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
 /// Maximum size of one mailbox, as in Redis.
@@ -16,22 +17,68 @@ const MESSAGE_OVERHEAD_BYTES: usize = 128;
 /// Messages up to this size are sent together.
 const TAKEN_BYTES: usize = 64 << 10;
 
+/// The size of all mailboxes of this replica.
+pub(super) type MailboxBytes = Arc<AtomicUsize>;
+
+/// A published message. Its bytes exist once, and count once for as long as any mailbox has it.
+#[derive(Debug)]
+pub(crate) struct Message {
+    pub(crate) channel: Bytes,
+    pub(crate) text: Bytes,
+    /// See `position.rs`.
+    pub(super) position: u64,
+    all_bytes: MailboxBytes,
+}
+
+impl Message {
+    pub(super) fn new(
+        position: u64,
+        channel: &Bytes,
+        text: &Bytes,
+        all_bytes: &MailboxBytes,
+    ) -> Arc<Self> {
+        let all_bytes = Arc::clone(all_bytes);
+        let message = Self { channel: channel.clone(), text: text.clone(), position, all_bytes };
+        message.all_bytes.fetch_add(message.bytes(), Ordering::Relaxed);
+        Arc::new(message)
+    }
+
+    fn bytes(&self) -> usize {
+        self.channel.len() + self.text.len()
+    }
+}
+
+impl Drop for Message {
+    fn drop(&mut self) {
+        self.all_bytes.fetch_sub(self.bytes(), Ordering::Relaxed);
+    }
+}
+
 /// What a connection sends to its client. The connections of a replica share the data.
 #[derive(Debug)]
 pub(crate) enum Delivery {
-    /// A message for one subscription, with the pattern of `PSUBSCRIBE`.
-    Message { pattern: Option<Bytes>, channel: Bytes, message: Bytes, position: u64 },
+    /// A message for the subscription to `name`, a channel or a pattern.
+    Message { kind: Kind, name: Bytes, message: Arc<Message> },
     /// A change below a watched prefix.
     Change(Change),
 }
 
 impl Delivery {
+    /// What it counts for in its own mailbox.
     fn bytes(&self) -> usize {
+        self.own_bytes()
+            + match self {
+                Self::Message { message, .. } => message.bytes(),
+                Self::Change(_) => 0,
+            }
+    }
+
+    /// What it adds to the size of all mailboxes.
+    fn own_bytes(&self) -> usize {
         MESSAGE_OVERHEAD_BYTES
             + match self {
-                Self::Message { pattern, channel, message, .. } => {
-                    pattern.as_ref().map_or(0, Bytes::len) + channel.len() + message.len()
-                }
+                Self::Message { kind: Kind::Pattern, name, .. } => name.len(),
+                Self::Message { .. } => 0,
                 Self::Change(change) => change.bytes(),
             }
     }
@@ -39,7 +86,7 @@ impl Delivery {
     /// The position of a message (`position.rs`).
     fn position(&self) -> Option<u64> {
         match self {
-            Self::Message { position, .. } => Some(*position),
+            Self::Message { message, .. } => Some(message.position),
             Self::Change(_) => None,
         }
     }
@@ -56,6 +103,8 @@ struct Queue {
     /// The size of `deliveries`, and of those that the connection is sending.
     waiting_bytes: usize,
     taken_bytes: usize,
+    /// What those that it is sending add to the size of all mailboxes.
+    taken_own_bytes: usize,
     is_disconnected: bool,
 }
 
@@ -89,7 +138,7 @@ impl Mailbox {
             return false;
         }
 
-        all_bytes.fetch_add(bytes, Ordering::Relaxed);
+        all_bytes.fetch_add(delivery.own_bytes(), Ordering::Relaxed);
         queue.waiting_bytes += bytes;
         queue.deliveries.push_back(delivery);
         drop(queue);
@@ -106,10 +155,11 @@ impl Mailbox {
     pub(super) fn disconnect(&self, all_bytes: &AtomicUsize) {
         let mut queue = self.queue();
         queue.is_disconnected = true;
-        all_bytes.fetch_sub(std::mem::take(&mut queue.waiting_bytes), Ordering::Relaxed);
+        queue.waiting_bytes = 0;
         let deliveries = std::mem::take(&mut queue.deliveries);
         drop(queue);
 
+        all_bytes.fetch_sub(deliveries.iter().map(Delivery::own_bytes).sum(), Ordering::Relaxed);
         drop(deliveries);
         self.has_messages.notify_one();
         self.is_disconnected.notify_one();
@@ -122,14 +172,15 @@ impl Mailbox {
     }
 
     /// Takes the next messages below the position `end`. The connection has sent those that it took
-    /// before.
+    /// before. Its copy of them counts as the memory of clients (`memory.rs`).
     pub(super) fn take(
         &self,
         end: u64,
         all_bytes: &AtomicUsize,
     ) -> Result<Vec<Delivery>, Disconnected> {
         let mut queue = self.queue();
-        all_bytes.fetch_sub(std::mem::take(&mut queue.taken_bytes), Ordering::Relaxed);
+        queue.taken_bytes = 0;
+        all_bytes.fetch_sub(std::mem::take(&mut queue.taken_own_bytes), Ordering::Relaxed);
         if queue.is_disconnected {
             return Err(Disconnected);
         }
@@ -140,6 +191,7 @@ impl Mailbox {
         {
             queue.waiting_bytes -= delivery.bytes();
             queue.taken_bytes += delivery.bytes();
+            queue.taken_own_bytes += delivery.own_bytes();
             taken.push(delivery);
         }
         // The memory of the last messages is free after the next call.
@@ -154,21 +206,38 @@ impl Mailbox {
 mod tests {
     use super::*;
 
-    fn delivery(length: usize) -> Delivery {
-        let message = vec![0; length].into();
-        Delivery::Message { pattern: None, channel: Bytes::new(), message, position: 0 }
+    fn delivery(length: usize, all_bytes: &MailboxBytes) -> Delivery {
+        let message = Message::new(0, &Bytes::new(), &vec![0; length].into(), all_bytes);
+        Delivery::Message { kind: Kind::Channel, name: Bytes::new(), message }
+    }
+
+    #[test]
+    fn a_message_counts_once_for_all_its_subscribers() {
+        let all_bytes = MailboxBytes::default();
+        let message = Message::new(0, &Bytes::new(), &vec![0; 1 << 20].into(), &all_bytes);
+        let mailboxes: Vec<Mailbox> = (0..1_000).map(|_| Mailbox::default()).collect();
+        for mailbox in &mailboxes {
+            let message = Arc::clone(&message);
+            let delivery = Delivery::Message { kind: Kind::Channel, name: Bytes::new(), message };
+            assert!(mailbox.push(delivery, &all_bytes));
+        }
+        assert!(all_bytes.load(Ordering::Relaxed) < 2 << 20);
+
+        drop(message);
+        mailboxes.iter().for_each(|mailbox| mailbox.disconnect(&all_bytes));
+        assert_eq!(all_bytes.load(Ordering::Relaxed), 0);
     }
 
     #[test]
     fn subscriber_that_reads_nothing_is_disconnected_and_its_memory_is_free() {
         let mailbox = Mailbox::default();
-        let all_bytes = AtomicUsize::new(0);
+        let all_bytes = MailboxBytes::default();
         let mut count = 0;
-        mailbox.push(delivery(1 << 20), &all_bytes);
+        mailbox.push(delivery(1 << 20, &all_bytes), &all_bytes);
         assert_eq!(mailbox.take(1, &all_bytes).map(|taken| taken.len()), Ok(1));
         while !mailbox.queue().is_disconnected {
             assert!(all_bytes.load(Ordering::Relaxed) <= MAILBOX_BYTES_MAX);
-            mailbox.push(delivery(1 << 20), &all_bytes);
+            mailbox.push(delivery(1 << 20, &all_bytes), &all_bytes);
             count += 1;
         }
         assert_eq!(count, 31, "the message that the connection is sending counts as well");
@@ -178,16 +247,16 @@ mod tests {
 
     #[test]
     fn slow_subscribers_leave_room_for_others() {
-        let all_bytes = AtomicUsize::new(0);
+        let all_bytes = MailboxBytes::default();
         let slow: Vec<Mailbox> = (0..100).map(|_| Mailbox::default()).collect();
         for _ in 0..40 {
             for mailbox in &slow {
-                mailbox.push(delivery(1 << 20), &all_bytes);
+                mailbox.push(delivery(1 << 20, &all_bytes), &all_bytes);
             }
             assert!(all_bytes.load(Ordering::Relaxed) < MAILBOXES_BYTES_MAX);
         }
         let quick = Mailbox::default();
-        quick.push(delivery(1 << 20), &all_bytes);
+        quick.push(delivery(1 << 20, &all_bytes), &all_bytes);
         assert_eq!(quick.take(1, &all_bytes).map(|taken| taken.len()), Ok(1));
     }
 }

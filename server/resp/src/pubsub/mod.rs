@@ -43,17 +43,17 @@ mod subscriber;
 mod waiters;
 
 pub(crate) use history::Compacted;
-pub(crate) use mailbox::Delivery;
+pub(crate) use mailbox::{Delivery, Message};
 pub(crate) use notifications::Notifications;
 pub use position::POSITION_QUERY;
-pub use registry::Kind;
+pub use quorate_store::SubscriptionKind as Kind;
 pub(crate) use rounds::{Request, Round};
 pub(crate) use subscriber::Subscriber;
 pub(crate) use waiters::{Competitors, Waiter};
 
 use bytes::Bytes;
 use history::History;
-use mailbox::Mailbox;
+use mailbox::{Mailbox, MailboxBytes};
 use quorate_store::{Event, Recorded, Store};
 use registry::Registry;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
@@ -85,7 +85,7 @@ pub struct Broker {
     /// Whether the queue has an [`Item::Gap`].
     has_gap: AtomicBool,
     /// The size of all mailboxes.
-    mailbox_bytes: AtomicUsize,
+    mailbox_bytes: MailboxBytes,
     /// Set while there is a [`Publisher`].
     queue: OnceLock<mpsc::WeakUnboundedSender<Item>>,
 }
@@ -114,12 +114,13 @@ impl Broker {
         self.notifications.store(notifications.0, Ordering::Relaxed);
     }
 
-    /// The most that [`Broker::receivers`] may cost, in the unit of the store's work.
-    pub fn match_work(&self) -> u64 {
-        /// A step takes about four nanoseconds, and most messages need far fewer than they may.
-        const WORK_PER_STEP: u64 = 1;
-        let steps = [&self.match_steps, &self.reports.match_steps];
-        steps.map(|it| it.load(Ordering::Relaxed)).iter().sum::<u64>() * WORK_PER_STEP
+    /// The most steps of pattern matching that [`Broker::receivers`] may take. A step takes about
+    /// four nanoseconds, and most messages need far fewer than they may.
+    pub(crate) fn match_steps(&self) -> u64 {
+        [&self.match_steps, &self.reports.match_steps]
+            .map(|it| it.load(Ordering::Relaxed))
+            .iter()
+            .sum()
     }
 
     /// Disconnects all subscribers and watchers, because they miss events.
@@ -134,14 +135,17 @@ impl Broker {
     pub(crate) fn announce(&self, channel: &'static str, message: String) {
         self.registry().deliver(
             self.position(),
-            &channel.into(),
+            (Kind::Channel, &channel.into()),
             &message.into(),
             &self.mailbox_bytes,
         );
     }
 
     /// The number of deliveries of a message to this channel, at all replicas.
-    pub fn receivers(&self, channel: &[u8]) -> usize {
+    pub fn receivers(&self, kind: Kind, channel: &[u8]) -> usize {
+        if kind == Kind::Shard {
+            return self.subscribers(kind, channel);
+        }
         let has_subscribers = self.records_messages.load(Ordering::Acquire);
         let own = if has_subscribers { self.registry().receivers(channel) } else { 0 };
         own + self.reports.receivers(channel)
@@ -155,9 +159,9 @@ impl Broker {
     }
 
     /// The number of subscribers of a channel at all replicas, without those of patterns.
-    pub fn subscribers(&self, channel: &[u8]) -> usize {
-        let own = self.registry().subscribers(channel);
-        own + self.reports.subscribers(channel)
+    pub fn subscribers(&self, kind: Kind, channel: &[u8]) -> usize {
+        let own = self.registry().count(kind, channel);
+        own + self.reports.subscribers(kind, channel)
     }
 
     /// The number of channels or patterns with subscribers at this replica.
@@ -293,8 +297,8 @@ impl Dispatcher {
             // One command can have many events, and other tasks share this thread.
             tokio::task::coop::consume_budget().await;
             match event {
-                Event::Message { channel, message } => {
-                    registry().deliver(position, &channel, &message, mailbox_bytes);
+                Event::Message { kind, channel, message } => {
+                    registry().deliver(position, (kind, &channel), &message, mailbox_bytes);
                 }
                 Event::Key { name, database, key } => {
                     let selected = self.broker.notifications();

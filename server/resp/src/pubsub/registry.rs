@@ -1,12 +1,13 @@
 //! Who subscribed to what.
 
-use super::mailbox::{Delivery, Mailbox};
+use super::Kind;
+use super::mailbox::{Delivery, Mailbox, MailboxBytes, Message};
 use super::notifications::Notifications;
 use bytes::Bytes;
 use quorate_store::{PackedItems, Subscriptions as Reported, glob};
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 
 /// Maximum size of the names of all subscriptions.
 const NAME_BYTES_MAX: usize = 64 << 20;
@@ -21,15 +22,6 @@ const MATCH_STEPS_MAX: u64 = 500_000;
 const FIRST_ROUND_STEPS: u64 = 64;
 /// The beginning of all channels with notifications about keys.
 const KEY_EVENTS: &[u8] = b"__key";
-
-/// What a subscription names.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
-    /// A channel (`SUBSCRIBE`).
-    Channel,
-    /// A pattern of channels (`PSUBSCRIBE`).
-    Pattern,
-}
 
 #[derive(Debug)]
 struct Subscription {
@@ -49,9 +41,10 @@ type Subscriptions = BTreeMap<u64, Subscription>;
 pub(super) struct Registry {
     channels: BTreeMap<Bytes, Subscriptions>,
     patterns: BTreeMap<Bytes, Subscriptions>,
+    shard_channels: BTreeMap<Bytes, Subscriptions>,
     /// For each [`Kind`], the numbers of subscriptions that are in effect. The others are left out:
     /// a client that has seen a subscriber expects that its next message is delivered.
-    counts: [BTreeMap<Bytes, usize>; 2],
+    counts: [BTreeMap<Bytes, usize>; 3],
     name_bytes: usize,
     /// How often all subscribers were disconnected.
     pub(super) gaps: u64,
@@ -67,9 +60,9 @@ pub(super) struct Registry {
 #[derive(Debug)]
 pub(super) struct Report {
     pub(super) counts: PackedItems,
-    /// If no name is left for another report: the number of changes, and those of channels and of
-    /// patterns.
-    pub(super) completes: Option<(u64, [usize; 2])>,
+    /// If no name is left for another report: the number of changes, and that of the names of
+    /// each kind.
+    pub(super) completes: Option<(u64, [usize; 3])>,
 }
 
 impl Registry {
@@ -78,7 +71,7 @@ impl Registry {
         let mut unreported = self.unreported.take().unwrap_or_default();
         if is_reset {
             let names = |kind| self.counts(kind).keys().map(move |name| (kind, name.clone()));
-            unreported = names(Kind::Channel).chain(names(Kind::Pattern)).collect();
+            unreported = Kind::ALL.into_iter().flat_map(names).collect();
         }
 
         let mut counts = PackedItems::default();
@@ -87,7 +80,7 @@ impl Registry {
             && let Some((kind, name)) = unreported.pop_first()
         {
             let count = self.count(kind, &name);
-            Reported::push_count(&mut counts, &name, kind == Kind::Pattern, count);
+            Reported::push_count(&mut counts, &name, kind, count);
         }
         let name_counts = self.counts.each_ref().map(BTreeMap::len);
         let completes = unreported.is_empty().then_some((self.changes, name_counts));
@@ -110,7 +103,7 @@ impl Registry {
         &self.counts[kind as usize]
     }
 
-    fn count(&self, kind: Kind, name: &[u8]) -> usize {
+    pub(super) fn count(&self, kind: Kind, name: &[u8]) -> usize {
         self.counts(kind).get(name).copied().unwrap_or(0)
     }
 
@@ -118,6 +111,7 @@ impl Registry {
         match kind {
             Kind::Channel => &mut self.channels,
             Kind::Pattern => &mut self.patterns,
+            Kind::Shard => &mut self.shard_channels,
         }
     }
 
@@ -164,7 +158,7 @@ impl Registry {
 
     /// Whether there are subscriptions.
     pub(super) fn has_subscriptions(&self) -> bool {
-        !self.channels.is_empty() || !self.patterns.is_empty()
+        !self.channels.is_empty() || !self.patterns.is_empty() || !self.shard_channels.is_empty()
     }
 
     /// Whether there are subscriptions to notifications about keys.
@@ -176,14 +170,10 @@ impl Registry {
         firsts.iter().flatten().any(|name| name.starts_with(KEY_EVENTS))
     }
 
-    pub(super) fn subscribers(&self, channel: &[u8]) -> usize {
-        self.count(Kind::Channel, channel)
-    }
-
     pub(super) fn receivers(&self, channel: &[u8]) -> usize {
         let mut by_pattern = 0;
         self.match_patterns(channel, b"", |name, _| by_pattern += self.count(Kind::Pattern, name));
-        self.subscribers(channel) + by_pattern
+        self.count(Kind::Channel, channel) + by_pattern
     }
 
     /// The most steps that [`Registry::match_patterns`] takes.
@@ -231,11 +221,17 @@ impl Registry {
     pub(super) fn deliver(
         &self,
         position: u64,
-        channel: &Bytes,
+        (kind, channel): (Kind, &Bytes),
         message: &Bytes,
-        mailbox_bytes: &AtomicUsize,
+        mailbox_bytes: &MailboxBytes,
     ) {
-        self.deliver_to(position, channel, message, b"", mailbox_bytes);
+        if kind != Kind::Shard {
+            return self.deliver_to(position, channel, message, b"", mailbox_bytes);
+        }
+        if let Some(subscriptions) = self.shard_channels.get(channel) {
+            let message = Message::new(position, channel, message, mailbox_bytes);
+            push(subscriptions, (kind, channel), &message, mailbox_bytes);
+        }
     }
 
     /// Delivers the notifications about an event of a key.
@@ -244,7 +240,7 @@ impl Registry {
         position: u64,
         (name, database, key): (&'static str, u8, Bytes),
         selected: Notifications,
-        mailbox_bytes: &AtomicUsize,
+        mailbox_bytes: &MailboxBytes,
     ) {
         let [by_key, by_name] = selected.channels(name);
         if by_key {
@@ -265,34 +261,42 @@ impl Registry {
         channel: &Bytes,
         message: &Bytes,
         prefix: &[u8],
-        mailbox_bytes: &AtomicUsize,
+        mailbox_bytes: &MailboxBytes,
     ) {
-        let push = |subscriptions: &Subscriptions, pattern: Option<&Bytes>| {
-            for subscription in subscriptions.values().filter(|it| it.since <= position) {
-                let pattern = pattern.cloned();
-                let channel = channel.clone();
-                let message = message.clone();
-                let delivery = Delivery::Message { pattern, channel, message, position };
-                subscription.mailbox.push(delivery, mailbox_bytes);
-            }
-        };
-
+        // Most notifications have no subscriber.
+        let shared = LazyCell::new(|| Message::new(position, channel, message, mailbox_bytes));
         if let Some(subscriptions) = self.channels.get(channel) {
-            push(subscriptions, None);
+            push(subscriptions, (Kind::Channel, channel), &shared, mailbox_bytes);
         }
-        let undecided =
-            self.match_patterns(channel, prefix, |pattern, all| push(all, Some(pattern)));
+        let undecided = self.match_patterns(channel, prefix, |pattern, subscriptions| {
+            push(subscriptions, (Kind::Pattern, pattern), &shared, mailbox_bytes);
+        });
         for subscription in undecided.into_iter().flat_map(|(_, all)| all.values()) {
             subscription.mailbox.disconnect(mailbox_bytes);
         }
     }
 
     /// Disconnects all subscribers. A subscription that is not in effect has missed nothing.
-    pub(super) fn disconnect_all(&mut self, mailbox_bytes: &AtomicUsize) {
+    pub(super) fn disconnect_all(&mut self, mailbox_bytes: &MailboxBytes) {
         self.gaps += 1;
-        let names = self.channels.values().chain(self.patterns.values());
+        let names = [&self.channels, &self.patterns, &self.shard_channels]
+            .into_iter()
+            .flat_map(BTreeMap::values);
         for subscription in names.flat_map(BTreeMap::values).filter(|it| it.is_counted) {
             subscription.mailbox.disconnect(mailbox_bytes);
         }
+    }
+}
+
+/// Puts a message into the mailboxes of the subscriptions to `name`.
+fn push(
+    subscriptions: &Subscriptions,
+    (kind, name): (Kind, &Bytes),
+    message: &Arc<Message>,
+    mailbox_bytes: &MailboxBytes,
+) {
+    for subscription in subscriptions.values().filter(|it| it.since <= message.position) {
+        let delivery = Delivery::Message { kind, name: name.clone(), message: Arc::clone(message) };
+        subscription.mailbox.push(delivery, mailbox_bytes);
     }
 }

@@ -67,24 +67,25 @@ impl Reports {
             return;
         }
         self.identity.store(stored.identity(), Ordering::Relaxed);
-        let has_patterns = stored.replicas().any(|replica| stored.name_count(replica, true) > 0);
+        let has_patterns =
+            stored.replicas().any(|replica| stored.name_count(replica, Kind::Pattern) > 0);
         self.match_steps.store(if has_patterns { STEPS_MAX } else { 0 }, Ordering::Relaxed);
         *self.stored() = stored.clone();
         self.wake.notify_one();
     }
 
     /// The subscribers of a channel at the other replicas.
-    pub(super) fn subscribers(&self, channel: &[u8]) -> usize {
+    pub(super) fn subscribers(&self, kind: Kind, channel: &[u8]) -> usize {
         let (stored, own) = self.of_others();
-        stored.subscribers(channel, own)
+        stored.subscribers(kind, channel, own)
     }
 
     /// The deliveries of a message at the other replicas. Patterns count as far as steps are left.
     pub(super) fn receivers(&self, channel: &[u8]) -> usize {
         let (stored, own) = self.of_others();
-        let mut receivers = stored.subscribers(channel, own);
+        let mut receivers = stored.subscribers(Kind::Channel, channel, own);
         let mut steps_left = STEPS_MAX;
-        for (pattern, count) in stored.names(true, own) {
+        for (pattern, count) in stored.names(Kind::Pattern, own) {
             let share = steps_left.min(PATTERN_STEPS + 4 * channel.len() as u64);
             let mut steps = share;
             if glob::matches_within(pattern, channel, false, &mut steps) {
@@ -101,7 +102,7 @@ impl Reports {
     /// The channels or patterns at the other replicas.
     pub(super) fn names(&self, kind: Kind) -> BTreeSet<Bytes> {
         let (stored, own) = self.of_others();
-        let names = stored.names(kind == Kind::Pattern, own);
+        let names = stored.names(kind, own);
         names.map(|(name, _)| Bytes::copy_from_slice(name)).collect()
     }
 }
@@ -143,14 +144,14 @@ impl Broker {
     ) {
         let reports = &self.reports;
         reports.replica.get_or_init(|| replica);
-        let stored_counts = || [false, true].map(|it| reports.stored().name_count(replica, it));
+        let stored_counts = || Kind::ALL.map(|it| reports.stored().name_count(replica, it));
         let mut checks = interval(CHECK_INTERVAL);
         checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         let mut is_reset = true;
         loop {
             let report = self.registry().take_report(is_reset);
-            let is_needed = report.counts.count() > 0 || (is_reset && stored_counts() != [0, 0]);
+            let is_needed = report.counts.count() > 0 || (is_reset && stored_counts() != [0; 3]);
             let has_failed = is_needed && !propose(encode(replica, is_reset, &report.counts)).await;
             // Until its first report, a replica may have numbers of its last run in the log.
             is_reset = has_failed || (is_reset && !is_needed);
@@ -162,7 +163,7 @@ impl Broker {
             let Some((changes, name_counts)) = report.completes else { continue };
             reports.set_reported(changes);
 
-            let has_reports = name_counts != [0, 0] || reports.stored().replicas().next().is_some();
+            let has_reports = name_counts != [0; 3] || reports.stored().replicas().next().is_some();
             tokio::select! {
                 biased;
                 _ = checks.tick(), if has_reports => {}

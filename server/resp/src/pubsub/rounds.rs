@@ -9,8 +9,8 @@
 //! after an error, ioredis and redis-py stay connected and never subscribe again.
 
 use super::mailbox::Mailbox;
-use super::registry::{Kind, Registry};
-use super::{Broker, Item};
+use super::registry::Registry;
+use super::{Broker, Item, Kind};
 use bytes::Bytes;
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{mpsc, oneshot};

@@ -6,8 +6,7 @@
 
 use super::history::Compacted;
 use super::mailbox::{Delivery, Disconnected, Mailbox};
-use super::registry::Kind;
-use super::{Broker, Item, Request, Round};
+use super::{Broker, Item, Kind, Request, Round};
 use bytes::Bytes;
 use quorate_store::Args;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -34,8 +33,8 @@ pub(crate) struct Subscriber {
     number: u64,
     mailbox: Arc<Mailbox>,
     /// For each [`Kind`], the subscriptions, and the number of those that are confirmed.
-    subscriptions: [BTreeMap<Bytes, Subscription>; 2],
-    confirmed: [usize; 2],
+    subscriptions: [BTreeMap<Bytes, Subscription>; 3],
+    confirmed: [usize; 3],
     /// The prefixes below which the connection watches changes.
     prefixes: BTreeSet<Bytes>,
     /// The unconfirmed rounds, the requests of the next one, and the size of both.
@@ -57,7 +56,7 @@ impl Subscriber {
             number,
             mailbox: Arc::default(),
             subscriptions: Default::default(),
-            confirmed: [0; 2],
+            confirmed: [0; 3],
             prefixes: BTreeSet::new(),
             rounds: VecDeque::new(),
             requests: Vec::new(),
@@ -213,6 +212,12 @@ impl Subscriber {
         self.confirmed[kind as usize]
     }
 
+    /// The number that a confirmation of this kind shows. Shard channels are counted apart.
+    pub(crate) fn count_beside(&self, kind: Kind) -> usize {
+        let shards = self.count_of(Kind::Shard);
+        if kind == Kind::Shard { shards } else { self.count() - shards }
+    }
+
     /// The number of confirmed subscriptions.
     pub(crate) fn count(&self) -> usize {
         self.confirmed.iter().sum()
@@ -242,7 +247,7 @@ impl Subscriber {
 impl Drop for Subscriber {
     fn drop(&mut self) {
         self.broker.change(|registry| {
-            for kind in [Kind::Channel, Kind::Pattern] {
+            for kind in Kind::ALL {
                 self.names(kind).for_each(|name| registry.remove(kind, name, self.number));
             }
         });

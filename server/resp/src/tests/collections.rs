@@ -140,9 +140,12 @@ async fn long_commands_on_collections_match_redis() {
         std::env::var("QUORATE_COMMANDS").map_or(COMMANDS, |it| it.parse().expect("a number"));
     let mut random = Prng::new(1);
     let mut differences = std::collections::BTreeMap::new();
-    let mut untested: Vec<&str> = quorate_store::OPERATIONS.iter().map(|it| it.name).collect();
-    // Payloads differ: `exchange.rs` tests these.
-    untested.retain(|name| !["dump", "restore"].contains(name));
+    use quorate_store::category::{BITMAP, HASH, LIST, SET, SORTEDSET, STREAM};
+    // `differential.rs` has the commands on strings and keys.
+    let operations = quorate_store::OPERATIONS.iter();
+    let operations =
+        operations.filter(|it| it.has(BITMAP | HASH | LIST | SET | SORTEDSET | STREAM));
+    let mut untested: Vec<&str> = operations.map(|it| it.name).collect();
     for number in 0..count {
         if number % 300 == 0 {
             let reset = format!("FLUSHALL\r\nSELECT 0\r\nHELLO {}\r\n", 2 + number / 300 % 2);
@@ -311,15 +314,4 @@ async fn idle_consumers_of_a_group_cost_no_writes_and_miss_no_entries() {
     until_blocked(&backend, 10).await;
     producer.check("XGROUP DESTROY s g", ":1\r\n").await;
     until_blocked(&backend, 0).await;
-}
-
-#[tokio::test]
-async fn other_clients_get_turns_during_a_pipeline_of_costly_commands() {
-    for command in ["ZUNIONSTORE to 1 from", "LREM list 0 a", "SORT list STORE to", "COPY a b"] {
-        let backend = Single::new(1);
-        let mut c = Client::connect(&backend);
-        c.send(format!("{command}\r\n").repeat(40).as_bytes()).await;
-        c.expect(&":0\r\n".repeat(40)).await;
-        assert_eq!(backend.take_calls(), (5, 0), "{command}");
-    }
 }

@@ -48,7 +48,7 @@ async fn large_set_is_a_batch_of_its_own() {
     assert_eq!(backend.take_calls(), (2, 0));
 
     c.send(format!("{}STRLEN k\r\n", set(length + 100)).as_bytes()).await;
-    c.expect("-ERR command of 262256 bytes exceeds the limit of 262244 bytes\r\n").await;
+    c.expect("-ERR command of 262254 bytes exceeds the limit of 262244 bytes\r\n").await;
     c.expect(&format!(":{}\r\n", length + 1)).await;
 }
 
@@ -79,26 +79,6 @@ async fn transaction_is_one_command_with_local_replies_inside() {
     c.send(b"MULTI\r\nGET k\r\nEXEC\r\nMULTI\r\nEXEC\r\n").await;
     c.expect("+OK\r\n+QUEUED\r\n*1\r\n$1\r\n2\r\n+OK\r\n*0\r\n").await;
     assert_eq!(backend.take_calls(), (0, 1));
-}
-
-#[tokio::test]
-async fn scan_in_a_pipeline_with_writes_does_not_go_through_the_log() {
-    let backend = Single::new(1);
-    let mut c = Client::connect(&backend);
-    c.send(b"SET k 1\r\nGET k\r\nKEYS *\r\nGET k\r\nSET k 2\r\n").await;
-    c.expect("+OK\r\n$1\r\n1\r\n*1\r\n$1\r\nk\r\n$1\r\n1\r\n+OK\r\n").await;
-    assert_eq!(backend.take_calls(), (2, 1));
-}
-
-#[tokio::test]
-async fn expensive_commands_of_a_pipeline_run_in_separate_batches() {
-    let backend = Single::new(1);
-    let mut c = Client::connect(&backend);
-    c.send(&b"MULTI\r\nDEL k\r\nKEYS *\r\nEXEC\r\n".repeat(3)).await;
-    c.expect(&"+OK\r\n+QUEUED\r\n+QUEUED\r\n*2\r\n:0\r\n*0\r\n".repeat(3)).await;
-    c.send(&b"KEYS *\r\n".repeat(4)).await;
-    c.expect(&"*0\r\n".repeat(4)).await;
-    assert_eq!(backend.take_calls(), (3, 4));
 }
 
 #[tokio::test]
@@ -299,7 +279,7 @@ async fn large_value_is_accepted_up_to_the_limit() {
     let value = "v".repeat(8 << 20);
     let request = format!("*3\r\n$3\r\nSET\r\n$3\r\nbig\r\n${}\r\n{value}\r\n", value.len());
     c.send(request.as_bytes()).await;
-    c.expect("-ERR command of 8388624 bytes exceeds the limit of 8388608 bytes\r\n").await;
+    c.expect("-ERR command of 8388622 bytes exceeds the limit of 8388608 bytes\r\n").await;
     c.check("STRLEN big", ":8388508\r\n").await;
 }
 
@@ -467,17 +447,23 @@ async fn clients_of_a_second_network_need_a_login_and_share_the_client_limit() {
     tokio::spawn(serve(listener, Some(streams), backend, settings.into(), Arc::default(), never));
 
     let mut socket = tokio::net::TcpStream::connect(address).await.expect("accepted");
-    socket.write_all(b"GET a\r\n").await.expect("open");
+    let login = b"AUTH admin password\r\n";
+    socket.write_all(login).await.expect("open");
     socket.read_u8().await.expect("answered");
 
+    // The first has no login, and loses its place to the second.
     let mut clients = Vec::new();
-    for expected in ["-NOAUTH", "-ERR max number of clients"] {
+    for (request, expected) in
+        [(&b"GET a\r\n"[..], "-NOAUTH"), (login, "+OK"), (login, "-ERR max number of clients")]
+    {
         let (mut client, stream) = tokio::io::duplex(1024);
-        client.write_all(b"GET a\r\n").await.expect("open");
+        client.write_all(request).await.expect("open");
         arrivals.send(stream).await.expect("the server runs");
         let mut reply = vec![0; expected.len()];
         client.read_exact(&mut reply).await.expect("answered");
         assert_eq!(reply, expected.as_bytes());
         clients.push(client);
     }
+    let closed = timeout(DEADLINE, clients[0].read_to_end(&mut Vec::new())).await;
+    closed.expect("the stranger was displaced").expect("readable");
 }

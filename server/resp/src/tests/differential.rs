@@ -402,3 +402,28 @@ pub(super) async fn connect(theirs: SocketAddr, ours: SocketAddr) -> (TcpStream,
     let connect = |address| async move { TcpStream::connect(address).await.expect("accepts") };
     (connect(theirs).await, connect(ours).await)
 }
+
+#[tokio::test]
+async fn the_commands_of_the_store_have_the_arities_and_categories_of_redis() {
+    let Some((_redis, address)) = Redis::start().await else {
+        println!("skipped: redis-server is not installed");
+        return;
+    };
+    let mut redis = TcpStream::connect(address).await.expect("accepts");
+    // Redis 7.0 lacks the first two, and has categories only for the subcommands of the others.
+    let others = ["delex", "delifeq", "memory", "xgroup", "xinfo"];
+    for operation in quorate_store::OPERATIONS.iter().filter(|it| !others.contains(&it.name)) {
+        let reply =
+            ask(&mut redis, format!("COMMAND INFO {}\r\n", operation.name).as_bytes()).await;
+        let reply = String::from_utf8(reply).expect("text");
+        let arity = reply.lines().find_map(|line| line.strip_prefix(':')?.parse().ok());
+        let categories = reply.lines().filter_map(|line| line.strip_prefix("+@"));
+        let categories = categories.filter_map(quorate_store::category::named).sum::<u32>();
+        assert_eq!(
+            (arity, categories),
+            (Some(operation.arity), operation.categories),
+            "{operation:?}"
+        );
+        assert_eq!(reply.contains("+denyoom"), operation.adds_data, "{operation:?}");
+    }
+}

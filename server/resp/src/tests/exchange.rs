@@ -86,8 +86,8 @@ async fn files_and_payloads_pass_between_redis_and_the_store() {
     let expected = contents(&mut theirs).await;
     let path = directory.path().join("dump.rdb");
     let file = std::fs::read(&path).expect("saved");
-    let import = |file: &[u8]| rdb::import(file, Limits::default(), [1, 2]);
-    *backend.store() = import(&file).expect("a valid file");
+    let import = |file: &[u8]| rdb::import(file, (Limits::default(), u64::MAX), [1, 2]);
+    *backend.store() = import(&file).expect("a valid file").store;
     assert!(contents(&mut ours).await == expected, "after the import");
 
     for at in (0..file.len()).step_by(file.len() / 40) {

@@ -9,6 +9,7 @@ mod exchange;
 mod operators;
 mod random_scripts;
 mod scripts;
+mod shares;
 mod subscriptions;
 mod users;
 
@@ -162,7 +163,7 @@ impl Backend for Single {
         self.run(count, &commands, |store, now, command, out| {
             let mut runner = self.0.runner.lock().expect("not poisoned");
             let effects =
-                runner.resolve(store, (usize::MAX, now), &[command], 8 << 20).pop().flatten();
+                store.resolve((usize::MAX, now), &[command], 8 << 20, &mut *runner).pop().flatten();
             let command = effects.as_deref().unwrap_or(command);
             self.0.publisher.observe(store, |store| store.apply(now, command, out));
         })
@@ -217,6 +218,10 @@ impl Backend for Single {
 
     fn info(&self) -> String {
         "# Replication\r\nrole:master\r\n".to_owned()
+    }
+
+    fn time_limit(&self) -> Duration {
+        self.store().time_limit()
     }
 
     fn acknowledged_replicas(&self) -> u32 {

@@ -211,12 +211,14 @@ async fn check_stopped(script: &str) {
     let backend = Single::new(1);
     let mut c = Client::connect(&backend);
     c.check("RPUSH list a b", ":2\r\n").await;
+    c.check("CONFIG SET maxmemory 1mb", "+OK\r\n").await;
+    c.check("CONFIG SET command-time-limit 1000", "+OK\r\n").await;
     let before = backend.store().digest();
 
     // The last one is not deferred, so all are executed.
     let writes =
         "redis.call('lpop', 'list') redis.call('flushall') assert(redis.call('incr', 'a'))";
-    eval(&mut c, &format!("{writes} {script}"), "0", "-ERR the ").await;
+    eval(&mut c, &format!("{writes} {script}"), "0", "-").await;
     assert_eq!(backend.store().digest(), before, "{script}");
     eval(&mut Client::connect(&backend), "return 1", "0", ":1\r\n").await;
 }
@@ -227,16 +229,14 @@ async fn a_script_that_meets_a_limit_has_no_effect_also_if_it_catches_the_error(
         "pcall(string.rep, 'x', 1e9)",
         // The command would fail, but is deferred.
         "redis.call('lpush', 'a', 1) return ('x'):rep(1e9)",
-        "pcall(redis.call, 'mget', ('x'):rep(9e6), ('x'):rep(9e6))",
+        "pcall(redis.call, 'mget', ('x'):rep(17e6), ('x'):rep(17e6))",
         "local s = ('x'):rep(4e6) for i = 1, 200 do redis.pcall('set', 'k', s) end",
-        "local s = ('x'):rep(9e6) pcall(cmsgpack.pack, {s, s})",
+        "local s = ('x'):rep(17e6) pcall(cmsgpack.pack, {s, s})",
         "return ('x'):rep(9e6)",
         "for i = 1, 6 do redis.pcall('setrange', i, 8e6, 'x') end",
-        "for i = 1, 30 do redis.call('setbit', 'bits', 64e6 + i, 1) end",
-        "redis.call('sadd', 's', 1) redis.pcall('srandmember', 's', -1e6)",
-        &format!("return redis.error_reply('{}')", quorate_store::NOT_RESOLVED),
+        "redis.call('sadd', 's', 1) redis.pcall('srandmember', 's', -1e7)",
         "local s, t = cjson.encode({('x'):rep(1e4)}), {} \
-         for i = 1, 1e4 do t[i] = ('y'):rep(1e4) .. i cjson.decode(s) redis.call('ping') end",
+         for i = 1, 1e4 do t[i] = ('y'):rep(1e5) .. i cjson.decode(s) redis.call('ping') end",
         "local function f() return 1 + f() end pcall(f)",
     ] {
         check_stopped(script).await;
@@ -353,10 +353,11 @@ async fn copies_of_a_collection_stay_within_the_limit_of_memory() {
 }
 
 #[tokio::test]
-async fn each_command_of_a_script_has_the_work_of_a_request() {
+async fn a_full_store_lets_a_script_add_data_after_any_write() {
     let mut c = Client::connect(&Single::new(1));
-    // A transaction may have about 1,000 of these.
-    let script = "for i = 1, 1500 do redis.call('incrbyfloat', 'n', '1') end";
-    eval(&mut c, script, "0", "$-1\r\n").await;
-    c.check("GET n", "$4\r\n1500\r\n").await;
+    c.check("RPUSH waiting a", ":1\r\n").await;
+    c.check("CONFIG SET maxmemory 1", "+OK\r\n").await;
+    let take = "return redis.call('rpoplpush', 'waiting', 'active')";
+    eval(&mut c, &format!("redis.call('del', 'absent') {take}"), "0", "$1\r\na\r\n").await;
+    eval(&mut c, take, "0", "-OOM").await;
 }

@@ -466,3 +466,28 @@ async fn missing_changes_are_an_error() {
     backend.0.publisher.skip();
     assert_eq!(c.read_to_end().await, b"", "no reply without a request");
 }
+
+#[tokio::test]
+async fn shard_channels_have_names_of_their_own() {
+    let backend = Single::new(1);
+    let [mut sharded, mut plain, mut c] = [(); 3].map(|()| Client::connect(&backend));
+    sharded.send(b"SSUBSCRIBE a\r\n").await;
+    sharded.expect("*3\r\n$10\r\nssubscribe\r\n$1\r\na\r\n:1\r\n").await;
+    plain.send(b"PSUBSCRIBE *\r\n").await;
+    plain.expect("*3\r\n$10\r\npsubscribe\r\n$1\r\n*\r\n:1\r\n").await;
+
+    c.check("PUBSUB SHARDCHANNELS", "*1\r\n$1\r\na\r\n").await;
+    c.check("PUBSUB SHARDNUMSUB a", "*2\r\n$1\r\na\r\n:1\r\n").await;
+    c.check("PUBSUB CHANNELS", "*0\r\n").await;
+    for command in ["PUBLISH a 1", "SPUBLISH a 2", "PUBLISH a 3"] {
+        c.check(command, ":1\r\n").await;
+    }
+    sharded.expect("*3\r\n$8\r\nsmessage\r\n$1\r\na\r\n$1\r\n2\r\n").await;
+    for text in [1, 3] {
+        plain
+            .expect(&format!("*4\r\n$8\r\npmessage\r\n$1\r\n*\r\n$1\r\na\r\n$1\r\n{text}\r\n"))
+            .await;
+    }
+    sharded.send(b"SUNSUBSCRIBE\r\n").await;
+    sharded.expect("*3\r\n$12\r\nsunsubscribe\r\n$1\r\na\r\n:0\r\n").await;
+}

@@ -131,7 +131,7 @@ async fn changes_apply_to_open_connections_and_are_saved() {
     app.check("GET a", "$-1\r\n").await;
     let text = "-NOPERM User app has no permissions to run the 'set' command\r\n";
     app.check("SET a 1", text).await;
-    ops.check("ACL SETUSER new on >word &app:* +@read", NO_PATTERNS).await;
+    ops.check("ACL SETUSER new on >word %R~app:* +@read", NO_PATTERNS).await;
     ops.check("ACL SETUSER new on >word +@read", "+OK\r\n").await;
     ops.check("ACL SETUSER app >other <secret", "+OK\r\n").await;
     only(&mut app, "GET a", REQUIRED).await;
@@ -151,14 +151,15 @@ async fn changes_apply_to_open_connections_and_are_saved() {
     only(&mut app, "AUTH new word", "+OK\r\n").await;
 
     // A file with an error changes nothing.
-    std::fs::write(server.directory.path().join("users"), "user app on &news").expect("writable");
+    std::fs::write(server.directory.path().join("users"), "user app on secret").expect("writable");
     let path = server.directory.path().join("users");
-    let place = format!("-ERR {}:1: '&news': ", path.display());
-    ops.check("ACL LOAD", &format!("{place}the only pattern of channels is &*\r\n")).await;
+    let place = format!("-ERR {}:1: rule 2: ", path.display());
+    ops.check("ACL LOAD", &format!("{place}not a rule\r\n")).await;
     ops.check("ACL WHOAMI", "$3\r\nops\r\n").await;
 }
 
-const NO_PATTERNS: &str = "-ERR error in the rule '&…': the only pattern of channels is &*\r\n";
+const NO_PATTERNS: &str =
+    "-ERR error in the rule '%…': a pattern of keys is for reads and writes: use ~PATTERN\r\n";
 
 #[tokio::test]
 async fn long_request_before_the_login_closes_the_connection() {
@@ -234,4 +235,49 @@ async fn long_replies_leave_no_effect_out_of_a_transaction() {
     let replies = ops.read_to_end().await;
     assert!(replies.ends_with(b"\r\n+OK\r\n+OK\r\n") && replies.len() < 18 << 20);
     only(&mut server.connect(), "AUTH app secret", WRONG).await;
+}
+
+#[tokio::test]
+async fn the_categories_and_channel_patterns_of_redis_are_accepted() {
+    let rules = "~* &news:* +@connection +@transaction +@list +@pubsub -@blocking -@dangerous \
+                 -@geo +xgroup|create -debug -shutdown";
+    let mut c = Server::new(&format!("user app on >secret {rules}")).connect();
+    only(&mut c, "AUTH app secret", "+OK\r\n").await;
+    c.check("RPUSH l 1", ":1\r\n").await;
+    c.check("WATCH l", "+OK\r\n").await;
+    c.check("PUBLISH news:a 1", ":0\r\n").await;
+    for (command, name) in [("BLPOP l 1", "blpop"), ("SORT l", "sort"), ("GET l", "get")] {
+        let text = format!("-NOPERM User app has no permissions to run the '{name}' command\r\n");
+        c.check(command, &text).await;
+    }
+    let text = "-NOPERM this user has no permissions to access one of the channels used as \
+                arguments\r\n";
+    for command in
+        ["PUBLISH other 1", "SPUBLISH other 1", "SUBSCRIBE news:a other", "PSUBSCRIBE news:a*"]
+    {
+        c.check(command, text).await;
+    }
+    only(&mut c, "PSUBSCRIBE news:*", "*3\r\n$10\r\npsubscribe\r\n").await;
+}
+
+#[tokio::test]
+async fn no_change_of_the_users_opens_an_exposed_port() {
+    let mut server = Server::new("user ops on >word ~* +@all\nuser default on nopass");
+    let path = server.directory.path().join("users");
+    let open = || Users::open(&path, crate::commands::exists).expect("valid rules").exposed();
+    server.settings.users = Arc::new(open().expect("the user without a password may do nothing"));
+    let mut c = server.connect();
+    only(&mut c, "AUTH ops word", "+OK\r\n").await;
+
+    std::fs::write(&path, "user ops on >word ~* +@all\nuser any on nopass ~* +get")
+        .expect("writable");
+    assert!(open().is_err());
+    for command in ["ACL SETUSER default ~* +@read", "ACL SETUSER ops nopass", "ACL LOAD"] {
+        c.send(format!("{command}\r\n").as_bytes()).await;
+        let mut line = Vec::new();
+        while !line.ends_with(b"\r\n") {
+            c.stream.read_buf(&mut line).await.expect("open");
+        }
+        assert!(String::from_utf8_lossy(&line).contains("open to its network"), "{command}");
+    }
 }

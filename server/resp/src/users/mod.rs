@@ -4,7 +4,7 @@
 //! Redis, every replica has users of its own: distribute the file, or send a change to each
 //! replica. `quorate status` reports replicas whose users differ.
 //!
-//! A rule that is not supported, such as a pattern of channels, is an error: ignoring it would
+//! A rule that is not supported, such as a selector, is an error: ignoring it would
 //! grant more than intended.
 //!
 //! # Why users are not replicated
@@ -15,13 +15,12 @@
 
 pub(crate) mod permissions;
 
-pub use permissions::Access;
-
 use crate::files;
 use crate::hex;
+use crate::shares::payer_id;
 use crate::wire::writer::Writer;
-use permissions::Permissions;
-use quorate_store::Args;
+use permissions::{Patterns, Permissions};
+use quorate_store::{Args, category};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -42,6 +41,8 @@ pub type CommandExists = fn(&str, Option<&str>) -> bool;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
     name: String,
+    /// Its number as a payer (`shares.rs`).
+    payer_id: u32,
     is_enabled: bool,
     needs_no_password: bool,
     passwords: Vec<PasswordHash>,
@@ -50,7 +51,7 @@ pub struct User {
 
 impl User {
     fn new(name: &str) -> Self {
-        Self { name: name.to_owned(), ..Self::default() }
+        Self { name: name.to_owned(), payer_id: payer_id(name.as_bytes()), ..Self::default() }
     }
 
     /// A user with all permissions and without a password.
@@ -82,10 +83,12 @@ impl User {
                 self.passwords.clear();
             }
             "reset" => *self = Self::new(&self.name),
-            "allkeys" => self.permissions.add_keys(Some("*")),
-            "resetkeys" => self.permissions.add_keys(None),
-            "allchannels" | "&*" => self.permissions.has_channels = true,
-            "resetchannels" => self.permissions.has_channels = false,
+            "allkeys" => self.permissions.keys.add("*"),
+            "resetkeys" => self.permissions.keys = Patterns::default(),
+            "allchannels" => self.permissions.channels.add("*"),
+            "resetchannels" => self.permissions.channels = Patterns::default(),
+            // `ACL SAVE` of Redis 7 writes it. Payloads are always checked.
+            "sanitize-payload" => {}
             "allcommands" => self.apply("+@all", exists)?,
             "nocommands" => self.apply("-@all", exists)?,
             _ => self.apply_operator(rule, exists)?,
@@ -98,15 +101,18 @@ impl User {
         let hash = match operator {
             ">" | "<" => Sha256::digest(text).into(),
             "#" | "!" => hex::decode(text.as_bytes()).ok_or("a hash has 64 hexadecimal digits")?,
-            "~" if text.is_empty() || text.contains(char::is_whitespace) => {
+            "~" | "&" if text.is_empty() || text.contains(char::is_whitespace) => {
                 return Err("a pattern cannot be empty or contain spaces".into());
             }
             "~" => {
-                self.permissions.add_keys(Some(text));
+                self.permissions.keys.add(text);
+                return Ok(());
+            }
+            "&" => {
+                self.permissions.channels.add(text);
                 return Ok(());
             }
             "%" => return Err("a pattern of keys is for reads and writes: use ~PATTERN".into()),
-            "&" => return Err("the only pattern of channels is &*".into()),
             "+" | "-" => return self.permissions.add_rule(operator == "+", text, exists),
             _ => return Err("not a rule".into()),
         };
@@ -116,6 +122,11 @@ impl User {
             self.needs_no_password = false;
         }
         Ok(())
+    }
+
+    /// Whether anybody can become this user, and then do something.
+    fn is_open(&self) -> bool {
+        self.is_enabled && self.needs_no_password && self.permissions.allows_something()
     }
 
     fn flags(&self) -> Vec<&'static str> {
@@ -130,9 +141,10 @@ impl User {
         for hash in &self.passwords {
             let _ = write!(line, " #{}", hex::encode(hash));
         }
-        let keys = self.permissions.key_rules();
+        let keys = self.permissions.keys.rules('~');
         let keys = if keys.is_empty() { "resetkeys" } else { &keys };
-        let channels = if self.permissions.has_channels { "&*" } else { "resetchannels" };
+        let channels = self.permissions.channels.rules('&');
+        let channels = if channels.is_empty() { "resetchannels" } else { &channels };
         format!("{line} {keys} {channels} {}", self.permissions.command_rules())
     }
 }
@@ -144,6 +156,8 @@ pub struct Users {
     users: RwLock<BTreeMap<String, Arc<User>>>,
     /// Increases with each change. Connections then look up their user again.
     version: AtomicU64,
+    /// Whether strangers can reach the port, so that no user may be open to them.
+    is_exposed: bool,
 }
 
 impl Default for Users {
@@ -154,6 +168,7 @@ impl Default for Users {
             file: None,
             users: RwLock::new(BTreeMap::from([(DEFAULT_USER.to_owned(), default)])),
             version: AtomicU64::new(0),
+            is_exposed: false,
         }
     }
 }
@@ -168,6 +183,28 @@ impl Users {
         let users = Self { file: Some(file.to_owned()), ..Self::default() };
         users.load(exists)?;
         Ok(users)
+    }
+
+    /// The same users for a port that strangers can reach. No later change can open it to them.
+    ///
+    /// # Errors
+    /// If a user that needs no password has a permission.
+    pub fn exposed(self) -> Result<Self, String> {
+        let users = Self { is_exposed: true, ..self };
+        users.read().values().try_for_each(|user| users.check_exposure(user))?;
+        Ok(users)
+    }
+
+    fn check_exposure(&self, user: &User) -> Result<(), String> {
+        if self.is_exposed && user.is_open() {
+            return Err(format!(
+                "the user '{}' has permissions and `nopass`, so this replica would be open to its \
+                 network: give it a password or turn it off, or set `trusted_network = true` in \
+                 [replica]",
+                user.name
+            ));
+        }
+        Ok(())
     }
 
     fn load(&self, exists: CommandExists) -> Result<(), String> {
@@ -188,9 +225,14 @@ impl Users {
             let place = format!("{name}:{}", index + 1);
             let mut user =
                 User::new(user.ok_or_else(|| format!("{place}: expected `user NAME RULE…`"))?);
-            for rule in words {
-                user.apply(rule, exists).map_err(|error| format!("{place}: '{rule}': {error}"))?;
+            for (number, rule) in (1..).zip(words) {
+                // A word that is no rule may be a password without its `>`.
+                let shown =
+                    if rule.starts_with(['+', '-']) { format!(" '{rule}'") } else { String::new() };
+                user.apply(rule, exists)
+                    .map_err(|error| format!("{place}: rule {number}{shown}: {error}"))?;
             }
+            self.check_exposure(&user).map_err(|error| format!("{place}: {error}"))?;
             if users.insert(user.name.clone(), Arc::new(user)).is_some() {
                 return Err(format!("{place}: the user exists already"));
             }
@@ -226,6 +268,13 @@ impl Users {
         user.filter(|user| user.is_enabled && user.needs_no_password)
     }
 
+    /// The number of `user` as a payer. `None` if its connections pay for themselves: where all
+    /// clients are one user, they are not one application.
+    pub(crate) fn payer_id(&self, user: &User) -> Option<u32> {
+        let has_others = self.read().values().any(|it| it.is_enabled && it.name != user.name);
+        (has_others && user.name != DEFAULT_USER).then_some(user.payer_id)
+    }
+
     /// The user with this name, unless it is disabled.
     pub(crate) fn find(&self, name: &[u8]) -> Option<Arc<User>> {
         let user = self.read().get(std::str::from_utf8(name).ok()?).cloned();
@@ -255,8 +304,8 @@ impl Users {
         (is_valid || present.needs_no_password).then_some(present)
     }
 
-    /// A digest of all users, for the comparison of replicas. `key` keeps its readers from testing
-    /// guesses of a password.
+    /// A digest of all users, for the comparison of replicas. It lets its reader test guesses of a
+    /// password, so it is for peers only. `key` hides it from those who overhear them.
     #[must_use]
     pub fn digest(&self, key: &[u8]) -> u32 {
         let mut digest = Sha256::new_with_prefix(key);
@@ -272,7 +321,7 @@ impl Users {
     pub(crate) fn run(&self, args: Args<'_>, exists: CommandExists, writer: &mut Writer<'_>) {
         let word = |index| String::from_utf8_lossy(args.at(index)).into_owned();
         let result = match word(1).to_ascii_lowercase().as_str() {
-            "cat" => return write_list(permissions::categories(), writer),
+            "cat" => return write_list(category::NAMES.into_iter().map(String::from), writer),
             "getuser" => return self.show(&word(2), writer),
             "list" => return write_list(self.read().values().map(|user| user.line()), writer),
             "users" => return write_list(self.read().keys().cloned(), writer),
@@ -294,10 +343,10 @@ impl Users {
         write_list(user.flags().iter().map(ToString::to_string), writer);
         writer.bulk(b"passwords");
         write_list(user.passwords.iter().map(|hash| hex::encode(hash)), writer);
-        let keys = user.permissions.key_rules();
-        let channels = if user.permissions.has_channels { "&*" } else { "" };
+        let keys = user.permissions.keys.rules('~');
+        let channels = user.permissions.channels.rules('&');
         let commands = user.permissions.command_rules();
-        for (field, text) in [("commands", &*commands), ("keys", &keys), ("channels", channels)] {
+        for (field, text) in [("commands", &*commands), ("keys", &keys), ("channels", &channels)] {
             writer.bulk(field.as_bytes());
             writer.bulk(text.as_bytes());
         }
@@ -316,6 +365,7 @@ impl Users {
                 user.apply(&rule, exists)
                     .map_err(|error| format!("error in the rule '{shown}…': {error}"))?;
             }
+            self.check_exposure(&user)?;
             users.insert(name.to_owned(), Arc::new(user));
             Ok(())
         })

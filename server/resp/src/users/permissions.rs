@@ -1,54 +1,21 @@
 //! [`Permissions`]: the commands, keys and channels of a user.
 
+use crate::pubsub::Kind;
 use crate::wire::errors::ErrorText;
+use quorate_store::category::{self, ADMIN, Categories, PUBSUB, READ, SCRIPTING, WRITE};
 use quorate_store::glob;
 
-/// The category that a user needs to call a command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Access {
-    /// Any user, unless a rule names the command: it affects only the connection, or shows what is
-    /// no secret.
-    Any,
-    /// Reads data.
-    Read,
-    /// Changes data.
-    Write,
-    /// Sends or receives messages.
-    PubSub,
-    /// Runs or loads scripts. Their commands need their own categories, too.
-    Scripting,
-    /// Changes or exports the cluster.
-    Admin,
-}
+/// A command in one of these categories needs a rule that allows it. Any other affects only its
+/// connection, or shows what is no secret: every user may call it, unless a rule denies it.
+const GUARDED: Categories = READ | WRITE | PUBSUB | SCRIPTING | ADMIN;
 
 /// What a rule with `+` or `-` names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Selector {
     All,
-    Category(Access),
-    /// The administrative commands, and those of [`DANGEROUS`].
-    Dangerous,
+    Category(Categories),
     /// A command, and one of its subcommands or all.
     Command(String, Option<String>),
-}
-
-/// Categories by their names.
-const CATEGORIES: [(&str, Selector); 7] = [
-    ("all", Selector::All),
-    ("read", Selector::Category(Access::Read)),
-    ("write", Selector::Category(Access::Write)),
-    ("pubsub", Selector::Category(Access::PubSub)),
-    ("scripting", Selector::Category(Access::Scripting)),
-    ("admin", Selector::Category(Access::Admin)),
-    ("dangerous", Selector::Dangerous),
-];
-
-/// As in Redis.
-const DANGEROUS: [&str; 4] = ["flushall", "flushdb", "info", "keys"];
-
-/// The names for `ACL CAT`.
-pub(super) fn categories() -> impl ExactSizeIterator<Item = String> {
-    CATEGORIES.into_iter().skip(1).map(|(name, _)| name.to_owned())
 }
 
 /// A command, as far as rules can name it.
@@ -57,15 +24,16 @@ pub(crate) struct Call<'a> {
     pub(crate) command: &'a str,
     /// The first argument, which may be a subcommand.
     pub(crate) argument: &'a [u8],
-    pub(crate) access: Access,
+    pub(crate) categories: Categories,
 }
 
 impl Selector {
-    fn covers(&self, Call { command, argument, access }: Call<'_>) -> bool {
+    fn covers(&self, Call { command, argument, categories }: Call<'_>) -> bool {
         match self {
-            Self::All => access != Access::Any,
-            Self::Category(category) => access == *category,
-            Self::Dangerous => access == Access::Admin || DANGEROUS.contains(&command),
+            // Otherwise `-@all +get` would deny `PING`, `SELECT` and `INFO`, without which most
+            // libraries do not connect.
+            Self::All => categories & GUARDED != 0,
+            Self::Category(category) => categories & category != 0,
             Self::Command(name, subcommand) => {
                 let is_named = |it: &String| argument.eq_ignore_ascii_case(it.as_bytes());
                 name == command && subcommand.as_ref().is_none_or(is_named)
@@ -76,11 +44,40 @@ impl Selector {
 
 impl std::fmt::Display for Selector {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match (self, CATEGORIES.iter().find(|(_, category)| category == self)) {
-            (Self::Command(name, None), _) => f.write_str(name),
-            (Self::Command(name, Some(subcommand)), _) => write!(f, "{name}|{subcommand}"),
-            (_, category) => write!(f, "@{}", category.map_or("", |(name, _)| name)),
+        match self {
+            Self::All => f.write_str("@all"),
+            Self::Category(it) => category::names(*it).try_for_each(|name| write!(f, "@{name}")),
+            Self::Command(name, None) => f.write_str(name),
+            Self::Command(name, Some(subcommand)) => write!(f, "{name}|{subcommand}"),
         }
+    }
+}
+
+/// The patterns of the keys or channels that a user may access.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Patterns(Vec<String>);
+
+impl Patterns {
+    fn all() -> Self {
+        Self(vec!["*".into()])
+    }
+
+    pub(super) fn add(&mut self, pattern: &str) {
+        self.0.retain(|earlier| pattern != "*" && pattern != earlier);
+        self.0.push(pattern.into());
+    }
+
+    fn has_all(&self) -> bool {
+        self.0.first().is_some_and(|pattern| pattern == "*")
+    }
+
+    fn matches(&self, name: &[u8]) -> bool {
+        self.0.iter().any(|pattern| glob::matches(pattern.as_bytes(), name, false))
+    }
+
+    /// The rules that add them, each behind `operator`; empty without any.
+    pub(super) fn rules(&self, operator: char) -> String {
+        self.0.iter().map(|pattern| format!("{operator}{pattern}")).collect::<Vec<_>>().join(" ")
     }
 }
 
@@ -89,14 +86,17 @@ impl std::fmt::Display for Selector {
 pub(crate) struct Permissions {
     /// Whether each rule allows or denies. The last one that covers a command decides.
     rules: Vec<(bool, Selector)>,
-    /// Patterns of the keys that the user may access.
-    keys: Vec<String>,
-    pub(super) has_channels: bool,
+    pub(super) keys: Patterns,
+    pub(super) channels: Patterns,
 }
 
 impl Permissions {
     pub(super) fn unrestricted() -> Self {
-        Self { rules: vec![(true, Selector::All)], keys: vec!["*".into()], has_channels: true }
+        Self {
+            rules: vec![(true, Selector::All)],
+            keys: Patterns::all(),
+            channels: Patterns::all(),
+        }
     }
 
     /// Adds a rule such as `+@read`, `-flushall` or `-config|set`, without its sign. `exists` tests
@@ -108,10 +108,11 @@ impl Permissions {
         exists: fn(&str, Option<&str>) -> bool,
     ) -> Result<(), String> {
         let name = name.to_ascii_lowercase();
-        let selector = if let Some(category) = name.strip_prefix('@') {
-            let found = CATEGORIES.into_iter().find(|(name, _)| *name == category);
-            let known = || CATEGORIES.map(|(name, _)| name).join(", ");
-            found.ok_or_else(|| format!("the categories are {}", known()))?.1
+        let selector = if name == "@all" {
+            Selector::All
+        } else if let Some(name) = name.strip_prefix('@') {
+            let unknown = || format!("the categories are all, {}", category::NAMES.join(", "));
+            Selector::Category(category::named(name).ok_or_else(unknown)?)
         } else {
             let (command, subcommand) =
                 name.split_once('|').map_or((&*name, None), |(name, sub)| (name, Some(sub)));
@@ -135,10 +136,9 @@ impl Permissions {
         Ok(())
     }
 
-    /// Adds a pattern of keys, or removes all.
-    pub(super) fn add_keys(&mut self, pattern: Option<&str>) {
-        self.keys.retain(|earlier| pattern.is_some_and(|new| new != "*" && new != earlier));
-        self.keys.extend(pattern.map(Into::into));
+    /// Whether any rule allows a command.
+    pub(super) fn allows_something(&self) -> bool {
+        self.rules.iter().any(|(allows, _)| *allows)
     }
 
     /// Checks the permission to call a command, whatever its keys.
@@ -150,41 +150,64 @@ impl Permissions {
         let end = call.command.bytes().position(|byte| byte == b'|');
         let command = end.map_or(call.command, |end| &call.command[..end]);
         let rule = self.rules.iter().rfind(|(_, it)| it.covers(Call { command, ..call }));
-        if !rule.map_or(call.access == Access::Any, |(allows, _)| *allows) {
+        if !rule.map_or(call.categories & GUARDED == 0, |(allows, _)| *allows) {
             let command = call.command;
             let text = format!("User {user} has no permissions to run the '{command}' command");
             return Err(format!("NOPERM {text}").into());
         }
-        match call.access {
-            Access::Read | Access::Write | Access::Scripting if self.keys.is_empty() => {
-                Err(NO_KEY.into())
-            }
-            Access::PubSub if !self.has_channels => {
-                let text = "this user has no permissions to access one of the channels used as \
-                            arguments";
-                Err(format!("NOPERM {text}").into())
-            }
-            _ => Ok(()),
+        if call.categories & (READ | WRITE | SCRIPTING) != 0 && self.keys.0.is_empty() {
+            return Err(NO_KEY.into());
         }
+        if call.categories & PUBSUB != 0 && self.channels.0.is_empty() {
+            return Err(NO_CHANNEL.into());
+        }
+        Ok(())
+    }
+
+    /// Checks the permission for a channel, or for a pattern of `PSUBSCRIBE`. As in Redis, such a
+    /// pattern must be one of the user's own, letter for letter.
+    ///
+    /// # Errors
+    /// The error reply of Redis.
+    pub(crate) fn check_channel(&self, kind: Kind, name: &[u8]) -> Result<(), ErrorText> {
+        let is_allowed = match kind {
+            _ if self.channels.has_all() => true,
+            Kind::Pattern => self.channels.0.iter().any(|pattern| pattern.as_bytes() == name),
+            Kind::Channel | Kind::Shard => self.channels.matches(name),
+        };
+        if !is_allowed {
+            return Err(NO_CHANNEL.into());
+        }
+        if self.has_all_keys() || self.may_be_notified(name) { Ok(()) } else { Err(NO_KEY.into()) }
+    }
+
+    /// Whether the user may access all keys and all channels.
+    pub(crate) fn has_everything(&self) -> bool {
+        self.keys.has_all() && self.channels.has_all()
     }
 
     pub(crate) fn has_all_keys(&self) -> bool {
-        self.keys.first().is_some_and(|pattern| pattern == "*")
+        self.keys.has_all()
     }
 
     pub(crate) fn has_key(&self, key: &[u8]) -> bool {
-        self.keys.iter().any(|pattern| glob::matches(pattern.as_bytes(), key, false))
+        self.keys.matches(key)
+    }
+
+    /// Whether the user may access every key that matches a pattern.
+    pub(crate) fn has_matches(&self, pattern: &[u8]) -> bool {
+        self.has_prefix(pattern.split(|byte| b"*?[\\".contains(byte)).next().unwrap_or_default())
     }
 
     /// Whether the user may access every key that begins with `prefix`.
     pub(crate) fn has_prefix(&self, prefix: &[u8]) -> bool {
         // A star at the end that is neither escaped nor in a class matches whatever follows.
         let is_open = |it: &&String| it.ends_with('*') && !it.contains(['\\', '[']);
-        self.keys.iter().filter(is_open).any(|it| glob::matches(it.as_bytes(), prefix, false))
+        self.keys.0.iter().filter(is_open).any(|it| glob::matches(it.as_bytes(), prefix, false))
     }
 
     /// Whether a subscription to a channel or pattern shows only keys that the user may access.
-    pub(crate) fn may_be_notified(&self, name: &[u8]) -> bool {
+    fn may_be_notified(&self, name: &[u8]) -> bool {
         let literal = name.split(|byte| b"*?[\\".contains(byte)).next().unwrap_or_default();
         let numbered = literal.strip_prefix(b"__keyspace@").unwrap_or_default();
         let digits = numbered.iter().take_while(|byte| byte.is_ascii_digit()).count();
@@ -205,12 +228,9 @@ impl Permissions {
             (!allows_all).then(|| "-@all".into()).into_iter().chain(self.rules.iter().map(rule));
         rules.collect::<Vec<_>>().join(" ")
     }
-
-    /// The rules about keys; empty without any.
-    pub(super) fn key_rules(&self) -> String {
-        self.keys.iter().map(|pattern| format!("~{pattern}")).collect::<Vec<_>>().join(" ")
-    }
 }
 
 /// The reply to a command with a key that its user may not access.
 pub(crate) const NO_KEY: &str = "NOPERM No permissions to access a key";
+const NO_CHANNEL: &str =
+    "NOPERM this user has no permissions to access one of the channels used as arguments";

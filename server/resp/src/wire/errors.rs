@@ -13,8 +13,3 @@ pub(crate) const SYNTAX_ERROR: ErrorText = Cow::Borrowed("ERR syntax error");
 pub(crate) fn wrong_arity(name: &str) -> ErrorText {
     format!("ERR wrong number of arguments for '{name}' command").into()
 }
-
-/// The error for a deadline or duration that is out of range.
-pub(crate) fn invalid_expiry(name: &str) -> ErrorText {
-    format!("ERR invalid expire time in '{name}' command").into()
-}

@@ -2,6 +2,5 @@
 
 pub(crate) mod errors;
 pub(crate) mod keyword;
-pub(crate) mod owned_args;
 pub mod parser;
 pub mod writer;

@@ -110,7 +110,7 @@ impl<'a> Writer<'a> {
             Token::Simple(text) => self.line(b'+', text),
             Token::Int(value) => self.int(value),
             Token::Bulk(bytes) => self.bulk(bytes),
-            Token::Error(text) => self.line(b'-', text),
+            Token::Error(text) | Token::Ceiling(text) => self.line(b'-', text),
             Token::Array(length) => self.array(usize::try_from(length).unwrap_or(usize::MAX)),
             Token::NilArray => self.nil_array(),
             Token::Double(text) if is_resp3 => self.line(b',', text),
@@ -123,6 +123,8 @@ impl<'a> Writer<'a> {
             Token::Pair if is_resp3 => self.array(2),
             Token::Group if !is_resp3 => self.array(2),
             Token::Pair | Token::Group => {}
+            // The connection sends such a command again, and never gets here.
+            Token::Postponed(_) => self.error("ERR internal error: the command was postponed"),
         }
     }
 

@@ -7,7 +7,7 @@ fn report(store: &mut Store, now_ms: u64, limit: DiskLimit) {
 }
 
 fn takes_data(store: &mut Store, now_ms: u64) -> bool {
-    let reply = apply(store, now_ms, &set("key", "value", Expiry::None));
+    let reply = apply(store, now_ms, "set key value");
     assert!(reply == "OK" || reply == format!("-{DISK_LOW}"), "{reply}");
     reply == "OK"
 }
@@ -19,7 +19,7 @@ fn one_small_disk_rejects_further_data_until_data_is_deleted_or_its_report_ends(
     report(&mut store, 1, small);
     report(&mut store, 1, DiskLimit { replica: 1, bytes: 1 << 30, tolerated: 0, is_shared: false });
     assert!(takes_data(&mut store, 1) && !takes_data(&mut store, 1));
-    assert_eq!(apply(&mut store, 1, &Command::GetDel { key: b"key" }), "\"value\"");
+    assert_eq!(apply(&mut store, 1, "getdel key"), "\"value\"");
     assert!(takes_data(&mut store, 1) && !takes_data(&mut store, 1));
 
     report(&mut store, 1, DiskLimit { bytes: u64::MAX, ..small });
@@ -41,13 +41,8 @@ fn one_small_disk_rejects_further_data_until_data_is_deleted_or_its_report_ends(
 fn a_long_key_is_in_the_image_of_its_collection_once() {
     let mut store = Store::default();
     let key = "k".repeat(100_000);
-    let push = OPERATIONS.iter().find(|it| it.name == "rpush").expect("in the table");
-    let mut args = PackedItems::default();
-    [key.as_bytes(), &[b'e'; 100_000]]
-        .into_iter()
-        .for_each(|word| args.push(|out| out.extend_from_slice(word)));
     for _ in 0..20 {
-        apply(&mut store, 1, &Command::Collection { operation: push, seed: 0, args: args.items() });
+        run(&mut store, &format!("rpush {key} {}", "e".repeat(100_000)));
     }
 
     let mut image = BytesMut::new();
@@ -84,28 +79,26 @@ fn limited_to(bytes: u64) -> Store {
 
 #[test]
 fn no_command_takes_the_state_above_the_ceiling() {
-    let long = [b'n'; 200_000];
-    let range = |key, offset| Command::SetRange { key, offset, value: b"x" };
+    let long = "n".repeat(200_000);
     let mut names = PackedItems::default();
-    Subscriptions::push_count(&mut names, &long, false, 1);
+    Subscriptions::push_count(&mut names, long.as_bytes(), SubscriptionKind::Channel, 1);
     let commands = [
-        encode(&range(b"key", 200_000)),
-        exec(&[], &[range(b"one", 60_000), range(b"two", 60_000)]),
-        encode(&Command::Append { key: b"key", value: &long }),
-        encode(&Command::Rename { from: b"key", to: &long, only_if_absent: false }),
-        encode(&Command::Subscribed { replica: 1, is_reset: false, counts: names.items() }),
-        encode(&Command::ScriptLoad { sha: b"sha", source: &long }),
+        "setrange key 200000 x".encoded(),
+        exec(&[], &["setrange one 60000 x", "setrange two 60000 x"]),
+        format!("append key {long}").encoded(),
+        format!("rename key {long}").encoded(),
+        Command::Subscribed { replica: 1, is_reset: false, counts: names.items() }.encoded(),
+        Command::ScriptLoad { sha: b"sha", source: long.as_bytes() }.encoded(),
     ];
     for command in commands {
         let mut store = limited_to(100_000);
         let before = (store.digest(), store.stored_bytes());
-        let mut reply = BytesMut::new();
-        store.apply(1, &command, &mut reply);
-        assert!(show(&reply).ends_with(crate::disks::NO_ROOM), "{}", show(&reply));
+        let reply = run(&mut store, &command);
+        assert!(reply.ends_with(&crate::limits::room::NO_DISK_SPACE.to_string()), "{reply}");
         assert_eq!((store.digest(), store.stored_bytes()), before);
 
         // The command that reaches the limit may end in the margin.
-        assert_eq!(apply(&mut store, 1, &range(b"key", 105_000)), "105001");
+        assert_eq!(apply(&mut store, 1, "setrange key 105000 x"), "105001");
         assert!(!takes_data(&mut store, 1));
     }
 }
@@ -113,10 +106,10 @@ fn no_command_takes_the_state_above_the_ceiling() {
 #[test]
 fn a_state_above_the_ceiling_can_shrink() {
     let mut store = limited_to(100_000);
-    assert_eq!(apply(&mut store, 1, &set("other", "value", Expiry::None)), "OK");
+    assert_eq!(apply(&mut store, 1, "set other value"), "OK");
     report(&mut store, 1, DiskLimit { replica: 1, bytes: 1, tolerated: 0, is_shared: false });
-    assert_eq!(apply(&mut store, 1, &Command::GetDel { key: b"key" }), "\"value\"");
-    assert_eq!(apply(&mut store, 1, &Command::FlushDb), "OK");
+    assert_eq!(apply(&mut store, 1, "getdel key"), "\"value\"");
+    assert_eq!(apply(&mut store, 1, "flushdb"), "OK");
     assert!(store.is_empty());
 }
 

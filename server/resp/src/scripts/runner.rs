@@ -1,0 +1,203 @@
+//! [`Runner`]: passes scripts to the interpreter, and executes their commands for their users.
+
+use super::NO_SCRIPT;
+use crate::commands::info::REDIS_VERSION;
+use crate::commands::{Handler, published, resolve};
+use crate::pubsub::Broker;
+use crate::settings::Settings;
+use crate::users::{User, Users};
+use crate::wire::errors::ErrorText;
+use bytes::BytesMut;
+use quorate_scripts::{Meter, Worker};
+use quorate_store::category::{ADMIN, SCRIPTING};
+use quorate_store::{Aborted, Args, Command, Interpreter, Script, Token, Workspace};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The main function of the process that a [`Runner`] starts. It runs until it is killed.
+///
+/// # Errors
+/// If no runner has started this process, or if it cannot be confined.
+pub fn serve_scripts() -> io::Result<()> {
+    quorate_scripts::serve(REDIS_VERSION)
+}
+
+/// Runs the scripts of the cluster while this replica leads.
+#[derive(Debug)]
+pub struct Runner {
+    users: Arc<Users>,
+    allows_scripts: bool,
+    broker: Arc<Broker>,
+    worker_arguments: &'static [&'static str],
+    /// Started for the first script, and again after one has met a ceiling.
+    worker: Option<Worker>,
+    /// The time that a script is charged for.
+    time_of: fn(&Meter) -> Duration,
+}
+
+impl Runner {
+    /// A runner with the users of `settings`. `broker` counts the receivers of `PUBLISH`.
+    /// With `worker_arguments`, this program must call [`serve_scripts`].
+    pub fn new(
+        settings: &Settings,
+        broker: Arc<Broker>,
+        worker_arguments: &'static [&'static str],
+    ) -> Self {
+        let users = Arc::clone(&settings.users);
+        let allows_scripts = settings.allows_scripts;
+        Self {
+            users,
+            allows_scripts,
+            broker,
+            worker_arguments,
+            worker: None,
+            time_of: Meter::spent,
+        }
+    }
+
+    /// Replaces the measurement of scripts. Their time enters the log, so a simulation that is to
+    /// repeat needs its own.
+    #[must_use]
+    pub fn with_clock(self, time_of: fn(&Meter) -> Duration) -> Self {
+        Self { time_of, ..self }
+    }
+
+    /// Compiles and runs a script. The inner error is its reply: as in Redis, it does not affect
+    /// the other commands of a transaction.
+    fn run_in(
+        &self,
+        (worker, meter): (&mut Worker, &mut Meter),
+        script: &Script<'_>,
+        workspace: &mut Workspace<'_>,
+        reply: &mut BytesMut,
+    ) -> Result<Result<(), ErrorText>, Aborted> {
+        let known = workspace.source(script.sha);
+        let is_known = known.is_some();
+        let Some(source) = script.source.or(known) else { return Ok(Err(NO_SCRIPT.into())) };
+        let is_read_only = match worker.load((script.sha, source), meter)? {
+            Ok(has_flag) => has_flag || script.is_read_only,
+            Err(text) => return Ok(Err(text)),
+        };
+
+        if let Some(source) = script.source.filter(|_| !is_known) {
+            let load = Command::ScriptLoad { sha: script.sha, source };
+            workspace.execute(&load, &mut BytesMut::new())?;
+        }
+        if script.only_loads {
+            Token::Bulk(script.sha).encode(reply);
+            return Ok(Ok(()));
+        }
+
+        let Some(user) = self.users.find(script.user) else {
+            return Ok(Err("NOPERM the leader does not have this user: compare the users".into()));
+        };
+        let mut caller = Caller { workspace, user: &user, is_read_only, broker: &self.broker };
+        worker.run(script, meter, |args, reply| caller.execute(args, reply), reply).map(Ok)
+    }
+
+    /// Takes the worker, which is started if necessary.
+    fn take_worker(&mut self) -> Result<Worker, ErrorText> {
+        if !self.allows_scripts {
+            return Err("ERR scripts are turned off at the leader (client.scripts)".into());
+        }
+        self.worker.take().map_or_else(|| Worker::start(self.worker_arguments), Ok).map_err(
+            |error| {
+                tracing::warn!(%error, "cannot start the process for scripts");
+                format!("TRYAGAIN the leader cannot start the process for scripts: {error}").into()
+            },
+        )
+    }
+}
+
+impl Interpreter for Runner {
+    fn begin_batch(&mut self) {
+        self.worker.take_if(Worker::has_ended);
+    }
+
+    fn run(
+        &mut self,
+        script: &Script<'_>,
+        workspace: &mut Workspace<'_>,
+        reply: &mut BytesMut,
+    ) -> Result<(), Aborted> {
+        let mut meter = Meter::start(workspace.time_left());
+        let ran = match self.take_worker() {
+            Ok(mut worker) => {
+                let ran = self.run_in((&mut worker, &mut meter), script, workspace, reply);
+                self.worker = Some(worker).filter(Worker::is_usable);
+                ran
+            }
+            Err(text) => Ok(Err(text)),
+        };
+        workspace.spend((self.time_of)(&meter));
+        if let Err(text) = ran? {
+            Token::Error(text.as_bytes()).encode(reply);
+        }
+        Ok(())
+    }
+}
+
+/// Executes `redis.call` for one script.
+struct Caller<'a, 'b> {
+    workspace: &'a mut Workspace<'b>,
+    user: &'a User,
+    is_read_only: bool,
+    broker: &'a Broker,
+}
+
+impl Caller<'_, '_> {
+    /// Appends the reply to a command, or fails if the script must end.
+    fn execute(&mut self, args: Args<'_>, reply: &mut BytesMut) -> Result<(), Aborted> {
+        let mut buffer = Vec::new();
+        match self.parse(args, &mut buffer, reply) {
+            Ok(Some(command)) if let Some((kind, channel)) = published(&command) => {
+                self.workspace.execute(&command, &mut BytesMut::new())?;
+                Token::Int(self.broker.receivers(kind, channel) as i64).encode(reply);
+            }
+            Ok(Some(command)) => self.workspace.execute(&command, reply)?,
+            Ok(None) => {}
+            Err(text) => Token::Error(text.as_bytes()).encode(reply),
+        }
+        Ok(())
+    }
+
+    /// The command for the store. For any other one, the reply is appended.
+    fn parse<'a>(
+        &self,
+        args: Args<'a>,
+        buffer: &'a mut Vec<u8>,
+        reply: &mut BytesMut,
+    ) -> Result<Option<Command<'a>>, ErrorText> {
+        let spec = resolve(args).map_err(|_| match crate::commands::lookup(args.at(0)) {
+            Some(_) => "ERR Wrong number of args calling Redis command from script".into(),
+            None => {
+                let name = String::from_utf8_lossy(&args.at(0)[..args.at(0).len().min(64)]);
+                ErrorText::from(format!("ERR Unknown Redis command called from script: '{name}'"))
+            }
+        })?;
+        spec.authorize(self.user, args)?;
+
+        match (spec.handler, spec.name) {
+            (Handler::Store(parser), _) if spec.categories & (ADMIN | SCRIPTING) == 0 => {
+                let command = parser.parse(args, "", buffer)?;
+                if self.is_read_only && command.is_write() {
+                    return Err("ERR Write commands are not allowed from read-only scripts.".into());
+                }
+                return Ok(Some(command));
+            }
+            (_, "time") => {
+                let time_ms = self.workspace.time_ms();
+                Token::Array(2).encode(reply);
+                for number in [time_ms / 1_000, time_ms % 1_000 * 1_000] {
+                    Token::Bulk(number.to_string().as_bytes()).encode(reply);
+                }
+            }
+            (_, "ping" | "echo") => {
+                args.get(1).map_or(Token::Simple(b"PONG"), Token::Bulk).encode(reply);
+            }
+            _ => return Err("ERR This Redis command is not allowed from script".into()),
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,279 @@
+//! A Luau state with its compiled scripts. It exists only in a worker process.
+
+use crate::mailbox::BUFFER_BYTES;
+use crate::{conversion, json, message_pack, statements, varargs};
+use bytes::BytesMut;
+use mlua::chunk::{ChunkMode, Compiler};
+use mlua::{
+    Error, Function, IntoLuaMulti, Lua, LuaOptions, LuaString, MultiValue, StdLib, Table, Value,
+};
+use quorate_store::{Aborted, Args, OwnedArgs};
+use sha1::{Digest, Sha1};
+use std::cell::OnceCell;
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::rc::Rc;
+
+/// Maximum memory of one script, besides the compiled scripts.
+const MEMORY_BYTES_MAX: usize = 256 << 20;
+const OVER_MEMORY: &str = "ERR the script exceeds its limit of memory; nothing was executed";
+const OVER_STACK: &str = "ERR the script exceeds its limit of nested calls; nothing was executed";
+pub(crate) const SYNTAX_ERROR: &str = "ERR Error compiling script (new function): user_script:";
+/// A state that occupies more memory after a script is replaced.
+const IDLE_BYTES_MAX: usize = 32 << 20;
+/// Maximum length of a text that is built outside of the memory of Lua: the arguments of a command,
+/// an encoded value, or the reply.
+const TEXT_BYTES_MAX: usize = 32 << 20;
+
+/// Most bytes that a value takes in Lua for each byte of its encoding.
+const EXPANSION_MAX: usize = 128;
+
+/// Why the current script has no effect, once it has met a limit. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Limits(Rc<OnceCell<Aborted>>);
+
+impl Limits {
+    /// Ends the script without an effect.
+    fn abort(&self, reason: Aborted) -> Error {
+        self.0.get_or_init(|| reason);
+        Error::runtime("aborted")
+    }
+
+    /// Fails if a text would become too long. Lua counts a string once, however often it is used.
+    pub(crate) fn check_length(&self, length: usize) -> mlua::Result<()> {
+        if length > TEXT_BYTES_MAX { Err(self.abort(OVER_MEMORY.into())) } else { Ok(()) }
+    }
+}
+
+/// Runs a conversion from this many bytes into values. It lifts the limit of memory if the values
+/// cannot reach that: under a limit, the bindings make each of their steps a protected call.
+fn convert<T>(lua: &Lua, bytes: usize, run: impl FnOnce() -> mlua::Result<T>) -> mlua::Result<T> {
+    let limit = lua.set_memory_limit(0)?;
+    if lua.used_memory() + bytes * EXPANSION_MAX > limit {
+        lua.set_memory_limit(limit)?;
+    }
+    let result = run();
+    lua.set_memory_limit(limit)?;
+    result
+}
+
+/// What a script requires of the replica.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Request<'a> {
+    /// The reply to a command.
+    Call(Args<'a>),
+    /// A command whose reply matters only if it is an error. It may be executed with a later
+    /// request or at the end of the script, and has no reply until then.
+    Defer(Args<'a>),
+    /// The execution of the deferred commands. It has no reply of its own.
+    Flush,
+}
+
+/// Passes a request to the replica, and appends the reply. If a deferred command fails, its error
+/// is the reply, and no later command was executed.
+pub(crate) type Execute = Box<dyn FnMut(Request<'_>, &mut BytesMut) -> Result<(), Aborted>>;
+
+/// Returns the bytecode, and whether the script has the flag `no-writes`.
+fn compile(source: &[u8]) -> Result<(Vec<u8>, bool), Aborted> {
+    if source.contains(&0) {
+        // Luau would take it for the end, and run the part before it.
+        return Err(format!("{SYNTAX_ERROR} the source contains a zero byte: write \\0").into());
+    }
+
+    let mut is_read_only = false;
+    let mut body = source;
+    if source.starts_with(b"#!") {
+        let end =
+            source.iter().position(|byte| *byte == b'\n').ok_or("ERR Invalid script shebang")?;
+        let line = String::from_utf8_lossy(&source[..end]);
+        let mut words = line.split_ascii_whitespace();
+        if words.next() != Some("#!lua") {
+            return Err("ERR Unexpected engine in script shebang".into());
+        }
+        for word in words {
+            let flags = word.strip_prefix("flags=").ok_or("ERR Unknown lua shebang option")?;
+            for flag in flags.split_terminator(',') {
+                match flag {
+                    "no-writes" => is_read_only = true,
+                    // They concern Redis' replicas and clusters.
+                    "allow-stale" | "no-cluster" | "allow-cross-slot-keys" => {}
+                    _ => return Err("ERR Unexpected flag in script shebang".into()),
+                }
+            }
+        }
+        body = &source[end..];
+    }
+
+    let declared = varargs::declare_arg(body);
+    let body = declared.as_deref().unwrap_or(body);
+    let bytecode = Compiler::new().compile(body).map_err(|error| {
+        let message = match error {
+            Error::SyntaxError { message, .. } => message,
+            error => error.to_string(),
+        };
+        format!("{SYNTAX_ERROR}{message}")
+    })?;
+
+    // Only now: the marks could complete a malformed source.
+    let marked = statements::mark_calls(body).and_then(|it| Compiler::new().compile(it).ok());
+    Ok((marked.unwrap_or(bytecode), is_read_only))
+}
+
+/// A Luau state with the environment of `prelude.lua`.
+#[derive(Debug)]
+pub(crate) struct Machine {
+    lua: Lua,
+    /// The global variables of all scripts. They cannot change it.
+    environment: Table,
+    /// Calls a script.
+    run: Function,
+    limits: Limits,
+    scripts: HashMap<Vec<u8>, Function>,
+}
+
+fn internal(error: Error) -> Aborted {
+    format!("ERR the interpreter failed: {error}").into()
+}
+
+impl Machine {
+    /// `version` is that of Redis, as scripts see it.
+    pub(crate) fn new(execute: Execute, version: &str) -> Result<Self, Aborted> {
+        Self::create(execute, version).map_err(internal)
+    }
+
+    fn create(execute: Execute, version: &str) -> mlua::Result<Self> {
+        let libraries = StdLib::TABLE | StdLib::STRING | StdLib::MATH | StdLib::BIT;
+        let lua = Lua::new_with(libraries, LuaOptions::default())?;
+        let limits = Limits::default();
+
+        // Luau then binds the library functions of the prelude once. Scripts have other globals.
+        lua.globals().set_safeenv(true);
+        let prelude = lua.load(include_str!("prelude.lua")).set_name("=prelude");
+        let (environment, run) = prelude.call(natives(&lua, &limits, execute, version)?)?;
+        Ok(Self { lua, environment, run, limits, scripts: HashMap::new() })
+    }
+
+    /// Whether this state must be replaced.
+    pub(crate) fn is_full(&self) -> bool {
+        self.lua.used_memory() > IDLE_BYTES_MAX
+    }
+
+    /// Compiles a script. Returns whether it has the flag `no-writes`.
+    pub(crate) fn load(&mut self, sha: &[u8], source: &[u8]) -> Result<bool, Aborted> {
+        let (bytecode, is_read_only) = compile(source)?;
+        let chunk = self.lua.load(bytecode).set_name("=user_script").set_mode(ChunkMode::Binary);
+        let function = chunk.set_environment(self.environment.clone()).into_function();
+        self.scripts.insert(sha.into(), function.map_err(internal)?);
+        Ok(is_read_only)
+    }
+
+    /// Runs a loaded script on `KEYS` and `ARGV`, and appends its reply, which may be an error.
+    ///
+    /// # Errors
+    /// If the script has met a limit. This state must then be dropped.
+    pub(crate) fn run(
+        &self,
+        sha: &[u8],
+        lists: [Args<'_>; 2],
+        reply: &mut BytesMut,
+    ) -> Result<(), Aborted> {
+        let result = self.call(sha, lists, reply);
+        match (self.limits.0.get().cloned(), result) {
+            (Some(reason), _) => Err(reason),
+            (None, Err(Error::MemoryError(_))) => Err(OVER_MEMORY.into()),
+            (None, Err(Error::RuntimeError(text))) => Err(format!("ERR {text}").into()),
+            (None, result) => result.map_err(internal),
+        }
+    }
+
+    fn call(&self, sha: &[u8], lists: [Args<'_>; 2], reply: &mut BytesMut) -> mlua::Result<()> {
+        let Self { lua, environment, limits, .. } = self;
+        let limit = lua.used_memory() + MEMORY_BYTES_MAX;
+        environment.set_readonly(false);
+        for (name, arguments) in ["KEYS", "ARGV"].into_iter().zip(lists) {
+            let list = lua.create_sequence_from(arguments.iter().map(LuaString::wrap))?;
+            environment.raw_set(name, list)?;
+        }
+        environment.set_readonly(true);
+
+        lua.set_memory_limit(limit)?;
+        let result: Value = self.run.call(&self.scripts[sha])?;
+        lua.set_memory_limit(0)?;
+        conversion::to_reply(&result, limits, reply)
+    }
+}
+
+/// The core of `redis.call`. Its first argument is 2 or 3 for a call with a reply of this version
+/// of RESP, 1 for a command that may be deferred, and 0 for a flush.
+fn command_function(lua: &Lua, limits: Limits, mut execute: Execute) -> mlua::Result<Function> {
+    let mut args = OwnedArgs::default();
+    let mut reply = BytesMut::new();
+    lua.create_function_mut(move |lua, (mode, words): (u8, MultiValue)| {
+        if mode == 0 || conversion::take_arguments(words, &limits, &mut args, &mut reply)? {
+            let request = match mode {
+                0 => Request::Flush,
+                1 => Request::Defer(args.args()),
+                _ => Request::Call(args.args()),
+            };
+            execute(request, &mut reply).map_err(|reason| limits.abort(reason))?;
+        }
+        if reply.is_empty() {
+            return Ok(Value::Nil);
+        }
+        let value =
+            convert(lua, reply.len(), || conversion::to_lua(lua, &mut &reply[..], mode == 3));
+
+        if args.total_bytes() + reply.len() > BUFFER_BYTES {
+            args = OwnedArgs::default();
+            reply = BytesMut::new();
+        }
+        reply.clear();
+        value
+    })
+}
+
+fn sha_of(text: &[u8]) -> String {
+    Sha1::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+/// The functions in Rust that the prelude builds on.
+fn natives(lua: &Lua, limits: &Limits, execute: Execute, version: &str) -> mlua::Result<Table> {
+    let natives = lua.create_table()?;
+    natives.set("version", version)?;
+    natives.set("execute", command_function(lua, limits.clone(), execute)?)?;
+    natives.set("null", Value::NULL)?;
+    natives.set("seed", RandomState::new().hash_one(()) as i32)?;
+    natives.set("sha1hex", lua.create_function(|_, it: LuaString| Ok(sha_of(&it.as_bytes())))?)?;
+    for (name, reason) in [("over_memory", OVER_MEMORY), ("over_stack", OVER_STACK)] {
+        let limits = limits.clone();
+        let abort = move |_: &Lua, (): ()| Err::<(), _>(limits.abort(reason.into()));
+        natives.set(name, lua.create_function(abort)?)?;
+    }
+
+    type Codec = fn(&Lua, &Limits, MultiValue) -> mlua::Result<MultiValue>;
+    let codecs: [(&str, Codec, bool); 5] = [
+        ("encode_json", json::encode, false),
+        ("decode_json", json::decode, true),
+        ("pack", message_pack::pack, false),
+        ("unpack", message_pack::unpack, true),
+        ("unpack_limit", message_pack::unpack_limit, true),
+    ];
+    for (name, codec, is_decoder) in codecs {
+        let limits = limits.clone();
+        let run = move |lua: &Lua, values: MultiValue| match values.front() {
+            Some(Value::String(text)) if is_decoder => {
+                let bytes = text.as_bytes().len();
+                convert(lua, bytes, || codec(lua, &limits, values))
+            }
+            _ => codec(lua, &limits, values),
+        };
+        // Returns a flag first, as `pcall` does. Errors that Rust raises would end the script.
+        let protected = move |lua: &Lua, values| match run(lua, values) {
+            Ok(values) => (true, values).into_lua_multi(lua),
+            Err(Error::RuntimeError(text)) => (false, text).into_lua_multi(lua),
+            Err(error) => Err(error),
+        };
+        natives.set(name, lua.create_function(protected)?)?;
+    }
+    Ok(natives)
+}

@@ -1,0 +1,172 @@
+//! `cjson`, with the default settings of Lua CJSON 2.1.
+
+use crate::conversion::{DEPTH_MAX, number, shape};
+use crate::interpreter::Limits;
+use mlua::{Error, IntoLuaMulti, Lua, MultiValue, Result, Table, Value};
+use quorate_store::format_double;
+use serde::de::{self, DeserializeSeed, MapAccess, SeqAccess, Visitor};
+
+/// An array with holes is rejected if it is longer than this, and more than half empty.
+const SPARSE_LEN_MAX: usize = 10;
+
+pub(crate) fn encode(lua: &Lua, limits: &Limits, values: MultiValue) -> Result<MultiValue> {
+    let mut encoder = Encoder { limits, out: Vec::new() };
+    encoder.value(values.front().unwrap_or(&Value::Nil), DEPTH_MAX)?;
+    lua.create_string(encoder.out)?.into_lua_multi(lua)
+}
+
+/// Strings of Lua need not be UTF-8, and numbers have 14 digits: a library for JSON does not serve.
+struct Encoder<'a> {
+    limits: &'a Limits,
+    out: Vec<u8>,
+}
+
+fn unsupported<T>(what: &str) -> Result<T> {
+    Err(Error::runtime(format!("Cannot serialise {what}")))
+}
+
+impl Encoder<'_> {
+    fn put(&mut self, bytes: &[u8]) -> Result<()> {
+        self.out.extend_from_slice(bytes);
+        self.limits.check_length(self.out.len())
+    }
+
+    fn value(&mut self, value: &Value, depth: usize) -> Result<()> {
+        match (value, number(value)) {
+            (_, Some(number)) if number.is_finite() => {
+                self.put(format_double(number, 14).as_bytes())
+            }
+            (_, Some(_)) => unsupported("number: must not be NaN or Inf"),
+            _ if value.is_nil() || value.is_null() => self.put(b"null"),
+            (Value::Boolean(flag), _) => self.put(if *flag { b"true" } else { b"false" }),
+            (Value::String(text), _) => self.string(&text.as_bytes()),
+            (Value::Table(_), _) if depth == 0 => unsupported("table: excessive nesting"),
+            (Value::Table(table), _) => self.table(table, depth - 1),
+            _ => unsupported(&format!("{}: type not supported", value.type_name())),
+        }
+    }
+
+    fn string(&mut self, text: &[u8]) -> Result<()> {
+        self.put(b"\"")?;
+        for &byte in text {
+            match b"\"\\/\x08\t\n\x0c\r".iter().position(|special| *special == byte) {
+                Some(index) => self.put(&[b'\\', b"\"\\/btnfr"[index]])?,
+                None if byte.is_ascii_control() => self.put(format!("\\u{byte:04x}").as_bytes())?,
+                None => self.put(&[byte])?,
+            }
+        }
+        self.put(b"\"")
+    }
+
+    fn table(&mut self, table: &Table, depth: usize) -> Result<()> {
+        if let (count @ 1.., Some(length)) = shape(table)? {
+            if length > SPARSE_LEN_MAX && length > 2 * count {
+                return unsupported("table: excessively sparse array");
+            }
+            for index in 1..=length {
+                self.put(if index == 1 { b"[" } else { b"," })?;
+                self.value(&table.raw_get(index)?, depth)?;
+            }
+            return self.put(b"]");
+        }
+
+        self.put(b"{")?;
+        let mut separator = "";
+        table.for_each(|key: Value, value: Value| {
+            self.put(std::mem::replace(&mut separator, ",").as_bytes())?;
+            match (&key, number(&key)) {
+                (Value::String(name), _) => self.string(&name.as_bytes())?,
+                (_, Some(number)) => self.string(format_double(number, 14).as_bytes())?,
+                _ => return unsupported("table: key must be a number or string"),
+            }
+            self.put(b":")?;
+            self.value(&value, depth)
+        })?;
+        self.put(b"}")
+    }
+}
+
+pub(crate) fn decode(lua: &Lua, limits: &Limits, values: MultiValue) -> Result<MultiValue> {
+    let text = lua.coerce_string(values.into_iter().next().unwrap_or(Value::Nil))?;
+    let text =
+        text.ok_or_else(|| Error::runtime("bad argument #1 to 'decode' (string expected)"))?;
+    let text = text.as_bytes();
+    let mut json = serde_json::Deserializer::from_slice(&text);
+    let value = Decoder { lua, limits }.deserialize(&mut json);
+    value.and_then(|value| json.end().map(|()| value)).map_err(Error::runtime)?.into_lua_multi(lua)
+}
+
+/// Builds values directly in the memory of Lua, where its limit applies.
+#[derive(Clone, Copy)]
+struct Decoder<'a> {
+    lua: &'a Lua,
+    limits: &'a Limits,
+}
+
+impl Decoder<'_> {
+    /// Passes on the result of an allocation, unless a limit is met.
+    fn checked<T, E: de::Error>(self, result: Result<T>) -> std::result::Result<T, E> {
+        if let Err(Error::MemoryError(_)) = result {
+            let _ = self.limits.check_length(usize::MAX);
+        }
+        result.map_err(E::custom)
+    }
+}
+
+type Decoded<E> = std::result::Result<Value, E>;
+
+impl<'de> DeserializeSeed<'de> for Decoder<'_> {
+    type Value = Value;
+
+    fn deserialize<D: de::Deserializer<'de>>(self, json: D) -> Decoded<D::Error> {
+        json.deserialize_any(self)
+    }
+}
+
+impl<'de> Visitor<'de> for Decoder<'_> {
+    type Value = Value;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("a value")
+    }
+
+    fn visit_unit<E>(self) -> Decoded<E> {
+        Ok(Value::NULL)
+    }
+
+    fn visit_bool<E>(self, flag: bool) -> Decoded<E> {
+        Ok(Value::Boolean(flag))
+    }
+
+    fn visit_i64<E>(self, number: i64) -> Decoded<E> {
+        Ok(Value::Number(number as f64))
+    }
+
+    fn visit_u64<E>(self, number: u64) -> Decoded<E> {
+        Ok(Value::Number(number as f64))
+    }
+
+    fn visit_f64<E>(self, number: f64) -> Decoded<E> {
+        Ok(Value::Number(number))
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Decoded<E> {
+        self.checked(self.lua.create_string(text)).map(Value::String)
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Decoded<A::Error> {
+        let table = self.checked(self.lua.create_table())?;
+        while let Some(element) = elements.next_element_seed(self)? {
+            self.checked(table.raw_push(element))?;
+        }
+        Ok(Value::Table(table))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Decoded<A::Error> {
+        let table = self.checked(self.lua.create_table())?;
+        while let Some((key, value)) = entries.next_entry_seed(self, self)? {
+            self.checked(table.raw_set(key, value))?;
+        }
+        Ok(Value::Table(table))
+    }
+}

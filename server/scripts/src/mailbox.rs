@@ -1,0 +1,334 @@
+//! Messages between the replica and its worker, through shared memory.
+//!
+//! Each command of a script is a message and its answer. Through a socket, these took most of the
+//! time of a script. The two sides take turns, so one area serves both directions. A message that
+//! does not fit travels in parts, and the receiver asks for each further one.
+//!
+//! The replica trusts nothing in this memory.
+
+use bytes::BytesMut;
+use quorate_ffi::memory::SharedMemory;
+use quorate_store::frame::{frames, put_bytes};
+use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
+use rustix::thread::sched_getcpu;
+use std::cell::Cell;
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{Ordering, fence};
+use std::time::{Duration, Instant};
+
+/// The offset of a word for each side, which is 1 while it sleeps.
+const SLEEPS: [usize; 2] = [0, 8];
+/// The offset of the ID of the replica's process.
+const REPLICA_ID: usize = 16;
+/// The offset of the [`Header`]. It shares its cache line only with the first bytes of the part.
+const HEADER: usize = 128;
+const PART: usize = HEADER + 8;
+const PART_BYTES_MAX: usize = u16::MAX as usize;
+
+/// Maximum length of a message: the longest reply of the store, with its framing.
+const MESSAGE_BYTES_MAX: usize = 128 << 20;
+/// A buffer that has grown beyond this is released.
+pub(crate) const BUFFER_BYTES: usize = 64 << 10;
+/// Most answers take less than this, and waking a process on another core takes longer than they.
+const POLL_TIME: Duration = Duration::from_micros(50);
+/// How often the replica checks the worker while it waits.
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// One end of a mailbox. The worker has the first turn.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Side {
+    Replica = 0,
+    Worker = 1,
+}
+
+/// Describes the latest part. Writing it ends a turn.
+#[derive(Clone, Copy, Debug, Default)]
+struct Header {
+    sender: u8,
+    /// The tag of the message in its last part, and otherwise 0.
+    tag: u8,
+    length: u16,
+    /// Where the sender ran.
+    core: u32,
+}
+
+impl Header {
+    fn encode(self) -> u64 {
+        let Self { sender, tag, length, core } = self;
+        u64::from(sender) | u64::from(tag) << 8 | u64::from(length) << 16 | u64::from(core) << 32
+    }
+
+    fn decode(word: u64) -> Self {
+        let core = (word >> 32) as u32;
+        Self { sender: word as u8, tag: (word >> 8) as u8, length: (word >> 16) as u16, core }
+    }
+}
+
+/// Decides whether a side yields its core to the other one before it sleeps.
+///
+/// A yield takes half the time of sleeping and waking. But beside a busy process it costs a time
+/// slice, whereas a process that sleeps is preferred when it wakes. So the yields pause if slow
+/// ones are frequent. Single ones occur on any machine.
+#[derive(Debug, Default)]
+struct Yields {
+    /// The number of yields since the last slow one.
+    fast: Cell<u32>,
+    /// The number of waits until the next yield.
+    paused: Cell<u32>,
+}
+
+impl Yields {
+    /// Longer than most turns, and shorter than a time slice.
+    const SLOW: Duration = Duration::from_micros(500);
+    /// A slow yield after fewer fast ones begins a pause.
+    const FAST_MIN: u32 = 8;
+    /// The waits of a pause take several time slices.
+    const PAUSE: u32 = 2_000;
+
+    /// Yields through `run`, which returns how long that took. Returns `false` during a pause.
+    fn attempt(&self, run: impl FnOnce() -> Duration) -> bool {
+        if let Some(paused) = self.paused.get().checked_sub(1) {
+            self.paused.set(paused);
+            return false;
+        }
+
+        if run() < Self::SLOW {
+            self.fast.update(|fast| fast.saturating_add(1));
+        } else if self.fast.take() < Self::FAST_MIN {
+            self.paused.set(Self::PAUSE);
+        }
+        true
+    }
+}
+
+fn timed_yield() -> Duration {
+    let started = Instant::now();
+    std::thread::yield_now();
+    started.elapsed()
+}
+
+/// Fails if a side must stop waiting for the other one.
+pub(crate) type Check<'a> = &'a mut dyn FnMut() -> io::Result<()>;
+
+#[derive(Debug)]
+pub(crate) struct Mailbox {
+    memory: Arc<SharedMemory>,
+    side: Side,
+    /// Where the other side ran last.
+    other_core: u32,
+    yields: Yields,
+    /// The message that is being sent, or was received.
+    buffer: BytesMut,
+}
+
+impl Mailbox {
+    /// The file for both sides.
+    pub(crate) fn create() -> io::Result<File> {
+        let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
+        let file = File::from(memfd_create("quorate-scripts", flags)?);
+        file.set_len((PART + PART_BYTES_MAX).next_multiple_of(8) as u64)?;
+        fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW)?;
+        Ok(file)
+    }
+
+    pub(crate) fn open(file: &File, side: Side) -> io::Result<Self> {
+        let memory = SharedMemory::of_file(file)?;
+        if memory.len() < PART + PART_BYTES_MAX {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+        if side == Side::Replica {
+            memory.store(REPLICA_ID, std::process::id().into());
+        }
+        Ok(Self {
+            memory,
+            side,
+            other_core: u32::MAX,
+            yields: Yields::default(),
+            buffer: BytesMut::new(),
+        })
+    }
+
+    /// The ID of the process at the replica's end.
+    pub(crate) fn replica_id(&self) -> u64 {
+        self.memory.load(REPLICA_ID)
+    }
+
+    /// Sends a message with a tag other than 0, and returns the tag of the answer.
+    pub(crate) fn ask<'a>(
+        &mut self,
+        tag: u8,
+        frames: impl IntoIterator<Item = &'a [u8]>,
+        check: Check<'_>,
+    ) -> io::Result<u8> {
+        self.clear();
+        frames.into_iter().for_each(|frame| put_bytes(&mut self.buffer, frame));
+
+        let mut rest = &self.buffer[..];
+        while let Some(part) = rest.split_off(..PART_BYTES_MAX) {
+            self.put(0, part);
+            self.wait(check)?;
+        }
+        self.put(tag, rest);
+        self.receive(check)
+    }
+
+    /// Receives a message, and returns its tag.
+    pub(crate) fn receive(&mut self, check: Check<'_>) -> io::Result<u8> {
+        self.clear();
+        loop {
+            let header = self.wait(check)?;
+            self.other_core = header.core;
+            let start = self.buffer.len();
+            if start > MESSAGE_BYTES_MAX {
+                return Err(io::ErrorKind::InvalidData.into());
+            }
+            self.buffer.resize(start + usize::from(header.length), 0);
+            self.memory.copy_out(PART, &mut self.buffer[start..]);
+            if header.tag != 0 {
+                return Ok(header.tag);
+            }
+            self.put(0, &[]);
+        }
+    }
+
+    /// The frames of the received message.
+    pub(crate) fn frames(&self) -> impl Iterator<Item = &[u8]> {
+        frames(&self.buffer)
+    }
+
+    /// The first of them.
+    pub(crate) fn first(&self) -> &[u8] {
+        self.frames().next().unwrap_or_default()
+    }
+
+    /// Ends this side's turn.
+    fn put(&self, tag: u8, part: &[u8]) {
+        let core = sched_getcpu() as u32;
+        let header = Header { sender: self.side as u8, tag, length: part.len() as u16, core };
+        self.memory.copy_in(PART, part);
+        self.memory.store(HEADER, header.encode());
+
+        // With the fence in `wait`: this side sees the flag, or the other one sees the header.
+        fence(Ordering::SeqCst);
+        if self.memory.load(SLEEPS[1 - self.side as usize]) != 0 {
+            self.memory.wake(HEADER);
+        }
+    }
+
+    /// Waits for this side's turn.
+    ///
+    /// It polls first, or yields if the other side needs this core. Then it sleeps.
+    fn wait(&self, check: Check<'_>) -> io::Result<Header> {
+        check()?;
+        let started = Instant::now();
+        let shares_core = self.other_core == sched_getcpu() as u32;
+        loop {
+            let word = self.memory.load(HEADER);
+            let header = Header::decode(word);
+            if header.sender != self.side as u8 {
+                return Ok(header);
+            }
+            if started.elapsed() < POLL_TIME {
+                if !shares_core {
+                    std::hint::spin_loop();
+                    continue;
+                }
+                if self.yields.attempt(timed_yield) {
+                    continue;
+                }
+            }
+
+            // An idle worker never wakes.
+            let timeout = (self.side == Side::Replica).then_some(CHECK_INTERVAL);
+            self.memory.store(SLEEPS[self.side as usize], 1);
+            fence(Ordering::SeqCst);
+            self.memory.sleep_while(HEADER, word, timeout);
+            self.memory.store(SLEEPS[self.side as usize], 0);
+            check()?;
+        }
+    }
+
+    fn clear(&mut self) {
+        if self.buffer.capacity() > BUFFER_BYTES {
+            self.buffer = BytesMut::new();
+        }
+        self.buffer.clear();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rustix::thread::{CpuSet, sched_setaffinity};
+
+    fn pair() -> [Mailbox; 2] {
+        let file = Mailbox::create().unwrap();
+        [Side::Replica, Side::Worker].map(|side| Mailbox::open(&file, side).unwrap())
+    }
+
+    /// Sends messages of these lengths to a thread that returns them.
+    fn echo(lengths: impl Iterator<Item = usize>) {
+        let [mut replica, mut worker] = pair();
+        let echo = std::thread::spawn(move || {
+            let mut text = vec![];
+            while worker.ask(1, [&text[..]], &mut || Ok(())).unwrap() == 1 {
+                text = worker.first().into();
+            }
+        });
+
+        // The worker has no timeout, so a lost wake-up would last.
+        let deadline = Instant::now() + Duration::from_secs(100);
+        let check = &mut || match Instant::now() < deadline {
+            true => Ok(()),
+            false => Err(io::ErrorKind::TimedOut.into()),
+        };
+        replica.receive(check).unwrap();
+        for length in lengths {
+            let text: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
+            assert_eq!(replica.ask(1, [&text[..]], check).unwrap(), 1);
+            assert!(replica.frames().eq([&text[..]]), "{length} bytes");
+        }
+        replica.put(2, &[]);
+        echo.join().unwrap();
+    }
+
+    #[test]
+    fn messages_around_the_length_of_a_part_arrive_whole() {
+        echo((1..4).flat_map(|parts| parts * PART_BYTES_MAX - 6..parts * PART_BYTES_MAX + 2));
+    }
+
+    #[test]
+    fn sides_that_share_a_core_wake_each_other() {
+        let mut core = CpuSet::new();
+        core.set(sched_getcpu());
+        sched_setaffinity(None, &core).unwrap();
+        echo(0..2_000);
+    }
+
+    #[test]
+    fn yields_pause_only_while_slow_ones_are_frequent() {
+        let yields = Yields::default();
+        let count_with_one_slow_in = |period: u32| {
+            let mut count = 0;
+            for _ in 0..100_000 {
+                yields.attempt(|| {
+                    count += 1;
+                    Duration::from_micros(if count % period == 0 { 3_000 } else { 5 })
+                });
+            }
+            count
+        };
+        assert!(count_with_one_slow_in(3) < 200);
+        assert!(count_with_one_slow_in(200) > 90_000);
+    }
+
+    #[test]
+    fn a_silent_worker_is_checked_again_and_again() {
+        let [mut replica, _silent] = pair();
+        let mut results = [Ok(()), Ok(()), Err(io::ErrorKind::TimedOut.into())].into_iter();
+        let error = replica.receive(&mut || results.next().unwrap()).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+    }
+}

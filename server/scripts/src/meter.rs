@@ -1,0 +1,75 @@
+//! The processor time of a script.
+//!
+//! A limit in elapsed time would make the outcome of a script depend on the neighbours of the
+//! leader. A script runs in two places, in turns: the worker, and the replica's thread, which
+//! executes its commands. Its time is the sum of both. Each side also polls while it waits for the
+//! other, so the sum can exceed the elapsed time; then that counts instead.
+
+use rustix::time::{ClockId, clock_gettime};
+use std::time::{Duration, Instant};
+
+/// A script also ends after this multiple of its limit in elapsed time. Otherwise a worker that was
+/// stopped by a signal would hold the cluster for ever.
+const ELAPSED_FACTOR: u32 = 10;
+/// For a script that ends within this time the elapsed time counts, which saves a system call. It
+/// is too short to be charged in any case.
+const SHORT: Duration = Duration::from_micros(250);
+
+/// The processor time of this thread or process so far.
+pub(crate) fn processor_time(clock: ClockId) -> Duration {
+    clock_gettime(clock).try_into().unwrap_or_default()
+}
+
+/// Measures one script, with its compilation. It must stay on the thread that has started it.
+#[derive(Debug)]
+pub struct Meter {
+    limit: Duration,
+    started: Instant,
+    /// The processor time of this thread at the start.
+    thread_before: Duration,
+    /// What the worker has taken since the start, as far as is known.
+    pub(crate) worker: Duration,
+}
+
+impl Meter {
+    /// Starts to measure a script that may take `limit`.
+    pub fn start(limit: Duration) -> Self {
+        let thread_before = processor_time(ClockId::ThreadCPUTime);
+        Self { limit, started: Instant::now(), thread_before, worker: Duration::ZERO }
+    }
+
+    /// The processor time so far.
+    pub fn spent(&self) -> Duration {
+        let elapsed = self.started.elapsed();
+        if elapsed < SHORT {
+            return elapsed;
+        }
+        let thread = processor_time(ClockId::ThreadCPUTime).saturating_sub(self.thread_before);
+        elapsed.min(thread + self.worker)
+    }
+
+    /// Whether the limit may be reached at `now`. This needs no system call.
+    pub(crate) fn may_be_over(&self, now: Instant) -> bool {
+        now - self.started >= self.limit
+    }
+
+    /// Whether the script must be stopped.
+    pub(crate) fn is_over(&self) -> bool {
+        self.spent() >= self.limit || self.started.elapsed() >= ELAPSED_FACTOR * self.limit
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_in_which_neither_side_runs_does_not_count() {
+        let limit = Duration::from_secs(100);
+        let mut meter = Meter::start(limit);
+        meter.started = meter.started.checked_sub(2 * limit).unwrap_or(meter.started);
+        assert!(!meter.is_over());
+        meter.worker = meter.started.elapsed();
+        assert!(meter.spent() >= meter.worker);
+    }
+}

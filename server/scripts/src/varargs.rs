@@ -1,0 +1,49 @@
+//! The local table `arg`, which a function with `...` has in Redis (`LUA_COMPAT_VARARG` of Lua 5.1)
+//! and not in Luau. The queue qless depends on it.
+
+use crate::tokens::{insert, tokenize};
+
+/// These have no line end, so errors keep their line numbers.
+const TABLE: &[u8] = b" local arg = {n = _G.select('#', ...), ...};";
+/// For a function whose body uses `...`.
+const NIL: &[u8] = b" local arg;";
+
+/// A function whose `end` has not come yet.
+#[derive(Default)]
+struct Function {
+    /// The offset behind its parameters.
+    body: Option<usize>,
+    declaration: Option<&'static [u8]>,
+    /// The number of open blocks inside it that close with `end`.
+    blocks: usize,
+}
+
+/// The source with `arg` declared in each such function that uses the name. `None` if the source is
+/// malformed, which the compiler reports.
+pub(crate) fn declare_arg(source: &[u8]) -> Option<Vec<u8>> {
+    let mut open: Vec<Function> = Vec::new();
+    let mut insertions = Vec::new();
+    let mut last_use = None;
+    for token in tokenize(source)? {
+        let offset = token.end();
+        match (token.text, open.last_mut()) {
+            (b"arg", _) => last_use = Some(offset),
+            (b"function", _) => open.push(Function::default()),
+            (b"...", Some(function)) if function.body.is_none() => {
+                function.declaration = Some(TABLE)
+            }
+            (b"...", Some(function)) => function.declaration = Some(NIL),
+            (b")", Some(function)) if function.body.is_none() => function.body = Some(offset),
+            (b"do" | b"if", Some(function)) => function.blocks += 1,
+            (b"end", Some(function)) if function.blocks > 0 => function.blocks -= 1,
+            (b"end", Some(function)) => {
+                if last_use > function.body {
+                    insertions.extend(function.body.zip(function.declaration));
+                }
+                open.pop();
+            }
+            _ => {}
+        }
+    }
+    Some(insert(source, insertions))
+}

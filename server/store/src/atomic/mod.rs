@@ -1,0 +1,5 @@
+//! Several commands that take effect as one, or not at all.
+
+pub(crate) mod journal;
+pub(crate) mod scripts;
+pub(crate) mod transaction;

@@ -1,0 +1,421 @@
+//! Scripts: the leader runs them ahead of the commit, and the log contains their effects
+//! (`docs/decisions/0032-the-leader-runs-scripts.md`).
+//!
+//! [`Store::resolve`] executes a batch on the leader's state, turns each script into
+//! [`Command::Effects`], and undoes everything. The store has no interpreter.
+//!
+//! The interpreter limits the processor time of a script, which also bounds the time to apply its
+//! effects. The effects carry that time, so that every replica charges the same for them.
+//!
+//! The leader stops when the batch has had its work, or when effects find no room in the entry. The
+//! later scripts stay as they are. The first of them ends the entry when it is applied, and its
+//! sender repeats it; the others are deferred (rule S7).
+//!
+//! # Why effects carry a digest
+//!
+//! Replicas find a difference between their states by the replies that they compute (rule D1). The
+//! reply to a script is not computed: it is in the log. So the effects also have a digest of what
+//! the writes replied at the leader. A replica at which they reply something else answers with an
+//! error instead. Its reply then differs from the leader's, and the majority decides which of the
+//! two has diverged. If that is the leader, the clients of the others do not get its wrong reply.
+
+use super::transaction::discarded;
+use crate::commands::{Failure, Outcome};
+use crate::formats::command::{Address, Command, Malformed, code};
+use crate::formats::frame::SLACK_BYTES;
+use crate::formats::items::{Items, PackedItems};
+use crate::formats::reply::{Token, take_reply};
+use crate::limits::budget::{TOO_MUCH_WORK, TURN_WORK};
+use crate::limits::room::Size;
+use crate::store::Store;
+use bytes::{Bytes, BytesMut};
+use siphasher::sip::SipHasher13;
+use std::borrow::Cow;
+use std::hash::Hasher;
+use std::time::Duration;
+
+/// Size of all known scripts beyond which some are forgotten. Clients react to `NOSCRIPT`.
+const SCRIPTS_BYTES_MAX: usize = 32 << 20;
+const OTHER_STATE: &str = "ERR the writes of the script were executed, but with other results \
+                           than at the leader: the state of a replica differs, see its status";
+const TOO_LARGE: Failure = Failure::ceiling(
+    "ERR the writes and the reply of the script do not fit one log entry; nothing was executed",
+);
+
+/// A call of a script.
+#[derive(Clone, Copy, Debug)]
+pub struct Script<'a> {
+    /// The SHA-1 of the source, as 40 hexadecimal digits in lower case.
+    pub sha: &'a [u8],
+    /// `None` for `EVALSHA`.
+    pub source: Option<&'a [u8]>,
+    /// The name of the user whose permissions apply.
+    pub user: &'a [u8],
+    /// Whether the script must not write.
+    pub is_read_only: bool,
+    /// Whether it is only compiled and remembered (`SCRIPT LOAD`).
+    pub only_loads: bool,
+    /// The number of keys at the front of `arguments`.
+    pub key_count: u64,
+    /// The keys, and the other arguments.
+    pub arguments: Items<'a>,
+}
+
+/// The ceiling that a script has met, so that it has no effect: the text of its error reply.
+pub type Aborted = Cow<'static, str>;
+
+/// Runs scripts at the leader. It need not be deterministic.
+pub trait Interpreter {
+    /// Called before the first script of a batch.
+    fn begin_batch(&mut self) {}
+
+    /// Runs a script and appends one reply, which may be an error. It stops the script after
+    /// [`Workspace::time_left`], and reports the time that it has taken to [`Workspace::spend`].
+    ///
+    /// # Errors
+    /// If the script met a ceiling. Its writes are undone.
+    fn run(
+        &mut self,
+        script: &Script<'_>,
+        workspace: &mut Workspace<'_>,
+        reply: &mut BytesMut,
+    ) -> Result<(), Aborted>;
+}
+
+/// No interpreter: every script fails.
+impl Interpreter for () {
+    fn run(
+        &mut self,
+        _: &Script<'_>,
+        _: &mut Workspace<'_>,
+        reply: &mut BytesMut,
+    ) -> Result<(), Aborted> {
+        Token::Error(b"ERR the leader does not run scripts").encode(reply);
+        Ok(())
+    }
+}
+
+/// The store as a script sees it. It records the writes.
+#[derive(Debug)]
+pub struct Workspace<'a> {
+    store: &'a mut Store,
+    /// The limit of the reply to one command.
+    reply_bytes: usize,
+    /// The size of the state before the script.
+    before: Size,
+    /// Nanoseconds of processor time so far.
+    work: u64,
+    writes: PackedItems,
+    /// Takes the replies to `writes`.
+    hasher: SipHasher13,
+    /// Whether a full store rejects further data. As in Redis, only the first write checks that.
+    checks_memory: bool,
+    /// The limit of the writes and the reply.
+    bytes_max: usize,
+}
+
+impl Workspace<'_> {
+    /// The replicated time, in milliseconds since the Unix epoch. It is constant during a script.
+    pub fn time_ms(&self) -> u64 {
+        self.store.time_ms()
+    }
+
+    /// The processor time that the script may take. The scripts of a transaction share it.
+    pub fn time_left(&self) -> Duration {
+        self.store.time_limit().saturating_sub(Duration::from_nanos(self.work))
+    }
+
+    /// Counts processor time that a script has taken, with its commands.
+    pub fn spend(&mut self, time: Duration) {
+        self.work = self.work.saturating_add(time.as_nanos().try_into().unwrap_or(u64::MAX));
+    }
+
+    /// The source of a known script.
+    pub fn source(&self, sha: &[u8]) -> Option<&[u8]> {
+        self.store.scripts.find(sha).map(crate::data::tree::Element::value)
+    }
+
+    /// Executes a command and appends its reply, which may be an error.
+    ///
+    /// # Errors
+    /// If the script has met a ceiling, and must end.
+    pub fn execute(&mut self, command: &Command<'_>, reply: &mut BytesMut) -> Result<(), Aborted> {
+        self.execute_counted(command, reply).map(drop).map_err(Failure::into_text)
+    }
+
+    /// The same, and returns the work of the command.
+    fn execute_counted(&mut self, command: &Command<'_>, reply: &mut BytesMut) -> Outcome<u64> {
+        let start = reply.len();
+        if self.checks_memory
+            && command.adds_data()
+            && let Err(full) = self.store.check_limits(0)
+        {
+            full.replace_reply(start, reply);
+            return Ok(0);
+        }
+
+        let work = self.store.run_effect(command, self.reply_bytes, reply)?;
+        if command.is_write() {
+            let address = Address { payer: None, database: self.store.selected };
+            self.writes.push(|out| command.encode_addressed(address, out));
+            self.hasher.write(&reply[start..]);
+            // Redis asks whether a write was called, and not whether it has changed anything.
+            self.checks_memory &= !matches!(command, Command::Call { operation, .. }
+                if operation.has(crate::category::WRITE));
+            self.store.check_memory_ceiling(self.before)?;
+        }
+        if self.writes.bytes() > self.bytes_max { Err(TOO_LARGE) } else { Ok(work) }
+    }
+
+    /// Runs a script, a transaction, or a command of one.
+    fn run(
+        &mut self,
+        command: &Command<'_>,
+        interpreter: &mut dyn Interpreter,
+        reply: &mut BytesMut,
+    ) -> Outcome {
+        match *command {
+            Command::Eval(script) => {
+                let database = self.store.selected;
+                let start = reply.len();
+                let ran = interpreter.run(&script, self, reply);
+                self.store.select(database);
+                ran.map_err(Failure::aborted)?;
+                match Token::take(&mut &reply[start..]) {
+                    // The front end would run the script again. No sound interpreter replies this.
+                    Some(Token::Postponed(_)) | None => Err(Malformed.into()),
+                    Some(_) => Ok(()),
+                }
+            }
+            Command::Transaction { watches, commands, .. } => {
+                let mut budget = self.store.budget(self.reply_bytes);
+                if !self.store.begin_transaction(watches, commands, &mut budget, reply)? {
+                    return Ok(());
+                }
+                self.work += budget.spent();
+                // A full store admits a transaction whose only data is added by scripts.
+                self.checks_memory = self.store.check_limits(0).is_err();
+                let run_inner = |inner| match Command::decode_inner(inner)? {
+                    _ if reply.len() > self.bytes_max => Err(TOO_LARGE),
+                    _ if self.time_left().is_zero() => Err(TOO_MUCH_WORK),
+                    inner => self.run(&inner, interpreter, reply),
+                };
+                commands.iter().try_for_each(run_inner).map_err(discarded)
+            }
+            _ => self.execute_counted(command, reply).map(|work| self.work += work),
+        }
+    }
+}
+
+pub(crate) fn is_script(command: &[u8]) -> bool {
+    command.first() == Some(&code::EVAL)
+}
+
+/// Whether an encoded command is a script, or a transaction with one.
+pub fn is_unresolved(command: &[u8]) -> bool {
+    let (_, command) = Address::split(command);
+    matches!(command.first(), Some(&(code::EVAL | code::TRANSACTION)))
+        && Command::decode(command).is_ok_and(|it| crate::execution::is_unresolved(&it))
+}
+
+/// A script that the leader has run.
+struct Resolved {
+    effects: Bytes,
+    /// Nanoseconds of processor time.
+    work: u64,
+    /// Whether it has failed after a write, so that the state is not that behind its effects.
+    is_undone: bool,
+}
+
+impl Store {
+    /// The replacements for the first commands of the next batch: [`Command::Effects`] for those
+    /// that satisfy [`is_unresolved`]. Together they are at most `room` bytes longer. The store is
+    /// unchanged afterwards, and records no events.
+    pub fn resolve(
+        &mut self,
+        (max_reply_bytes, now_ms): (usize, u64),
+        commands: &[&[u8]],
+        room: usize,
+        interpreter: &mut dyn Interpreter,
+    ) -> Vec<Option<Bytes>> {
+        let end =
+            commands.iter().rposition(|command| is_unresolved(command)).map_or(0, |at| at + 1);
+        let events = std::mem::take(&mut self.events);
+        let savepoint = self.savepoint();
+        self.advance(now_ms);
+        interpreter.begin_batch();
+
+        let max_reply_bytes = max_reply_bytes.min(self.limits.max_reply_bytes);
+        let mut room_left = room;
+        let mut work = Duration::ZERO;
+        let mut replacements = Vec::with_capacity(end);
+        for command in &commands[..end] {
+            if work >= Duration::from_nanos(TURN_WORK) {
+                break;
+            }
+            let (address, rest) = Address::split(command);
+            let is_due = is_unresolved(command) && self.missed_turn(address).is_none();
+            let Some(script) = is_due.then(|| Command::decode(rest).ok()).flatten() else {
+                let reply = &mut BytesMut::new();
+                self.journal.copied_bytes = 0;
+                work += self.apply_within(max_reply_bytes, now_ms, command, reply).work;
+                // Under the savepoint a change in place copies its string. Only the leader has that
+                // cost, so it is in no count, but it must end this batch all the same.
+                work += Duration::from_nanos(self.journal.copied_bytes as u64);
+                replacements.push(None);
+                continue;
+            };
+
+            let limits = (max_reply_bytes, room + command.len());
+            let resolved = self.run_ahead((address, &script), limits, interpreter);
+            // If it only exceeds the room that its neighbours have left, it is first in a later
+            // entry.
+            let Some(left) = (room_left + command.len()).checked_sub(resolved.effects.len()) else {
+                break;
+            };
+            room_left = left;
+            replacements.push(Some(resolved.effects));
+            // A savepoint for each script would let the batch go on, but would cost every script
+            // its own copies. Ceilings are rare, and the later scripts only move to the next entry.
+            if resolved.is_undone {
+                break;
+            }
+            work += Duration::from_nanos(resolved.work);
+            if let Some(payer) = address.payer {
+                self.turns.charge(payer, resolved.work);
+            }
+        }
+
+        self.roll_back(savepoint);
+        self.events = events;
+        replacements
+    }
+
+    /// Runs one script or transaction. If it meets a ceiling, such as `bytes_max`, its effects have
+    /// only the error.
+    fn run_ahead(
+        &mut self,
+        (address, command): (Address, &Command<'_>),
+        (reply_bytes, bytes_max): (usize, usize),
+        interpreter: &mut dyn Interpreter,
+    ) -> Resolved {
+        self.sequence += 1;
+        self.lower_memory_ceiling();
+        self.select(address.database);
+        let before = self.size();
+        let mut workspace = Workspace {
+            store: self,
+            reply_bytes,
+            before,
+            work: 0,
+            writes: PackedItems::default(),
+            hasher: SipHasher13::new(),
+            checks_memory: true,
+            bytes_max,
+        };
+        let mut reply = BytesMut::new();
+        let ran = workspace.run(command, interpreter, &mut reply);
+        let Workspace { work, writes, hasher, .. } = workspace;
+        self.selected = 0;
+
+        let encode = |writes: &PackedItems, hasher: &SipHasher13, reply: &[u8]| {
+            let mut out = BytesMut::with_capacity(writes.bytes() + reply.len() + SLACK_BYTES);
+            Command::Effects { digest: hasher.finish(), work, writes: writes.items(), reply }
+                .encode_addressed(Address { database: 0, ..address }, &mut out);
+            out.freeze()
+        };
+        let effects = ran.and_then(|()| self.check_ceilings(before)).and_then(|()| {
+            Some(encode(&writes, &hasher, &reply))
+                .filter(|it| it.len() <= bytes_max)
+                .ok_or(TOO_LARGE)
+        });
+        match effects {
+            Ok(effects) => Resolved { effects, work, is_undone: false },
+            Err(failure) => {
+                failure.replace_reply(0, &mut reply);
+                let effects = encode(&PackedItems::default(), &SipHasher13::new(), &reply);
+                Resolved { effects, work, is_undone: writes.count() > 0 }
+            }
+        }
+    }
+
+    /// Applies [`Command::Effects`]. The store is in the state that the script saw (rule S13).
+    pub(crate) fn apply_effects(
+        &mut self,
+        digest: u64,
+        writes: Items<'_>,
+        mut result: &[u8],
+        reply_bytes: usize,
+        reply: &mut BytesMut,
+    ) -> Outcome {
+        let result = take_reply(&mut result).ok_or(Malformed)?;
+        let start = reply.len();
+        let mut work = 0;
+        let mut hasher = SipHasher13::new();
+        for (address, write) in writes.iter().map(Address::split) {
+            let Ok(write) = Command::decode_inner(write) else { continue };
+            self.select(address.database);
+            // At the leader it has met no ceiling. If it does here, the digest differs.
+            work += self.run_effect(&write, reply_bytes, reply).unwrap_or(0);
+            hasher.write(&reply[start..]);
+            reply.truncate(start);
+
+            // Values that the script builds and replaces must not pile up until its end.
+            if work >= TURN_WORK {
+                work = 0;
+                self.free_discarded();
+            }
+        }
+
+        if hasher.finish() != digest {
+            // With the own digest, two replicas that differ in two ways do not seem to agree.
+            return Err(format!("{OTHER_STATE} (digest {:016x})", hasher.finish()).into());
+        }
+        reply.extend_from_slice(result);
+        Ok(())
+    }
+
+    /// Executes a command of a script, appends its reply or its error, and returns its work. Each
+    /// has a budget of its own, so that it does the same at the leader, where reads run in between,
+    /// and when the effects are applied.
+    ///
+    /// # Errors
+    /// If it meets a ceiling.
+    fn run_effect(
+        &mut self,
+        command: &Command<'_>,
+        reply_bytes: usize,
+        reply: &mut BytesMut,
+    ) -> Outcome<u64> {
+        let start = reply.len();
+        let mut budget = self.budget(reply_bytes);
+        let ran = if command.is_write() {
+            budget.room = self.room();
+            self.write(command, &mut budget, reply)
+        } else {
+            self.read_selected(command, &mut budget, reply)
+        };
+        match ran {
+            Err(failure) if failure.is_ceiling() => return Err(failure),
+            Err(failure) => failure.replace_reply(start, reply),
+            Ok(()) => {}
+        }
+        Ok(budget.spent())
+    }
+
+    /// `SCRIPT LOAD`.
+    pub(crate) fn load_script(&mut self, sha: &[u8], source: &[u8]) {
+        if self.scripts.find(sha).is_some() {
+            return;
+        }
+        let is_crowded = |store: &Self| {
+            let bytes = store.scripts.bytes() + source.len();
+            bytes > SCRIPTS_BYTES_MAX || store.do_scripts_crowd_disks(bytes)
+        };
+        while self.scripts.len() > 0 && is_crowded(self) {
+            // No place in the order of hashes is always the next to go.
+            self.scripts.remove_at((self.sequence % self.scripts.len() as u64) as usize);
+        }
+        self.scripts.put(sha, source);
+    }
+}

@@ -1,0 +1,242 @@
+//! Unions, intersections and differences of sets and sorted sets.
+
+use super::call::{Call, Outcome, SYNTAX, at_least, integer, is};
+use super::members;
+use crate::data::collection::{Collection, Kind, score_of};
+use crate::data::database::Database;
+use crate::data::tree::Element;
+use crate::formats::reply::Token;
+use crate::limits::budget::TOO_MUCH_SCRATCH;
+use crate::number::parse_double;
+use crate::store::Store;
+use std::borrow::Cow;
+
+const OPERANDS_MAX: usize = 50_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Algebra {
+    Union,
+    Intersection,
+    Difference,
+}
+
+/// An operand: an absent key is empty.
+struct Source<'a> {
+    collection: Option<Cow<'a, Collection>>,
+    weight: f64,
+}
+
+impl Source<'_> {
+    fn len(&self) -> usize {
+        self.collection.as_deref().map_or(0, Collection::len)
+    }
+
+    /// The weighted score of a member. In a set each one has the score 1.
+    fn score(&self, member: &Element) -> f64 {
+        let is_sorted = self.collection.as_ref().is_some_and(|it| it.kind == Kind::SortedSet);
+        self.weight * if is_sorted { score_of(member) } else { 1.0 }
+    }
+}
+
+/// A calculation with its options.
+struct Calculation<'a> {
+    algebra: Algebra,
+    kind: Kind,
+    sources: Vec<Source<'a>>,
+    aggregate: fn(f64, f64) -> f64,
+    with_scores: bool,
+    /// Whether the result becomes data. Otherwise it is temporary.
+    is_stored: bool,
+    /// The size of the result at which it is complete; 0 for no limit.
+    limit: usize,
+}
+
+fn zero_for_nan(score: f64) -> f64 {
+    if score.is_nan() { 0.0 } else { score }
+}
+
+impl<'a> Calculation<'a> {
+    /// A calculation with a result of this kind. The operands of a sorted one may be sets.
+    fn new(store: &'a Database, algebra: Algebra, kind: Kind, keys: &[&[u8]]) -> Outcome<Self> {
+        // Each operand that is packed takes some kilobytes while the command runs.
+        if keys.len() > OPERANDS_MAX {
+            return Err(TOO_MUCH_SCRATCH);
+        }
+        let source = |key: &&[u8]| {
+            let collection =
+                store.collection(key, kind).or_else(|_| store.collection(key, Kind::Set))?;
+            Ok(Source { collection, weight: 1.0 })
+        };
+        let sources = keys.iter().map(source).collect::<Outcome<_>>()?;
+        let aggregate = |one, two| zero_for_nan(one + two);
+        Ok(Self {
+            algebra,
+            kind,
+            sources,
+            aggregate,
+            with_scores: false,
+            is_stored: false,
+            limit: 0,
+        })
+    }
+
+    /// Parses `numkeys key … options` of a command on sorted sets. `allowed` has the options.
+    fn parse_sorted(
+        store: &'a Database,
+        (name, args): (&str, &[&[u8]]),
+        algebra: Algebra,
+        allowed: &[&str],
+    ) -> Outcome<Self> {
+        let Ok(key_count @ 1..) = usize::try_from(integer(args[0])?) else {
+            return Err(format!("ERR at least 1 input key is needed for '{name}' command").into());
+        };
+        let (keys, mut options) = args[1..].split_at_checked(key_count).ok_or(SYNTAX)?;
+        let mut parsed = Self::new(store, algebra, Kind::SortedSet, keys)?;
+
+        while let [word, rest @ ..] = options {
+            let option = allowed.iter().find(|option| is(word, option)).ok_or(SYNTAX)?;
+            let has_weights = algebra != Algebra::Difference;
+            options = match (*option, rest) {
+                ("weights", _) if has_weights && rest.len() >= key_count => {
+                    for (source, weight) in parsed.sources.iter_mut().zip(rest) {
+                        source.weight =
+                            parse_double(weight).ok_or("ERR weight value is not a float")?;
+                    }
+                    &rest[key_count..]
+                }
+                ("aggregate", [function, rest @ ..]) if has_weights => {
+                    parsed.aggregate = match function {
+                        _ if is(function, "sum") => |one, two| zero_for_nan(one + two),
+                        _ if is(function, "min") => f64::min,
+                        _ if is(function, "max") => f64::max,
+                        _ => return Err(SYNTAX.into()),
+                    };
+                    rest
+                }
+                ("limit", [limit, rest @ ..]) => {
+                    parsed.limit = at_least(limit, 0, "ERR LIMIT can't be negative")?;
+                    rest
+                }
+                ("withscores", _) => {
+                    parsed.with_scores = true;
+                    rest
+                }
+                _ => return Err(SYNTAX.into()),
+            };
+        }
+        Ok(parsed)
+    }
+
+    fn result(&mut self, call: &mut Call<'_>) -> Outcome<Collection> {
+        // An intersection visits its smallest operand. Redis also adds scores in this order.
+        if self.algebra != Algebra::Difference {
+            self.sources.sort_by_key(Source::len);
+        }
+        let visited = if self.algebra == Algebra::Union { self.sources.len() } else { 1 };
+        let (visited, probed) = self.sources.split_at(visited);
+
+        let mut result = Collection::new(self.kind);
+        for source in visited {
+            for member in source.collection.iter().flat_map(|it| it.elements().iter()) {
+                let score = zero_for_nan(source.score(member));
+                if let Some(score) = self.probe(call, probed, member.name(), score)? {
+                    call.spend_changes(if self.kind == Kind::Set { 1 } else { 2 })?;
+                    call.spend_visit(2 * member.bytes())?;
+                    let before = result.bytes();
+                    self.add(&mut result, member.name(), score);
+                    let grown = result.bytes() - before;
+                    if self.is_stored { call.reserve(grown) } else { call.budget.hold(grown) }?;
+                }
+                if self.limit > 0 && result.len() == self.limit {
+                    return Ok(result);
+                }
+            }
+        }
+        Ok(result)
+    }
+
+    /// The score of a member in the result, if the other operands leave it there.
+    fn probe(
+        &self,
+        call: &mut Call<'_>,
+        others: &[Source<'_>],
+        member: &[u8],
+        mut score: f64,
+    ) -> Outcome<Option<f64>> {
+        for other in others {
+            call.spend_changes(1)?;
+            call.spend_visit(member.len())?;
+            match (other.collection.as_ref().and_then(|it| it.find(member)), self.algebra) {
+                (Some(found), Algebra::Intersection) => {
+                    score = (self.aggregate)(score, other.score(found));
+                }
+                (None, Algebra::Difference) => {}
+                _ => return Ok(None),
+            }
+        }
+        Ok(Some(score))
+    }
+
+    fn add(&self, result: &mut Collection, member: &[u8], score: f64) {
+        if self.kind == Kind::Set {
+            result.put(member, b"");
+        } else {
+            let old = result.find(member).map(score_of);
+            result.put_score(member, old.map_or(score, |old| (self.aggregate)(old, score)));
+        }
+    }
+}
+
+pub(super) fn sets(store: &Database, call: &mut Call<'_>, algebra: Algebra) -> Outcome {
+    let result = Calculation::new(store, algebra, Kind::Set, call.args)?.result(call)?;
+    call.put(Token::Set(result.len() as u64));
+    result.elements().iter().try_for_each(|member| call.bulk(member.name()))
+}
+
+pub(super) fn store_sets(store: &mut Store, call: &mut Call<'_>, algebra: Algebra) -> Outcome {
+    let operands = Calculation::new(store, algebra, Kind::Set, &call.args[1..])?;
+    let result = Calculation { is_stored: true, ..operands }.result(call)?;
+    store_result(store, call, result)
+}
+
+pub(super) fn sorted(store: &Database, call: &mut Call<'_>, algebra: Algebra) -> Outcome {
+    let options = ["weights", "aggregate", "withscores"];
+    let mut parsed = Calculation::parse_sorted(store, (call.name, call.args), algebra, &options)?;
+    let result = parsed.result(call)?;
+    call.put(members::header(result.len(), parsed.with_scores));
+    let mut members = result.ranked().iter();
+    members.try_for_each(|member| members::put(call, Kind::SortedSet, member, parsed.with_scores))
+}
+
+pub(super) fn store_sorted(store: &mut Store, call: &mut Call<'_>, algebra: Algebra) -> Outcome {
+    let request = (call.name, &call.args[1..]);
+    let parsed = Calculation::parse_sorted(store, request, algebra, &["weights", "aggregate"])?;
+    let result = Calculation { is_stored: true, ..parsed }.result(call)?;
+    store_result(store, call, result)
+}
+
+fn store_result(store: &mut Store, call: &mut Call<'_>, result: Collection) -> Outcome {
+    let len = result.len();
+    store.replace(call.key(), call.name, result);
+    call.count(len)
+}
+
+/// `SINTERCARD` and `ZINTERCARD`.
+pub(super) fn count(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome {
+    let algebra = Algebra::Intersection;
+    let mut parsed = if kind == Kind::Set {
+        let key_count = at_least(call.args[0], 1, "ERR numkeys should be greater than 0")?;
+        let split = call.args[1..].split_at_checked(key_count);
+        let (keys, options) =
+            split.ok_or("ERR Number of keys can't be greater than number of args")?;
+        let limit = options.chunks(2).try_fold(0, |_, option| match option {
+            [word, limit] if is(word, "limit") => at_least(limit, 0, "ERR LIMIT can't be negative"),
+            _ => Err(SYNTAX.into()),
+        })?;
+        Calculation { limit, ..Calculation::new(store, algebra, kind, keys)? }
+    } else {
+        Calculation::parse_sorted(store, (call.name, call.args), algebra, &["limit"])?
+    };
+    let len = parsed.result(call)?.len();
+    call.count(len)
+}

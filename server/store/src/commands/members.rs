@@ -1,0 +1,221 @@
+//! Commands that several kinds of collections share.
+
+use super::call::{Call, Outcome, SYNTAX, integer, is};
+use super::scans::HASHES_PER_CURSOR;
+use crate::data::collection::{Collection, Kind, score_of};
+use crate::data::database::Database;
+use crate::data::page::Value;
+use crate::data::tree::Element;
+use crate::formats::reply::Token;
+use crate::number::format_double;
+use crate::store::Store;
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::sync::Arc;
+
+/// Most elements, and most bytes, after which a step of a scan ends, whatever its `COUNT`.
+const SCAN_ELEMENTS_MAX: usize = 50_000;
+const SCAN_BYTES_MAX: usize = 1 << 20;
+/// As in Redis, a scan returns a collection of up to this size in one step.
+const SMALL_LEN: usize = 128;
+
+pub(super) fn len(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome {
+    call.count(store.collection(call.key(), kind)?.map_or(0, |it| it.len()))
+}
+
+pub(super) fn contains(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome {
+    let collection = store.collection(call.key(), kind)?;
+    call.count(collection.is_some_and(|it| it.find(call.args[1]).is_some()).into())
+}
+
+pub(super) fn remove(
+    store: &mut Store,
+    call: &mut Call<'_>,
+    kind: Kind,
+    event: &'static str,
+) -> Outcome {
+    let mut count = 0;
+    store.change(call.key(), kind, event, |collection| {
+        count = call.args[1..].iter().filter(|name| collection.remove(name)).count();
+        count > 0
+    })?;
+    call.count(count)
+}
+
+/// The removal of ranges of ranks from a list, a sorted set or a stream.
+///
+/// The cleanup of a queue after a long pause removes nearly all elements, which one at a time would
+/// exceed the limit of work. So if fewer remain than go, those form a new collection, and the old
+/// one is freed as after `DEL`.
+pub(super) struct Trim {
+    /// The smaller one of the two parts, in ascending order.
+    ranges: [Range<usize>; 2],
+    /// Whether that part remains.
+    keeps_ranges: bool,
+}
+
+impl Trim {
+    /// Removes these ranks of `len` elements.
+    pub(super) fn removing(ranks: Range<usize>, len: usize) -> Self {
+        if ranks.len() <= len / 2 {
+            Self { ranges: [ranks, len..len], keeps_ranges: false }
+        } else {
+            Self { ranges: [0..ranks.start, ranks.end..len], keeps_ranges: true }
+        }
+    }
+
+    /// Removes all other ranks.
+    pub(super) fn keeping(ranks: Range<usize>, len: usize) -> Self {
+        let Self { ranges, keeps_ranges } = Self::removing(ranks, len);
+        Self { ranges, keeps_ranges: !keeps_ranges }
+    }
+
+    /// The number of elements that are removed or moved one at a time.
+    pub(super) fn changes(&self) -> usize {
+        self.ranges.iter().map(Range::len).sum()
+    }
+
+    /// The length of those elements.
+    pub(super) fn bytes(&self, collection: &Collection) -> usize {
+        collection.in_ranges(&self.ranges).map(Element::bytes).sum()
+    }
+
+    /// Changes an existing key. The caller has spent the work.
+    pub(super) fn apply(
+        self,
+        store: &mut Store,
+        key: &[u8],
+        kind: Kind,
+        event: &'static str,
+    ) -> Outcome {
+        let mut old = None;
+        store.change(key, kind, event, |collection| {
+            if self.keeps_ranges {
+                old = Some(std::mem::replace(collection, collection.with_ranges(&self.ranges)));
+            } else {
+                collection.remove_ranges(&self.ranges);
+            }
+            true
+        })?;
+        store.discard(old.map(|old| Value::Collection(Arc::new(old))));
+        Ok(())
+    }
+}
+
+/// Appends a member, and with `with_value` as a pair with its value or score.
+pub(super) fn put(call: &mut Call<'_>, kind: Kind, member: &Element, with_value: bool) -> Outcome {
+    if !with_value {
+        return call.bulk(member.name());
+    }
+    call.put(Token::Pair);
+    call.bulk(member.name())?;
+    if kind == Kind::SortedSet { call.score(score_of(member)) } else { call.bulk(member.value()) }
+}
+
+/// The header of a list of members that [`put`] appends.
+pub(super) fn header(count: usize, with_values: bool) -> Token<'static> {
+    if with_values { Token::Pairs(count as u64) } else { Token::Array(count as u64) }
+}
+
+/// `count` different ranks below `len`, or all of them, in order (Floyd's algorithm).
+pub(super) fn sample(call: &mut Call<'_>, count: usize, len: usize) -> Outcome<BTreeSet<usize>> {
+    let count = count.min(len);
+    call.spend_changes(count)?;
+    let mut ranks = BTreeSet::new();
+    for highest in len - count..len {
+        if !ranks.insert(call.random.below(highest as u64 + 1) as usize) {
+            ranks.insert(highest);
+        }
+    }
+    Ok(ranks)
+}
+
+/// `HRANDFIELD`, `SRANDMEMBER` and `ZRANDMEMBER`. A negative count permits repetitions.
+pub(super) fn random(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome {
+    let option = if kind == Kind::Hash { "withvalues" } else { "withscores" };
+    let (count, with_values) = match call.args[1..] {
+        [] => (None, false),
+        [count] => (Some(integer(count)?), false),
+        [_, ..] if kind == Kind::Set => return Err(SYNTAX.into()),
+        [count, word] if is(word, option) => (Some(integer(count)?), true),
+        [count, ..] => return integer(count).and(Err(SYNTAX.into())),
+    };
+    let Some(collection) = store.collection(call.key(), kind)? else {
+        return call.finish(count.map_or(Token::Nil, |_| Token::Array(0)));
+    };
+
+    let len = collection.len();
+    let ranks: Vec<usize> = match count.unwrap_or(1) {
+        count @ 0.. => sample(call, count as usize, len)?.into_iter().collect(),
+        count => {
+            let repetitions = count.unsigned_abs() as usize;
+            call.budget.hold(repetitions.saturating_mul(size_of::<usize>()))?;
+            call.spend_changes(repetitions)?;
+            (count..0).map(|_| call.random.below(len as u64) as usize).collect()
+        }
+    };
+    if count.is_some() {
+        call.put(header(ranks.len(), with_values));
+    }
+    let mut members = ranks.into_iter().filter_map(|rank| collection.elements().get(rank));
+    members.try_for_each(|member| put(call, kind, member, with_values))
+}
+
+/// `HSCAN`, `SSCAN` and `ZSCAN`. The cursor is a position in the order of hashes, as for `SCAN`.
+pub(super) fn scan(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome {
+    let cursor = std::str::from_utf8(call.args[1]).ok().and_then(|text| text.parse::<u64>().ok());
+    let first = cursor.ok_or("ERR invalid cursor")?.saturating_mul(HASHES_PER_CURSOR);
+    let Some(collection) = store.collection(call.key(), kind)? else {
+        return put_step(call, 0, kind, &[]);
+    };
+    let mut count = 10;
+    let mut pattern = &b"*"[..];
+    for option in call.args[2..].chunks(2) {
+        match *option {
+            [word, value] if is(word, "match") => pattern = value,
+            [word, value] if is(word, "count") && integer(value)? > 0 => count = integer(value)?,
+            _ => return Err(SYNTAX.into()),
+        }
+    }
+
+    let elements = collection.elements();
+    let count = if elements.len() <= SMALL_LEN { SMALL_LEN } else { count as usize };
+    let start = elements.rank(first, b"");
+    let mut found = Vec::new();
+    let mut bytes = 0;
+    let mut last_cursor = u64::MAX;
+    for (visited, element) in elements.range(start..elements.len(), false).enumerate() {
+        let cursor = element.order / HASHES_PER_CURSOR;
+        if cursor > last_cursor {
+            return put_step(call, cursor, kind, &found);
+        }
+        let glob =
+            |steps: &mut u64| crate::glob::matches_within(pattern, element.name(), false, steps);
+        if call.budget.spend_steps(glob) {
+            found.push(element);
+        }
+        call.spend_visit(0)?;
+
+        // Elements with the same cursor belong to the same step.
+        bytes += element.bytes();
+        if visited + 1 >= count.min(SCAN_ELEMENTS_MAX) || bytes >= SCAN_BYTES_MAX {
+            last_cursor = cursor;
+        }
+    }
+    put_step(call, 0, kind, &found)
+}
+
+fn put_step(call: &mut Call<'_>, cursor: u64, kind: Kind, found: &[&Element]) -> Outcome {
+    call.array(2);
+    call.bulk(cursor.to_string().as_bytes())?;
+    call.array(if kind == Kind::Set { found.len() } else { 2 * found.len() });
+    for element in found {
+        call.bulk(element.name())?;
+        match kind {
+            Kind::Hash => call.bulk(element.value())?,
+            Kind::SortedSet => call.bulk(format_double(score_of(element), 17).as_bytes())?,
+            _ => {}
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,314 @@
+//! The Redis commands that reach the store.
+//!
+//! A row of [`OPERATIONS`] declares one completely: the front end takes its name, arity, keys and
+//! categories from there, and the log carries its code and its arguments as text.
+//!
+//! Errors and their precedence match Redis 7.0. A write checks its arguments, spends its work,
+//! reserves its room and writes a long reply before its first change, so that an error leaves no
+//! effect.
+
+mod algebra;
+mod bits;
+mod call;
+pub mod category;
+mod claims;
+mod consumers;
+mod copies;
+mod hashes;
+mod keys;
+mod lists;
+mod members;
+mod scans;
+mod server;
+mod sets;
+mod sort;
+mod sorted_ranges;
+mod sorted_sets;
+mod stream_info;
+mod streams;
+mod strings;
+mod table;
+
+pub(crate) use call::{Call, Failure, Outcome, WRONG_TYPE};
+pub use table::OPERATIONS;
+
+use crate::data::database::Database;
+use crate::formats::command::code::FIRST_ROW;
+use crate::formats::items::Items;
+use crate::limits::budget::{Budget, CHANGE_WORK, READ_WORK, WRITE_WORK};
+use crate::number::parse_integer;
+use crate::store::Store;
+use bytes::BytesMut;
+use category::Categories;
+use quorate_consensus::PROTOCOL_NEWEST;
+use quorate_consensus::prng::Prng;
+
+/// Up to this many arguments need no allocation.
+const FEW_ARGUMENTS: usize = 8;
+
+/// The rows by their codes. A code that occurs twice, or a version that no cluster would activate,
+/// fails the build.
+static BY_CODE: [Option<&Operation>; 256] = {
+    let mut by_code = [None; 256];
+    let mut rows = OPERATIONS;
+    while let [row, rest @ ..] = rows {
+        assert!(row.code >= FIRST_ROW && by_code[row.code as usize].is_none(), "the code is taken");
+        assert!(row.introduced_in <= PROTOCOL_NEWEST, "raise PROTOCOL_NEWEST");
+        by_code[row.code as usize] = Some(row);
+        rows = rest;
+    }
+    by_code
+};
+
+/// A Redis command: one row of [`OPERATIONS`].
+pub struct Operation {
+    /// The name in lower case. That of a subcommand has the form `script|flush`, and the subcommand
+    /// is its first argument.
+    pub name: &'static str,
+    /// What stands for it in the log.
+    pub code: u8,
+    /// The protocol version that must be active before it may enter the log.
+    pub introduced_in: u16,
+    /// The number of arguments, including the name. Negative: the minimum.
+    pub arity: i32,
+    /// Its ACL categories, as in Redis.
+    pub categories: Categories,
+    /// Where its keys are.
+    pub keys: Keys,
+    /// Whether it exists to add data, so that a full store rejects it: Redis' flag `denyoom`. The
+    /// ceiling of memory does not rest on this (`limits/room.rs`).
+    pub adds_data: bool,
+    /// Whether its result depends on a seed.
+    pub is_random: bool,
+    /// Where its timeout is, if it can block.
+    pub timeout: Option<Timeout>,
+    pub(crate) run: Run,
+}
+
+impl std::fmt::Debug for Operation {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.name)
+    }
+}
+
+type Read = fn(&Database, &mut Call<'_>) -> Outcome;
+type Write = fn(&mut Store, &mut Call<'_>) -> Outcome;
+
+pub(crate) enum Run {
+    Read(Read),
+    /// A read of something that belongs to no database.
+    ReadStore(fn(&Store, &mut Call<'_>) -> Outcome),
+    Write(Write),
+}
+
+/// The positions of keys among the arguments behind the name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Keys {
+    /// It neither shows nor changes a key.
+    None,
+    /// It names no key, and may show or change any.
+    Any,
+    /// It shows the keys that match its first argument.
+    Matching,
+    /// It shows the keys that match its option `MATCH`.
+    Scanned,
+    /// Every other argument, from the first one on.
+    Pairs,
+    /// The first N arguments.
+    First(usize),
+    /// The argument behind a subcommand.
+    Second,
+    /// The first argument, and that of the option `STORE`.
+    Sorted,
+    /// All arguments but the last N.
+    AllBut(usize),
+    /// The argument at this index is the number of keys, which follow it.
+    Counted(usize),
+    /// A destination, then as `Counted(1)`.
+    StoredCounted,
+    /// The first half of the arguments behind `STREAMS`.
+    Streams,
+}
+
+impl Keys {
+    /// The keys among `args`, which lack the `name` of their command.
+    pub fn among<'a>(self, name: &str, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
+        let counted = |at: usize| {
+            let count = args.get(at).copied().and_then(parse_integer).unwrap_or(0);
+            args.iter().skip(at + 1).take(usize::try_from(count).unwrap_or(0))
+        };
+        match self {
+            Keys::None | Keys::Any | Keys::Matching | Keys::Scanned => Vec::new(),
+            Keys::Pairs => args.iter().step_by(2).copied().collect(),
+            Keys::First(count) => args.iter().take(count).copied().collect(),
+            Keys::Second => args.get(1).into_iter().copied().collect(),
+            Keys::Sorted => {
+                let destination = sort::Options::parse(args, true).ok().and_then(|it| it.store);
+                args.iter().take(1).copied().chain(destination).collect()
+            }
+            Keys::AllBut(count) => args[..args.len().saturating_sub(count)].to_vec(),
+            Keys::Counted(at) => counted(at).copied().collect(),
+            Keys::StoredCounted => args.iter().take(1).chain(counted(1)).copied().collect(),
+            Keys::Streams => {
+                streams::ReadOptions::parse(name, args).map_or(vec![], |it| it.keys.into())
+            }
+        }
+    }
+}
+
+/// The position of the timeout of a blocking command. The store never blocks: it replies with nil,
+/// and the front end repeats the command when a key has received elements.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Timeout {
+    /// The first argument, in seconds.
+    First,
+    /// The last argument, in seconds.
+    Last,
+    /// The value of the option `BLOCK`, in milliseconds.
+    Block,
+}
+
+impl Operation {
+    /// The row with this code.
+    #[inline]
+    pub(crate) fn with_code(code: u8) -> Option<&'static Self> {
+        BY_CODE[usize::from(code)]
+    }
+
+    /// Whether it is in any of these categories.
+    pub fn has(&self, categories: Categories) -> bool {
+        self.categories & categories != 0
+    }
+
+    /// Whether it can change the store.
+    pub fn is_write(&self) -> bool {
+        matches!(self.run, Run::Write(_))
+    }
+
+    /// The pattern of the keys that it shows without naming them, if there is one. `args` lack the
+    /// name, and satisfy the arity.
+    pub fn pattern_of<'a>(&self, args: &[&'a [u8]]) -> Option<&'a [u8]> {
+        match self.keys {
+            Keys::Any => Some(b"*"),
+            Keys::Matching => Some(args[0]),
+            // With invalid options it shows nothing.
+            Keys::Scanned => scans::Options::parse(args).ok().map(|options| options.pattern),
+            _ => None,
+        }
+    }
+
+    /// The consumer group among the `args` of a command that reads streams.
+    pub fn group_of<'a>(&self, args: &[&'a [u8]]) -> Option<&'a [u8]> {
+        streams::ReadOptions::parse(self.name, args).ok()?.reader.map(|(group, _)| group)
+    }
+
+    /// How long the command blocks, in milliseconds; 0 for ever. `None` if it does not block, or if
+    /// the timeout is invalid.
+    pub fn timeout_ms(&self, args: &[&[u8]]) -> Option<u64> {
+        match self.timeout? {
+            Timeout::First => call::timeout_ms(args.first()?).ok(),
+            Timeout::Last => call::timeout_ms(args.last()?).ok(),
+            Timeout::Block => streams::ReadOptions::parse(self.name, args).ok()?.block_ms,
+        }
+    }
+
+    /// Prepares a call for `run`, and spends the work for its arguments.
+    #[inline]
+    pub(crate) fn call(
+        &self,
+        (seed, now_ms): (u64, u64),
+        args: Items<'_>,
+        budget: &mut Budget,
+        reply: &mut BytesMut,
+        run: impl FnOnce(&mut Call<'_>) -> Outcome,
+    ) -> Outcome {
+        let key_work = if self.is_write() { WRITE_WORK } else { READ_WORK };
+        let has_few_keys = matches!(self.keys, Keys::First(_) | Keys::Second);
+        budget.spend(
+            key_work + args.len() as u64 * if has_few_keys { CHANGE_WORK } else { key_work },
+        )?;
+
+        let mut few = [&[][..]; FEW_ARGUMENTS];
+        let many: Vec<&[u8]>;
+        let args = if args.len() <= FEW_ARGUMENTS {
+            few.iter_mut().zip(args.iter()).for_each(|(word, arg)| *word = arg);
+            &few[..args.len()]
+        } else {
+            many = args.iter().collect();
+            &many
+        };
+        let start = reply.len();
+        let random = Prng::new(seed);
+        run(&mut Call { name: self.name, args, now_ms, random, budget, reply, start })
+    }
+
+    const fn keys(self, keys: Keys) -> Self {
+        Self { keys, ..self }
+    }
+
+    const fn random(self) -> Self {
+        Self { is_random: true, ..self }
+    }
+
+    const fn blocking(self, timeout: Timeout) -> Self {
+        Self { timeout: Some(timeout), categories: self.categories | category::BLOCKING, ..self }
+    }
+}
+
+/// Whether `arity` permits this number of arguments, including the name.
+pub fn accepts(arity: i32, arguments: usize) -> bool {
+    let minimum = arity.unsigned_abs() as usize;
+    if arity < 0 { arguments >= minimum } else { arguments == minimum }
+}
+
+/// A row that is neither a read nor a write of keys.
+const fn other(
+    name: &'static str,
+    (code, introduced_in): (u8, u16),
+    arity: i32,
+    categories: Categories,
+    run: Run,
+) -> Operation {
+    Operation {
+        name,
+        code,
+        introduced_in,
+        arity,
+        categories: category::completed(categories),
+        keys: Keys::None,
+        adds_data: false,
+        is_random: false,
+        timeout: None,
+        run,
+    }
+}
+
+const fn read(
+    name: &'static str,
+    id: (u8, u16),
+    arity: i32,
+    of: Categories,
+    run: Read,
+) -> Operation {
+    other(name, id, arity, of | category::READ, Run::Read(run)).keys(Keys::First(1))
+}
+
+const fn remove(
+    name: &'static str,
+    id: (u8, u16),
+    arity: i32,
+    of: Categories,
+    run: Write,
+) -> Operation {
+    other(name, id, arity, of | category::WRITE, Run::Write(run)).keys(Keys::First(1))
+}
+
+const fn add(
+    name: &'static str,
+    id: (u8, u16),
+    arity: i32,
+    of: Categories,
+    run: Write,
+) -> Operation {
+    Operation { adds_data: true, ..remove(name, id, arity, of, run) }
+}

@@ -1,0 +1,67 @@
+//! Sets.
+
+use super::call::{Call, NOT_POSITIVE, Outcome, SYNTAX, at_least};
+use super::members::sample;
+use crate::data::collection::Kind::Set;
+use crate::data::database::Database;
+use crate::formats::reply::Token;
+use crate::store::Store;
+
+pub(super) fn add(store: &mut Store, call: &mut Call<'_>) -> Outcome {
+    let mut added = 0;
+    store.change(call.key(), Set, "sadd", |set| {
+        added = call.args[1..].iter().filter(|member| set.put(member, b"")).count();
+        added > 0
+    })?;
+    call.count(added)
+}
+
+pub(super) fn members(store: &Database, call: &mut Call<'_>) -> Outcome {
+    let Some(set) = store.collection(call.key(), Set)? else { return call.finish(Token::Set(0)) };
+    call.put(Token::Set(set.len() as u64));
+    set.elements().iter().try_for_each(|member| call.bulk(member.name()))
+}
+
+pub(super) fn contains_many(store: &Database, call: &mut Call<'_>) -> Outcome {
+    let set = store.collection(call.key(), Set)?;
+    let members = &call.args[1..];
+    call.array(members.len());
+    let mut found = members.iter().map(|member| set.as_ref()?.find(member));
+    found.try_for_each(|found| call.count(found.is_some().into()))
+}
+
+pub(super) fn move_member(store: &mut Store, call: &mut Call<'_>) -> Outcome {
+    let (from, to, member) = (call.args[0], call.args[1], call.args[2]);
+    let Some(source) = store.collection(from, Set)? else { return call.count(0) };
+    store.collection(to, Set)?;
+    let is_member = source.find(member).is_some();
+    if is_member && from != to {
+        store.change(from, Set, "srem", |set| set.remove(member))?;
+        store.change(to, Set, "sadd", |set| set.put(member, b""))?;
+    }
+    call.count(is_member.into())
+}
+
+pub(super) fn pop(store: &mut Store, call: &mut Call<'_>) -> Outcome {
+    let count = match call.args[1..] {
+        [] => None,
+        [count] => Some(at_least(count, 0, NOT_POSITIVE)?),
+        _ => return Err(SYNTAX.into()),
+    };
+    let Some(set) = store.collection(call.key(), Set)? else {
+        return call.finish(count.map_or(Token::Nil, |_| Token::Set(0)));
+    };
+
+    let ranks = sample(call, count.unwrap_or(1), set.len())?;
+    call.spend_changes(ranks.len())?;
+    if count.is_some() {
+        call.put(Token::Set(ranks.len() as u64));
+    }
+    let mut popped = ranks.iter().filter_map(|rank| set.elements().get(*rank));
+    popped.try_for_each(|member| call.bulk(member.name()))?;
+    drop(popped);
+    store.change(call.key(), Set, "spop", |set| {
+        ranks.iter().rev().for_each(|rank| drop(set.remove_at(*rank)));
+        !ranks.is_empty()
+    })
+}

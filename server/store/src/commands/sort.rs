@@ -1,0 +1,158 @@
+//! `SORT` and `SORT_RO`.
+
+use super::call::{Call, Outcome, SYNTAX, WRONG_TYPE, integer, is};
+use crate::data::collection::{Collection, Kind, score_order};
+use crate::data::database::Database;
+use crate::data::tree::Element;
+use crate::number::parse_double;
+use crate::store::Store;
+
+/// What the temporary copy of an element takes besides its bytes.
+const COPY_BYTES: usize = 48;
+
+#[derive(Default)]
+pub(super) struct Options<'a> {
+    by: Option<&'a [u8]>,
+    gets: Vec<&'a [u8]>,
+    offset: usize,
+    count: Option<usize>,
+    is_reversed: bool,
+    is_alphabetic: bool,
+    pub(super) store: Option<&'a [u8]>,
+}
+
+impl<'a> Options<'a> {
+    pub(super) fn parse(args: &[&'a [u8]], may_store: bool) -> Outcome<Self> {
+        let mut options = Self::default();
+        let mut words = args.iter().skip(1).copied();
+        while let Some(word) = words.next() {
+            let mut value = || words.next().ok_or(SYNTAX);
+            match word {
+                _ if is(word, "asc") || is(word, "desc") => options.is_reversed = is(word, "desc"),
+                _ if is(word, "alpha") => options.is_alphabetic = true,
+                _ if is(word, "by") => options.by = Some(value()?),
+                _ if is(word, "get") => options.gets.push(value()?),
+                _ if is(word, "store") && may_store => options.store = Some(value()?),
+                _ if is(word, "limit") => {
+                    let [offset, count] = [value()?, value()?];
+                    options.offset = integer(offset)?.max(0) as usize;
+                    options.count = integer(count)?.try_into().ok();
+                }
+                _ => return Err(SYNTAX.into()),
+            }
+        }
+        Ok(options)
+    }
+}
+
+/// What a pattern gives for an element: the element for `#`, a string, or with `->` a field.
+fn look_up(
+    store: &Database,
+    call: &mut Call<'_>,
+    pattern: &[u8],
+    element: &[u8],
+) -> Outcome<Option<Vec<u8>>> {
+    call.spend_changes(4)?;
+    call.spend_visit(3 * (pattern.len() + element.len()))?;
+    if pattern == b"#" {
+        call.budget.hold(COPY_BYTES + element.len())?;
+        return Ok(Some(element.into()));
+    }
+    call.budget.hold(COPY_BYTES)?;
+    let Some(star) = pattern.iter().position(|byte| *byte == b'*') else { return Ok(None) };
+    let suffix = &pattern[star + 1..];
+    let arrow = suffix.windows(2).position(|pair| pair == b"->").filter(|at| at + 2 < suffix.len());
+    let key = [&pattern[..star], element, &suffix[..arrow.unwrap_or(suffix.len())]].concat();
+
+    let hash = arrow.and_then(|_| store.collection(&key, Kind::Hash).ok()?);
+    let value = match arrow {
+        Some(at) => hash.as_ref().and_then(|it| it.find(&suffix[at + 2..])).map(Element::value),
+        None => store.value(&key),
+    };
+    call.spend_visit(value.map_or(0, <[u8]>::len))?;
+    call.budget.hold(value.map_or(0, <[u8]>::len))?;
+    Ok(value.map(Into::into))
+}
+
+/// The elements in the requested order. Equal ones are in the order of their bytes.
+fn ordered<'a>(
+    store: &Database,
+    call: &mut Call<'_>,
+    collection: &'a Collection,
+    options: &Options<'_>,
+) -> Outcome<Vec<&'a [u8]>> {
+    let is_sorted_set = collection.kind == Kind::SortedSet;
+    let tree = if is_sorted_set { collection.ranked() } else { collection.elements() };
+    let count = options.count.unwrap_or(usize::MAX);
+    // A pattern without a star keeps the order. As in Redis, a set that is stored gets one.
+    let is_constant = options.by.is_some_and(|pattern| !pattern.contains(&b'*'));
+    if is_constant && (collection.kind != Kind::Set || options.store.is_none()) {
+        call.spend_changes(tree.len().min(options.offset.saturating_add(count)) / 8)?;
+        let elements = tree.range(0..tree.len(), options.is_reversed);
+        return Ok(elements.skip(options.offset).take(count).map(Element::name).collect());
+    }
+
+    call.spend_changes(2 * tree.len())?;
+    let mut keyed = Vec::with_capacity(tree.len());
+    for name in tree.iter().map(Element::name) {
+        let weight = match options.by {
+            Some(pattern) if !is_constant => look_up(store, call, pattern, name)?,
+            _ => call.budget.hold(COPY_BYTES + name.len()).map(|()| Some(name.to_vec()))?,
+        };
+        // Each comparison may read them.
+        call.spend_visit(8 * (name.len() + weight.as_ref().map_or(0, Vec::len)))?;
+        if options.is_alphabetic || is_constant {
+            keyed.push((0, weight, name));
+        } else {
+            let score =
+                weight.filter(|it| !it.is_empty()).map_or(Some(0.0), |it| parse_double(&it));
+            let score = score.ok_or("ERR One or more scores can't be converted into double")?;
+            keyed.push((score_order(score), None, name));
+        }
+    }
+    keyed.sort_unstable();
+    if options.is_reversed {
+        keyed.reverse();
+    }
+    Ok(keyed.into_iter().skip(options.offset).take(count).map(|(.., name)| name).collect())
+}
+
+fn sorted(
+    store: &Database,
+    call: &mut Call<'_>,
+    options: &Options<'_>,
+) -> Outcome<Vec<Option<Vec<u8>>>> {
+    let Some(entry) = store.entry(call.key()) else { return Ok(Vec::new()) };
+    let collection = entry.unpacked().filter(|it| !matches!(it.kind, Kind::Hash | Kind::Stream));
+    let collection = collection.ok_or(WRONG_TYPE)?;
+
+    let patterns = if options.gets.is_empty() { &[&b"#"[..]][..] } else { &options.gets };
+    let mut values = Vec::new();
+    for element in ordered(store, call, &collection, options)? {
+        for pattern in patterns {
+            values.push(look_up(store, call, pattern, element)?);
+        }
+    }
+    Ok(values)
+}
+
+pub(super) fn sort_read_only(store: &Database, call: &mut Call<'_>) -> Outcome {
+    let values = sorted(store, call, &Options::parse(call.args, false)?)?;
+    call.array(values.len());
+    values.iter().try_for_each(|value| call.bulk_or_nil(value.as_deref()))
+}
+
+pub(super) fn sort(store: &mut Store, call: &mut Call<'_>) -> Outcome {
+    let options = Options::parse(call.args, true)?;
+    let Some(destination) = options.store else { return sort_read_only(store, call) };
+
+    let mut list = Collection::new(Kind::List);
+    for value in sorted(store, call, &options)? {
+        let before = list.bytes();
+        list.insert_at(list.len(), Element::new(0, &value.unwrap_or_default(), b""));
+        call.reserve(list.bytes() - before)?;
+    }
+    let len = list.len();
+    store.replace(destination, "sortstore", list);
+    call.count(len)
+}

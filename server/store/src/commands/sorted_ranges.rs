@@ -1,0 +1,193 @@
+//! Ranges of sorted sets, by rank, score or name.
+
+use super::call::{Call, Outcome, SYNTAX, integer, is, ranks};
+use super::members::{self, Trim};
+use crate::data::collection::Kind::SortedSet;
+use crate::data::collection::{Collection, score_of, score_order};
+use crate::data::database::Database;
+use crate::data::tree::Tree;
+use crate::formats::reply::Token;
+use crate::number::parse_double;
+use crate::store::Store;
+use std::ops::Range;
+
+/// What the limits of a range are.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum By {
+    Rank,
+    Score,
+    Name,
+}
+
+/// A place between two members.
+#[derive(Clone, Copy)]
+enum Cut<'a> {
+    /// Before all members with at least this order of the score.
+    Score(u64),
+    /// Before this name, or behind it if the flag is set.
+    Name(&'a [u8], bool),
+}
+
+impl<'a> Cut<'a> {
+    fn parse(by: By, text: &'a [u8], is_upper: bool) -> Outcome<Self> {
+        if by == By::Score {
+            let exclusive = text.strip_prefix(b"(");
+            let score = parse_double(exclusive.unwrap_or(text));
+            let order = score_order(score.ok_or("ERR min or max is not a float")?);
+            return Ok(Cut::Score(order + u64::from(is_upper != exclusive.is_some())));
+        }
+        match text {
+            b"-" => Ok(Cut::Score(0)),
+            b"+" => Ok(Cut::Score(u64::MAX)),
+            [b'[', name @ ..] => Ok(Cut::Name(name, is_upper)),
+            [b'(', name @ ..] => Ok(Cut::Name(name, !is_upper)),
+            _ => Err("ERR min or max not valid string range item".into()),
+        }
+    }
+
+    fn rank(self, members: &Tree) -> usize {
+        match self {
+            Cut::Score(order) => members.rank(order, b""),
+            // Names are sorted only among equal scores. With others, Redis leaves the result open,
+            // but here it must not depend on the shape of the tree: the lowest score counts.
+            Cut::Name(name, is_behind) => {
+                let order = members.get(0).map_or(0, |first| first.order);
+                members.search(order, name).map_or_else(|at| at, |at| at + usize::from(is_behind))
+            }
+        }
+    }
+}
+
+/// The limits of a range.
+enum Limits<'a> {
+    Indexes(i64, i64),
+    Cuts(Cut<'a>, Cut<'a>),
+}
+
+impl<'a> Limits<'a> {
+    /// In a reversed range, indexes count from the back, and other limits have the upper one first.
+    fn parse(by: By, first: &'a [u8], second: &'a [u8], is_reversed: bool) -> Outcome<Self> {
+        let (min, max) = if is_reversed { (second, first) } else { (first, second) };
+        Ok(match by {
+            // `!index` is the same element, counted from the other end.
+            By::Rank if is_reversed => Limits::Indexes(!integer(min)?, !integer(max)?),
+            By::Rank => Limits::Indexes(integer(min)?, integer(max)?),
+            _ => Limits::Cuts(Cut::parse(by, min, false)?, Cut::parse(by, max, true)?),
+        })
+    }
+
+    fn ranks(&self, set: &Collection) -> Range<usize> {
+        match *self {
+            Limits::Indexes(start, stop) => ranks(start, stop, set.len()),
+            Limits::Cuts(min, max) => {
+                let start = min.rank(set.ranked());
+                start..max.rank(set.ranked()).max(start)
+            }
+        }
+    }
+}
+
+/// The arguments of `ZRANGE` behind the key.
+struct Query<'a> {
+    limits: Limits<'a>,
+    is_reversed: bool,
+    with_scores: bool,
+    /// `LIMIT`. A negative count means all.
+    offset: i64,
+    count: i64,
+}
+
+impl<'a> Query<'a> {
+    /// `form` has the kind of limits and the direction, if the name of the command fixes them.
+    fn parse(args: &[&'a [u8]], form: Option<(By, bool)>, may_have_scores: bool) -> Outcome<Self> {
+        let (mut by, mut is_reversed) = form.unzip();
+        let (mut with_scores, mut offset, mut count) = (false, 0, -1);
+        let mut options = &args[2..];
+        while let [word, rest @ ..] = options {
+            options = rest;
+            match rest {
+                _ if is(word, "withscores") && may_have_scores => with_scores = true,
+                [first, second, rest @ ..] if is(word, "limit") => {
+                    (offset, count, options) = (integer(first)?, integer(second)?, rest);
+                }
+                _ if is(word, "rev") && is_reversed.is_none() => is_reversed = Some(true),
+                _ if is(word, "bylex") && by.is_none() => by = Some(By::Name),
+                _ if is(word, "byscore") && by.is_none() => by = Some(By::Score),
+                _ => return Err(SYNTAX.into()),
+            }
+        }
+
+        let (by, is_reversed) = (by.unwrap_or(By::Rank), is_reversed.unwrap_or(false));
+        if by == By::Rank && count != -1 {
+            let text = "ERR syntax error, LIMIT is only supported in combination with either \
+                        BYSCORE or BYLEX";
+            return Err(text.into());
+        }
+        if by == By::Name && with_scores {
+            let text = "ERR syntax error, WITHSCORES not supported in combination with BYLEX";
+            return Err(text.into());
+        }
+        let offset = if by == By::Rank { 0 } else { offset };
+        let limits = Limits::parse(by, args[0], args[1], is_reversed)?;
+        Ok(Self { limits, is_reversed, with_scores, offset, count })
+    }
+
+    fn ranks(&self, set: &Collection) -> Range<usize> {
+        let all = self.limits.ranks(set);
+        let at_most = |number: i64, max: usize| usize::try_from(number).unwrap_or(max).min(max);
+        let skipped = at_most(self.offset, all.len());
+        let count = at_most(self.count, all.len() - skipped);
+        let start = if self.is_reversed { all.end - skipped - count } else { all.start + skipped };
+        start..start + count
+    }
+}
+
+pub(super) fn range(store: &Database, call: &mut Call<'_>, form: Option<(By, bool)>) -> Outcome {
+    let query = Query::parse(&call.args[1..], form, true)?;
+    let Some(set) = store.collection(call.key(), SortedSet)? else {
+        return call.finish(Token::Array(0));
+    };
+    let ranks = query.ranks(&set);
+    call.put(members::header(ranks.len(), query.with_scores));
+    let mut members = set.ranked().range(ranks, query.is_reversed);
+    members.try_for_each(|member| members::put(call, SortedSet, member, query.with_scores))
+}
+
+/// `ZRANGESTORE`.
+pub(super) fn store(store: &mut Store, call: &mut Call<'_>) -> Outcome {
+    let query = Query::parse(&call.args[2..], None, false)?;
+    let mut result = Collection::new(SortedSet);
+    if let Some(set) = store.collection(call.args[1], SortedSet)? {
+        let ranks = query.ranks(&set);
+        call.spend_changes(2 * ranks.len())?;
+        for member in set.ranked().range(ranks, false) {
+            call.spend_visit(member.bytes())?;
+            let before = result.bytes();
+            result.put_score(member.name(), score_of(member));
+            call.reserve(result.bytes() - before)?;
+        }
+    }
+    let len = result.len();
+    store.replace(call.key(), "zrangestore", result);
+    call.count(len)
+}
+
+pub(super) fn count(store: &Database, call: &mut Call<'_>, by: By) -> Outcome {
+    let limits = Limits::parse(by, call.args[1], call.args[2], false)?;
+    call.count(store.collection(call.key(), SortedSet)?.map_or(0, |set| limits.ranks(&set).len()))
+}
+
+pub(super) fn remove(store: &mut Store, call: &mut Call<'_>, by: By) -> Outcome {
+    let limits = Limits::parse(by, call.args[1], call.args[2], false)?;
+    let Some(set) = store.collection(call.key(), SortedSet)? else { return call.count(0) };
+    let ranks = limits.ranks(&set);
+    let count = ranks.len();
+    if count > 0 {
+        let trim = Trim::removing(ranks, set.len());
+        call.spend_changes(2 * trim.changes())?;
+        // Their names are hashed.
+        call.spend_visit(trim.bytes(&set))?;
+        trim.apply(store, call.key(), SortedSet, call.name)?;
+    }
+    call.count(count)
+}

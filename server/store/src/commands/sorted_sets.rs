@@ -1,0 +1,213 @@
+//! Sorted sets: adding, scores, ranks and pops.
+
+use super::call::{
+    Call, NOT_POSITIVE, Outcome, SYNTAX, at_least, end_ranks, is, parse_pop_many, timeout_ms,
+};
+use crate::data::collection::Kind::SortedSet;
+use crate::data::collection::{Collection, score_of, score_order};
+use crate::data::database::Database;
+use crate::data::tree::Element;
+use crate::formats::reply::Token;
+use crate::number::parse_double;
+use crate::store::Store;
+
+const ENDS: [&str; 2] = ["min", "max"];
+
+/// The options of `ZADD`.
+#[derive(Default)]
+struct AddOptions {
+    only_new: bool,
+    only_existing: bool,
+    only_greater: bool,
+    only_less: bool,
+    counts_changes: bool,
+    increments: bool,
+}
+
+impl AddOptions {
+    /// Takes the options off the front of `args`.
+    fn take(&mut self, args: &mut &[&[u8]]) {
+        while let [word, rest @ ..] = *args {
+            *match word {
+                _ if is(word, "nx") => &mut self.only_new,
+                _ if is(word, "xx") => &mut self.only_existing,
+                _ if is(word, "gt") => &mut self.only_greater,
+                _ if is(word, "lt") => &mut self.only_less,
+                _ if is(word, "ch") => &mut self.counts_changes,
+                _ if is(word, "incr") => &mut self.increments,
+                _ => return,
+            } = true;
+            *args = rest;
+        }
+    }
+
+    fn check(&self, pairs: usize) -> Result<(), &'static str> {
+        let comparisons = [self.only_new, self.only_greater, self.only_less];
+        if self.only_new && self.only_existing {
+            Err("ERR XX and NX options at the same time are not compatible")
+        } else if comparisons.into_iter().filter(|is_set| *is_set).count() > 1 {
+            Err("ERR GT, LT, and/or NX options at the same time are not compatible")
+        } else if self.increments && pairs > 1 {
+            Err("ERR INCR option supports a single increment-element pair")
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The next score of a member, unless an option prevents it. A sum may be NaN.
+    fn next_score(&self, old: Option<f64>, score: f64) -> Option<f64> {
+        let Some(old) = old else { return (!self.only_existing).then_some(score) };
+        let new = if self.increments { old + score } else { score };
+        let is_prevented =
+            self.only_new || (self.only_greater && new <= old) || (self.only_less && new >= old);
+        (!is_prevented).then_some(new)
+    }
+}
+
+/// `ZADD`, and `ZINCRBY`, which `increments`.
+pub(super) fn add(store: &mut Store, call: &mut Call<'_>, increments: bool) -> Outcome {
+    let mut options = AddOptions { increments, ..AddOptions::default() };
+    let mut rest = &call.args[1..];
+    options.take(&mut rest);
+    let (pairs @ [_, ..], []) = rest.as_chunks() else { return Err(SYNTAX.into()) };
+    options.check(pairs.len())?;
+    let scores: Option<Vec<f64>> = pairs.iter().map(|[score, _]| parse_double(score)).collect();
+    let scores = scores.ok_or("ERR value is not a valid float")?;
+
+    // The reply to an increment precedes the change, since it can fail.
+    if options.increments {
+        let set = store.collection(call.key(), SortedSet)?;
+        let old = set.and_then(|set| set.find(pairs[0][1]).map(score_of));
+        match options.next_score(old, scores[0]) {
+            Some(new) if new.is_nan() => {
+                return Err("ERR resulting score is not a number (NaN)".into());
+            }
+            Some(new) => call.score(new)?,
+            None => call.put(Token::Nil),
+        }
+    }
+
+    let (mut added, mut changed) = (0, 0);
+    let event = if options.increments { "zincr" } else { "zadd" };
+    store.change(call.key(), SortedSet, event, |set| {
+        for ([_, member], score) in pairs.iter().zip(scores) {
+            let old = set.find(member).map(score_of);
+            if let Some(new) = options.next_score(old, score).filter(|new| Some(*new) != old) {
+                added += usize::from(set.put_score(member, new));
+                changed += 1;
+            }
+        }
+        changed > 0
+    })?;
+    match options.increments {
+        true => Ok(()),
+        false => call.count(if options.counts_changes { changed } else { added }),
+    }
+}
+
+fn put_score(call: &mut Call<'_>, set: Option<&Collection>, member: &[u8]) -> Outcome {
+    match set.and_then(|set| set.find(member)) {
+        Some(member) => call.score(score_of(member)),
+        None => call.finish(Token::Nil),
+    }
+}
+
+pub(super) fn score(store: &Database, call: &mut Call<'_>) -> Outcome {
+    put_score(call, store.collection(call.key(), SortedSet)?.as_deref(), call.args[1])
+}
+
+pub(super) fn scores(store: &Database, call: &mut Call<'_>) -> Outcome {
+    let set = store.collection(call.key(), SortedSet)?;
+    let members = &call.args[1..];
+    call.array(members.len());
+    members.iter().try_for_each(|member| put_score(call, set.as_deref(), member))
+}
+
+pub(super) fn rank(store: &Database, call: &mut Call<'_>, is_reversed: bool) -> Outcome {
+    let rank = store.collection(call.key(), SortedSet)?.and_then(|set| {
+        let member = set.find(call.args[1])?;
+        let rank = set.ranked().search(score_order(score_of(member)), member.name()).ok()?;
+        Some(if is_reversed { set.len() - 1 - rank } else { rank })
+    });
+    call.finish(rank.map_or(Token::Nil, |rank| Token::Int(rank as i64)))
+}
+
+/// Removes members, after it has spent the work.
+fn remove_members(
+    store: &mut Store,
+    call: &mut Call<'_>,
+    key: &[u8],
+    event: &'static str,
+    members: &[Element],
+) -> Outcome {
+    // Their names are hashed.
+    call.spend_visit(members.iter().map(Element::bytes).sum())?;
+    store.change(key, SortedSet, event, |set| {
+        members.iter().filter(|member| set.remove(member.name())).count() > 0
+    })
+}
+
+/// Pops up to `count` members. `header` gives the token before all, and `each` that before each.
+fn pop_into_reply(
+    store: &mut Store,
+    call: &mut Call<'_>,
+    (key, count, is_max): (&[u8], usize, bool),
+    header: impl FnOnce(u64) -> Option<Token<'static>>,
+    each: Option<Token<'static>>,
+) -> Outcome {
+    let Some(set) = store.collection(key, SortedSet)? else { return call.finish(Token::Array(0)) };
+    let ranks = end_ranks(set.len(), count, is_max);
+    call.spend_changes(2 * ranks.len())?;
+    let members: Vec<Element> = set.ranked().range(ranks, is_max).cloned().collect();
+
+    header(members.len() as u64).into_iter().for_each(|token| call.put(token));
+    for member in &members {
+        each.into_iter().for_each(|token| call.put(token));
+        call.bulk(member.name())?;
+        call.score(score_of(member))?;
+    }
+    remove_members(store, call, key, if is_max { "zpopmax" } else { "zpopmin" }, &members)
+}
+
+pub(super) fn pop(store: &mut Store, call: &mut Call<'_>, is_max: bool) -> Outcome {
+    let key = call.key();
+    match call.args[1..] {
+        [] => pop_into_reply(store, call, (key, 1, is_max), |_| Some(Token::Array(2)), None),
+        [count] => {
+            let popped = (key, at_least(count, 0, NOT_POSITIVE)?, is_max);
+            pop_into_reply(store, call, popped, |len| Some(Token::Pairs(len)), Some(Token::Pair))
+        }
+        _ => Err(SYNTAX.into()),
+    }
+}
+
+/// `BZPOPMIN` and `BZPOPMAX`.
+pub(super) fn pop_first(store: &mut Store, call: &mut Call<'_>, is_max: bool) -> Outcome {
+    let (keys, timeout) = call.args.split_at(call.args.len() - 1);
+    timeout_ms(timeout[0])?;
+    let Some(key) = store.first_present(keys, SortedSet)? else {
+        return call.finish(Token::NilArray);
+    };
+    call.array(3);
+    call.bulk(key)?;
+    pop_into_reply(store, call, (key, 1, is_max), |_| None, None)
+}
+
+pub(super) fn pop_many(store: &mut Store, call: &mut Call<'_>) -> Outcome {
+    let (keys, is_max, count) = parse_pop_many(call.args, ENDS)?;
+    let Some(key) = store.first_present(keys, SortedSet)? else {
+        return call.finish(Token::NilArray);
+    };
+    call.array(2);
+    call.bulk(key)?;
+    let header = |len| Some(Token::Array(len));
+    pop_into_reply(store, call, (key, count, is_max), header, Some(Token::Array(2)))
+}
+
+pub(super) fn blocking_pop_many(store: &mut Store, call: &mut Call<'_>) -> Outcome {
+    let timeout = call.args[0];
+    call.args = &call.args[1..];
+    parse_pop_many(call.args, ENDS)?;
+    timeout_ms(timeout)?;
+    pop_many(store, call)
+}

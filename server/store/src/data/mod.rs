@@ -1,0 +1,9 @@
+//! The data structures: databases, their hash table, and the trees of collections.
+
+pub(crate) mod collection;
+pub(crate) mod database;
+pub(crate) mod deadlines;
+pub(crate) mod groups;
+pub(crate) mod page;
+pub(crate) mod table;
+pub(crate) mod tree;

@@ -1,0 +1,308 @@
+//! The way of a command through the store: its turn, its budget, its execution and its cost.
+
+use crate::atomic::scripts::is_script;
+use crate::commands::{Failure, Outcome, Run};
+use crate::data::collection::Kind;
+use crate::data::database::Database;
+use crate::formats::command::{Address, Command, Malformed, Setting, first_argument};
+use crate::formats::reply::Token;
+use crate::limits::budget::{Budget, Cost, READ_WORK};
+use crate::store::Store;
+use bytes::{Bytes, BytesMut};
+use std::time::Duration;
+
+/// More work than any log entry may take, so that the replica ends the entry (rule S7). A
+/// command behind a script that the leader has not run would otherwise overtake that script.
+const ENDS_ENTRY: Duration = Duration::from_secs(1);
+const NOT_A_READ: &str = "ERR a write cannot be answered as a read";
+
+impl From<Malformed> for Failure {
+    fn from(malformed: Malformed) -> Self {
+        format!("ERR {malformed}").into()
+    }
+}
+
+impl Store {
+    /// Applies a command from the log, and appends one reply in the encoding of [`Token`].
+    ///
+    /// `now_ms` is the replicated time in milliseconds since the Unix epoch; it is ignored if it is
+    /// before the store's time. A malformed command returns an error and advances only the time.
+    ///
+    /// The caller must end a request after a command whose [`Cost::work`] is a second or more, as
+    /// the replica does. A script that the leader has not run relies on that for its order.
+    pub fn apply(&mut self, now_ms: u64, command: &[u8], reply: &mut BytesMut) -> Cost {
+        self.apply_within(self.limits.max_reply_bytes, now_ms, command, reply)
+    }
+
+    /// As [`Store::apply`], with a lower limit for the reply.
+    pub fn apply_within(
+        &mut self,
+        max_reply_bytes: usize,
+        now_ms: u64,
+        encoded: &[u8],
+        reply: &mut BytesMut,
+    ) -> Cost {
+        self.advance(now_ms);
+        self.sequence += 1;
+        self.lower_memory_ceiling();
+        self.events.earn(encoded.len());
+        let (address, encoded) = Address::split(encoded);
+        if let Some(turn) = self.missed_turn(address) {
+            Token::Postponed(turn).encode(reply);
+            return Cost::default();
+        }
+
+        let start = reply.len();
+        let command = match Command::decode(encoded) {
+            Ok(command) => command,
+            Err(malformed) => {
+                Failure::from(malformed).replace_reply(start, reply);
+                return Cost::default();
+            }
+        };
+        if is_unresolved(&command) {
+            // The leader had no time or no room left for it in this entry.
+            Token::Postponed(address.payer.map_or(0, |payer| payer.turn)).encode(reply);
+            return Cost { work: ENDS_ENTRY, ..Cost::default() };
+        }
+
+        let mut budget = self.budget(max_reply_bytes);
+        self.select(address.database);
+        if let Err(failure) = self.execute(&command, encoded.len(), &mut budget, reply) {
+            failure.replace_reply(start, reply);
+        }
+        self.selected = 0;
+        self.free_discarded();
+
+        // The leader has charged a script while it ran the batch ahead, and the commands behind it
+        // must meet the same turns here. So its count is the one that counts.
+        let ahead = if let Command::Effects { work, .. } = command { Some(work) } else { None };
+        let work = ahead.unwrap_or_else(|| budget.spent());
+        let cost = Cost::of(work, address.payer.map(|payer| self.turns.charge(payer, work)));
+        Cost { ahead: ahead.map_or(Duration::ZERO, Duration::from_nanos), ..cost }
+    }
+
+    /// As [`Store::apply_within`]. A value that fills seven eighths of `command` is not copied: the
+    /// store keeps a reference.
+    pub fn apply_shared(
+        &mut self,
+        max_reply_bytes: usize,
+        now_ms: u64,
+        command: &Bytes,
+        reply: &mut BytesMut,
+    ) -> Cost {
+        self.shared_command = Some(command.clone());
+        let cost = self.apply_within(max_reply_bytes, now_ms, command, reply);
+        self.shared_command = None;
+        cost
+    }
+
+    /// Loads the keys of commands into the processor's cache.
+    pub fn prepare(&self, commands: &[&[u8]]) {
+        if commands.len() < 2 {
+            return;
+        }
+        // Most commands begin with a key. For others this reads something else, without effect.
+        self.table.prefetch(commands.iter().filter_map(|command| first_argument(command)));
+    }
+
+    /// Answers a read, and a write with an error. The turn of its payer does not matter.
+    ///
+    /// `now_ms` only affects the remaining time that `TTL` returns. Whether a key has expired
+    /// depends on the replicated time.
+    pub fn query(&self, now_ms: u64, query: &[u8], reply: &mut BytesMut) -> Cost {
+        self.query_within(self.limits.max_reply_bytes, now_ms, query, reply)
+    }
+
+    /// As [`Store::query`], with a lower limit for the reply.
+    pub fn query_within(
+        &self,
+        max_reply_bytes: usize,
+        now_ms: u64,
+        query: &[u8],
+        reply: &mut BytesMut,
+    ) -> Cost {
+        let (address, query) = Address::split(query);
+        let start = reply.len();
+        let mut budget = self.budget(max_reply_bytes);
+        let place = (address.database, now_ms.max(self.time_ms));
+        let command = Command::decode(query).map_err(Failure::from);
+        if let Err(failure) = command.and_then(|it| self.read(place, &it, &mut budget, reply)) {
+            failure.replace_reply(start, reply);
+        }
+        let payer = address.payer.map(|it| crate::Payer { turn: self.turns.of(it), ..it });
+        Cost::of(budget.spent(), payer)
+    }
+
+    /// The turn of the command's payer, if the command has another one.
+    #[inline]
+    pub(crate) fn missed_turn(&self, address: Address) -> Option<u8> {
+        self.turns.missed(address.payer?)
+    }
+
+    /// The budget of one command.
+    #[inline]
+    pub(crate) fn budget(&self, max_reply_bytes: usize) -> Budget {
+        Budget::new(max_reply_bytes.min(self.limits.max_reply_bytes), self.settings.time_limit_ms)
+    }
+
+    /// Executes a command of `length` bytes at the store's time.
+    ///
+    /// # Errors
+    /// The command had no effect then. It may have appended a part of a reply.
+    #[inline]
+    fn execute(
+        &mut self,
+        command: &Command<'_>,
+        length: usize,
+        budget: &mut Budget,
+        reply: &mut BytesMut,
+    ) -> Outcome {
+        match *command {
+            _ if !command.is_write() => self.read_selected(command, budget, reply),
+            Command::Transaction { watches, commands, .. } => {
+                self.transaction(watches, commands, budget, reply)
+            }
+            // The leader has checked the limits on the same state (rule S13).
+            Command::Effects { digest, writes, reply: result, .. } => {
+                self.apply_effects(digest, writes, result, budget.reply_bytes, reply)
+            }
+            _ => {
+                if command.adds_data() {
+                    self.check_limits(0)?;
+                }
+                self.write_below_ceilings(command, length, budget, reply)
+            }
+        }
+    }
+
+    /// Executes a single write that the limits of memory and disks have admitted.
+    #[inline]
+    pub(crate) fn write(
+        &mut self,
+        command: &Command<'_>,
+        budget: &mut Budget,
+        reply: &mut BytesMut,
+    ) -> Outcome {
+        match *command {
+            Command::Call { operation, seed, args } if let Run::Write(run) = operation.run => {
+                operation.call((seed, self.time_ms), args, budget, reply, |call| run(self, call))
+            }
+            _ => self.write_other(command, reply),
+        }
+    }
+
+    fn write_other(&mut self, command: &Command<'_>, reply: &mut BytesMut) -> Outcome {
+        let mut result = Token::Ok;
+        match *command {
+            Command::ScriptLoad { sha, source } => {
+                self.load_script(sha, source);
+                result = Token::Bulk(sha);
+            }
+            Command::Subscribed { replica, is_reset, counts } => {
+                self.subscriptions.update(replica, is_reset, counts);
+            }
+            Command::WatchPrefix { prefix } => {
+                self.watch_prefix(prefix);
+                result = Token::Int(self.modifications as i64);
+            }
+            Command::Initialize { hash_key, memory_max } => self.initialize(hash_key, memory_max),
+            Command::Configure(Setting::MemoryMax(bytes)) => self.set_memory_max(bytes),
+            Command::Configure(Setting::TimeLimitMs(ms)) => self.settings.time_limit_ms = ms,
+            Command::DiskLimit(limit) => {
+                let time_ms = self.time_ms;
+                self.disks.update(limit, time_ms);
+            }
+            // Reads, scripts and transactions get here only inside malformed effects.
+            _ => return Err(Malformed.into()),
+        }
+        result.encode(reply);
+        Ok(())
+    }
+
+    /// Answers a read between writes, or selects another database for them.
+    pub(crate) fn read_selected(
+        &mut self,
+        command: &Command<'_>,
+        budget: &mut Budget,
+        reply: &mut BytesMut,
+    ) -> Outcome {
+        if let Command::Select { database } = *command {
+            self.select(database);
+        }
+        self.read((self.selected, self.time_ms), command, budget, reply)
+    }
+
+    /// Answers a read in a database. `now_ms` is at or after the store's time.
+    #[inline]
+    pub(crate) fn read(
+        &self,
+        (database, now_ms): (u8, u64),
+        command: &Command<'_>,
+        budget: &mut Budget,
+        reply: &mut BytesMut,
+    ) -> Outcome {
+        let unused;
+        let keys = match self.databases.get(usize::from(database)) {
+            Some(keys) => keys,
+            None => {
+                unused = self.emptied();
+                &unused
+            }
+        };
+        match *command {
+            Command::Call { operation, seed, args } => {
+                operation.call((seed, now_ms), args, budget, reply, |call| match operation.run {
+                    Run::Read(run) => run(keys, call),
+                    Run::ReadStore(run) => run(self, call),
+                    Run::Write(_) => Err(NOT_A_READ.into()),
+                })
+            }
+            Command::Transaction { writes: false, watches, commands } => {
+                self.read_transaction((database, now_ms), watches, commands, budget, reply)
+            }
+            _ => keys.read_other(command, budget, reply),
+        }
+    }
+}
+
+impl Database {
+    fn read_other(
+        &self,
+        command: &Command<'_>,
+        budget: &mut Budget,
+        reply: &mut BytesMut,
+    ) -> Outcome {
+        budget.spend(command.argument_count() as u64 * READ_WORK)?;
+        match *command {
+            Command::Versions { keys } => {
+                Token::Array(keys.len() as u64).encode(reply);
+                let keys = self.table.prefetched(keys.iter());
+                keys.for_each(|key| Token::Int(self.version(key) as i64).encode(reply));
+            }
+            Command::LastIds { keys } => {
+                Token::Array(keys.len() as u64).encode(reply);
+                for key in keys.iter() {
+                    // `XREAD` itself reports a key of another type.
+                    let stream = self.collection(key, Kind::Stream).ok().flatten();
+                    let (time, sequence) = stream.map_or((0, 0), |stream| stream.last_id);
+                    Token::Bulk(format!("{time}-{sequence}").as_bytes()).encode(reply);
+                }
+            }
+            // The transaction or script around it changes the database.
+            Command::Select { .. } => Token::Ok.encode(reply),
+            _ => return Err(NOT_A_READ.into()),
+        }
+        Ok(())
+    }
+}
+
+/// Whether a command is a script, or a transaction with one.
+#[inline]
+pub(crate) fn is_unresolved(command: &Command<'_>) -> bool {
+    match command {
+        Command::Eval(_) => true,
+        Command::Transaction { commands, .. } => commands.iter().any(is_script),
+        _ => false,
+    }
+}

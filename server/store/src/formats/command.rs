@@ -1,0 +1,429 @@
+//! The encoding of commands in the log: an optional [`Address`], a code of one byte, and fields.
+//!
+//! A Redis command is the code of its row in [`OPERATIONS`](crate::OPERATIONS), and its arguments
+//! as the client has sent them. The other codes belong to what has no such row: transactions,
+//! scripts, and the server's own commands.
+//!
+//! Decoding borrows from the input and does not allocate; malformed input is a [`Malformed`] error,
+//! never a panic. Durations stay relative: `EX 10` becomes a deadline when the command is applied,
+//! from the replicated timestamp, so that every replica computes the same one.
+//!
+//! # Codes and versions
+//!
+//! During a rolling upgrade replicas of two versions apply the same log. If one executes a command
+//! that another rejects as malformed, their states diverge. Each code therefore has the protocol
+//! version that introduced it, and three rules keep the replicas equal:
+//!
+//! 1. The front end rejects a command that is newer than the active protocol version, so it enters
+//!    the log only behind the configuration that activated its version.
+//! 2. The leader activates a version once every member supports it (rule V2).
+//! 3. A replica applies nothing behind a configuration whose version it does not support (rule V3).
+//!
+//! A new command gets a new code, and a protocol version that no release has; raise
+//! `PROTOCOL_NEWEST` of `quorate-consensus` to it. So does a command that accepts or does more than
+//! before. `fixtures/commands.txt` pins all codes and encodings.
+
+use super::frame::{
+    put_bytes, put_framed_at_least, put_varint, take_byte, take_bytes, take_varint,
+};
+use super::items::Items;
+use crate::atomic::scripts::Script;
+use crate::commands::{Operation, accepts};
+use crate::data::database::DATABASES;
+use crate::limits::budget::TIME_LIMIT_RANGE_MS;
+use crate::limits::disks::DiskLimit;
+use crate::limits::turns::Payer;
+use bytes::{BufMut, BytesMut};
+use quorate_consensus::PROTOCOL_FIRST;
+
+/// The codes that are no rows of the table. Never renumber or reuse one.
+pub(crate) mod code {
+    pub(super) const PAYER: u8 = 1;
+    pub(super) const SELECT: u8 = 2;
+    pub(crate) const TRANSACTION: u8 = 3;
+    pub(super) const VERSIONS: u8 = 4;
+    pub(crate) const EVAL: u8 = 5;
+    pub(super) const EFFECTS: u8 = 6;
+    pub(super) const SCRIPT_LOAD: u8 = 7;
+    pub(super) const INITIALIZE: u8 = 8;
+    pub(super) const SET_MEMORY_MAX: u8 = 9;
+    pub(super) const SET_TIME_LIMIT: u8 = 10;
+    pub(super) const WATCH_PREFIX: u8 = 11;
+    pub(super) const SUBSCRIBED: u8 = 12;
+    pub(super) const DISK_LIMIT: u8 = 13;
+    pub(super) const LAST_IDS: u8 = 14;
+    /// The lowest code of a row.
+    pub(crate) const FIRST_ROW: u8 = 32;
+}
+
+/// The bytes are not a command of this version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("malformed command")]
+pub struct Malformed;
+
+/// For whom and where a command runs. The default is nobody and database 0, and takes no bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Address {
+    /// Who is charged for it. A command without a payer is never postponed for its turn.
+    pub payer: Option<Payer>,
+    /// The number of its database, below [`DATABASES`].
+    pub database: u8,
+}
+
+impl Address {
+    /// The address of an encoded command, and the rest of the encoding.
+    #[inline]
+    pub fn split(mut command: &[u8]) -> (Self, &[u8]) {
+        let mut address = Self::default();
+        if let [code::PAYER, turn, a, b, c, d, ref rest @ ..] = *command {
+            address.payer = Some(Payer { id: u32::from_le_bytes([a, b, c, d]), turn });
+            command = rest;
+        }
+        // Without anything behind it, this is the command `SELECT`.
+        if let [code::SELECT, database @ ..DATABASES, _, ..] = *command {
+            address.database = database;
+            command = &command[2..];
+        }
+        (address, command)
+    }
+
+    /// Appends the encoding.
+    #[inline]
+    pub fn encode(self, out: &mut BytesMut) {
+        if let Some(Payer { id, turn }) = self.payer {
+            let [a, b, c, d] = id.to_le_bytes();
+            out.put_slice(&[code::PAYER, turn, a, b, c, d]);
+        }
+        if self.database != 0 {
+            out.put_slice(&[code::SELECT, self.database]);
+        }
+    }
+
+    /// Changes the turn of each command that has a payer. `commands` are consecutive frames.
+    pub fn set_turn(mut commands: &mut [u8], turn: u8) {
+        loop {
+            let mut rest = &*commands;
+            let Some(length) = take_bytes(&mut rest).map(<[u8]>::len) else { return };
+            let end = commands.len() - rest.len();
+            let (frame, later) = std::mem::take(&mut commands).split_at_mut(end);
+            if let [code::PAYER, old, ..] = &mut frame[end - length..] {
+                *old = turn;
+            }
+            commands = later;
+        }
+    }
+}
+
+/// A replicated setting of the store, with its new value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Setting {
+    /// `maxmemory`, in bytes; 0 for no limit.
+    MemoryMax(u64),
+    /// `command-time-limit`, in milliseconds within [`TIME_LIMIT_RANGE_MS`].
+    TimeLimitMs(u64),
+}
+
+/// One command of the key-value store.
+#[derive(Clone, Copy, Debug)]
+#[allow(missing_docs, reason = "the fields are named in the description of each variant")]
+pub enum Command<'a> {
+    /// A Redis command of the table. `args` follow its name. The `seed` selects random keys and
+    /// members, since the store is deterministic.
+    Call { operation: &'static Operation, seed: u64, args: Items<'a> },
+    /// `SELECT` for the rest of a transaction or script. The number is below [`DATABASES`].
+    Select { database: u8 },
+
+    /// `EXEC`. Each item of `watches` is a varint version, a database and a key. If a key has
+    /// another version when the command is applied, nothing runs and the reply is [`NilArray`].
+    ///
+    /// [`NilArray`]: crate::Token::NilArray
+    Transaction { writes: bool, watches: Items<'a>, commands: Items<'a> },
+    /// `WATCH`, a read: the versions of the keys as an array of integers, 0 for an absent key.
+    Versions { keys: Items<'a> },
+    /// For `$` in a blocking `XREAD`, a read: the highest ID of each stream, as an array of texts.
+    LastIds { keys: Items<'a> },
+
+    /// `EVAL` and its relatives. The leader replaces it by [`Command::Effects`].
+    Eval(Script<'a>),
+    /// The `writes` and the `reply` of a script. At the leader its writes have replied what has
+    /// this `digest`, and it has taken `work` nanoseconds of processor time.
+    Effects { digest: u64, work: u64, writes: Items<'a>, reply: &'a [u8] },
+    /// Remembers a script that has compiled. The reply is `sha`.
+    ScriptLoad { sha: &'a [u8], source: &'a [u8] },
+
+    /// Sets the parameters of a new store: the key of its hash function, and the limit of memory in
+    /// bytes (0 for none). The first one counts.
+    Initialize { hash_key: [u64; 2], memory_max: u64 },
+    /// `CONFIG SET`.
+    Configure(Setting),
+    /// `QUORATE WATCH prefix`. Changes no state: every replica begins to record changes.
+    WatchPrefix { prefix: &'a [u8] },
+    /// A replica's numbers of subscribers ([`crate::Subscriptions::push_count`]). With `is_reset`
+    /// they replace all its earlier ones.
+    Subscribed { replica: u16, is_reset: bool, counts: Items<'a> },
+    /// How much data the disk of a replica has room for. It replaces that replica's last report.
+    DiskLimit(DiskLimit),
+}
+
+impl<'a> Command<'a> {
+    /// The command of the table with this name in lower case, and the seed 0.
+    ///
+    /// # Panics
+    /// If there is none.
+    pub fn call(name: &str, args: Items<'a>) -> Self {
+        let operation = crate::OPERATIONS.iter().find(|operation| operation.name == name);
+        Self::Call { operation: operation.expect("a name of the table"), seed: 0, args }
+    }
+
+    /// A read without any cost, for callers that need only its place in the order of commands.
+    pub const NOTHING: Self = Self::Versions { keys: Items::Packed { count: 0, bytes: &[] } };
+
+    /// Whether the command requires the log: it can change the store, or has subscribers.
+    #[inline]
+    pub fn is_write(&self) -> bool {
+        use Command::*;
+        match self {
+            Call { operation, .. } => operation.is_write(),
+            Transaction { writes, .. } => *writes,
+            Select { .. } | Versions { .. } | LastIds { .. } => false,
+            Eval(_) | Effects { .. } | ScriptLoad { .. } => true,
+            Initialize { .. } | Configure(_) | WatchPrefix { .. } => true,
+            Subscribed { .. } | DiskLimit(_) => true,
+        }
+    }
+
+    /// Whether the command exists to add data, so that a full store rejects it.
+    #[inline]
+    pub fn adds_data(&self) -> bool {
+        matches!(self, Self::Call { operation, .. } if operation.adds_data)
+    }
+
+    /// The protocol version that must be active before the command may enter the log. A
+    /// transaction counts without the commands inside: each has a version of its own.
+    #[inline]
+    pub fn introduced_in(&self) -> u16 {
+        use Command::*;
+        match self {
+            Call { operation, .. } => operation.introduced_in,
+            Select { .. } | Transaction { .. } | Versions { .. } | LastIds { .. } => PROTOCOL_FIRST,
+            Eval(_) | Effects { .. } | ScriptLoad { .. } => PROTOCOL_FIRST,
+            Initialize { .. } | Configure(_) | WatchPrefix { .. } => PROTOCOL_FIRST,
+            Subscribed { .. } | DiskLimit(_) => PROTOCOL_FIRST,
+        }
+    }
+
+    /// The number of arguments or keys.
+    #[inline]
+    pub(crate) fn argument_count(&self) -> usize {
+        match self {
+            Self::Call { args: items, .. }
+            | Self::Versions { keys: items }
+            | Self::LastIds { keys: items }
+            | Self::Subscribed { counts: items, .. } => items.len(),
+            _ => 1,
+        }
+    }
+
+    /// A lower bound for the length of the encoding. It is close for a command of the table, and 0
+    /// otherwise.
+    #[inline]
+    pub fn bytes_min(&self) -> usize {
+        match self {
+            Self::Call { args, .. } => args.total_bytes(),
+            _ => 0,
+        }
+    }
+
+    /// Appends the encoding with an address, as a frame. A long argument is copied only once.
+    #[inline]
+    pub fn encode_framed(&self, address: Address, out: &mut BytesMut) {
+        put_framed_at_least(out, self.bytes_min(), |out| self.encode_addressed(address, out));
+    }
+
+    /// Appends the encoding with an address. Not for the commands inside a transaction.
+    #[inline]
+    pub fn encode_addressed(&self, address: Address, out: &mut BytesMut) {
+        address.encode(out);
+        self.encode(out);
+    }
+
+    /// Appends the encoding.
+    pub fn encode(&self, out: &mut BytesMut) {
+        let put_numbers = |out: &mut BytesMut, code: u8, numbers: &[u64]| {
+            out.put_u8(code);
+            numbers.iter().for_each(|number| put_varint(out, *number));
+        };
+        match *self {
+            Self::Call { operation, seed, args } => {
+                out.put_u8(operation.code);
+                if operation.is_random {
+                    put_varint(out, seed);
+                }
+                args.encode(out);
+            }
+            Self::Select { database } => out.put_slice(&[code::SELECT, database]),
+
+            Self::Transaction { writes, watches, commands } => {
+                put_numbers(out, code::TRANSACTION, &[writes.into()]);
+                watches.encode(out);
+                commands.encode(out);
+            }
+            Self::Versions { keys } => {
+                out.put_u8(code::VERSIONS);
+                keys.encode(out);
+            }
+            Self::LastIds { keys } => {
+                out.put_u8(code::LAST_IDS);
+                keys.encode(out);
+            }
+
+            Self::Eval(script) => {
+                let flags = [script.source.is_some(), script.is_read_only, script.only_loads];
+                put_numbers(out, code::EVAL, &flags.map(u64::from));
+                put_bytes(out, script.sha);
+                script.source.into_iter().for_each(|source| put_bytes(out, source));
+                put_bytes(out, script.user);
+                put_varint(out, script.key_count);
+                script.arguments.encode(out);
+            }
+            Self::Effects { digest, work, writes, reply } => {
+                put_numbers(out, code::EFFECTS, &[digest, work]);
+                writes.encode(out);
+                put_bytes(out, reply);
+            }
+            Self::ScriptLoad { sha, source } => {
+                out.put_u8(code::SCRIPT_LOAD);
+                put_bytes(out, sha);
+                put_bytes(out, source);
+            }
+
+            Self::Initialize { hash_key: [first, second], memory_max } => {
+                put_numbers(out, code::INITIALIZE, &[first, second, memory_max]);
+            }
+            Self::Configure(Setting::MemoryMax(bytes)) => {
+                put_numbers(out, code::SET_MEMORY_MAX, &[bytes]);
+            }
+            Self::Configure(Setting::TimeLimitMs(ms)) => {
+                put_numbers(out, code::SET_TIME_LIMIT, &[ms]);
+            }
+            Self::WatchPrefix { prefix } => {
+                out.put_u8(code::WATCH_PREFIX);
+                put_bytes(out, prefix);
+            }
+            Self::Subscribed { replica, is_reset, counts } => {
+                put_numbers(out, code::SUBSCRIBED, &[replica.into(), is_reset.into()]);
+                counts.encode(out);
+            }
+            Self::DiskLimit(DiskLimit { replica, bytes, tolerated, is_shared }) => {
+                let numbers = [replica.into(), bytes, tolerated.into(), is_shared.into()];
+                put_numbers(out, code::DISK_LIMIT, &numbers);
+            }
+        }
+    }
+
+    /// Decodes one command without an address that fills `input` exactly.
+    #[inline]
+    pub fn decode(mut input: &'a [u8]) -> Result<Command<'a>, Malformed> {
+        let command = take_command(&mut input).ok_or(Malformed)?;
+        if input.is_empty() { Ok(command) } else { Err(Malformed) }
+    }
+
+    /// Decodes a command with its address.
+    #[inline]
+    pub fn decode_addressed(input: &'a [u8]) -> Result<(Address, Command<'a>), Malformed> {
+        let (address, command) = Address::split(input);
+        Ok((address, Self::decode(command)?))
+    }
+
+    /// Decodes a command of a transaction. Nested ones are malformed, which bounds the depth.
+    pub(crate) fn decode_inner(command: &'a [u8]) -> Result<Self, Malformed> {
+        match Self::decode(command)? {
+            Self::Transaction { .. } | Self::Effects { .. } => Err(Malformed),
+            command => Ok(command),
+        }
+    }
+}
+
+/// The first argument of an encoded command of the table, which is mostly a key. For other commands
+/// the result means nothing.
+pub(crate) fn first_argument(command: &[u8]) -> Option<&[u8]> {
+    // Behind the code, and a number of arguments that fits one byte.
+    take_bytes(&mut Address::split(command).1.get(2..)?)
+}
+
+#[inline]
+fn take_command<'a>(input: &mut &'a [u8]) -> Option<Command<'a>> {
+    let code = take_byte(input)?;
+    let Some(operation) = Operation::with_code(code) else { return take_other(code, input) };
+    let seed = if operation.is_random { take_varint(input)? } else { 0 };
+    let args = Items::take(input).filter(|args| accepts(operation.arity, args.len() + 1))?;
+    Some(Command::Call { operation, seed, args })
+}
+
+fn take_other<'a>(code: u8, input: &mut &'a [u8]) -> Option<Command<'a>> {
+    Some(match code {
+        code::SELECT => {
+            Command::Select { database: take_byte(input).filter(|it| *it < DATABASES)? }
+        }
+        code::TRANSACTION => Command::Transaction {
+            writes: take_bool(input)?,
+            watches: Items::take(input)?,
+            commands: Items::take(input)?,
+        },
+        code::VERSIONS => Command::Versions { keys: Items::take(input)? },
+        code::LAST_IDS => Command::LastIds { keys: Items::take(input)? },
+
+        code::EVAL => {
+            let has_source = take_bool(input)?;
+            Command::Eval(Script {
+                is_read_only: take_bool(input)?,
+                only_loads: take_bool(input)?,
+                sha: take_bytes(input)?,
+                source: if has_source { Some(take_bytes(input)?) } else { None },
+                user: take_bytes(input)?,
+                key_count: take_varint(input)?,
+                arguments: Items::take(input)?,
+            })
+        }
+        code::EFFECTS => Command::Effects {
+            digest: take_varint(input)?,
+            work: take_varint(input)?,
+            writes: Items::take(input)?,
+            reply: take_bytes(input)?,
+        },
+        code::SCRIPT_LOAD => {
+            Command::ScriptLoad { sha: take_bytes(input)?, source: take_bytes(input)? }
+        }
+
+        code::INITIALIZE => Command::Initialize {
+            hash_key: [take_varint(input)?, take_varint(input)?],
+            memory_max: take_varint(input)?,
+        },
+        code::SET_MEMORY_MAX => Command::Configure(Setting::MemoryMax(take_varint(input)?)),
+        code::SET_TIME_LIMIT => {
+            let ms = take_varint(input).filter(|ms| TIME_LIMIT_RANGE_MS.contains(ms))?;
+            Command::Configure(Setting::TimeLimitMs(ms))
+        }
+        code::WATCH_PREFIX => Command::WatchPrefix { prefix: take_bytes(input)? },
+        code::SUBSCRIBED => Command::Subscribed {
+            replica: take_varint(input)?.try_into().ok()?,
+            is_reset: take_bool(input)?,
+            counts: Items::take(input)?,
+        },
+        code::DISK_LIMIT => Command::DiskLimit(DiskLimit {
+            replica: take_varint(input)?.try_into().ok()?,
+            bytes: take_varint(input)?,
+            tolerated: take_varint(input)?.try_into().ok()?,
+            is_shared: take_bool(input)?,
+        }),
+        _ => return None,
+    })
+}
+
+fn take_bool(input: &mut &[u8]) -> Option<bool> {
+    match take_byte(input)? {
+        0 => Some(false),
+        1 => Some(true),
+        _ => None,
+    }
+}

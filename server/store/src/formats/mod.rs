@@ -1,0 +1,9 @@
+//! The bytes that outlast a process: commands, replies, checkpoints and RDB files.
+
+pub(crate) mod checkpoint;
+pub(crate) mod command;
+pub mod frame;
+pub(crate) mod items;
+pub mod rdb;
+pub(crate) mod reply;
+pub(crate) mod restore;

@@ -1,0 +1,333 @@
+//! Redis' file format RDB, and the payloads of `DUMP` and `RESTORE`.
+//!
+//! The files of Redis and of Valkey are judged by their records, and not by their version: a new
+//! version adds types, and leaves the old ones as they are. What is written has version 10, that of
+//! Redis 7.0. The format has no specification but the programs: the tests exchange files and
+//! payloads with them.
+
+mod compact;
+mod decoder;
+mod encoder;
+
+use crate::data::collection::Collection;
+use crate::data::database::DATABASES;
+use crate::data::page::{NewValue, Value};
+use crate::limits::budget::{Budget, Limits};
+use crate::store::Store;
+use crc_fast::{CrcAlgorithm, Digest};
+use decoder::Decoder;
+use encoder::Encoder;
+use std::io::{self, Read, Write};
+
+const CRC: CrcAlgorithm = CrcAlgorithm::Crc64Redis;
+
+/// The version that is written.
+const VERSION: u16 = 10;
+/// Versions from this one on are those of Valkey, whose newer types differ from Redis'.
+const VALKEY_VERSION: u16 = 80;
+/// The length of the mark that ends a file which a server has sent without writing it to its disk,
+/// as in the output of `redis-cli --rdb -`. It consists of hexadecimal digits.
+const TRANSFER_MARK_BYTES: usize = 40;
+/// So many of the records that cannot be imported are named.
+const NAMED_MAX: usize = 20;
+/// The length of the name and the version at the beginning of a file.
+pub const HEADER_BYTES: usize = 9;
+
+/// The first byte of a record: the type of a value, or an instruction.
+mod tag {
+    pub(super) const STRING: u8 = 0;
+    pub(super) const LIST: u8 = 1;
+    pub(super) const SET: u8 = 2;
+    pub(super) const SORTED_SET_TEXT: u8 = 3;
+    pub(super) const HASH: u8 = 4;
+    pub(super) const SORTED_SET: u8 = 5;
+    pub(super) const MODULE_OLD: u8 = 6;
+    pub(super) const MODULE: u8 = 7;
+    pub(super) const LIST_ZIPLIST: u8 = 10;
+    pub(super) const SET_INTSET: u8 = 11;
+    pub(super) const SORTED_SET_ZIPLIST: u8 = 12;
+    pub(super) const HASH_ZIPLIST: u8 = 13;
+    pub(super) const LIST_ZIPLISTS: u8 = 14;
+    pub(super) const STREAM_1: u8 = 15;
+    pub(super) const HASH_LISTPACK: u8 = 16;
+    pub(super) const SORTED_SET_LISTPACK: u8 = 17;
+    pub(super) const LIST_LISTPACKS: u8 = 18;
+    pub(super) const STREAM_2: u8 = 19;
+    pub(super) const SET_LISTPACK: u8 = 20;
+    pub(super) const STREAM_3: u8 = 21;
+    /// Hashes whose fields expire. Redis wrote the first two only before the release of 7.4, and
+    /// Valkey has another layout under the first number.
+    pub(super) const EXPIRING_HASH_EARLY: u8 = 22;
+    pub(super) const EXPIRING_LISTPACK_EARLY: u8 = 23;
+    pub(super) const EXPIRING_HASH: u8 = 24;
+    pub(super) const EXPIRING_LISTPACK: u8 = 25;
+    /// Redis 8.6 adds the IDs of idempotent producers, and 8.8 the entries that `XNACK` released.
+    pub(super) const STREAM_4: u8 = 26;
+    pub(super) const STREAM_5: u8 = 27;
+
+    pub(super) const SLOT_INFO: u8 = 244;
+    pub(super) const FUNCTION: u8 = 245;
+    pub(super) const MODULE_DATA: u8 = 247;
+    pub(super) const IDLE: u8 = 248;
+    pub(super) const FREQUENCY: u8 = 249;
+    pub(super) const AUXILIARY: u8 = 250;
+    pub(super) const SIZES: u8 = 251;
+    pub(super) const DEADLINE_MS: u8 = 252;
+    pub(super) const DEADLINE_SECONDS: u8 = 253;
+    pub(super) const SELECT: u8 = 254;
+    pub(super) const END: u8 = 255;
+}
+
+/// Why a file or a payload was not read.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The bytes violate the format.
+    #[error("the file is damaged ({0}): save it again, and check it with redis-check-rdb")]
+    Damaged(&'static str),
+    /// The checksum at the end is wrong.
+    #[error("the file is damaged (its checksum is wrong): save or copy it again")]
+    Checksum,
+    /// The store has no equivalent of this record. It was read to its end.
+    #[error("{0} is not supported")]
+    Unsupported(String),
+    /// The same, and its end is unknown, so that nothing behind it can be read.
+    #[error("{0} is not supported, and hides the rest of the file: remove it, and save again")]
+    Unreadable(String),
+    /// The value exceeds the work of one command.
+    #[error("the value is too large for one command")]
+    TooMuchWork,
+    /// The data exceeds the memory that it may take.
+    #[error("the data exceeds the limit of memory")]
+    TooLarge,
+    /// An I/O error.
+    #[error(transparent)]
+    Io(io::Error),
+}
+
+impl From<io::Error> for Error {
+    fn from(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::UnexpectedEof => Self::Damaged("it ends early"),
+            _ => Self::Io(error),
+        }
+    }
+}
+
+/// Computes the checksum of what passes through.
+struct Checked<T> {
+    inner: T,
+    digest: Digest,
+}
+
+impl<R: Read> Read for Checked<R> {
+    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
+        let count = self.inner.read(into)?;
+        self.digest.update(&into[..count]);
+        Ok(count)
+    }
+}
+
+impl<W: Write> Write for Checked<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let count = self.inner.write(bytes)?;
+        self.digest.update(&bytes[..count]);
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.inner.flush()
+    }
+}
+
+/// The version of a file that begins with these bytes; `None` if it is no RDB file.
+pub fn version(header: &[u8]) -> Option<u16> {
+    let header = header.get(..HEADER_BYTES)?;
+    let digits = header.strip_prefix(b"REDIS").or_else(|| header.strip_prefix(b"VALKEY"))?;
+    std::str::from_utf8(digits).ok()?.parse().ok()
+}
+
+/// What an RDB file contained.
+#[derive(Debug)]
+pub struct Imported {
+    /// A store at time 0 with all records that it has an equivalent of.
+    pub store: Store,
+    /// The number of the other records.
+    pub skipped: usize,
+    /// What the first of those are, with their keys.
+    pub named: Vec<String>,
+    /// Whether the file is the base of an append-only directory. The writes since its last rewrite
+    /// are in other files.
+    pub is_append_only_base: bool,
+}
+
+/// Reads a file into a new store, whose keys are ordered by `hash_key`. The memory beyond that of
+/// the store is one encoded string. `input` should be buffered.
+///
+/// # Errors
+/// If the file is damaged, if a record cannot even be skipped, or with [`Error::TooLarge`] if the
+/// data takes more than `memory_max` bytes.
+pub fn import(
+    input: impl Read,
+    (limits, memory_max): (Limits, u64),
+    hash_key: [u64; 2],
+) -> Result<Imported, Error> {
+    let input = Checked { inner: input, digest: Digest::new(CRC) };
+    let bytes_max = limits.max_reply_bytes;
+    let mut decoder = Decoder { input, version: 0, work: u64::MAX, room: memory_max, bytes_max };
+    decoder.version =
+        version(&decoder.array::<HEADER_BYTES>()?).ok_or(Error::Damaged("no header"))?;
+
+    let store = Store::with_hash_key(limits, hash_key);
+    let mut imported =
+        Imported { store, skipped: 0, named: Vec::new(), is_append_only_base: false };
+    imported.read_records(&mut decoder, memory_max)?;
+    imported.store.select(0);
+
+    // Files have had a checksum since version 5. It is 0 with `rdbchecksum no`.
+    let computed = decoder.input.digest.clone().finalize();
+    if decoder.version >= 5 && ![0, computed].contains(&u64::from_le_bytes(decoder.array()?)) {
+        return Err(Error::Checksum);
+    }
+    let mut rest = Vec::new();
+    decoder.input.take(TRANSFER_MARK_BYTES as u64 + 1).read_to_end(&mut rest)?;
+    let is_mark = rest.len() == TRANSFER_MARK_BYTES && rest.iter().all(u8::is_ascii_hexdigit);
+    match rest.is_empty() || is_mark {
+        true => Ok(imported),
+        false => Err(Error::Damaged("data follows its end, as in an append-only file")),
+    }
+}
+
+impl Imported {
+    fn skip(&mut self, what: String) {
+        self.skipped += 1;
+        if self.named.len() < NAMED_MAX {
+            self.named.push(what);
+        }
+    }
+
+    fn read_records(
+        &mut self,
+        decoder: &mut Decoder<impl Read>,
+        memory_max: u64,
+    ) -> Result<(), Error> {
+        let mut database = 0;
+        let mut deadline_ms = None;
+        loop {
+            match decoder.byte()? {
+                tag::END => return Ok(()),
+                tag::SELECT => database = decoder.length()?,
+                tag::DEADLINE_MS => deadline_ms = Some(i64::from_le_bytes(decoder.array()?)),
+                tag::DEADLINE_SECONDS => {
+                    deadline_ms = Some(1_000 * i64::from(i32::from_le_bytes(decoder.array()?)));
+                }
+                tag::AUXILIARY => {
+                    let field = (decoder.string()?, decoder.string()?);
+                    self.is_append_only_base |= field.0 == b"aof-base" && field.1 != b"0";
+                }
+                tag::FREQUENCY => drop(decoder.byte()?),
+                tag::IDLE => decoder.skip_lengths(1)?,
+                tag::SIZES => decoder.skip_lengths(2)?,
+                tag::SLOT_INFO => decoder.skip_lengths(3)?,
+                tag::FUNCTION => {
+                    decoder.string()?;
+                    self.skip("a library of functions".into());
+                }
+                tag::MODULE_DATA => self.skip(format!("data of the module {}", decoder.module()?)),
+                tag => {
+                    // The decoder counts a value while it grows, and the store what remains of it.
+                    decoder.room = memory_max.saturating_sub(self.store.memory_bytes() as u64);
+                    self.read_key(decoder, tag, database, deadline_ms.take())?;
+                }
+            }
+        }
+    }
+
+    fn read_key(
+        &mut self,
+        decoder: &mut Decoder<impl Read>,
+        tag: u8,
+        database: u64,
+        deadline_ms: Option<i64>,
+    ) -> Result<(), Error> {
+        let key = decoder.string()?;
+        decoder.reserve(key.len())?;
+        let named = |what| format!("{what} (key \"{}\")", key[..key.len().min(128)].escape_ascii());
+        let value = match decoder.value(tag) {
+            Ok(_) if database >= DATABASES.into() => Err(format!("database {database}")),
+            Ok(value) => Ok(value),
+            Err(Error::Unsupported(what)) => Err(what),
+            Err(Error::Unreadable(what)) => return Err(Error::Unreadable(named(what))),
+            Err(error) => return Err(error),
+        };
+
+        match value {
+            Err(what) => self.skip(named(what)),
+            Ok(None) => {}
+            Ok(Some(value)) => {
+                self.store.select(database as u8);
+                if self.store.contains(&key) {
+                    return Err(Error::Damaged("a key occurs twice"));
+                }
+                // The store reads 0 as "no deadline".
+                let deadline_ms = deadline_ms.map_or(0, |deadline| deadline.max(1) as u64);
+                self.store.put_until(&key, NewValue::Moved(value), deadline_ms);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Writes all databases as a file for Redis 7.0 and later, and for Valkey. `output` should be
+/// buffered.
+///
+/// # Errors
+/// Those of `output`.
+pub fn export(store: &Store, output: impl Write) -> io::Result<()> {
+    let mut encoder = Encoder(Checked { inner: output, digest: Digest::new(CRC) });
+    write!(encoder.0, "REDIS{VERSION:04}")?;
+    for (number, database) in (0..).zip(store.databases()).filter(|(_, it)| it.table.len() > 0) {
+        encoder.0.write_all(&[tag::SELECT, number])?;
+        for item in database.items() {
+            if item.deadline_ms != 0 {
+                encoder.0.write_all(&[tag::DEADLINE_MS])?;
+                encoder.0.write_all(&item.deadline_ms.to_le_bytes())?;
+            }
+            encoder.record(Some(item.key), item.string, item.collection.as_deref())?;
+        }
+    }
+    encoder.0.write_all(&[tag::END])?;
+
+    let Checked { mut inner, digest } = encoder.0;
+    inner.write_all(&digest.finalize().to_le_bytes())?;
+    inner.flush()
+}
+
+/// The payload of `DUMP` for a collection, or else for the string.
+pub(crate) fn dump(string: &[u8], collection: Option<&Collection>) -> Vec<u8> {
+    let mut payload = Vec::new();
+    Encoder(&mut payload).record(None, string, collection).expect("writing to memory");
+    payload.extend(VERSION.to_le_bytes());
+    payload.extend(crc_fast::checksum(CRC, &payload).to_le_bytes());
+    payload
+}
+
+/// The value in a payload of `DUMP`. Its work and its room are taken from `budget`.
+pub(crate) fn load(payload: &[u8], limits: Limits, budget: &mut Budget) -> Result<Value, Error> {
+    let (checked, checksum) = payload.split_last_chunk().ok_or(Error::Checksum)?;
+    let (input, version) = checked.split_last_chunk().ok_or(Error::Checksum)?;
+    if crc_fast::checksum(CRC, checked) != u64::from_le_bytes(*checksum) {
+        return Err(Error::Checksum);
+    }
+
+    let mut decoder = Decoder {
+        input,
+        version: u16::from_le_bytes(*version),
+        work: budget.work,
+        room: budget.room.bytes,
+        bytes_max: limits.max_value_bytes,
+    };
+    let value = decoder.byte().and_then(|tag| decoder.value(tag));
+    budget.work = decoder.work;
+    budget.room.bytes = decoder.room;
+    value?.ok_or(Error::Damaged("a collection is empty"))
+}

@@ -1,0 +1,194 @@
+//! The encoding of replies, independent of the client protocol.
+//!
+//! A reply is a flat sequence of [`Token`]s: an array is a header with its length, followed by its
+//! elements. A front end can therefore translate it token by token.
+
+use crate::formats::frame::{
+    put_bytes, put_signed, put_varint, take_byte, take_bytes, take_signed, take_varint,
+};
+use bytes::{BufMut, BytesMut};
+
+const NIL: u8 = 0;
+const OK: u8 = 1;
+const SIMPLE: u8 = 2;
+const INT: u8 = 3;
+const BULK: u8 = 4;
+const ERROR: u8 = 5;
+const ARRAY: u8 = 6;
+const NIL_ARRAY: u8 = 7;
+const DOUBLE: u8 = 8;
+const MAP: u8 = 9;
+const SET: u8 = 10;
+const PAIRS: u8 = 11;
+const PAIR: u8 = 12;
+const GROUPS: u8 = 13;
+const GROUP: u8 = 14;
+const CEILING: u8 = 15;
+const POSTPONED: u8 = 16;
+
+/// One token of a reply: a tag byte and its data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Token<'a> {
+    /// No value: the key is absent, or a condition does not hold.
+    Nil,
+    /// Success.
+    Ok,
+    /// A short status without line breaks.
+    Simple(&'a [u8]),
+    /// An integer.
+    Int(i64),
+    /// A byte string.
+    Bulk(&'a [u8]),
+    /// An error: an upper-case prefix such as `ERR`, a space and the text.
+    Error(&'a [u8]),
+    /// An array header with the number of elements, which follow.
+    Array(u64),
+    /// No array: a watched key of the transaction was modified.
+    NilArray,
+    /// A floating-point number as text.
+    Double(&'a [u8]),
+    /// The header of a map with this number of keys, each followed by its value.
+    Map(u64),
+    /// The header of a set with the number of elements.
+    Set(u64),
+    /// The header of this number of [`Token::Pair`]s: a flat array in RESP2, a nested one in RESP3.
+    Pairs(u64),
+    /// The header of two elements.
+    Pair,
+    /// The header of this number of [`Token::Group`]s: a nested array in RESP2, a map in RESP3.
+    Groups(u64),
+    /// The header of a name and its value.
+    Group,
+    /// An error like [`Token::Error`], of a command that has met a ceiling of time or memory. It
+    /// had no effect, and would fail again.
+    Ceiling(&'a [u8]),
+    /// The command was not executed, and neither were those behind it in its request. They must be
+    /// sent again, with this turn of their [`Payer`](crate::Payer). No client sees this.
+    Postponed(u8),
+}
+
+impl<'a> Token<'a> {
+    /// Appends the encoding.
+    pub fn encode(&self, out: &mut BytesMut) {
+        match *self {
+            Token::Nil => out.put_u8(NIL),
+            Token::Ok => out.put_u8(OK),
+            Token::Simple(text) => put_tagged(out, SIMPLE, text),
+            Token::Int(value) => {
+                out.put_u8(INT);
+                put_signed(out, value);
+            }
+            Token::Bulk(bytes) => put_tagged(out, BULK, bytes),
+            Token::Error(text) => put_tagged(out, ERROR, text),
+            Token::Ceiling(text) => put_tagged(out, CEILING, text),
+            Token::Postponed(turn) => out.put_slice(&[POSTPONED, turn]),
+            Token::Array(length) => put_header(out, ARRAY, length),
+            Token::Double(text) => put_tagged(out, DOUBLE, text),
+            Token::Map(length) => put_header(out, MAP, length),
+            Token::Set(length) => put_header(out, SET, length),
+            Token::Pairs(length) => put_header(out, PAIRS, length),
+            Token::Pair => out.put_u8(PAIR),
+            Token::Groups(length) => put_header(out, GROUPS, length),
+            Token::Group => out.put_u8(GROUP),
+            Token::NilArray => out.put_u8(NIL_ARRAY),
+        }
+    }
+
+    /// Takes one token off the front of `input`. `None` if it is malformed.
+    pub fn take(input: &mut &'a [u8]) -> Option<Token<'a>> {
+        Some(match take_byte(input)? {
+            NIL => Token::Nil,
+            OK => Token::Ok,
+            SIMPLE => Token::Simple(take_bytes(input)?),
+            INT => Token::Int(take_signed(input)?),
+            BULK => Token::Bulk(take_bytes(input)?),
+            ERROR => Token::Error(take_bytes(input)?),
+            ARRAY => Token::Array(take_varint(input)?),
+            NIL_ARRAY => Token::NilArray,
+            DOUBLE => Token::Double(take_bytes(input)?),
+            MAP => Token::Map(take_varint(input)?),
+            SET => Token::Set(take_varint(input)?),
+            PAIRS => Token::Pairs(take_varint(input)?),
+            PAIR => Token::Pair,
+            GROUPS => Token::Groups(take_varint(input)?),
+            GROUP => Token::Group,
+            CEILING => Token::Ceiling(take_bytes(input)?),
+            POSTPONED => Token::Postponed(take_byte(input)?),
+            _ => return None,
+        })
+    }
+
+    /// The number of replies that follow as the elements of this one.
+    pub fn elements(&self) -> u64 {
+        match *self {
+            Token::Array(length) | Token::Set(length) => length,
+            Token::Pairs(length) | Token::Groups(length) => length,
+            Token::Map(length) => length.saturating_mul(2),
+            Token::Pair | Token::Group => 2,
+            _ => 0,
+        }
+    }
+}
+
+/// Takes one reply off the front of `input`, with all elements of its arrays. `None` if it is
+/// malformed.
+pub fn take_reply<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let whole = *input;
+    let mut rest = whole;
+    let mut pending = 1u64;
+    while pending > 0 {
+        pending = (pending - 1).checked_add(Token::take(&mut rest)?.elements())?;
+    }
+
+    *input = rest;
+    Some(&whole[..whole.len() - rest.len()])
+}
+
+fn put_header(out: &mut BytesMut, tag: u8, length: u64) {
+    out.put_u8(tag);
+    put_varint(out, length);
+}
+
+fn put_tagged(out: &mut BytesMut, tag: u8, bytes: &[u8]) {
+    out.put_u8(tag);
+    put_bytes(out, bytes);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn nested_reply_is_taken_as_one() {
+        let mut out = BytesMut::new();
+        for token in
+            [Token::Array(2), Token::Array(1), Token::Bulk(b"x"), Token::Int(-5), Token::Ok]
+        {
+            token.encode(&mut out);
+        }
+        let mut input = &out[..];
+        let first = take_reply(&mut input).expect("well formed");
+        assert_eq!(first.len(), out.len() - 1);
+        assert_eq!(Token::take(&mut input), Some(Token::Ok));
+        assert!(input.is_empty());
+    }
+
+    #[test]
+    fn array_with_missing_elements_is_rejected() {
+        let mut out = BytesMut::new();
+        Token::Array(u64::MAX).encode(&mut out);
+        Token::Nil.encode(&mut out);
+        assert_eq!(take_reply(&mut &out[..]), None);
+    }
+
+    proptest! {
+        #[test]
+        fn any_bytes_are_decoded_or_rejected(
+            bytes in proptest::collection::vec(any::<u8>(), 0..200),
+        ) {
+            let mut input = &bytes[..];
+            while take_reply(&mut input).is_some() && !input.is_empty() {}
+        }
+    }
+}

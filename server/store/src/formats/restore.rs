@@ -1,0 +1,359 @@
+//! Restoring a store from the image in a checkpoint.
+//!
+//! The entries of an image are in the order of the table. Threads decode parts of it into pages,
+//! and the table adopts the pages.
+//!
+//! An image has no checksums, since the checkpoint file has them. Decoding a damaged image returns
+//! an error or another valid state, and never panics.
+
+use self::CheckpointError::Damaged;
+use crate::data::collection::{Collection, Kind};
+use crate::data::database::DATABASES;
+use crate::data::page::{Entry, NewValue, Page, Value};
+use crate::data::table::Table;
+use crate::data::tree::Element;
+use crate::formats::checkpoint::{CONTINUED, MAGIC};
+use crate::formats::frame::{take_byte, take_bytes, take_varint};
+use crate::limits::budget::{Limits, TIME_LIMIT_RANGE_MS};
+use crate::store::{MODIFICATIONS_MAX, Settings, Store, entry_bytes};
+use crate::subscriptions::SubscriptionKind;
+use std::io::Read;
+use std::sync::Arc;
+use std::thread;
+
+/// A part of the image for one thread ends when it has this length.
+const PART_BYTES: usize = 1 << 20;
+/// Most threads that decode.
+const THREADS_MAX: usize = 8;
+const TWICE: CheckpointError = Damaged("a key occurs twice");
+/// The longest varint.
+const VARINT_BYTES_MAX: usize = 10;
+
+/// An image that cannot be restored.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CheckpointError {
+    /// Not an image, or one of another format version.
+    #[error("not an image of a key-value store of this version")]
+    WrongFormat,
+    /// A truncated or inconsistent image.
+    #[error("the image of the key-value store is damaged: {0}")]
+    Damaged(&'static str),
+    /// An I/O error.
+    #[error("the image of the key-value store cannot be read: {0}")]
+    Unreadable(String),
+}
+
+/// Decoded entries.
+#[derive(Debug, Default)]
+pub(crate) struct Part {
+    /// Pages with a hash of each and the number of its entries.
+    pub(crate) pages: Vec<(u64, Page, usize)>,
+    /// The deadlines of keys, with their hashes.
+    pub(crate) deadlines: Vec<(u64, u64)>,
+    pub(crate) memory_bytes: usize,
+    pieces: Vec<Piece>,
+}
+
+/// Some elements of a collection, with all else about its key.
+#[derive(Debug)]
+struct Piece {
+    key: Box<[u8]>,
+    deadline_ms: u64,
+    /// 0 for the scripts and the subscriptions.
+    version: u64,
+    collection: Collection,
+    /// Those that `collection` does not have yet.
+    elements: Vec<Element>,
+    /// Whether they are records of consumer groups.
+    is_groups: bool,
+}
+
+impl Piece {
+    fn decode(Entry { key, mut value, deadline_ms, .. }: Entry<'_>) -> Option<Self> {
+        let input = &mut value;
+        let version = take_varint(input)?;
+        let kind = Kind::ALL[1..].get(usize::from(take_byte(input)?).checked_sub(1)?)?;
+        let mut collection = Collection::new(*kind);
+        let mut is_groups = false;
+        if *kind == Kind::Stream {
+            collection.last_id = (take_varint(input)?, take_varint(input)?);
+            collection.deleted_id = (take_varint(input)?, take_varint(input)?);
+            collection.added = take_varint(input)?;
+            is_groups = take_varint(input)? != 0;
+        }
+
+        let mut elements = Vec::new();
+        while !input.is_empty() {
+            elements.push(Element::new(
+                take_varint(input)?,
+                take_bytes(input)?,
+                take_bytes(input)?,
+            ));
+        }
+        let is_valid = !elements.is_empty() || *kind == Kind::Stream;
+        let key = key.into();
+        is_valid.then_some(Self { key, deadline_ms, version, collection, elements, is_groups })
+    }
+
+    /// Adds the elements to the last collection, or begins the next one.
+    fn append_to(mut self, collections: &mut Vec<Piece>) -> Result<(), CheckpointError> {
+        let elements = std::mem::take(&mut self.elements);
+        let is_groups = self.is_groups;
+        if self.deadline_ms != CONTINUED {
+            collections.push(self);
+        }
+        let last = collections.last_mut().ok_or(Damaged("a collection lacks its first piece"))?;
+        let collection = &mut last.collection;
+        if is_groups && collection.kind == Kind::Stream {
+            elements.into_iter().for_each(|record| collection.put_record(record));
+            return Ok(());
+        }
+        let is_valid = elements.into_iter().all(|element| collection.restore(element));
+        if is_valid { Ok(()) } else { Err(Damaged("an element is invalid")) }
+    }
+}
+
+impl Store {
+    /// Restores a store from an image: all pieces, concatenated.
+    pub fn restore(limits: Limits, mut image: &[u8]) -> Result<Store, CheckpointError> {
+        Self::restore_from(limits, &mut image)
+    }
+
+    /// Restores a store from a stream that ends with the image. Buffers one frame at a time.
+    pub fn restore_from(limits: Limits, input: &mut dyn Read) -> Result<Store, CheckpointError> {
+        let mut magic = [0; MAGIC.len()];
+        let length = read_up_to(input, &mut magic)?;
+        if length < MAGIC.len() || magic != *MAGIC {
+            return Err(CheckpointError::WrongFormat);
+        }
+
+        let mut number = || read_varint(input)?.ok_or(Damaged("the header ends early"));
+        let time_ms = number()?;
+        let modifications = number()?;
+        let len = number()?;
+        if modifications > MODIFICATIONS_MAX {
+            return Err(Damaged("the number of modifications is out of range"));
+        }
+
+        let mut store = Store::with_hash_key(limits, [number()?, number()?]);
+        store.set_time(time_ms);
+        store.modifications = modifications;
+        store.sequence = number()?.min(MODIFICATIONS_MAX);
+
+        store.settings = Settings {
+            memory_max: number()?.checked_sub(1),
+            memory_ceiling: number()?,
+            time_limit_ms: number()?,
+        };
+        if !TIME_LIMIT_RANGE_MS.contains(&store.settings.time_limit_ms) {
+            return Err(Damaged("the time limit is out of range"));
+        }
+        for _ in 0..number()? {
+            store.turns.import(number()?).ok_or(Damaged("a turn is out of range"))?;
+        }
+
+        let mut len = len;
+        while store.restore_database(input, len)? {
+            let mut number = || read_varint(input)?.ok_or(Damaged("a database ends early"));
+            let database = u8::try_from(number()?).unwrap_or(DATABASES);
+            if !(store.selected + 1..DATABASES).contains(&database) {
+                return Err(Damaged("the number of a database is out of range"));
+            }
+            store.select(database);
+            len = number()?;
+        }
+        store.selected = 0;
+        Ok(store)
+    }
+
+    /// Restores the selected database with `len` keys. Returns whether another one follows.
+    fn restore_database(
+        &mut self,
+        input: &mut dyn Read,
+        len: u64,
+    ) -> Result<bool, CheckpointError> {
+        self.selected_mut().table = Table::with_room(self.table.hash_key(), len);
+        let threads = thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
+        let mut deadlines = Vec::new();
+        let mut collections = Vec::new();
+        // The buffers are used again: new memory is slow.
+        let mut parts = vec![Vec::new(); threads];
+        let mut has_next = false;
+        loop {
+            for part in &mut parts {
+                part.clear();
+                has_next = has_next || read_part(input, part)?;
+            }
+            if parts[0].is_empty() {
+                break;
+            }
+            for mut part in self.decode(&parts)? {
+                part.pieces.drain(..).try_for_each(|piece| piece.append_to(&mut collections))?;
+                deadlines.extend_from_slice(&part.deadlines);
+                self.adopt(part)?;
+            }
+            self.selected_mut().table.spread();
+        }
+        self.selected_mut().deadlines = deadlines.into();
+        collections.into_iter().try_for_each(|piece| self.adopt_collection(piece))?;
+
+        if self.table.len() as u64 != len {
+            return Err(Damaged("the number of keys differs from the header's"));
+        }
+        Ok(has_next)
+    }
+
+    /// Decodes parts of an image, each on a thread.
+    fn decode(&self, parts: &[Vec<u8>]) -> Result<Vec<Part>, CheckpointError> {
+        let Some((first, others)) = parts.split_first() else { return Ok(Vec::new()) };
+        thread::scope(|scope| {
+            let others = others.iter().filter(|part| !part.is_empty());
+            let threads: Vec<_> =
+                others.map(|part| scope.spawn(|| self.decode_part(part))).collect();
+            let first = self.decode_part(first);
+            let join = |thread: thread::ScopedJoinHandle<'_, _>| {
+                thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            };
+            std::iter::once(first).chain(threads.into_iter().map(join)).collect()
+        })
+    }
+
+    fn decode_part(&self, mut input: &[u8]) -> Result<Part, CheckpointError> {
+        let mut part = Part::default();
+        let mut entries: Vec<(u64, Entry<'_>)> = Vec::new();
+        while !input.is_empty() {
+            let entry = take_entry(&mut input).ok_or(Damaged("a key ends early"))?;
+            if entry.version > self.modifications {
+                return Err(Damaged("a key's version is out of range"));
+            }
+            let is_continued = entry.version == 0 && entry.deadline_ms == CONTINUED;
+            if i64::try_from(entry.deadline_ms).is_err() && !is_continued {
+                return Err(Damaged("a key's deadline is out of range"));
+            }
+
+            if entry.version == 0 {
+                let piece = Piece::decode(entry).filter(|it| it.version <= self.modifications);
+                part.pieces.push(piece.ok_or(Damaged("a piece of a collection is invalid"))?);
+                continue;
+            }
+
+            if entry.is_packed && entry.unpacked().and_then(|it| it.pack()).is_none() {
+                return Err(Damaged("a packed collection is invalid"));
+            }
+
+            let hash = self.table.hash(entry.key);
+            if entry.deadline_ms != 0 {
+                part.deadlines.push((entry.deadline_ms, hash));
+            }
+            part.memory_bytes += entry_bytes(entry.key, entry.value, None);
+            if let Some((last, _)) = entries.last()
+                && !self.table.share_page(*last, hash)
+            {
+                part.push_page(&entries)?;
+                entries.clear();
+            }
+            entries.push((hash, entry));
+        }
+        part.push_page(&entries)?;
+        Ok(part)
+    }
+
+    fn adopt_collection(&mut self, piece: Piece) -> Result<(), CheckpointError> {
+        let Piece { key, deadline_ms, version, collection, .. } = piece;
+        if version == 0 && collection.kind == Kind::Hash {
+            match *key {
+                [high, low, kind] => {
+                    let kind = SubscriptionKind::ALL.get(usize::from(kind));
+                    let kind = kind.ok_or(Damaged("a kind of subscriptions is unknown"))?;
+                    let owner = (u16::from_be_bytes([high, low]), *kind);
+                    Arc::make_mut(&mut self.subscriptions.0).insert(owner, collection);
+                }
+                [_] => self.disks.0 = collection,
+                _ => self.scripts = collection,
+            }
+        } else if version == 0 || self.table.get(&key).is_some() {
+            return Err(TWICE);
+        } else {
+            let value = NewValue::Moved(Value::Collection(Arc::new(collection)));
+            self.insert(&key, value, deadline_ms, version);
+        }
+        Ok(())
+    }
+
+    fn adopt(&mut self, part: Part) -> Result<(), CheckpointError> {
+        let database = self.selected_mut();
+        database.memory_bytes += part.memory_bytes;
+        match database.table.adopt(part.pages) {
+            true => Ok(()),
+            false => Err(TWICE),
+        }
+    }
+}
+
+impl Part {
+    fn push_page(&mut self, entries: &[(u64, Entry<'_>)]) -> Result<(), CheckpointError> {
+        if let Some((hash, _)) = entries.first() {
+            self.pages.push((*hash, Page::of(entries).ok_or(TWICE)?, entries.len()));
+        }
+        Ok(())
+    }
+}
+
+/// Appends frames to `part`, until it has the length of a part or the database ends. Returns
+/// whether it has ended before another one.
+fn read_part(input: &mut dyn Read, part: &mut Vec<u8>) -> Result<bool, CheckpointError> {
+    while part.len() < PART_BYTES {
+        let Some(length) = read_varint(input)? else { break };
+        if length == 0 {
+            return Ok(true);
+        }
+        // The buffer grows with the data: a damaged length must not allocate memory.
+        let read = input.take(length).read_to_end(part).map_err(unreadable)?;
+        if (read as u64) < length {
+            return Err(Damaged("a frame ends early"));
+        }
+    }
+    Ok(false)
+}
+
+/// Reads a varint; `None` at the end of the input.
+fn read_varint(input: &mut dyn Read) -> Result<Option<u64>, CheckpointError> {
+    let mut bytes = Vec::with_capacity(VARINT_BYTES_MAX);
+    loop {
+        let mut byte = [0];
+        if read_up_to(input, &mut byte)? == 0 {
+            return match bytes.is_empty() {
+                true => Ok(None),
+                false => Err(Damaged("a number ends early")),
+            };
+        }
+
+        bytes.push(byte[0]);
+        if byte[0] & 0x80 == 0 || bytes.len() == VARINT_BYTES_MAX {
+            let number = take_varint(&mut &bytes[..]);
+            return number.map(Some).ok_or(Damaged("a number is out of range"));
+        }
+    }
+}
+
+/// Reads until `buffer` is full or the input ends. Returns the number of bytes.
+fn read_up_to(input: &mut dyn Read, buffer: &mut [u8]) -> Result<usize, CheckpointError> {
+    let mut filled = 0;
+    while filled < buffer.len() {
+        match input.read(&mut buffer[filled..]).map_err(unreadable)? {
+            0 => break,
+            count => filled += count,
+        }
+    }
+    Ok(filled)
+}
+
+fn unreadable(error: std::io::Error) -> CheckpointError {
+    CheckpointError::Unreadable(error.to_string())
+}
+
+fn take_entry<'a>(input: &mut &'a [u8]) -> Option<Entry<'a>> {
+    let key = take_bytes(input)?;
+    let value = take_bytes(input)?;
+    Some(Entry::stored(key, value, take_varint(input)?, take_varint(input)?))
+}

@@ -1,0 +1,152 @@
+//! The bytes of commands in the log, and RDB files.
+
+use super::*;
+use crate::rdb::{self, Error};
+
+/// One command for each code that is no row of the table.
+fn others(items: Items<'_>) -> [Command<'_>; 13] {
+    let script = Script {
+        sha: b"sha",
+        source: Some(b"source"),
+        user: b"user",
+        is_read_only: true,
+        only_loads: false,
+        key_count: 1,
+        arguments: items,
+    };
+    [
+        Command::Select { database: 15 },
+        Command::Transaction { writes: true, watches: items, commands: items },
+        Command::Versions { keys: items },
+        Command::Eval(script),
+        Command::Effects { digest: 1, work: 300, writes: items, reply: b"\0" },
+        Command::ScriptLoad { sha: b"sha", source: b"source" },
+        Command::Initialize { hash_key: [1, 2], memory_max: 300 },
+        Command::Configure(Setting::MemoryMax(300)),
+        Command::Configure(Setting::TimeLimitMs(300)),
+        Command::WatchPrefix { prefix: b"prefix" },
+        Command::Subscribed { replica: 300, is_reset: true, counts: items },
+        Command::DiskLimit(DiskLimit { replica: 300, bytes: 5, tolerated: 2, is_shared: true }),
+        Command::LastIds { keys: items },
+    ]
+}
+
+/// Later builds replay the log, and replicas of two builds apply it side by side. A line of the
+/// fixture never changes. A new command adds one, with a protocol version that no release has.
+#[test]
+fn each_command_has_the_code_version_and_encoding_of_the_fixture() {
+    let words = OwnedArgs::from_iter(["a", "bc", "d", "e", "f", "g"]);
+    let calls = OPERATIONS.iter().map(|operation| {
+        let args = Items::Args(words.args().first(operation.arity.unsigned_abs() as usize - 1));
+        Command::Call { operation, seed: 7, args }
+    });
+
+    let mut lines = Vec::new();
+    for command in others(Items::Args(words.args().first(2))).into_iter().chain(calls) {
+        let encoded = command.encoded();
+        assert_eq!(Command::decode(&encoded).map(|it| it.encoded()), Ok(encoded.clone()));
+        assert!((0..encoded.len()).all(|cut| Command::decode(&encoded[..cut]).is_err()));
+        assert!(Command::decode(&[&encoded[..], &[0]].concat()).is_err());
+
+        let name: String = match command {
+            Command::Call { operation, .. } => operation.name.into(),
+            _ => format!("{command:?}").chars().take_while(char::is_ascii_alphabetic).collect(),
+        };
+        let [code, fields @ ..] = &encoded[..] else { panic!("empty") };
+        let version = command.introduced_in();
+        lines.push(format!("{code:3} {name} since {version}: {}", fields.escape_ascii()));
+    }
+    lines.sort();
+    let fixture = include_str!("../formats/fixtures/commands.txt");
+    let new = lines.iter().filter(|line| !fixture.lines().any(|known| known == *line));
+    let new: String = new.map(|line| format!("{line}\n")).collect();
+    assert!(new.is_empty() && lines.len() == fixture.lines().count(), "not in the fixture:\n{new}");
+}
+
+#[test]
+fn an_address_has_its_fixed_bytes_and_its_turn_can_be_changed() {
+    let address = Address { payer: Some(Payer { id: 0x0403_0201, turn: 9 }), database: 3 };
+    let mut frames = BytesMut::new();
+    for address in [address, Address::default(), address] {
+        Command::NOTHING.encode_framed(address, &mut frames);
+    }
+    Address::set_turn(&mut frames, 8);
+    let paid = b"\x0a\x01\x08\x01\x02\x03\x04\x02\x03\x04\x00";
+    assert_eq!(frames, [&paid[..], b"\x02\x04\x00", paid].concat());
+}
+
+proptest! {
+    #[test]
+    fn any_bytes_are_decoded_or_rejected(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
+        if let Ok(command) = Command::decode(&bytes) {
+            prop_assert!(Command::decode(&command.encoded()).is_ok());
+        }
+    }
+}
+
+/// Imports these records, as a file of Redis 8.8 without a checksum.
+fn import(records: &[&[u8]], behind: &[u8], memory_max: u64) -> Result<rdb::Imported, Error> {
+    let file = [b"REDIS0014", &records.concat()[..], b"\xff\0\0\0\0\0\0\0\0", behind].concat();
+    rdb::import(&file[..], (Limits::default(), memory_max), [1, 2])
+}
+
+const STRING: &[u8] = b"\x00\x01k\x01v";
+
+#[test]
+fn an_import_names_all_unsupported_records_and_keeps_the_others() {
+    let module = [&[0x81][..], &(1u64 << 58).to_be_bytes(), b"\x02\x07\x05\x01x\x00"].concat();
+    let records: [&[u8]; 8] = [
+        b"\xf5\x04code",
+        b"\xf7",
+        &module,
+        b"\x07\x01m",
+        &module,
+        b"\x18\x01h\0\0\0\0\0\0\0\0\x01\x05\x01f\x01v",
+        STRING,
+        b"\xfe\x10\x00\x01d\x01v",
+    ];
+    let imported = import(&records, b"", u64::MAX).expect("readable");
+    assert_eq!((imported.store.len(), imported.skipped), (1, 5));
+    let expected = [
+        "a library of functions",
+        "data of the module BAAAAAAAA",
+        "a type of the module BAAAAAAAA (key \"m\")",
+        "a hash whose fields expire (key \"h\")",
+        "database 16 (key \"d\")",
+    ];
+    assert_eq!(imported.named, expected);
+    assert!(matches!(import(&[b"\x63\x01k", STRING], b"", u64::MAX), Err(Error::Unreadable(_))));
+}
+
+#[test]
+fn an_import_accepts_a_transfer_mark_notes_an_append_only_base_and_is_limited_in_memory() {
+    assert!(import(&[STRING], &[b'a'; 40], u64::MAX).is_ok_and(|it| !it.is_append_only_base));
+    assert!(matches!(import(&[STRING], b"*1\r\n$4\r\nPING\r\n", u64::MAX), Err(Error::Damaged(_))));
+    let base = import(&[b"\xfa\x08aof-base\xc0\x01", STRING], b"", u64::MAX);
+    assert!(base.is_ok_and(|it| it.is_append_only_base));
+
+    let list = [&b"\x01\x01l\x3f"[..], &b"\x01x".repeat(63)].concat();
+    assert!(import(&[&list], b"", 5_000).is_ok());
+    assert!(matches!(import(&[&list], b"", 3_000), Err(Error::TooLarge)));
+}
+
+#[test]
+fn a_stream_of_redis_8_is_imported_with_its_pending_entries() {
+    let file = include_bytes!("../formats/fixtures/redis-8.8.rdb");
+    let imported = rdb::import(&file[..], (Limits::default(), u64::MAX), [1, 2]).expect("valid");
+    let rdb::Imported { mut store, mut named, .. } = imported;
+    assert_eq!(run(&mut store, "xpending jobs g"), r#"*4 1 "1-1" "1-1" *1 *2 "ann" "1""#);
+    assert_eq!(
+        (run(&mut store, "xlen once"), run(&mut store, "hget plain f")),
+        ("1".into(), "\"v\"".into())
+    );
+
+    named.sort();
+    let expected = [
+        "a hash whose fields expire (key \"large\")",
+        "a hash whose fields expire (key \"small\")",
+        "a library of functions",
+        "a stream with entries that XNACK has released (key \"released\")",
+    ];
+    assert_eq!(named, expected);
+}

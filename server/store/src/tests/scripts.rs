@@ -1,0 +1,135 @@
+//! Scripts ahead of the commit.
+
+use super::*;
+use bytes::Bytes;
+use std::time::Duration;
+
+/// Every script increments `n`, and takes as many milliseconds as it claims to have keys. One that
+/// is read-only meets a ceiling afterwards.
+pub(super) struct Increment;
+
+impl Interpreter for Increment {
+    fn run(
+        &mut self,
+        script: &Script<'_>,
+        workspace: &mut Workspace<'_>,
+        reply: &mut BytesMut,
+    ) -> Result<(), Aborted> {
+        workspace.spend(Duration::from_millis(script.key_count));
+        workspace.execute(&Command::decode(&"incr n".encoded()).expect("valid"), reply)?;
+        if script.is_read_only { Err("ERR limit".into()) } else { Ok(()) }
+    }
+}
+
+const CALL: Script<'static> = Script {
+    sha: b"",
+    source: None,
+    user: b"",
+    is_read_only: false,
+    only_loads: false,
+    key_count: 0,
+    arguments: Items::Packed { count: 0, bytes: &[] },
+};
+
+pub(super) fn script(time_ms: u64) -> BytesMut {
+    Command::Eval(Script { key_count: time_ms, ..CALL }).encoded()
+}
+
+fn resolve(store: &mut Store, batch: &[BytesMut], room: usize) -> Vec<Option<Bytes>> {
+    let before = image(&store.freeze());
+    let batch: Vec<&[u8]> = batch.iter().map(|command| &command[..]).collect();
+    let replaced = store.resolve((1_000, 1), &batch, room, &mut Increment);
+    assert_eq!(image(&store.freeze()), before);
+    replaced
+}
+
+/// Resolves and applies a batch as one log entry. Returns the replies until that ends.
+fn commit(store: &mut Store, batch: &[BytesMut], room: usize) -> Vec<String> {
+    let mut replaced = resolve(store, batch, room).into_iter();
+    let mut replies = Vec::new();
+    for command in batch {
+        let mut reply = BytesMut::new();
+        let cost =
+            store.apply(1, replaced.next().flatten().as_deref().unwrap_or(command), &mut reply);
+        replies.push(show(&reply));
+        if cost.work >= Duration::from_secs(1) {
+            break;
+        }
+    }
+    replies
+}
+
+// Rules S13, D1.
+#[test]
+fn the_reply_to_a_script_shows_whether_its_writes_met_the_state_of_the_leader() {
+    let replaced = resolve(&mut Store::default(), &["set n 5".encoded(), script(0)], 1_000);
+    let [None, Some(effects)] = &replaced[..] else { panic!("{replaced:?}") };
+
+    let [same, one, other] = ["set n 5", "set n 7", "set n 8"].map(|first| {
+        let mut store = Store::default();
+        run(&mut store, first);
+        run(&mut store, &BytesMut::from(&effects[..]))
+    });
+    assert_eq!(same, "6");
+    assert!(one.starts_with("-ERR the writes of the script were executed"), "{one:?}");
+    assert_ne!(one, other);
+}
+
+#[test]
+fn no_script_runs_behind_one_that_was_undone() {
+    let failing = Command::Eval(Script { is_read_only: true, ..CALL }).encoded();
+    let plain = "incrby n 10".encoded();
+    let batch = [script(0), plain.clone(), failing, plain.clone(), script(0), plain];
+    let replies = commit(&mut Store::default(), &batch, 1_000);
+    assert_eq!(replies, ["1", "11", "-ERR limit", "21", "Postponed(0)"]);
+}
+
+#[test]
+fn a_script_without_room_or_time_ends_its_entry() {
+    let mut store = Store::default();
+    let short = script(0);
+    let effects = resolve(&mut store, std::slice::from_ref(&short), 1_000).remove(0);
+    let room = effects.expect("resolved").len() - short.len() + 2;
+    let batch = [short.clone(), short, "set k v".encoded()];
+    assert_eq!(commit(&mut store, &batch, room), ["1", "Postponed(0)"]);
+
+    let batch = [script(30), script(30), script(0), "set k v".encoded()];
+    assert_eq!(commit(&mut store, &batch, 1_000), ["2", "3", "Postponed(0)"]);
+}
+
+// Rule S13.
+#[test]
+fn the_leader_ends_a_turn_at_the_same_script_as_the_replicas() {
+    let paid = |id, command: BytesMut| {
+        let mut out = BytesMut::new();
+        Address { payer: Some(Payer { id, turn: 0 }), database: 0 }.encode(&mut out);
+        out.extend_from_slice(&command);
+        out
+    };
+    let mut store = Store::default();
+    commit(&mut store, &[paid(1, script(35))], 1_000);
+    let batch =
+        [paid(1, script(6)), paid(1, "incr n".encoded()), paid(1, script(0)), paid(2, script(0))];
+    assert_eq!(commit(&mut store, &batch, 1_000), ["2", "Postponed(1)", "Postponed(1)", "3"]);
+}
+
+#[test]
+fn script_in_a_transaction_adds_nothing_to_a_full_store() {
+    let mut store = Store::default();
+    run(&mut store, "set k v");
+    run(&mut store, &Command::Configure(Setting::MemoryMax(1)));
+    let replies = commit(&mut store, &[exec_encoded(&[], &[script(0)])], 1_000);
+    assert!(replies[0].starts_with("*1 -OOM") && store.len() == 1, "{replies:?}");
+}
+
+#[test]
+fn the_copies_that_a_run_ahead_needs_end_its_batch() {
+    let mut store = Store::default();
+    let mut batch = Vec::new();
+    for key in 0..6 {
+        run(&mut store, &format!("setrange {key} 8000000 x"));
+        batch.push(format!("setrange {key} 0 y").encoded());
+    }
+    batch.push(script(0));
+    assert!(resolve(&mut store, &batch, 1_000).iter().all(Option::is_none));
+}
