@@ -194,6 +194,7 @@ impl Workspace<'_> {
                 }
                 self.work += budget.spent();
                 // A full store admits a transaction whose only data is added by scripts.
+                // One that begins below the limit is not checked again, as in Redis.
                 self.checks_memory = self.store.check_limits(0).is_err();
                 let run_inner = |inner| match Command::decode_inner(inner)? {
                     _ if reply.len() > self.bytes_max => Err(TOO_LARGE),
@@ -261,6 +262,7 @@ impl Store {
                 work += self.apply_within(max_reply_bytes, now_ms, command, reply).work;
                 // Under the savepoint a change in place copies its string. Only the leader has that
                 // cost, so it is in no count, but it must end this batch all the same.
+                // A byte counts as a nanosecond, as in the budget of a transaction.
                 work += Duration::from_nanos(self.journal.copied_bytes as u64);
                 replacements.push(None);
                 continue;
@@ -353,6 +355,7 @@ impl Store {
         let mut work = 0;
         let mut hasher = SipHasher13::new();
         for (address, write) in writes.iter().map(Address::split) {
+            // A write that this build cannot decode is missing from the digest, which then differs.
             let Ok(write) = Command::decode_inner(write) else { continue };
             self.select(address.database);
             // At the leader it has met no ceiling. If it does here, the digest differs.

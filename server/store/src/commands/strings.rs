@@ -298,6 +298,10 @@ pub(super) fn increment_float(store: &mut Store, call: &mut Call<'_>) -> Outcome
     call.finish(Token::Bulk(text.as_bytes()))
 }
 
+/// `APPEND key value`.
+///
+/// A new value is an argument, which the front end limits. The bytes of arguments need no room and
+/// no work here: `limits/room.rs` allows for them, and the length of a log entry bounds them.
 pub(super) fn append(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let key = call.key();
     let tail = call.args[1];

@@ -346,6 +346,8 @@ impl<'a> Command<'a> {
 
 /// The first argument of an encoded command of the table, which is mostly a key. For other commands
 /// the result means nothing.
+///
+/// It is only a hint for prefetching, so a wrong result costs nothing but a miss of the cache.
 pub(crate) fn first_argument(command: &[u8]) -> Option<&[u8]> {
     // Behind the code, and a number of arguments that fits one byte.
     take_bytes(&mut Address::split(command).1.get(2..)?)
