@@ -344,6 +344,55 @@ impl CompareStates {
     }
 }
 
+/// A piece of a resolved batch that is too long for one value (rule S13). It is the only command
+/// of its batch, in a group of [`CONTROL_SESSION`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Part<'a> {
+    /// The length of the whole resolved batch.
+    pub total: u32,
+    /// Where `bytes` are in it.
+    pub offset: u32,
+    /// The piece.
+    pub bytes: &'a [u8],
+}
+
+impl<'a> Part<'a> {
+    const TAG: u8 = 8;
+    /// The tag and the two numbers.
+    const HEADER_BYTES: usize = 9;
+
+    /// The batch of this part. Its time stamp is 0, so that it changes nothing in the state for
+    /// which the whole was resolved.
+    #[must_use]
+    pub fn to_batch(self) -> Bytes {
+        let mut prefix = BytesMut::new();
+        put_varint(&mut prefix, (Self::HEADER_BYTES + self.bytes.len()) as u64);
+        prefix.put_u8(Self::TAG);
+        prefix.put_u32_le(self.total);
+        prefix.put_u32_le(self.offset);
+
+        let length = prefix.len() + self.bytes.len();
+        let mut batch = BytesMut::with_capacity(BATCH_HEADER_BYTES + GROUP_HEADER_BYTES + length);
+        batch.put_u64_le(0);
+        GroupHeader::new(CONTROL_SESSION, 0, 1, length as u32).encode(&mut batch);
+        batch.put_slice(&prefix);
+        batch.put_slice(self.bytes);
+        batch.freeze()
+    }
+
+    /// Decodes the result of [`Part::to_batch`]. None for any other batch.
+    #[inline]
+    #[must_use]
+    pub fn of_batch(batch: &'a [u8]) -> Option<Self> {
+        let mut groups = batch.strip_prefix(&[0; BATCH_HEADER_BYTES])?;
+        let mut group = take_group(&mut groups)?;
+        let item = take_item(&mut group.commands)?;
+        let is_part = group.header.session == CONTROL_SESSION && item.len() >= Self::HEADER_BYTES;
+        let mut fields = item.strip_prefix(&[Self::TAG]).filter(|_| is_part)?;
+        Some(Self { total: fields.get_u32_le(), offset: fields.get_u32_le(), bytes: fields })
+    }
+}
+
 /// A group of more than `length` bytes without any effect: no control command begins with 0.
 #[must_use]
 pub fn padding(length: usize) -> Bytes {

@@ -25,7 +25,7 @@ pub enum Point {
     EagerEviction,
     /// Rows are sent to all peers, though nothing changed.
     ExtraRows,
-    /// A batch holds one submission.
+    /// A batch holds one submission, or a resolved one spans entries.
     ShortBatch,
     /// Appended records are not flushed in this turn.
     LateFlush,

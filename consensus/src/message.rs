@@ -111,6 +111,8 @@ impl RowFlags {
     pub const COUNTING_WRITES: u64 = 1 << 28;
     /// The state machine of the sender failed. It applies nothing until its restart.
     pub const STATE_MACHINE_FAILED: u64 = 1 << 29;
+    /// The state machine of the sender is occupied by one long command (rule S17).
+    pub const OCCUPIED: u64 = 1 << 30;
 
     pub(crate) const PRIORITY_SHIFT: u32 = 8;
     pub(crate) const PROTOCOL_SHIFT: u32 = 16;

@@ -67,6 +67,8 @@ pub struct Builder {
     pub(crate) tls: Option<quorate_transport_tcp::Tls>,
     #[cfg(feature = "client")]
     pub(crate) clients: Option<String>,
+    #[cfg(feature = "client")]
+    pub(crate) guard: crate::remote::Guard,
     pub(crate) is_network_trusted: bool,
     pub(crate) network: Network,
     pub(crate) adjustments: Adjustments,
@@ -154,6 +156,8 @@ impl Replica {
             tls: None,
             #[cfg(feature = "client")]
             clients: None,
+            #[cfg(feature = "client")]
+            guard: crate::remote::Guard::default(),
             is_network_trusted: false,
             network: Network::Tcp,
             adjustments: Adjustments::default(),
@@ -285,12 +289,12 @@ impl Builder {
     }
 
     /// Sets the secret with which the replicas of the cluster authenticate each other: the same for
-    /// all, with at least 16 random bytes. The port for `Client`s requires it, too. Beyond loopback
-    /// a replica needs a secret, TLS, or [`Builder::trusted_network`].
+    /// all, with at least 16 random bytes. Beyond loopback a replica needs a secret, TLS, or
+    /// [`Builder::trusted_network`]. [`crate::Secret::or`] changes it without an outage.
     #[cfg(feature = "tcp")]
     #[must_use]
-    pub fn secret(mut self, secret: impl Into<Vec<u8>>) -> Self {
-        self.secret = Some(quorate_transport_tcp::Secret::new(secret));
+    pub fn secret(mut self, secret: impl Into<crate::Secret>) -> Self {
+        self.secret = Some(secret.into());
         self
     }
 
@@ -312,8 +316,9 @@ impl Builder {
     }
 
     /// Opens a port for [`crate::Client`]s in other processes. With port 0 the system chooses one:
-    /// see [`Replica::clients_address`]. It uses the secret and the TLS of this builder. A replica
-    /// with `rdma` or `shared_memory` also serves clients that way: see [`crate::ClientNetwork`].
+    /// see [`Replica::clients_address`]. Beyond loopback, and at a replica with a secret, it needs
+    /// [`Builder::client_secret`] or TLS. A replica with `rdma` or `shared_memory` also serves
+    /// clients that way: see [`crate::ClientNetwork`].
     #[cfg(feature = "client")]
     #[must_use]
     pub fn clients(mut self, address: impl Into<String>) -> Self {
@@ -479,34 +484,6 @@ impl Builder {
              `Builder::secret` (`openssl rand -hex 32` creates one) or `Builder::tls`, or call \
              `Builder::trusted_network`"
         )))
-    }
-
-    #[cfg(feature = "client")]
-    pub(crate) fn listen_for_clients(
-        &self,
-        address: &str,
-        router: impl crate::remote::Router,
-    ) -> Result<crate::remote::Listener, StartError> {
-        let resolved = resolve(address)?;
-        self.check_exposure(resolved)?;
-        let guard = crate::remote::Guard {
-            secret: self.secret.clone(),
-            #[cfg(feature = "tls")]
-            tls: self.tls.clone(),
-        };
-        #[cfg(feature = "rdma")]
-        let streams = match &self.network {
-            Network::Rdma(device, _) => {
-                let spin = self.node_options()?.spin;
-                crate::remote::StreamPort::bind(&device.verbs()?, resolved.ip(), spin)
-            }
-            _ => None,
-        };
-        #[cfg(not(feature = "rdma"))]
-        let streams = None;
-        crate::remote::Listener::bind(resolved, streams, router, guard).map_err(|error| {
-            StartError::Options(format!("cannot listen for clients at {address}: {error}"))
-        })
     }
 
     /// The transport for a replica or a host.
@@ -709,7 +686,7 @@ impl Builder {
 }
 
 #[cfg(feature = "tcp")]
-fn resolve(address: &str) -> Result<std::net::SocketAddr, StartError> {
+pub(crate) fn resolve(address: &str) -> Result<std::net::SocketAddr, StartError> {
     quorate_transport_tcp::listen_addresses(address).map(|addresses| addresses[0]).map_err(
         |error| {
             StartError::Options(format!(

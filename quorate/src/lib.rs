@@ -122,6 +122,8 @@ mod executor;
 mod remote;
 #[cfg(feature = "shards")]
 pub mod shards;
+#[cfg(feature = "tokio")]
+mod strangers;
 #[cfg(feature = "tcp")]
 pub mod streams;
 #[cfg(feature = "typed")]
@@ -186,6 +188,8 @@ pub mod replay {
 /// clients leave the replica the file descriptors that it needs.
 #[cfg(feature = "tcp")]
 pub mod sockets {
+    #[cfg(feature = "tokio")]
+    pub use crate::strangers::{Stranger, Strangers};
     pub use quorate_transport_tcp::connections::{
         descriptors_for_clients, prepare, takes_reserved_descriptor,
     };

@@ -309,33 +309,10 @@ fn vanished_clients_are_probed() {
 }
 
 #[test]
-fn client_port_demands_the_secret_of_the_replica() {
-    const SECRET: &str = "the secret of this cluster";
-    let builder = Replica::builder(1).members(loopback_addresses(1)).medium(MediumKind::Memory);
-    let replica = [builder
-        .secret(SECRET)
-        .clients("127.0.0.1:0")
-        .start(Sum::default())
-        .inspect(crate::init)
-        .unwrap()];
-    let add = |secret: Option<&str>, timeout| {
-        let mut options = ClientOptions::new(addresses(&replica));
-        options.secret = secret.map(quorate::Secret::new);
-        options.timeout = timeout;
-        Client::with_options(options).unwrap().propose(b"1").wait()
-    };
-
-    for secret in [None, Some("the secret of another cluster")] {
-        assert!(add(secret, Duration::from_millis(500)).is_err());
-    }
-    assert_eq!(&add(Some(SECRET), quorate_rig::TIMEOUT).unwrap()[..], b"1");
-}
-
-#[test]
 fn client_port_beyond_loopback_needs_a_secret() {
     let builder = Replica::builder(1).members(loopback_addresses(1)).medium(MediumKind::Memory);
     let error = builder.clients("0.0.0.0:0").start(Sum::default()).unwrap_err();
-    assert!(error.to_string().contains("`Builder::secret`"), "{error}");
+    assert!(error.to_string().contains("`Builder::client_secret`"), "{error}");
 }
 
 /// Settings that trust the test CA, and present this certificate of the transport's tests.
@@ -455,7 +432,7 @@ fn commands_over_shared_memory_apply_once_across_the_upgrade_and_a_failover() {
         let builder = Replica::builder(node).members(&peers).medium(MediumKind::Memory);
         builder
             .shared_memory(&file)
-            .secret(secret)
+            .client_secret(secret)
             .clients("127.0.0.1:0")
             .start(Sum::default())
             .inspect(crate::init)

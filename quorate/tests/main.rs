@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod client;
+mod client_secrets;
 mod front_end;
 mod init;
 mod lifecycle;

@@ -41,6 +41,11 @@ pub struct NodeOptions {
     /// Time limit for requests. The error states whether the request may have taken effect. Under
     /// an overload, a request that has waited for half of it fails with [`crate::Reason::Busy`].
     pub request_timeout: Duration,
+    /// For how long one command or query may occupy the state machine, here or at the leader,
+    /// without that time counting for the timeouts of this process's requests. A leader also
+    /// keeps its role for that long, and for 5 s in any case. By default zero.
+    /// Set it if commands may take longer than the timeout, and their callers need the reply.
+    pub execution_grace: Duration,
     /// Maximum size of a submission in a **new** cluster, below 32 MiB. The value of its first
     /// leader counts for all replicas; [`crate::Handle::set_command_bytes_max`] changes it later.
     pub command_bytes_max: usize,
@@ -197,6 +202,7 @@ impl NodeOptions {
             addresses: Vec::new(),
             leader_eligible: LeaderEligibility::default(),
             request_timeout: Duration::from_secs(5),
+            execution_grace: Duration::ZERO,
             command_bytes_max: COMMAND_BYTES_MAX,
             requests_max: REQUESTS_MAX,
             batch_bytes_max: 128 << 10,

@@ -3,7 +3,7 @@
 use bytes::BytesMut;
 use quorate_replica::Problem;
 use quorate_replica::{
-    Consistency, Context, Failure, Handle, Reason, Runner, StateMachine, Status,
+    Consistency, Context, Failure, Handle, NodeOptions, Reason, Runner, StateMachine, Status,
 };
 use quorate_rig::{Start, TIMEOUT, members};
 use quorate_support_network::MemoryNetwork;
@@ -42,6 +42,7 @@ impl StateMachine for Machine {
                     std::thread::sleep(Duration::from_secs(2));
                 }
             }
+            b"long" => std::thread::sleep(Duration::from_secs(3)),
             b"panic" => panic!("a defect of the application"),
             b"ask" => {
                 let answer = self.own.get().unwrap().query(b"", Consistency::Stale).wait();
@@ -68,12 +69,18 @@ struct Cluster {
 impl Cluster {
     /// Starts three replicas and waits for a leader.
     fn start() -> Self {
+        Self::with(|_| {})
+    }
+
+    fn with(adjust: fn(&mut NodeOptions)) -> Self {
         let network = MemoryNetwork::new(3);
         let gate = Arc::new(Gate::default());
         let start = |node| {
             let own = Arc::new(OnceLock::new());
             let machine = Machine { gate: Arc::clone(&gate), own: Arc::clone(&own), count: 0 };
-            let node = Start::at_random(node).node_in(&network, machine);
+            let mut start = Start::at_random(node);
+            adjust(&mut start.options);
+            let node = start.node_in(&network, machine);
             let runner = Runner::start(node, Duration::ZERO).unwrap();
             own.set(runner.handle()).unwrap();
             runner
@@ -209,4 +216,15 @@ fn a_command_does_not_wait_for_all_queries_before_it() {
 fn state_machine_cannot_wait_for_its_own_replica() {
     let cluster = Cluster::start();
     assert_eq!(&cluster.replicas[1].handle().propose(b"ask").wait().unwrap()[..], [1]);
+}
+
+// Rule S17.
+#[test]
+fn a_command_that_takes_longer_than_the_timeout_and_those_behind_it_get_their_replies() {
+    let cluster = Cluster::with(|options| options.execution_grace = TIMEOUT);
+    let follower = cluster.replicas[(cluster.leader() + 1) % 3].handle();
+    let follower = follower.with_timeout(Duration::from_secs(2));
+    for pending in [follower.propose(b"long"), follower.propose(b"x")] {
+        pending.wait().unwrap();
+    }
 }

@@ -10,6 +10,7 @@ pub use millis::Millis;
 use clap::ValueEnum;
 use quorate::PROTOCOL_FIRST;
 use quorate::{Address, MediumKind, Nanos, NodeId, NodeOptions, PROTOCOL_NEWEST, Settings};
+use quorate_resp::BufferScale;
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -63,7 +64,8 @@ pub struct ReplicaConfig {
     pub followers: Followers,
     /// Listen address for peers, if it differs from the member's `peer` address.
     pub listen_peer: Option<String>,
-    /// File with the secret with which replicas authenticate each other, the same for all.
+    /// File with the secret with which replicas authenticate each other, the same for all. While
+    /// it is changed there are two, one on each line.
     pub secret_file: Option<PathBuf>,
     /// Listen beyond loopback although there is no secret or TLS, or although there are no users.
     #[serde(default, skip_serializing_if = "is_false")]
@@ -183,10 +185,10 @@ pub struct ClientConfig {
     pub rdma_memory_max: usize,
     /// Commands at a follower: `forward` them to the leader, or `redirect` the client.
     pub on_follower: OnFollower,
-    /// Maximum number of connections.
-    pub connections_max: usize,
-    /// Maximum size of a value in a new cluster.
-    pub value_bytes_max: usize,
+    /// Maximum number of connections; by default [`CONNECTIONS_MAX`], or fewer with little memory.
+    pub connections_max: Option<usize>,
+    /// Maximum size of a value in a new cluster; by default 16 MiB, or less with little memory.
+    pub value_bytes_max: Option<usize>,
     /// Threads of the front end; 0 for one per core, at most 4.
     pub threads: usize,
     /// Request timeout.
@@ -208,6 +210,9 @@ pub struct ClientConfig {
     /// Whether clients without TLS are rejected.
     pub tls_only: bool,
 }
+
+/// The default of [`ClientConfig::connections_max`] on a large machine, as in Redis.
+pub const CONNECTIONS_MAX: usize = 10_000;
 
 /// Lower limit for `stall_ms`: a device retries for about this long before it reports an error.
 const STALL_MS_MIN: u64 = 50;
@@ -285,6 +290,9 @@ pub struct LimitConfig {
     pub window_bytes_max: Option<usize>,
     /// Payload bytes kept in memory for lagging followers.
     pub cache_bytes_max: Option<usize>,
+    /// The memory that this replica may use; by default that of its control group or machine. The
+    /// defaults of the other limits follow from it.
+    pub memory_bytes: Option<u64>,
     /// Maximum size of the data of a new cluster; 0 for no limit.
     pub memory_max: Option<u64>,
     /// Slow writes while a replica needs long to catch up, so that it can finish.
@@ -337,8 +345,8 @@ impl Default for ClientConfig {
             listen_rdma: None,
             rdma_memory_max: 64 << 20,
             on_follower: OnFollower::Forward,
-            connections_max: 10_000,
-            value_bytes_max: 8 << 20,
+            connections_max: None,
+            value_bytes_max: None,
             threads: 0,
             request_timeout_ms: None,
             idle_timeout_s: 0,
@@ -366,7 +374,17 @@ impl TimerConfig {
 }
 
 impl LimitConfig {
+    /// By how much the buffers shrink for `memory_bytes`.
+    #[must_use]
+    pub fn scale(&self) -> BufferScale {
+        self.memory_bytes.map_or_else(BufferScale::default, BufferScale::new)
+    }
+
     fn apply(&self, options: &mut NodeOptions) {
+        let Settings { window_bytes_max, cache_bytes_max, .. } = &mut options.consensus;
+        for bytes in [window_bytes_max, cache_bytes_max] {
+            *bytes = self.scale().of(*bytes).max(LOG_BUFFER_BYTES_MIN);
+        }
         replace(&mut options.batch_bytes_max, self.batch_bytes_max);
         replace(&mut options.slow_writes_for_catch_up, self.slow_writes_for_catch_up);
         replace(&mut options.consensus.window_bytes_max, self.window_bytes_max);
@@ -425,6 +443,13 @@ pub(crate) const VALUE_BYTES_RANGE: RangeInclusive<usize> = 1024..=31 << 20;
 /// The size of a ring is that of two commands, within these bounds. Rings are locked memory with
 /// RDMA, and a value that does not fit travels in fragments.
 const RING_BYTES_RANGE: RangeInclusive<usize> = 4 << 20..=16 << 20;
+/// However little memory there is, the log has this much in flight, and as much for slow followers.
+const LOG_BUFFER_BYTES_MIN: usize = 4 << 20;
+/// Lower limit for `memory_bytes`. A lower number is probably meant in another unit.
+const MEMORY_BYTES_MIN: u64 = 16 << 20;
+/// The timeouts of requests stand still for this long while one command runs, and a leader keeps
+/// its role. It covers the longest script that the default `command-time-limit` permits.
+const EXECUTION_GRACE: Duration = Duration::from_secs(180);
 
 impl Config {
     /// The members in a file, for a command that connects to them.
@@ -522,18 +547,31 @@ impl Config {
                     .into(),
             );
         }
-        if !VALUE_BYTES_RANGE.contains(&self.client.value_bytes_max) {
+        if !VALUE_BYTES_RANGE.contains(&self.value_bytes_max()) {
             let (min, max) = VALUE_BYTES_RANGE.into_inner();
             return contradiction(format!(
                 "client.value_bytes_max is {}: use {min} to {max}, which a follower can forward to \
                  the leader",
-                self.client.value_bytes_max
+                self.value_bytes_max()
+            ));
+        }
+        if let Some(bytes @ ..MEMORY_BYTES_MIN) = self.limits.memory_bytes {
+            return contradiction(format!(
+                "limits.memory_bytes is {bytes}: it counts bytes, so use {MEMORY_BYTES_MIN} or more"
             ));
         }
         if let Err(text) = check_segment(self.replica.segment_bytes) {
             return contradiction(format!("replica.segment_bytes: {text}"));
         }
         self.node_options().check().map_err(ConfigError::Contradiction)
+    }
+
+    /// The limit on values in a new cluster. The default admits a job of 10 MB in base64, as Celery
+    /// sends it. Each queue may hold one value beyond its limit, so below 4 GiB it is lower.
+    #[must_use]
+    pub fn value_bytes_max(&self) -> usize {
+        let by_memory = self.limits.scale().of(48 << 20).clamp(8 << 20, 16 << 20);
+        self.client.value_bytes_max.unwrap_or(by_memory)
     }
 
     /// The member with this ID.
@@ -555,9 +593,11 @@ impl Config {
         replace(&mut options.request_timeout, request_timeout);
         replace(&mut options.consensus.priority, self.replica.priority);
 
-        options.command_bytes_max = self.client.value_bytes_max + COMMAND_OVERHEAD_BYTES;
+        options.command_bytes_max = self.value_bytes_max() + COMMAND_OVERHEAD_BYTES;
         let (min, max) = RING_BYTES_RANGE.into_inner();
-        options.ring_bytes = (2 * options.command_bytes_max).next_multiple_of(64).clamp(min, max);
+        let ring_bytes = (2 * options.command_bytes_max).min(self.limits.scale().of(max));
+        options.ring_bytes = ring_bytes.max(min).next_multiple_of(64);
+        options.execution_grace = EXECUTION_GRACE;
         let protocol_max = self.replica.protocol_max.unwrap_or(PROTOCOL_NEWEST);
         options.consensus.protocol = protocol_max.clamp(PROTOCOL_FIRST, PROTOCOL_NEWEST);
         options.spin = Duration::from_micros(self.replica.spin_us);

@@ -318,7 +318,7 @@ fn client_that_never_reads_replies_uses_bounded_memory() {
 #[test]
 fn connections_above_the_limit_are_rejected_until_one_closes() {
     let mut cluster = Cluster::prepare("bad-crowd", "memory", |config| {
-        config.client.connections_max = 8;
+        config.client.connections_max = Some(8);
     });
     cluster.start_all();
     cluster.leader();

@@ -15,7 +15,7 @@ const LOG_BYTES: u64 = 512 << 10;
 
 /// Small segments, a checkpoint every 512 KiB of log, and no log tail for lagging replicas.
 pub(crate) fn frequent_checkpoints(config: &mut Config) {
-    config.client.value_bytes_max = 64 << 10;
+    config.client.value_bytes_max = Some(64 << 10);
     config.limits.batch_bytes_max = Some(64 << 10);
     config.limits.cache_bytes_max = Some(1 << 10);
     config.replica.segment_bytes = SEGMENT;

@@ -1,7 +1,7 @@
 //! Replicas whose configuration files differ, and changes of the limit on values (rule S14).
 
-use crate::process::Cluster;
 use crate::process::client::{Client, Outcome, Reply};
+use crate::process::{Cluster, PATIENCE};
 
 const MIB: usize = 1 << 20;
 
@@ -24,7 +24,7 @@ fn limit_is_changed_by_one_command_and_no_file_can_stop_commits() {
     // The rings of replica 1 have 4 MiB, and those of the others more.
     let mut cluster = Cluster::prepare("limits-unequal", "file", |config| {
         let node = usize::from(config.replica.node);
-        config.client.value_bytes_max = node * MIB;
+        config.client.value_bytes_max = Some(node * MIB);
         config.replica.segment_bytes = (node * MIB / 4) as u64;
         config.limits.window_bytes_max = Some(node * 1000);
     });
@@ -66,6 +66,31 @@ fn limit_is_changed_by_one_command_and_no_file_can_stop_commits() {
         assert!(client.call(&[b"SET", b"short", &[b'v'; 4096]]).is_ok());
         let above = client.call(&[b"SET", b"short", &[b'v'; 4097]]);
         assert!(matches!(above, Outcome::Reply(Reply::Error(_)) | Outcome::Unknown(_)));
+    }
+    cluster.converged();
+}
+
+// Rule S13.
+#[test]
+fn the_effects_of_a_script_span_entries_and_survive_a_restart() {
+    let mut cluster = Cluster::prepare("limits-parts", "file", |config| {
+        config.client.value_bytes_max = Some(MIB);
+    });
+    cluster.start_all();
+    let mut client = Client::new(&cluster.address(cluster.follower(&[]))).timeout(PATIENCE);
+    client.insist("LLEN list");
+
+    // Its writes, and its reply, are each longer than a message between replicas can be.
+    let script = "for i = 1, 34 do redis.call('rpush', 'list', string.rep('x', 2^20)) end \
+                  return redis.call('lrange', 'list', 0, -1)";
+    let outcome = client.call(&[b"EVAL", script.as_bytes(), b"0"]);
+    let Outcome::Reply(Reply::Array(Some(elements))) = outcome else { panic!("{outcome:?}") };
+    assert!(elements == vec![Reply::Bulk(Some(vec![b'x'; MIB])); 34]);
+
+    cluster.kill_all();
+    cluster.start_all();
+    for node in 1..=3 {
+        assert_eq!(Client::new(&cluster.address(node)).insist("LLEN list"), Reply::Integer(34));
     }
     cluster.converged();
 }

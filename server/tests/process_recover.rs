@@ -42,7 +42,7 @@ fn leads(cluster: &Cluster, node: u16) {
 #[test]
 fn new_cluster_starts_from_two_of_five_replicas_and_rejects_the_old_one() {
     let mut cluster = Cluster::prepare_of(5, "recover", "file", |config| {
-        config.client.value_bytes_max = 64 << 10;
+        config.client.value_bytes_max = Some(64 << 10);
         config.limits.batch_bytes_max = Some(64 << 10);
         config.replica.segment_bytes = 512 << 10;
         config.limits.cache_bytes_max = Some(1 << 10);

@@ -42,7 +42,7 @@ fn contents(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 #[test]
 fn directory_is_replayed_to_any_slot_and_not_changed() {
     let mut cluster = Cluster::prepare("replay", "file", |config| {
-        config.client.value_bytes_max = 64 << 10;
+        config.client.value_bytes_max = Some(64 << 10);
         config.limits.batch_bytes_max = Some(64 << 10);
         config.replica.segment_bytes = 512 << 10;
         config.checkpoints.log_bytes = Some(0);
@@ -128,7 +128,7 @@ fn directory_is_replayed_to_any_slot_and_not_changed() {
 #[test]
 fn unreachable_slots_are_rejected_with_the_available_range() {
     let mut cluster = Cluster::prepare("replay-trimmed", "file", |config| {
-        config.client.value_bytes_max = 64 << 10;
+        config.client.value_bytes_max = Some(64 << 10);
         config.limits.batch_bytes_max = Some(64 << 10);
         config.replica.segment_bytes = 512 << 10;
         config.checkpoints.log_bytes = Some(256 << 10);

@@ -27,7 +27,7 @@ impl Drop for Disk {
 fn start(name: &str, sizes_mib: [u64; 3]) -> Option<(Cluster, Vec<Disk>)> {
     let mut cluster = Cluster::prepare(name, "emulated", |config| {
         config.replica.segment_bytes = 2 * MIB;
-        config.client.value_bytes_max = MIB as usize;
+        config.client.value_bytes_max = Some(MIB as usize);
         config.replica.directory.push("data");
     });
     let mut disks = Vec::new();

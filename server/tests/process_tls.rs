@@ -217,7 +217,7 @@ fn administrative_commands_use_tls() {
 #[ignore = "a search, or slow: `.ci/run long`"]
 fn long_plaintext_and_silent_clients_are_rejected_without_delay_for_others() {
     let certificates = Certificates::create();
-    let cluster = start_one(&certificates, |config| config.client.connections_max = 40);
+    let cluster = start_one(&certificates, |config| config.client.connections_max = Some(40));
     let address = cluster.address(1);
 
     let mut plaintext = TcpStream::connect(&address).unwrap();

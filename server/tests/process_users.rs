@@ -1,7 +1,9 @@
 //! Users of the client port.
 
-use crate::process::client::Client;
+use crate::process::client::{Client, Reply};
 use crate::process::{Cluster, PATIENCE, QUORATE, wait};
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::process::Command;
 
 #[test]
@@ -65,4 +67,63 @@ fn a_replica_beyond_loopback_needs_a_secret_and_users() {
     assert!(check("127.0.0.1", "").status.success());
     let error = check("127.0.0.1", "[client]\nlisten_rdma = '127.0.0.1:6379'").stderr;
     assert!(String::from_utf8(error).unwrap().contains("reaches an RDMA device"));
+}
+
+#[test]
+fn three_rolling_restarts_change_the_secret() {
+    const NEW: &str = "the next secret of the replicas";
+    let old = "the secret of the replicas";
+    let mut cluster = Cluster::start("secret-changes", "file");
+    for lines in [&[old, NEW][..], &[NEW, old], &[NEW]] {
+        cluster.write_secret(lines);
+        for node in 1..=3 {
+            cluster.kill(node);
+            cluster.restart(node);
+            assert!(Client::new(&cluster.address(node)).insist("SET key value").is_ok());
+        }
+    }
+
+    cluster.write_secret(&[old]);
+    cluster.kill(1);
+    cluster.restart(1);
+    cluster.wait("a refusal", || cluster.logs().contains("secret").then_some(()));
+    assert!(!Client::new(&cluster.address(1)).words("SET key other").is_ok());
+}
+
+#[test]
+fn strangers_keep_no_user_from_any_port() {
+    let directory = crate::process::Directory::new("strangers-users");
+    let users = directory.path().join("users");
+    std::fs::write(&users, "user default off\nuser ops on >key +@all ~*").unwrap();
+    let metrics = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let peer = std::cell::OnceCell::new();
+    let mut cluster = Cluster::prepare("strangers", "memory", |config| {
+        config.client.users = Some(users.clone());
+        config.client.connections_max = Some(20);
+        config.metrics.listen = (config.replica.node == 1).then(|| metrics.to_string());
+        peer.get_or_init(|| config.members[0].peer.clone());
+    });
+    cluster.restart(1);
+    let ports = [cluster.address(1), metrics.to_string(), peer.get().unwrap().clone()];
+    let connect =
+        |address: &String| wait("the port", PATIENCE, || TcpStream::connect(address).ok());
+    let strangers: Vec<_> = ports.iter().flat_map(|port| [port; 80].map(connect)).collect();
+
+    // Each port has fewer places than strangers.
+    (2..=3).for_each(|node| cluster.restart(node));
+    let mut ops = Client::new(&cluster.address(1));
+    assert!(ops.insist("AUTH ops key").is_ok());
+    wait("a cluster", PATIENCE, || {
+        (!matches!(ops.reply("QUORATE INIT NOWAIT"), Reply::Error(_))).then_some(())
+    });
+    let mut probe = connect(&ports[1]);
+    probe.write_all(b"GET /healthz HTTP/1.0\r\n\r\n").unwrap();
+    assert!(std::io::read_to_string(probe).unwrap().contains("200 OK"));
+
+    for mut stranger in strangers {
+        stranger.set_read_timeout(Some(PATIENCE)).unwrap();
+        let end = stranger.read_to_end(&mut Vec::new()).map_err(|error| error.kind());
+        assert_ne!(end, Err(std::io::ErrorKind::WouldBlock), "{stranger:?} is still connected");
+    }
+    assert!(ops.insist("SET key value").is_ok());
 }

@@ -5,6 +5,9 @@
 //! recorded proof is useless. The dialing end proves first: a proof would let anything that reaches
 //! the port test guesses of the secret offline. What follows is neither encrypted nor
 //! authenticated.
+//!
+//! An end may accept further secrets besides the one that it proves. So a cluster can change its
+//! secret one replica at a time: all accept the new one, then all prove it, then all drop the old.
 
 use crate::wire::{Hello, NO_PROOF, PROOF_BYTES};
 use hmac::{Hmac, KeyInit, Mac};
@@ -12,9 +15,18 @@ use rustix::rand::{GetRandomFlags, getrandom};
 use sha2::Sha256;
 use std::{fmt, io};
 
-/// A secret that all replicas of a cluster share.
+/// A secret that all replicas of a cluster share, or that they share with their clients.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Secret(Vec<u8>);
+pub struct Secret {
+    /// The first one is proved, and each one is accepted.
+    keys: Vec<Vec<u8>>,
+}
+
+impl<T: Into<Vec<u8>>> From<T> for Secret {
+    fn from(bytes: T) -> Self {
+        Self::new(bytes)
+    }
+}
 
 impl fmt::Debug for Secret {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -53,7 +65,22 @@ impl Secret {
     /// Whether it has at least [`Secret::BYTES_MIN`] bytes.
     #[must_use]
     pub fn is_long_enough(&self) -> bool {
-        self.0.len() >= Self::BYTES_MIN
+        self.keys.iter().all(|key| key.len() >= Self::BYTES_MIN)
+    }
+
+    /// This secret, at an end that also accepts `other`. To change a secret without an outage,
+    /// restart each replica with `old.or(new)`, then each with `new.or(old)`, then each with `new`.
+    #[must_use]
+    pub fn or(mut self, other: impl Into<Self>) -> Self {
+        self.keys.extend(other.into().keys);
+        self
+    }
+
+    /// Whether both accept a common secret.
+    #[must_use]
+    #[doc(hidden)]
+    pub fn overlaps(&self, other: &Self) -> bool {
+        self.keys.iter().any(|key| other.keys.contains(key))
     }
 
     /// A code over `message`, for other protocols with the same secret. It is no valid proof
@@ -61,25 +88,29 @@ impl Secret {
     #[must_use]
     #[doc(hidden)]
     pub fn sign(&self, message: &[u8]) -> [u8; 32] {
-        self.begin(OTHER_PROTOCOL).chain_update(message).finalize().into_bytes().into()
+        begin(&self.keys[0], OTHER_PROTOCOL).chain_update(message).finalize().into_bytes().into()
     }
 
-    /// Whether `code` is that of [`Secret::sign`]. Takes the same time for each wrong one.
+    /// The accepted secret with which `code` is that of [`Secret::sign`], if there is one. Takes
+    /// the same time for each wrong code.
     #[must_use]
     #[doc(hidden)]
-    pub fn verifies(&self, message: &[u8], code: &[u8]) -> bool {
-        self.begin(OTHER_PROTOCOL).chain_update(message).verify_slice(code).is_ok()
+    pub fn signer(&self, message: &[u8], code: &[u8]) -> Option<Self> {
+        let verifies = |key: &&Vec<u8>| {
+            begin(key, OTHER_PROTOCOL).chain_update(message).verify_slice(code).is_ok()
+        };
+        self.keys.iter().find(verifies).cloned().map(Self::new)
     }
 
     /// Any bytes, of which at least 16 should be random.
     #[must_use]
     pub fn new(bytes: impl Into<Vec<u8>>) -> Self {
-        Self(bytes.into())
+        Self { keys: vec![bytes.into()] }
     }
 
     /// The proof of one end, for the greetings of both.
     pub(crate) fn proof(&self, end: End, dialer: &Hello, listener: &Hello) -> [u8; PROOF_BYTES] {
-        let code = self.code(end, dialer, listener).finalize().into_bytes();
+        let code = code(&self.keys[0], end, dialer, listener).finalize().into_bytes();
         let mut proof = NO_PROOF;
         proof.copy_from_slice(&code[..PROOF_BYTES]);
         proof
@@ -93,20 +124,21 @@ impl Secret {
         dialer: &Hello,
         listener: &Hello,
     ) -> bool {
-        self.code(end, dialer, listener).verify_truncated_left(proof).is_ok()
+        let verifies = |code: Hmac<Sha256>| code.verify_truncated_left(proof).is_ok();
+        self.keys.iter().map(|key| code(key, end, dialer, listener)).any(verifies)
     }
+}
 
-    fn code(&self, end: End, dialer: &Hello, listener: &Hello) -> Hmac<Sha256> {
-        let mut code = self.begin(end as u8);
-        for hello in [dialer, listener] {
-            code.update(&Hello { proof: NO_PROOF, address_bytes: 0, ..*hello }.encode());
-        }
-        code
+fn code(key: &[u8], end: End, dialer: &Hello, listener: &Hello) -> Hmac<Sha256> {
+    let mut code = begin(key, end as u8);
+    for hello in [dialer, listener] {
+        code.update(&Hello { proof: NO_PROOF, address_bytes: 0, ..*hello }.encode());
     }
+    code
+}
 
-    /// A code whose first byte separates its uses.
-    fn begin(&self, purpose: u8) -> Hmac<Sha256> {
-        #[expect(clippy::expect_used, reason = "HMAC has no invalid key length")]
-        Hmac::<Sha256>::new_from_slice(&self.0).expect("any length").chain_update([purpose])
-    }
+/// A code whose first byte separates its uses.
+fn begin(key: &[u8], purpose: u8) -> Hmac<Sha256> {
+    #[expect(clippy::expect_used, reason = "HMAC has no invalid key length")]
+    Hmac::<Sha256>::new_from_slice(key).expect("any length").chain_update([purpose])
 }

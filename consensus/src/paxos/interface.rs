@@ -228,9 +228,10 @@ impl Paxos {
         self.leadership_transfer().set_leader_eligible(may_lead);
     }
 
-    /// Sets whether the state machine is executing a value. It may take long on all replicas alike,
-    /// so that another leader would be no better.
-    pub fn set_executing(&mut self, executing: bool) {
+    /// Sets whether the state machine is executing something, and for how long a leader may then
+    /// stay behind a successor. Large commands take long on all replicas alike, so that another
+    /// leader would be no better.
+    pub fn set_executing(&mut self, executing: Option<Nanos>) {
         self.timers.stall_monitor.executing = executing;
     }
 

@@ -48,9 +48,6 @@ impl core::fmt::Display for TransferError {
     }
 }
 
-/// How long a leader may execute a value that another replica has executed.
-const EXECUTION_MAX: Nanos = Nanos::from_millis(5_000);
-
 /// The leader's side of a transfer.
 pub(super) struct LeadershipTransfer<'a> {
     pub(super) state: &'a mut State,
@@ -175,8 +172,15 @@ impl LeadershipTransfer<'_> {
         let due = if is_slower { self.state.acceptor.emitted() } else { durable };
         let disk = monitor.durable.stalled_for(durable, due, now);
         let commit = monitor.commit.stalled_for(self.state.commit_slot, voted, now);
-        let execution =
-            monitor.applied.stalled_for(self.state.applied_slot, self.state.commit_slot, now);
+        let applied = self.state.applied_slot;
+        let behind = monitor.applied.stalled_for(applied, self.state.commit_slot, now);
+        // The time of a long query must not count against the leader in the moment after it.
+        let due = if monitor.executing.is_some() { applied } else { self.state.commit_slot };
+        let unattended = monitor.unattended.stalled_for(applied, due, now);
+        let execution = match monitor.executing {
+            Some(execution_max) if behind >= execution_max => behind,
+            _ => unattended,
+        };
         let emitted = self.state.acceptor.emitted();
         let disk = disk.since(monitor.durable_pace.allowance(durable, emitted, now));
         let newest = leader.newest_slot();
@@ -186,9 +190,7 @@ impl LeadershipTransfer<'_> {
 
         // After a restart all replicas restore their states, and another leader would be no better.
         let ahead = self.state.successor_ahead();
-        let execution_max =
-            if self.timers.stall_monitor.executing { EXECUTION_MAX } else { Nanos(0) };
-        if ahead.is_some() && execution >= execution_max {
+        if ahead.is_some() {
             stalled = stalled.max(execution);
         }
 

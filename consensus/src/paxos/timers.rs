@@ -163,13 +163,15 @@ impl ElectionTimer {
 pub(super) struct StallMonitor {
     pub(super) commit: Watermark<Slot>,
     pub(super) applied: Watermark<Slot>,
+    /// The same, without the time in which the state machine was executing something.
+    pub(super) unattended: Watermark<Slot>,
     pub(super) durable: Watermark<PersistNumber>,
     pub(super) commit_pace: Pace<Slot>,
     pub(super) durable_pace: Pace<PersistNumber>,
     /// After a failed transfer: no further attempt before this time.
     pub(super) retry_at: Nanos,
-    /// The state machine is executing a value.
-    pub(super) executing: bool,
+    /// The state machine is executing something, and may keep committed values waiting this long.
+    pub(super) executing: Option<Nanos>,
 }
 
 impl StallMonitor {

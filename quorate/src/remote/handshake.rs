@@ -11,6 +11,13 @@
 //!
 //! Each code covers both nonces and its sender. The client proves first, so that a stranger gets
 //! nothing against which to test guesses.
+//!
+//! # Why a code names its destination
+//!
+//! A client proves its secret to whatever listens at one of its addresses. That may be a stranger
+//! on the free port of a stopped replica, which passes on the challenge of a running one. So each
+//! code also covers the [`Destination`] that the client has reached, and a replica accepts only its
+//! own.
 
 use super::request::ClientOptions;
 use super::wire::{
@@ -20,7 +27,7 @@ use bytes::{Bytes, BytesMut};
 use quorate_replica::{Failure, Reason};
 use quorate_transport_tcp::{Secret, nonce};
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 
@@ -33,17 +40,57 @@ pub(super) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Duplex for S {}
 
 /// What the port of a replica requires of its clients.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Guard {
     pub(crate) secret: Option<Secret>,
+    /// See [`crate::Builder::client_alias`].
+    pub(crate) aliases: Vec<SocketAddr>,
     #[cfg(feature = "tls")]
     pub(crate) tls: Option<crate::tls::Tls>,
 }
 
-/// What the code of one end covers.
-fn transcript(is_client: bool, client_nonce: u64, replica_nonce: u64) -> Vec<u8> {
-    [u64::from(is_client), client_nonce, replica_nonce].map(u64::to_le_bytes).concat()
+impl Guard {
+    pub(super) fn has_tls(&self) -> bool {
+        #[cfg(feature = "tls")]
+        return self.tls.is_some();
+        #[cfg(not(feature = "tls"))]
+        false
+    }
 }
+
+/// The replica's end of a connection, as both ends know it.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Destination {
+    Socket(SocketAddr),
+    /// The port for streams with this token, which the client has learned over TCP.
+    #[cfg_attr(not(feature = "rdma"), expect(dead_code, reason = "there are no streams"))]
+    Stream(u64),
+    /// With TLS the client has checked a certificate, and no stranger sees its proof.
+    Certified,
+}
+
+/// A new connection at a replica.
+pub(super) struct Accepted {
+    pub(super) stream: Box<dyn Duplex>,
+    pub(super) peer: SocketAddr,
+    pub(super) local: Destination,
+}
+
+/// What the code of one end covers.
+fn transcript(is_client: bool, [client, replica]: [u64; 2], destination: Destination) -> Vec<u8> {
+    let destination = match destination {
+        // A socket that listens on IPv6 sees the IPv4 address of a client in another form.
+        Destination::Socket(at) => format!("socket {} {}", at.ip().to_canonical(), at.port()),
+        Destination::Stream(token) => format!("stream {token}"),
+        Destination::Certified => "tls".into(),
+    };
+    let numbers = [u64::from(is_client), client, replica].map(u64::to_le_bytes);
+    [numbers.as_flattened(), destination.as_bytes()].concat()
+}
+
+/// Why a proof fails. Neither end can tell which of the two it is.
+const OTHER_SECRET: &str = "the replica has another secret for clients, or is reached through a \
+                            translated address (see `Builder::client_alias`)";
 
 fn refused(text: &str) -> io::Error {
     io::Error::new(io::ErrorKind::PermissionDenied, text)
@@ -59,7 +106,11 @@ pub(super) struct Greeting {
 
 impl Greeting {
     /// The replica's end, up to the welcome.
-    pub(super) async fn accept(stream: Box<dyn Duplex>, guard: &Guard) -> io::Result<Self> {
+    pub(super) async fn accept(
+        stream: Box<dyn Duplex>,
+        local: Destination,
+        guard: &Guard,
+    ) -> io::Result<Self> {
         #[cfg(feature = "tls")]
         let stream: Box<dyn Duplex> = match &guard.tls {
             Some(tls) => {
@@ -83,20 +134,22 @@ impl Greeting {
         let own = nonce()?;
         greeting.send(|out| ReplicaMessage::Challenge { nonce: own }.encode(out)).await?;
 
-        match greeting.receive(take).await? {
-            ClientMessage::Proof { nonce, code }
-                if secret.verifies(&transcript(true, nonce, own), &code) =>
-            {
-                let code = Bytes::copy_from_slice(&secret.sign(&transcript(false, nonce, own)));
+        if let ClientMessage::Proof { nonce, code } = greeting.receive(take).await? {
+            let local = if guard.has_tls() { Destination::Certified } else { local };
+            let aliases = guard.aliases.iter().copied().map(Destination::Socket);
+            let mut destinations = std::iter::once(local).chain(aliases);
+            // The answer has the secret that this client knows, if the replica accepts several.
+            let answer = destinations.find_map(|destination| {
+                let proved = secret.signer(&transcript(true, [nonce, own], destination), &code)?;
+                Some(proved.sign(&transcript(false, [nonce, own], destination)))
+            });
+            if let Some(code) = answer.map(|code| Bytes::copy_from_slice(&code)) {
                 greeting.send(|out| ReplicaMessage::Proof { code }.encode(out)).await?;
-                Ok(greeting)
-            }
-            _ => {
-                let text = "the replica has another secret";
-                greeting.refuse(text).await?;
-                Err(refused(text))
+                return Ok(greeting);
             }
         }
+        greeting.refuse(OTHER_SECRET).await?;
+        Err(refused(OTHER_SECRET))
     }
 
     /// Sends the client the reason why it is not served.
@@ -113,16 +166,17 @@ impl Greeting {
     ) -> io::Result<(Box<dyn Duplex>, ReplicaMessage, IpAddr)> {
         let socket = TcpStream::connect(address).await?;
         socket.set_nodelay(true)?;
-        let ip = socket.peer_addr()?.ip();
-        let (stream, welcome) = Self::open(Box::new(socket), address, options).await?;
-        Ok((stream, welcome, ip))
+        let peer = socket.peer_addr()?;
+        let destination = (address, Destination::Socket(peer));
+        let (stream, welcome) = Self::open(Box::new(socket), destination, options).await?;
+        Ok((stream, welcome, peer.ip()))
     }
 
     /// The client's end. Returns the message that should be the welcome.
     #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only TLS needs a name"))]
     pub(super) async fn open(
         stream: Box<dyn Duplex>,
-        address: &str,
+        (address, destination): (&str, Destination),
         options: &ClientOptions,
     ) -> io::Result<(Box<dyn Duplex>, ReplicaMessage)> {
         #[cfg(feature = "tls")]
@@ -135,18 +189,20 @@ impl Greeting {
             }
             None => stream,
         };
+        #[cfg(feature = "tls")]
+        let destination = if options.tls.is_some() { Destination::Certified } else { destination };
         let mut greeting = Self { stream, incoming: BytesMut::new(), shard: options.shard };
 
         let hello = ClientMessage::Hello { version: VERSION, shard: greeting.shard };
         greeting.send(|out| hello.encode(out)).await?;
         match (greeting.receive(take_replica_message).await?, &options.secret) {
             (ReplicaMessage::Challenge { nonce }, Some(secret)) => {
-                greeting.prove(secret, nonce).await?;
+                greeting.prove(secret, nonce, destination).await?;
                 let welcome = greeting.receive(take_replica_message).await?;
                 Ok((greeting.stream, welcome))
             }
             (ReplicaMessage::Challenge { .. }, None) => {
-                Err(refused("the replica requires its secret: set `ClientOptions::secret`"))
+                Err(refused("the replica requires a secret: set `ClientOptions::secret`"))
             }
             (_, Some(_)) => Err(refused("the client has a secret, and the replica has none")),
             (welcome, None) => Ok((greeting.stream, welcome)),
@@ -154,17 +210,21 @@ impl Greeting {
     }
 
     /// Answers the challenge of a replica, and checks its proof.
-    async fn prove(&mut self, secret: &Secret, challenge: u64) -> io::Result<()> {
+    async fn prove(
+        &mut self,
+        secret: &Secret,
+        challenge: u64,
+        destination: Destination,
+    ) -> io::Result<()> {
         let own = nonce()?;
-        let code = Bytes::copy_from_slice(&secret.sign(&transcript(true, own, challenge)));
+        let covered = |is_client| transcript(is_client, [own, challenge], destination);
+        let code = Bytes::copy_from_slice(&secret.sign(&covered(true)));
         self.send(|out| ClientMessage::Proof { nonce: own, code }.encode(out)).await?;
         match self.receive(take_replica_message).await? {
-            ReplicaMessage::Proof { code }
-                if secret.verifies(&transcript(false, own, challenge), &code) =>
-            {
+            ReplicaMessage::Proof { code } if secret.signer(&covered(false), &code).is_some() => {
                 Ok(())
             }
-            _ => Err(refused("the replica has another secret")),
+            _ => Err(refused(OTHER_SECRET)),
         }
     }
 

@@ -3,17 +3,18 @@
 use super::call::Call;
 #[cfg(feature = "rdma")]
 use super::guests::StreamTasks;
-use super::handshake::{Duplex, Greeting, Guard};
+use super::handshake::{Accepted, Destination, Greeting, Guard};
 #[cfg(feature = "rdma")]
 use super::upgrade::StreamPort;
 use super::wire::{
     ClientMessage, FRAME_BYTES_MAX, ReplicaMessage, StreamOffer, take_client_message,
 };
+use crate::sockets::Strangers;
 use bytes::BytesMut;
 use quorate_consensus::batch::take_item;
 use quorate_replica::{Failure, FrontEnd, GroupOutcome, Handle, Reason};
 use quorate_transport_tcp::connections::{self, takes_reserved_descriptor};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::{SocketAddr, TcpListener as StdListener};
 use std::sync::Arc;
@@ -24,7 +25,6 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
-use tokio::task;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Maximum number of connections. Further ones are closed after their greeting.
@@ -51,8 +51,6 @@ const FRAME_OVERHEAD_BYTES: usize = 64;
 
 /// Timeout for writing replies, and for receiving a long request.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for the greeting of a client.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Far below the default of `ClientOptions::response_timeout`.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -82,7 +80,7 @@ impl StreamPort {
         match *self {}
     }
 
-    async fn accept(&mut self) -> io::Result<(Box<dyn Duplex>, SocketAddr)> {
+    async fn accept(&mut self) -> io::Result<Accepted> {
         match *self {}
     }
 }
@@ -166,9 +164,11 @@ impl Listener {
         let (stop, stopped) = oneshot::channel();
         let thread =
             std::thread::Builder::new().name("quorate-clients".into()).spawn(move || {
+                let strangers = Strangers::default();
                 runtime.block_on(async {
                     tokio::select! {
-                        () = accept(listener, streams, port) => {}
+                        () = accept(listener, streams, port, &strangers) => {}
+                        () = strangers.expire() => {}
                         () = stream_tasks => {}
                         _ = stopped => {}
                     }
@@ -292,8 +292,12 @@ impl Drop for Answer {
 
 /// Accepts connections. Only a client that has passed the greeting takes one of the places, so that
 /// strangers cannot occupy them.
-async fn accept(listener: TcpListener, mut streams: Option<StreamPort>, port: Arc<Port>) {
-    let mut greetings: VecDeque<task::JoinHandle<()>> = VecDeque::new();
+async fn accept(
+    listener: TcpListener,
+    mut streams: Option<StreamPort>,
+    port: Arc<Port>,
+    strangers: &Strangers,
+) {
     loop {
         let (accepted, spawner) = match &mut streams {
             None => (accept_socket(&listener).await, Spawner::default()),
@@ -302,36 +306,30 @@ async fn accept(listener: TcpListener, mut streams: Option<StreamPort>, port: Ar
                 accepted = streams.accept() => (accepted, Spawner::of(Some(streams))),
             },
         };
-        let Ok((socket, peer)) = accepted else {
+        let Ok(accepted) = accepted else {
             // Usually a lack of memory or of file descriptors, which is temporary.
             sleep(Duration::from_millis(50)).await;
             continue;
         };
-
-        greetings.retain(|greeting| !greeting.is_finished());
-        if greetings.len() >= GREETINGS_MAX {
-            greetings.pop_front().inspect(|oldest| oldest.abort());
-        }
-        greetings.push_back(tokio::spawn(greet(socket, peer, Arc::clone(&port), spawner)));
-        // A burst of connections must not displace greetings that could proceed.
-        task::yield_now().await;
+        strangers.greet(GREETINGS_MAX, greet(accepted, Arc::clone(&port), spawner)).await;
     }
 }
 
-async fn accept_socket(listener: &TcpListener) -> io::Result<(Box<dyn Duplex>, SocketAddr)> {
+async fn accept_socket(listener: &TcpListener) -> io::Result<Accepted> {
     loop {
         let (socket, peer) = listener.accept().await?;
         if !takes_reserved_descriptor(&socket) {
             connections::prepare(&socket);
-            return Ok((Box::new(socket), peer));
+            let local = Destination::Socket(socket.local_addr()?);
+            return Ok(Accepted { stream: Box::new(socket), peer, local });
         }
     }
 }
 
 /// Starts to serve a connection, if it passes the greeting and there is a place for it.
-async fn greet(socket: Box<dyn Duplex>, peer: SocketAddr, port: Arc<Port>, spawner: Spawner) {
-    match timeout(HELLO_TIMEOUT, Greeting::accept(socket, &port.guard)).await {
-        Ok(Ok(greeting)) => {
+async fn greet(Accepted { stream, peer, local }: Accepted, port: Arc<Port>, spawner: Spawner) {
+    match Greeting::accept(stream, local, &port.guard).await {
+        Ok(greeting) => {
             let Ok(place) = Arc::clone(&port.places).try_acquire_owned() else { return };
             spawner.clone().spawn_connection(async move {
                 // A client may disconnect at any time.
@@ -339,13 +337,12 @@ async fn greet(socket: Box<dyn Duplex>, peer: SocketAddr, port: Arc<Port>, spawn
                 drop(place);
             });
         }
-        Ok(Err(error)) => {
+        Err(error) => {
             let total = port.refused.fetch_add(1, Ordering::Relaxed) + 1;
             if total.is_power_of_two() {
                 tracing::warn!(%peer, %error, total, "a client has failed its greeting");
             }
         }
-        Err(_) => {}
     }
 }
 
@@ -353,7 +350,7 @@ async fn serve(mut greeting: Greeting, port: Arc<Port>, spawner: Spawner) -> io:
     // Only now: a stranger must not learn which shards exist.
     let handle = match port.router.route(greeting.shard) {
         Ok(handle) => handle,
-        Err(text) => return timeout(HELLO_TIMEOUT, greeting.refuse(&text)).await?,
+        Err(text) => return timeout(TRANSFER_TIMEOUT, greeting.refuse(&text)).await?,
     };
     let Greeting { stream, incoming, .. } = greeting;
     let (reader, writer) = tokio::io::split(stream);

@@ -5,7 +5,7 @@
 //! command once and stores its first outcome. There are three outcomes: the reply, *rejected* (the
 //! command was not and will not be executed) and *unknown*.
 //!
-//! Connections use the secret and the TLS of the replica: see `handshake.rs`.
+//! Connections use the clients' secret and the TLS of the replica: see `handshake.rs`.
 //!
 //! The outcome is *unknown* only if an attempt may still take effect when the deadline passes. Each
 //! copy of the command has that deadline, too, and the next group skips its number (rules S4 and
@@ -31,6 +31,7 @@ mod driver;
 mod guests;
 mod handshake;
 mod listener;
+mod port;
 mod request;
 mod session;
 mod state;

@@ -54,8 +54,7 @@ pub struct ClientOptions {
     pub spin: Duration,
     /// Traffic class of the packets over RDMA, in both directions. By default that of the host.
     pub traffic_class: Option<u8>,
-    /// The secret of the cluster ([`crate::Builder::secret`]), if it has one. A process that has it
-    /// could also act as a replica.
+    /// The secret for clients ([`crate::Builder::client_secret`]), if the replicas have one.
     pub secret: Option<crate::Secret>,
     /// TLS, if the replicas use it. Their certificates must name the hosts in `addresses`.
     #[cfg(feature = "tls")]

@@ -6,7 +6,7 @@
 //! stream exists, and nothing is less protected than over TCP.
 
 use super::guests::StreamTasks;
-use super::handshake::{Duplex, Greeting};
+use super::handshake::{Accepted, Destination, Duplex, Greeting};
 use super::request::{ClientNetwork, ClientOptions};
 use super::wire::{ReplicaMessage, StreamOffer};
 use crate::builder::Device;
@@ -14,7 +14,7 @@ use quorate_transport_rdma::stream::{Acceptor, Endpoint, EndpointOptions, TokioS
 use quorate_transport_rdma::verbs::Library;
 use quorate_transport_tcp::connections::descriptors_for_clients;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -51,7 +51,7 @@ impl StreamPort {
         StreamOffer { port: self.acceptor.local_addr().port(), token: self.token }
     }
 
-    pub(super) async fn accept(&mut self) -> io::Result<(Box<dyn Duplex>, SocketAddr)> {
+    pub(super) async fn accept(&mut self) -> io::Result<Accepted> {
         // For the connection manager, a loopback address stands for all devices. The token admits
         // only clients that have reached the TCP port.
         let stream = loop {
@@ -61,7 +61,8 @@ impl StreamPort {
             }
         };
         let peer = stream.peer_addr().ok_or(io::ErrorKind::NotConnected)?;
-        Ok((Box::new(TokioStream::new(stream, Some(self.tasks.poller()))?), peer))
+        let stream = Box::new(TokioStream::new(stream, Some(self.tasks.poller()))?);
+        Ok(Accepted { stream, peer, local: Destination::Stream(self.token) })
     }
 }
 
@@ -122,7 +123,8 @@ impl Dialer {
         let token = offer.token.to_le_bytes();
         let stream = self.endpoint.connect(None, (ip, offer.port).into(), &token, CONNECT_TIMEOUT);
         let stream = Box::new(TokioStream::new(stream.await?, Some(self.tasks.poller()))?);
-        match timeout(CONNECT_TIMEOUT, Greeting::open(stream, address, options)).await?? {
+        let destination = (address, Destination::Stream(offer.token));
+        match timeout(CONNECT_TIMEOUT, Greeting::open(stream, destination, options)).await?? {
             (stream, ReplicaMessage::Welcome { streams, .. }) if streams == Some(offer) => {
                 Ok(stream)
             }
@@ -153,6 +155,6 @@ mod tests {
             let stream = streams.push_mut(TokioStream::new(stream.await.unwrap(), None).unwrap());
             stream.write_u64(token).await.unwrap();
         }
-        assert_eq!(port.accept().await.unwrap().0.read_u64().await.unwrap(), offer.token);
+        assert_eq!(port.accept().await.unwrap().stream.read_u64().await.unwrap(), offer.token);
     }
 }

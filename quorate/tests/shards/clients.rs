@@ -11,7 +11,7 @@ const SECRET: &str = "a secret of 32 bytes, not random";
 
 fn builder(node: u16, peers: &[String]) -> Builder {
     let builder = Replica::builder(node).members(peers).medium(MediumKind::Memory);
-    builder.secret(SECRET).clients("127.0.0.1:0")
+    builder.client_secret(SECRET).clients("127.0.0.1:0")
 }
 
 fn options(addresses: &[SocketAddr], shard: Option<u16>) -> ClientOptions {

@@ -3,6 +3,7 @@
 
 use crate::state::durable::{Durable, empty_view};
 use crate::state::omissions::Omissions;
+use crate::state::parts::Parts;
 use crate::state::state_machine::{CheckpointView, StateMachine};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_consensus::batch::CommandLimit;
@@ -22,6 +23,7 @@ const SESSION: u8 = 2;
 /// The bytes of the state machine follow, up to the end.
 const MACHINE: u8 = 3;
 const OMISSIONS: u8 = 4;
+const PART: u8 = 5;
 
 /// What an image has of the state machine.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -61,6 +63,7 @@ pub(crate) struct Preamble {
     pub(crate) head: Head,
     pub(crate) sessions: SessionTable,
     pub(crate) omissions: Omissions,
+    pub(crate) parts: Parts,
 }
 
 impl Preamble {
@@ -79,7 +82,7 @@ impl Preamble {
             configurations,
             contents,
         };
-        Self { head, sessions, omissions: Omissions::default() }
+        Self { head, sessions, omissions: Omissions::default(), parts: Parts::default() }
     }
 
     /// Restores `machine` from the rest of the image.
@@ -222,6 +225,7 @@ impl Head {
 pub(crate) struct Source {
     head: Option<Head>,
     omissions: Omissions,
+    parts: Parts,
     sessions: SessionTable,
     /// The last serialized session; `None` after all of them.
     after: Option<u64>,
@@ -230,8 +234,8 @@ pub(crate) struct Source {
 
 impl Source {
     pub(crate) fn new(preamble: Preamble, view: Box<dyn CheckpointView>) -> Self {
-        let Preamble { head, sessions, omissions } = preamble;
-        Self { head: Some(head), omissions, sessions, after: Some(0), view }
+        let Preamble { head, sessions, omissions, parts } = preamble;
+        Self { head: Some(head), omissions, parts, sessions, after: Some(0), view }
     }
 
     /// Appends the next piece; returns whether there is more.
@@ -241,6 +245,11 @@ impl Source {
             if !self.omissions.is_empty() {
                 put_section(out, OMISSIONS, &self.omissions.encode());
             }
+            return true;
+        }
+
+        if let Some(batch) = self.parts.pop() {
+            put_section(out, PART, &batch);
             return true;
         }
 
@@ -283,18 +292,24 @@ pub(crate) fn read_preamble(image: &mut dyn Read) -> io::Result<Preamble> {
     let head = read_head(image)?;
     let mut sessions = SessionTable::restored(head.session_times);
     let mut omissions = Omissions::default();
+    let mut parts = Parts::default();
     loop {
         match read_section(image)? {
             (OMISSIONS, section) => {
                 let decoded = Omissions::decode(section);
                 omissions = decoded.ok_or_else(|| malformed("its omitted commands are invalid"))?;
             }
+            (PART, section) => {
+                if !parts.add(&section.into()) {
+                    return Err(malformed("a part of a batch is invalid"));
+                }
+            }
             (SESSION, section) => {
                 let taken = sessions.take_next(section);
                 taken.ok_or_else(|| malformed("a session is invalid"))?;
             }
             (MACHINE, section) if section.is_empty() => {
-                return Ok(Preamble { head, sessions, omissions });
+                return Ok(Preamble { head, sessions, omissions, parts });
             }
             _ => return Err(malformed("it has a section that this version does not support")),
         }
@@ -364,7 +379,10 @@ mod tests {
         let view = Box::new(Text(vec!["the ", "machine"]));
         let mut omissions = Omissions::default();
         omissions.note((Slot(3), 4), false);
-        let mut source = Source::new(Preamble { head: head(), sessions, omissions }, view);
+        let mut parts = Parts::default();
+        let part = quorate_consensus::batch::Part { total: 9, offset: 0, bytes: b"part" };
+        parts.add(&part.to_batch().into());
+        let mut source = Source::new(Preamble { head: head(), sessions, omissions, parts }, view);
         let mut out = BytesMut::new();
         while source.next(&mut out) {}
         out.to_vec()
@@ -374,7 +392,9 @@ mod tests {
     fn an_image_is_read_back() {
         let image = image();
         let mut input = &image[..];
-        let Preamble { head: read, sessions, omissions } = read_preamble(&mut input).unwrap();
+        let Preamble { head: read, sessions, omissions, parts } =
+            read_preamble(&mut input).unwrap();
+        assert!(!parts.is_empty());
         assert!(omissions.is_executed((Slot(3), 3)) && !omissions.is_executed((Slot(3), 4)));
         assert_eq!((read, sessions.len(), input), (head(), 300, &b"the machine"[..]));
     }

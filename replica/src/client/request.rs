@@ -97,6 +97,8 @@ pub(crate) struct Terms {
     /// When the replica's thread took the request. The timeout counts from then on.
     pub(crate) arrived_at: Nanos,
     pub(crate) timeout: Nanos,
+    /// The time since then that does not count, since a long command ran (rule S17).
+    pub(crate) paused: Nanos,
     /// See [`crate::Handle::for_relay`].
     pub(crate) is_relayed: bool,
 }
@@ -139,12 +141,16 @@ pub(crate) struct Queries {
 
 impl Terms {
     pub(crate) fn new(timeout: Nanos) -> Self {
-        Self { arrived_at: Nanos(0), timeout, is_relayed: false }
+        Self { arrived_at: Nanos(0), timeout, paused: Nanos(0), is_relayed: false }
     }
 
     #[inline]
     pub(crate) fn deadline(&self) -> Nanos {
-        self.arrived_at + self.timeout
+        self.arrived_at + self.timeout + self.paused
+    }
+
+    pub(crate) fn pause(&mut self, time: Nanos) {
+        self.paused = self.paused + time;
     }
 }
 

@@ -15,6 +15,7 @@ use super::sessions::Outcome;
 use crate::checkpoint::StoredPosition;
 use crate::client::outcome::{Failure, Reason};
 use crate::clock;
+use crate::options::nanos;
 use crate::state::durable::{Durable, Snapshot};
 use crate::state::replicated_state::{Position, ReplicatedState};
 use crate::state::state_machine::{self, CheckpointView, StateMachine, catch};
@@ -29,6 +30,13 @@ use std::time::Instant;
 /// How long a task may run before the status reports it.
 const SLOW_TASK: Nanos = Nanos::from_millis(1_000);
 
+/// How long a leader may execute a value that another replica has executed, at least.
+const EXECUTION_MAX: Nanos = Nanos::from_millis(5_000);
+/// How long a task may run before the timeouts of other requests stand still (rule S17).
+const LONG_TASK: Nanos = Nanos::from_millis(250);
+/// Parts that follow each other within this time are a long command. A longer gap is a fault.
+const PART_INTERVAL_MAX: Nanos = Nanos::from_millis(1_000);
+
 /// The state machine, or what is known while it is away.
 pub(crate) struct Application {
     /// `None` while a task runs, and after a panic.
@@ -36,6 +44,8 @@ pub(crate) struct Application {
     /// The state after the last task.
     pub(super) summary: Summary,
     pub(super) task: Option<ActiveTask>,
+    /// When the last value was applied, if it was a part of a longer batch.
+    pub(super) part_applied_at: Option<Nanos>,
     /// Since when a front end may have kept the main thread from asking for tasks.
     pub(super) unattended_since: Option<Nanos>,
     /// Position of the task in its value.
@@ -87,6 +97,8 @@ pub(super) struct Summary {
     /// The last cluster that took over the state from another one.
     pub(super) entered: u64,
     pub(super) limit: CommandLimit,
+    /// Whether the last applied value was a part of a longer batch.
+    pub(super) has_parts: bool,
     /// The time stamp that reaches [`StateMachine::next_deadline_ms`].
     pub(super) deadline_ms: Option<u64>,
 }
@@ -113,7 +125,8 @@ impl Summary {
             let stamp_ms = ms.saturating_add(set_back_ms);
             if stamp_ms > time_ms { stamp_ms } else { time_ms.saturating_add(OVERDUE_PAUSE_MS) }
         });
-        Self { time_ms, set_back_ms, digest, entered, limit, deadline_ms }
+        let has_parts = !state.parts.is_empty();
+        Self { time_ms, set_back_ms, digest, entered, limit, has_parts, deadline_ms }
     }
 }
 
@@ -145,8 +158,8 @@ pub(super) enum Fault {
 pub(super) enum Work {
     /// Applies [`Machine::value`].
     Apply(Slot),
-    /// Resolves [`Machine::value`] for this slot, up to this length.
-    Resolve { slot: Slot, bytes_max: usize },
+    /// Resolves [`Machine::value`] for this slot.
+    Resolve(Slot),
     /// Answers [`Machine::reads`] at this slot and time.
     Read { slot: Slot, time_ms: u64 },
     /// Commits this position in a durable state machine, and then contains its length.
@@ -195,9 +208,7 @@ impl Task {
                         *compared = catch(|| state.machine.checkpoint()).ok().flatten();
                     }
                 }
-                Work::Resolve { slot, bytes_max } => {
-                    *value = state.resolve(*slot, value, *bytes_max)
-                }
+                Work::Resolve(slot) => *value = state.resolve(*slot, value),
                 Work::Read { slot, time_ms } => reads.run(
                     || clock_start.map(clock::elapsed),
                     |queries| state.query(*slot, *time_ms, queries).map_err(Reason::QueryFailed),
@@ -260,6 +271,7 @@ impl Application {
                 is_durable,
             })),
             task: None,
+            part_applied_at: None,
             unattended_since: None,
             describe,
             is_privileged,
@@ -292,6 +304,13 @@ impl Application {
     /// Whether no task runs.
     pub(super) fn is_idle(&self) -> bool {
         self.task.is_none()
+    }
+
+    /// Whether one long command keeps all others waiting: it runs, or its parts arrive.
+    #[inline]
+    pub(super) fn is_occupied(&self, now: Nanos) -> bool {
+        self.part_applied_at.is_some_and(|at| now.since(at) < PART_INTERVAL_MAX)
+            || self.task.as_ref().is_some_and(|task| now.since(task.since) >= LONG_TASK)
     }
 
     /// The state machine executes nothing more. The log and the vote of this replica are intact.
@@ -339,7 +358,9 @@ impl Application {
     /// What a task works on.
     pub(super) fn subject(&self, core: &Paxos, task: &ActiveTask) -> String {
         let Some(slot) = task.slot else { return "a query or a checkpoint".into() };
-        let Some(value) = self.committed_value(core, slot) else { return format!("slot {slot}") };
+        // Behind parts, the position is one in the resolved batch, which only the task has.
+        let value = self.committed_value(core, slot).filter(|_| !self.summary.has_parts);
+        let Some(value) = value else { return format!("slot {slot}") };
         let mut item = &value.bytes[value.bytes.len().saturating_sub(self.position.get())..];
         match take_item(&mut item) {
             Some(command) => format!("slot {slot}, command {}", (self.describe)(command)),
@@ -391,7 +412,8 @@ impl Application {
         log: &ReplicaLog,
     ) {
         self.check_eligibility(env, divergence);
-        core.set_executing(!self.is_idle());
+        let execution_max = || EXECUTION_MAX.max(nanos(env.options.execution_grace));
+        core.set_executing(self.task.is_some().then(execution_max));
         if self.has_failed() {
             core.release_chosen_values();
         }

@@ -40,6 +40,23 @@ pub(super) struct Observation {
     pub(super) applied_ms: u64,
 }
 
+/// Measures the time in which a long command keeps all others waiting (rule S17).
+#[derive(Debug, Default)]
+pub(super) struct Occupation {
+    /// When it began, and the last check during it.
+    current: Option<(Nanos, Nanos)>,
+}
+
+impl Occupation {
+    /// The time since the last check that does not count for timeouts. Only the first `grace` of
+    /// an occupation is such time: a state machine that hangs must not keep its callers for ever.
+    pub(super) fn pause(&mut self, is_occupied: bool, now: Nanos, grace: Nanos) -> Nanos {
+        let (since, checked_at) = self.current.unwrap_or((now, now));
+        self.current = is_occupied.then_some((since, now));
+        if is_occupied { now.min(since + grace).since(checked_at) } else { Nanos(0) }
+    }
+}
+
 /// The availability of this replica.
 #[derive(Debug)]
 pub(super) struct Monitor {
@@ -159,6 +176,16 @@ mod tests {
         seen.answered_at = Some(MS(0));
         assert_eq!(run(&mut monitor, &mut seen, 0..1), Serving);
         (monitor, seen)
+    }
+
+    // Rule S17.
+    #[test]
+    fn each_occupation_stops_the_timeouts_for_its_grace_at_most() {
+        let mut occupation = Occupation::default();
+        let checks = [(0, true), (60, true), (120, true), (180, true), (200, false), (220, true)];
+        let checks = checks.into_iter().chain([(240, true)]);
+        let pauses = checks.map(|(ms, is_occupied)| occupation.pause(is_occupied, MS(ms), MS(100)));
+        assert!(pauses.eq([0, 60, 40, 0, 0, 0, 20].map(MS)));
     }
 
     #[test]

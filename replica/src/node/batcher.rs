@@ -5,9 +5,10 @@
 
 use super::sessions::{Moment, Sessions};
 use crate::arena;
+use crate::options::COMMAND_BYTES_LIMIT;
 use crate::state::resolution::count_unresolved;
 use bytes::{Bytes, BytesMut};
-use quorate_consensus::batch::{BATCH_HEADER_BYTES, take_group};
+use quorate_consensus::batch::{BATCH_HEADER_BYTES, Part, take_group};
 use quorate_consensus::{Ballot, Payload, Slot, Value, ValueKind};
 use quorate_transport::integrity::crc32c;
 use std::collections::VecDeque;
@@ -15,6 +16,9 @@ use std::collections::VecDeque;
 /// Maximum size of all forwarded commands: the windows of several followers. Further ones are
 /// dropped; their follower detects the gap and sends them again.
 const FORWARDED_BYTES_MAX: usize = 96 << 20;
+/// Maximum length of a part of a resolved batch. Nothing else is committed until the last one, so
+/// longer ones would gain little.
+const PART_BYTES_MAX: usize = 1 << 20;
 
 /// The commands that wait at a leader, and its batch under construction.
 #[derive(Default)]
@@ -71,6 +75,9 @@ enum Held {
     Resolving(Value),
     /// `resolved` may be proposed for `slot`, and for no other one.
     Resolved { original: Value, resolved: Value, slot: Slot },
+    /// The same for a batch that spans entries (`state/parts.rs`). `sent` bytes of it are proposed,
+    /// and `slot` is that of the next part, or of the original behind the last one.
+    Spanning { original: Value, resolved: Value, slot: Slot, sent: usize },
 }
 
 impl Batcher {
@@ -261,34 +268,60 @@ impl Batcher {
         Some(batch)
     }
 
-    /// The state machine has resolved the batch for `slot`.
-    pub(super) fn on_resolved(&mut self, resolved: Value, slot: Slot) {
+    /// The state machine has resolved the batch for `slot`. If that has grown by more than
+    /// `growth_max`, it spans entries.
+    pub(super) fn on_resolved(&mut self, resolved: Value, slot: Slot, growth_max: usize) {
         // A change of the leader has dropped it otherwise.
-        if let Some(Held::Resolving(original)) = &self.held {
-            self.held = Some(Held::Resolved { original: original.clone(), resolved, slot });
-        }
+        let Some(Held::Resolving(original)) = &self.held else { return };
+        let original = original.clone();
+        let fits =
+            resolved.bytes.len() <= COMMAND_BYTES_LIMIT.min(original.bytes.len() + growth_max);
+        self.held = Some(match fits {
+            true => Held::Resolved { original, resolved, slot },
+            false => Held::Spanning { original, resolved, slot, sent: 0 },
+        });
     }
 
     #[inline]
     pub(super) fn has_resolved(&self) -> bool {
-        matches!(self.held, Some(Held::Resolved { .. }))
+        matches!(self.held, Some(Held::Resolved { .. } | Held::Spanning { .. }))
     }
 
-    /// The resolved batch, if it was resolved for `next_slot`.
+    /// The resolved batch or its next part, if that is meant for `next_slot`.
     #[cold]
     pub(super) fn take_resolved(&mut self, next_slot: Slot) -> Option<Value> {
-        let has_resolved = self.has_resolved();
-        let Held::Resolved { original, resolved, slot } = self.held.take_if(|_| has_resolved)?
-        else {
-            return None;
+        let (value, held) = match self.held.take()? {
+            // A configuration has taken the slot. Until that is chosen, a later leader could put
+            // something else before the batch.
+            Held::Resolved { original, slot, .. } | Held::Spanning { original, slot, .. }
+                if slot != next_slot =>
+            {
+                (None, Some(Held::Waiting(original)))
+            }
+            Held::Resolved { resolved, .. } => (Some(resolved), None),
+            Held::Spanning { original, resolved, sent, .. } if sent == resolved.bytes.len() => {
+                (Some(original), None)
+            }
+            Held::Spanning { original, resolved, slot, sent } => {
+                // There are at least two parts, so that short batches test what long ones do.
+                let total = resolved.bytes.len();
+                let end = total.min(sent + PART_BYTES_MAX.min(total.div_ceil(2)));
+                let bytes = &resolved.bytes[sent..end];
+                let bytes = Part { total: total as u32, offset: sent as u32, bytes }.to_batch();
+                let part = Value {
+                    kind: ValueKind::Commands,
+                    checksum: crc32c(&bytes),
+                    bytes: bytes.into(),
+                };
+                (
+                    Some(part),
+                    Some(Held::Spanning { original, resolved, slot: slot.next(), sent: end }),
+                )
+            }
+            held => (None, Some(held)),
         };
-        if next_slot == slot {
-            return Some(resolved);
-        }
-        // A configuration has taken the slot. Until that is chosen, a later leader could put
-        // something else before the batch.
-        self.held = Some(Held::Waiting(original));
-        None
+        self.held = held;
+        value
     }
 }
 
@@ -338,7 +371,7 @@ mod tests {
 
         for (slot, is_proposed) in [(5, false), (6, true)] {
             let batch = batcher.begin_resolution(true).unwrap();
-            batcher.on_resolved(batch, Slot(slot));
+            batcher.on_resolved(batch, Slot(slot), 0);
             assert_eq!(batcher.take_resolved(Slot(6)).is_some(), is_proposed);
         }
         assert!(batcher.can_build(true));

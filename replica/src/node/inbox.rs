@@ -189,6 +189,11 @@ impl Inbox {
         Some(init)
     }
 
+    /// This time does not count for the timeouts of the requests (rule S17).
+    pub(super) fn pause(&mut self, time: Nanos) {
+        self.writes.iter_mut().chain(&mut self.others).for_each(|it| it.terms.pause(time));
+    }
+
     /// Rejects the requests that have expired.
     ///
     /// While the sessions are congested, half of its timeout ends a request. One that is admitted
@@ -201,8 +206,8 @@ impl Inbox {
         callers: &mut Callers,
     ) {
         let verdict = |Request { terms, body }: &Request| {
-            let is_late =
-                is_congested && expiry.now.since(terms.arrived_at).0 >= terms.timeout.0 / 2;
+            let waited = expiry.now.since(terms.arrived_at + terms.paused);
+            let is_late = is_congested && waited.0 >= terms.timeout.0 / 2;
             expiry.of(terms, || body.is_abandoned()).or(is_late.then_some(Reason::Busy))
         };
         self.reject_where(verdict, quota, callers);

@@ -1,7 +1,7 @@
 //! The parts of a replica. Each owns its data; only a turn sees them all.
 
 use super::application::Application;
-use super::availability::Monitor;
+use super::availability::{Monitor, Occupation};
 use super::batcher::Batcher;
 use super::checkpoints::Checkpoints;
 use super::clients::Clients;
@@ -32,6 +32,7 @@ pub(super) struct Parts {
     pub(super) has_late_arrivals: bool,
     pub(super) batcher: Batcher,
     pub(super) monitor: Monitor,
+    pub(super) occupation: Occupation,
     pub(super) throttle: Throttle,
     pub(super) clients: Clients,
     pub(super) metrics: Metrics,

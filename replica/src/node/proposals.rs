@@ -86,7 +86,7 @@ impl Running<'_> {
             return;
         }
         let mut room = self.parts.log.room();
-        if self.parts.batcher.has_resolved()
+        while self.parts.batcher.has_resolved()
             && room > 0
             && self.core.can_propose()
             && let Some(resolved) = self.parts.batcher.take_resolved(self.core.last_slot().next())

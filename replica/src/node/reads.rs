@@ -53,6 +53,8 @@ pub(crate) struct Reads {
     bounded_arrivals: u64,
     /// Size of the queries in `linearizable`, `bounded` and `ready`.
     bytes: usize,
+    /// What [`Reads::pause`] owes the reads that the current task has taken.
+    paused: Nanos,
 }
 
 /// Reads that the state machine answers in one task.
@@ -188,6 +190,7 @@ impl Reads {
         let mut reads = std::mem::take(&mut task.reads);
         reads.extend(self.ready.drain(..self.ready.len().min(TASK_READS_MAX)));
         self.bytes -= query_bytes(&reads);
+        self.paused = Nanos(0);
         let reply_bytes = self.reply_bytes;
         *task = ReadTask { reads, began: now, now, reply_bytes, failed: 0 };
     }
@@ -201,6 +204,7 @@ impl Reads {
         self.reply_bytes = task.reply_bytes;
 
         self.bytes += query_bytes(&task.reads);
+        task.reads.iter_mut().for_each(|read| read.terms.pause(self.paused));
         task.reads.drain(..).rev().for_each(|read| self.ready.push_front(read));
         task.failed
     }
@@ -208,6 +212,15 @@ impl Reads {
     /// The arrival of the oldest read that waits for the leader.
     pub(crate) fn unconfirmed_since(&self) -> Option<Nanos> {
         self.linearizable.front().map(|(_, read)| read.terms.arrived_at)
+    }
+
+    /// This time does not count for the timeouts of the reads (rule S17).
+    pub(crate) fn pause(&mut self, time: Nanos) {
+        self.paused = self.paused + time;
+        let linearizable = self.linearizable.iter_mut().map(|(_, read)| read);
+        for read in linearizable.chain(self.bounded.values_mut()).chain(&mut self.ready) {
+            read.terms.pause(time);
+        }
     }
 
     /// Fails the reads that have expired. Returns their number.

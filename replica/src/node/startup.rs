@@ -1,7 +1,7 @@
 //! Startup: creates the consensus core from the bootstrap record and the recovered log.
 
 use super::application::Application;
-use super::availability::Monitor;
+use super::availability::{Monitor, Occupation};
 use super::batcher::Batcher;
 use super::bootstrap::Bootstrap;
 use super::checkpoints::Checkpoints;
@@ -83,10 +83,12 @@ impl Parts {
         let session = options.consensus.seed | 1;
         let request_timeout = shared.request_timeout;
         let owner = options.consensus.node.0;
-        let sessions = Sessions::new(session, owner, request_timeout, shared.epoch.clone());
+        let limits = (request_timeout, options.consensus.window_bytes_max);
+        let sessions = Sessions::new(session, owner, limits, shared.epoch.clone());
         Ok(Self {
             log: ReplicaLog::new(log, recovered, &options),
             monitor: Monitor::new(request_timeout, options.consensus.election_timeout_max),
+            occupation: Occupation::default(),
             batcher: Batcher::new(machine.unresolved()),
             application: Application::new(machine, &options.consensus.buggify),
             env: Environment { options, shared, clock: Clock::default(), clock_offset: None },

@@ -236,7 +236,11 @@ impl Running<'_> {
         RowFlags(
             flag(RowFlags::FULL, self.room() == 0)
                 | flag(RowFlags::CATCHING_UP, is_catching_up)
-                | flag(RowFlags::STATE_MACHINE_FAILED, self.parts.application.has_failed()),
+                | flag(RowFlags::STATE_MACHINE_FAILED, self.parts.application.has_failed())
+                | flag(
+                    RowFlags::OCCUPIED,
+                    self.parts.application.is_occupied(self.parts.env.now()),
+                ),
         )
     }
 
@@ -346,6 +350,7 @@ impl Parts {
     /// probes for lost commands. `core` is `None` before the bootstrap.
     pub(super) fn check_requests(&mut self, core: Option<&Paxos>) {
         let now = self.env.now();
+        self.pause_while_occupied(core);
         let seen = self.observe(core);
         let before = self.monitor.availability();
         if self.monitor.update(now, &seen) {
@@ -375,6 +380,24 @@ impl Parts {
         inbox.expire(&expiry, is_congested, &env.shared.quota, &mut clients.sessions.callers);
         clients.log_reads.expire(now);
         self.metrics.counters.requests_failed += clients.reads.expire(&expiry);
+    }
+
+    /// Stops the timeouts while this replica or its leader executes a long command (rule S17).
+    fn pause_while_occupied(&mut self, core: Option<&Paxos>) {
+        let now = self.env.now();
+        // Without a leader the requests wait for an election, whatever else is going on.
+        let is_occupied = core.is_some_and(|core| {
+            let row = core.other_leader().and_then(|leader| core.peer_row(leader));
+            core.leader().is_some() && self.application.is_occupied(now)
+                || row.is_some_and(|(row, _)| row.flags.has(RowFlags::OCCUPIED))
+        });
+        let grace = crate::options::nanos(self.env.options.execution_grace);
+        let time = self.occupation.pause(is_occupied, now, grace);
+        if time > Nanos(0) {
+            self.inbox.pause(time);
+            self.clients.sessions.pause(time, now);
+            self.clients.reads.pause(time);
+        }
     }
 
     fn is_hopeless(&self, core: Option<&Paxos>) -> bool {

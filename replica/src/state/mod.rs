@@ -3,6 +3,7 @@
 pub(crate) mod digests;
 pub(crate) mod durable;
 pub(crate) mod omissions;
+pub(crate) mod parts;
 pub(crate) mod replicated_state;
 pub(crate) mod replicated_time;
 pub(crate) mod replies;

@@ -5,6 +5,7 @@
 use crate::checkpoint::{Contents, Head, Preamble};
 use crate::state::durable::Durable;
 use crate::state::omissions::Omissions;
+use crate::state::parts::Parts;
 use crate::state::replies::{
     Applied, DueCommands, PREPARED, REPLY_BUDGET_BYTES, Replies, WORK_BUDGET, next_items,
 };
@@ -30,6 +31,7 @@ pub(crate) struct ReplicatedState<M: StateMachine + ?Sized> {
     pub(crate) machine: Box<M>,
     pub(crate) sessions: SessionTable,
     pub(crate) omissions: Omissions,
+    pub(crate) parts: Parts,
     /// The newest time stamp of an applied batch, in milliseconds since 1970.
     pub(crate) time_ms: u64,
     /// How far the time of the state machine is behind the time stamps (rule T6).
@@ -137,6 +139,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             machine,
             sessions: SessionTable::new(),
             omissions: Omissions::default(),
+            parts: Parts::default(),
             time_ms: 0,
             set_back_ms: 0,
             digest: 0,
@@ -152,7 +155,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
     }
 
     /// Takes over everything but the state machine from a checkpoint.
-    pub(crate) fn resume(&mut self, Preamble { head, sessions, omissions }: Preamble) {
+    pub(crate) fn resume(&mut self, Preamble { head, sessions, omissions, parts }: Preamble) {
         self.time_ms = head.time_ms;
         self.set_back_ms = head.set_back_ms;
         self.digest = head.id.digest;
@@ -160,6 +163,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         self.limit = head.limit;
         self.sessions = sessions;
         self.omissions = omissions;
+        self.parts = parts;
         self.resume_configurations(&head.configurations);
     }
 
@@ -201,7 +205,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         // The next slot does the same first, so the restored state behaves like this one.
         let mut sessions = self.sessions.clone();
         sessions.shrink();
-        Preamble { head, sessions, omissions: self.omissions.clone() }
+        Preamble { head, sessions, omissions: self.omissions.clone(), parts: self.parts.clone() }
     }
 
     /// Keeps the committed value of `slot` if it is a configuration.
@@ -219,8 +223,10 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         self.position.set(0);
         self.is_compared = false;
         self.sessions.shrink();
+        let resolved = self.parts.on_value(value).map(Payload::from);
+        let batch = resolved.as_ref().unwrap_or(&value.bytes);
         let (ValueKind::Commands, Some((stamp, mut bytes))) =
-            (value.kind, value.bytes.split_first_chunk())
+            (value.kind, batch.split_first_chunk())
         else {
             if value.kind == ValueKind::Noop {
                 self.sessions.end_epoch();
@@ -244,7 +250,7 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
                 continue;
             }
             let bytes_after = bytes.len();
-            let place = Place { slot, value: &value.bytes, bytes_after, commands_before };
+            let place = Place { slot, value: batch, bytes_after, commands_before };
             self.apply_group(place, &group, outcomes);
             commands_before = commands_before.wrapping_add(group.header.count);
         }

@@ -16,11 +16,13 @@
 //! batch early (see `replies.rs`). So every replica applies the commands that were passed to the
 //! state machine, in that order, up to some point, and nothing before or between them.
 
+use super::parts::RESOLVED_BYTES_MAX;
 use super::replicated_state::{Position, ReplicatedState};
 use super::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};
 use bytes::{BufMut, BytesMut};
 use quorate_consensus::batch::{
-    BATCH_HEADER_BYTES, CONTROL_SESSION, Group, GroupHeader, put_item, take_group, take_item,
+    BATCH_HEADER_BYTES, CONTROL_SESSION, GROUP_HEADER_BYTES, Group, GroupHeader, put_item,
+    take_group, take_item,
 };
 use quorate_consensus::{Slot, Value, ValueKind};
 use quorate_transport::integrity::crc32c;
@@ -75,8 +77,8 @@ impl StateMachine for Recorder {
 
 impl<M: StateMachine + ?Sized> ReplicatedState<M> {
     /// The batch for `slot` with the replacements of the state machine. It grows to at most
-    /// `bytes_max`. All earlier slots must be applied.
-    pub(crate) fn resolve(&mut self, slot: Slot, batch: &Value, bytes_max: usize) -> Value {
+    /// [`RESOLVED_BYTES_MAX`]. All earlier slots must be applied.
+    pub(crate) fn resolve(&mut self, slot: Slot, batch: &Value) -> Value {
         let (Some(is_unresolved), Some((stamp, mut rest))) =
             (self.machine.unresolved(), batch.bytes.split_at_checked(BATCH_HEADER_BYTES))
         else {
@@ -91,26 +93,31 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         let context = Context { slot, time_ms, reply_bytes_max: REPLY_BYTES_MAX };
         let used = batch.bytes.len() + PREFIX_BYTES * count_unresolved(batch, is_unresolved);
         let replacements =
-            self.machine.resolve(&context, &commands, bytes_max.saturating_sub(used));
+            self.machine.resolve(&context, &commands, RESOLVED_BYTES_MAX.saturating_sub(used));
         let mut replacements = due.into_iter().zip(replacements).peekable();
 
         // The other commands stay in the batch: their senders learn from the log what to repeat.
-        let mut bytes = BytesMut::from(stamp);
-        let mut replaced = BytesMut::new();
+        let mut bytes = BytesMut::with_capacity(batch.bytes.len());
+        let mut encoded = BytesMut::new();
+        bytes.put_slice(stamp);
         while let Some(Group { header, mut commands }) = take_group(&mut rest) {
-            replaced.clear();
+            // The length of the group is known only afterwards.
+            let start = bytes.len();
+            header.encode(&mut bytes);
             let mut position = commands.len() + rest.len();
             while let Some(command) = take_item(&mut commands) {
                 let replacement = replacements.next_if(|(due, _)| *due == position);
                 let replacement = replacement.and_then(|(_, replacement)| replacement);
-                put_item(&mut replaced, replacement.as_deref().unwrap_or(command));
+                put_item(&mut bytes, replacement.as_deref().unwrap_or(command));
                 position = commands.len() + rest.len();
             }
-            GroupHeader { length: replaced.len() as u32, ..header }.encode(&mut bytes);
-            bytes.put_slice(&replaced);
+            let length = (bytes.len() - start - GROUP_HEADER_BYTES) as u32;
+            encoded.clear();
+            GroupHeader { length, ..header }.encode(&mut encoded);
+            bytes[start..][..GROUP_HEADER_BYTES].copy_from_slice(&encoded);
         }
-        if bytes.len() > bytes_max.max(batch.bytes.len()) {
-            // No log could store it. The commands are applied as they are, which
+        if bytes.len() > RESOLVED_BYTES_MAX {
+            // It is too long to hold. The commands are applied as they are, which
             // `StateMachine::resolve` obliges a state machine to handle, equally at each replica.
             return batch.clone();
         }
@@ -182,7 +189,7 @@ mod tests {
 
     fn resolve_and_apply(state: &mut ReplicatedState<Lists>, slot: u64, batch: BytesMut) -> Lists {
         let batch = Value { kind: ValueKind::Commands, checksum: 0, bytes: batch.freeze().into() };
-        let resolved = state.resolve(Slot(slot), &batch, usize::MAX);
+        let resolved = state.resolve(Slot(slot), &batch);
         state.apply(Slot(slot), &resolved, &mut ());
         std::mem::take(&mut *state.machine)
     }

@@ -101,10 +101,12 @@ pub trait StateMachine: Send + 'static {
     /// `commands` are those of the next batch that are due, in order. This state is the one before
     /// them, and before [`StateMachine::advance`] to the time of `context`. The result has the
     /// replacement of each command, or `None`; it may end early. All replacements together may be
-    /// `room` bytes longer than their commands.
+    /// `room` bytes longer than their commands, which is about 1 GiB. A batch that grows by more
+    /// than the limit on commands spans several slots, and is applied in the last one. Readers of
+    /// the log then get its commands as they were proposed.
     ///
     /// If the batch is committed, every replica applies exactly these commands, in this order, to
-    /// this state, in the slot and at the time of `context`. Long replies or much work may end the
+    /// this state, at the time of `context`. Long replies or much work may end the
     /// batch early; its other commands are then passed here again with a later one. So a
     /// replacement always meets the state that the commands before it have left, and need not check
     /// that.

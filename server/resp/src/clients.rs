@@ -1,7 +1,7 @@
 //! The open connections of this replica, for `CLIENT LIST` and `CLIENT KILL`.
 
 use crate::wire::writer::Protocol;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
@@ -11,8 +11,6 @@ use tokio::task::AbortHandle;
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
     by_id: Mutex<BTreeMap<u64, Arc<Client>>>,
-    /// The IDs of those that need a login, and have none.
-    strangers: Mutex<BTreeSet<u64>>,
 }
 
 /// What other connections can see of one.
@@ -73,6 +71,13 @@ impl Client {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Ends the task that serves it.
+    pub(crate) fn abort(&self) {
+        if let Some(task) = self.task.get() {
+            task.abort();
+        }
+    }
+
     /// Its line in `CLIENT LIST`.
     pub(crate) fn line(&self) -> String {
         let state = self.state();
@@ -105,25 +110,6 @@ impl Clients {
         self.by_id.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn strangers(&self) -> MutexGuard<'_, BTreeSet<u64>> {
-        self.strangers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn set_stranger(&self, id: u64, is_stranger: bool) {
-        if is_stranger {
-            self.strangers().insert(id);
-        } else {
-            self.strangers().remove(&id);
-        }
-    }
-
-    /// Closes the oldest connection without a login. Returns whether there was one.
-    pub(crate) fn displace_stranger(&self) -> bool {
-        let oldest = self.strangers().pop_first();
-        let client = oldest.and_then(|id| self.lock().get(&id).cloned());
-        client.inspect(|client| self.kill(client)).is_some()
-    }
-
     /// Lists a new connection, until [`Clients::remove`].
     pub(crate) fn add(&self, id: u64, peer: Option<SocketAddr>, user: &str) -> Arc<Client> {
         let client = Arc::new(Client {
@@ -140,7 +126,6 @@ impl Clients {
 
     pub(crate) fn remove(&self, id: u64) {
         self.lock().remove(&id);
-        self.set_stranger(id, false);
     }
 
     /// All connections, the oldest first.
@@ -151,8 +136,6 @@ impl Clients {
     /// Closes a connection, as if its client had left: a command in flight may take effect.
     pub(crate) fn kill(&self, client: &Client) {
         self.remove(client.id);
-        if let Some(task) = client.task.get() {
-            task.abort();
-        }
+        client.abort();
     }
 }

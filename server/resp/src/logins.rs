@@ -5,8 +5,6 @@ use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A connection that needs a login is closed after this long without one.
-pub(crate) const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// A connection is closed after this many failed logins.
 pub(crate) const FAILURES_MAX: u8 = 5;
 /// What each failed login adds to the delay of its address.

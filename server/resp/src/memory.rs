@@ -13,17 +13,47 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-/// Size of what all connections may hold.
+/// Size of what all connections may hold, with much memory and with little.
 pub(crate) const LIMIT_BYTES: usize = 256 << 20;
+const LIMIT_BYTES_MIN: usize = 32 << 20;
 /// What a connection may hold without being counted.
 const UNCOUNTED_BYTES: usize = 16 << 10;
 /// For this long a client may keep memory that others wait for.
 const PATIENCE: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// The memory of a replica, in proportion to which its buffers shrink (`docs/memory.md`). With the
+/// default they have their full sizes.
+#[derive(Clone, Copy, Debug)]
+pub struct BufferScale {
+    memory_bytes: u64,
+}
+
+impl Default for BufferScale {
+    fn default() -> Self {
+        Self { memory_bytes: Self::FULL_BYTES }
+    }
+}
+
+impl BufferScale {
+    /// From this much memory on, the buffers have their full sizes.
+    const FULL_BYTES: u64 = 12 << 30;
+
+    /// The scale of a replica that may use this many bytes.
+    pub fn new(memory_bytes: u64) -> Self {
+        Self { memory_bytes: memory_bytes.min(Self::FULL_BYTES) }
+    }
+
+    /// What is left of this full size.
+    pub fn of(self, full: usize) -> usize {
+        (full as u128 * u128::from(self.memory_bytes) / u128::from(Self::FULL_BYTES)) as usize
+    }
+}
+
 /// The memory of all connections.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct ClientMemory {
+    limit: usize,
     used: AtomicUsize,
     /// The accounts that wait for their clients or for more memory, by since when and by
     /// connection.
@@ -33,6 +63,20 @@ pub(crate) struct ClientMemory {
 type Holders = BTreeMap<(Instant, u64), (usize, Arc<Notify>)>;
 
 impl ClientMemory {
+    pub(crate) fn new(scale: BufferScale) -> Self {
+        let limit = scale.of(LIMIT_BYTES).max(LIMIT_BYTES_MIN);
+        Self { limit, used: AtomicUsize::new(0), holders: Mutex::default() }
+    }
+
+    /// What a connection that holds `bytes` counts for.
+    ///
+    /// One reply may be longer than the limit: the store takes it from the room for data. It then
+    /// counts for so much that only one such read is admitted at a time, and so little that other
+    /// clients go on beside it.
+    fn counted(&self, bytes: usize) -> usize {
+        if bytes <= UNCOUNTED_BYTES { 0 } else { bytes.min(self.limit / 8 * 5) }
+    }
+
     fn holders(&self) -> MutexGuard<'_, Holders> {
         self.holders.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -90,13 +134,15 @@ impl Account {
         if bytes <= UNCOUNTED_BYTES {
             return;
         }
-        let (since, _) = *self.kept.get_or_insert_with(|| (Instant::now(), bytes));
+        let (since, _) = *self.kept.get_or_insert_with(|| (Instant::now(), self.bytes));
         self.holds_since = Some(since);
-        self.memory.holders().insert((since, self.connection), (bytes, Arc::clone(&self.evicted)));
+        self.memory
+            .holders()
+            .insert((since, self.connection), (self.bytes, Arc::clone(&self.evicted)));
     }
 
     fn count(&mut self, bytes: usize) {
-        let bytes = if bytes <= UNCOUNTED_BYTES { 0 } else { bytes };
+        let bytes = self.memory.counted(bytes);
         let before = std::mem::replace(&mut self.bytes, bytes);
         self.kept = self.kept.map(|(since, most)| (since, most.max(bytes)));
         self.kept.take_if(|(_, most)| bytes <= *most / 2);
@@ -106,17 +152,23 @@ impl Account {
             // The replies to writes exist before they are counted, and cannot wait.
             let used =
                 self.memory.used.fetch_add(bytes - before, Ordering::Relaxed) + bytes - before;
-            if used > LIMIT_BYTES + LIMIT_BYTES / 2 {
+            if used > self.memory.limit + self.memory.limit / 2 {
                 self.memory.evict(bytes - before, Duration::ZERO);
             }
         }
     }
 
+    /// The most that a command may take for as long as it likes.
+    pub(crate) fn lasting_bytes_max(&self) -> usize {
+        self.memory.limit / 4
+    }
+
     /// Whether the connection may have `bytes`. A quarter of the memory is kept for connections
     /// that hold some already: they must be able to finish.
     pub(crate) fn fits(&self, bytes: usize) -> bool {
-        let limit = if self.bytes > 0 { LIMIT_BYTES } else { LIMIT_BYTES - LIMIT_BYTES / 4 };
-        bytes <= self.bytes.max(UNCOUNTED_BYTES)
+        let bytes = self.memory.counted(bytes);
+        let limit = if self.bytes > 0 { self.memory.limit } else { self.memory.limit / 4 * 3 };
+        bytes <= self.bytes
             || self.memory.used.load(Ordering::Relaxed) + bytes - self.bytes <= limit
     }
 
@@ -127,7 +179,7 @@ impl Account {
     pub(crate) async fn wait_for(&mut self, bytes: usize) -> std::io::Result<()> {
         while !self.fits(bytes) {
             self.hold(self.bytes);
-            self.memory.evict(bytes - self.bytes, PATIENCE);
+            self.memory.evict(self.memory.counted(bytes) - self.bytes, PATIENCE);
             tokio::select! {
                 error = self.is_evicted() => return Err(error),
                 () = sleep(POLL_INTERVAL) => {}
@@ -141,7 +193,12 @@ impl Account {
     /// # Errors
     /// As [`Account::wait_for`].
     pub(crate) async fn wait_for_room(&mut self) -> std::io::Result<()> {
-        let is_exceeded = self.bytes > 0 && self.memory.used.load(Ordering::Relaxed) > LIMIT_BYTES;
+        // Long replies can pass the limit without anybody waiting, and must not stay there.
+        let excess = self.memory.used.load(Ordering::Relaxed).saturating_sub(self.memory.limit);
+        if excess > 0 && self.bytes == 0 {
+            self.memory.evict(excess, PATIENCE);
+        }
+        let is_exceeded = self.bytes > 0 && excess > 0;
         if is_exceeded { self.wait_for(self.bytes + 1).await } else { Ok(()) }
     }
 
@@ -171,9 +228,18 @@ impl Drop for Account {
 mod tests {
     use super::*;
 
+    #[test]
+    fn one_reply_above_the_limit_is_admitted_and_leaves_room_for_short_requests() {
+        let memory = Arc::new(ClientMemory::new(BufferScale::new(1 << 30)));
+        let [mut first, second] = [1, 2].map(|id| Account::new(Arc::clone(&memory), id));
+        assert!(first.fits(1 << 30));
+        first.set(1 << 30);
+        assert!(!second.fits(1 << 30) && !second.fits(8 << 20) && second.fits(1 << 20));
+    }
+
     #[tokio::test]
     async fn a_connection_that_waits_displaces_an_idle_holder_and_no_working_one() {
-        let memory = Arc::<ClientMemory>::default();
+        let memory = Arc::new(ClientMemory::new(BufferScale::default()));
         let [mut working, mut idle, mut waiting] =
             [1, 2, 3].map(|id| Account::new(Arc::clone(&memory), id));
         working.set(LIMIT_BYTES / 4);

@@ -5,7 +5,7 @@ use crate::batch::{Batch, Slot};
 use crate::clients::Client;
 use crate::commands::transaction::{Queued, Transaction};
 use crate::commands::{Control, Handler, Local, Parser, Spec, arguments, published, resolve};
-use crate::logins::{Denied, FAILURES_MAX, LOGIN_TIMEOUT};
+use crate::logins::{Denied, FAILURES_MAX};
 use crate::pubsub::{Kind, Subscriber};
 use crate::sequel::{Blocking, Sequel};
 use crate::settings::Settings;
@@ -16,8 +16,8 @@ use crate::wire::errors::ErrorText;
 use crate::wire::keyword::is;
 use crate::wire::writer::{Protocol, Writer};
 use bytes::BytesMut;
-use quorate::Commands;
-use quorate::PROTOCOL_FIRST;
+use quorate::sockets::Stranger;
+use quorate::{Commands, PROTOCOL_FIRST};
 use quorate_store::OwnedArgs;
 use quorate_store::{
     Address, Args, Command, Items, Operation, PackedItems, Payer, TRANSACTION_OVERHEAD_BYTES,
@@ -73,8 +73,8 @@ struct Login {
     users_version: u64,
     /// The password with which `user` logged in; `None` if it needed none.
     password: Option<PasswordHash>,
-    /// Since when there is no user, once that was noticed.
-    missing_since: Option<Instant>,
+    /// Present while there is no user, once that was noticed.
+    stranger: Option<Stranger>,
     failures: u8,
     /// The number of `user` as a payer, unless the connection pays for itself.
     payer_id: Option<u32>,
@@ -147,16 +147,13 @@ impl Session {
         let users_version = users.version();
         let user = users.of_new_connection();
         let client = statistics.clients.add(id, peer, user.as_deref().map_or("", User::name));
-        if user.is_none() {
-            statistics.clients.set_stranger(id, true);
-        }
-        Session {
+        let mut session = Session {
             client,
             login: Login {
                 users_version,
                 user,
                 password: None,
-                missing_since: None,
+                stranger: None,
                 failures: 0,
                 payer_id: None,
             },
@@ -176,7 +173,9 @@ impl Session {
             subscriber: None,
             transaction: None,
             watches: PackedItems::default(),
-        }
+        };
+        session.check_login();
+        session
     }
 
     /// Shows the present state to `CLIENT LIST`.
@@ -213,16 +212,15 @@ impl Session {
             + self.subscriber.as_ref().map_or(0, Subscriber::unconfirmed_bytes)
     }
 
-    /// When the connection is closed, unless it has logged in.
-    pub(crate) fn login_deadline(&mut self) -> Option<Instant> {
+    /// Makes a connection without a user a stranger, which is closed unless it logs in soon.
+    #[inline]
+    pub(crate) fn check_login(&mut self) {
         if self.user().is_some() {
-            self.login.missing_since = None;
-            return None;
+            self.login.stranger = None;
+        } else if self.login.stranger.is_none() {
+            let client = Arc::clone(&self.client);
+            self.login.stranger = Some(self.statistics.strangers.enter(move || client.abort()));
         }
-        if self.login.missing_since.is_none() {
-            self.statistics.clients.set_stranger(self.client.id, true);
-        }
-        Some(*self.login.missing_since.get_or_insert_with(Instant::now) + LOGIN_TIMEOUT)
     }
 
     pub(crate) fn unwatch(&mut self) {
@@ -274,8 +272,7 @@ impl Session {
         let mut sequel = (!delay.is_zero()).then_some(Sequel::Delay(delay));
         let is_refused = matches!(login, Err(Denied::TooManyFailures));
         if let Ok((user, password)) = login {
-            self.statistics.clients.set_stranger(self.client.id, false);
-            self.login.missing_since = None;
+            self.login.stranger = None;
             self.login.payer_id = self.settings.users.payer_id(&user);
             self.login.user = Some(user);
             self.login.password = password;

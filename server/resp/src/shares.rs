@@ -5,17 +5,21 @@
 //! really taken at this replica. Every replica applies all writes, so a user gains nothing by
 //! connecting to several. While it waits the others run, so it has about half of the time at most.
 //!
-//! Only commands of half a millisecond or more are charged, and a payer may be [`ALLOWANCE`] ahead.
-//! Usual load therefore never waits.
+//! Commands of half a millisecond or more are always charged. Those down to ten microseconds are
+//! charged to a user only while other payers send commands, too: the scripts of a queue are among
+//! them, and half of an idle cluster would be wasted. So is the whole time of long writes,
+//! which occupy links and disks rather than the store. A payer may be
+//! [`ALLOWANCE`] ahead.
 //!
 //! The writes that a payer has in flight by then are beyond the reach of a wait. The store sends
 //! those back, by the *turn* that each command carries (`server/store/src/limits/turns.rs`).
 
-use quorate_store::{Payer, TURN_SLOTS};
+use quorate_store::{Address, Cost, Payer, TURN_SLOTS};
 use sha2::{Digest, Sha256};
+use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
@@ -26,6 +30,16 @@ const ALLOWANCE: Duration = Duration::from_millis(50);
 const CARRIED_MAX: Duration = Duration::from_secs(1);
 /// A command of the front end that takes less is not charged.
 const LOCAL_TIME_MIN: Duration = Duration::from_micros(500);
+/// A payer competes for this long after a command. Those that another payer has in flight take up
+/// to as long.
+const COMPETITION_MS: u32 = 1_000;
+/// Writes of this length are charged for their whole time.
+pub(crate) const TRANSFER_BYTES_MIN: usize = 1 << 20;
+/// The clock is read for every so many short commands. Their time is charged with the next long
+/// one.
+const UNTIMED_MAX: u8 = 32;
+/// In place of a recent payer: one whose time has passed already.
+const NOBODY: u64 = COMPETITION_MS.wrapping_neg() as u64;
 
 /// Set in the ID of a connection, and never in that of a user. A client can influence the former
 /// through its port, and must not be able to leave its debts to a user.
@@ -45,12 +59,22 @@ pub struct Shares {
     has_debts: AtomicBool,
     /// The turns as this replica has last seen them. A wrong one costs a second attempt.
     turns: Box<[AtomicU8]>,
+    /// The last two payers whose commands this replica has executed, each as its ID above the time
+    /// of that command. The time is in milliseconds since `origin`, and wraps around.
+    recent: [AtomicU64; 2],
+    origin: Instant,
 }
 
 impl Default for Shares {
     fn default() -> Self {
         let turns = (0..TURN_SLOTS).map(|_| AtomicU8::new(0)).collect();
-        Self { debts: Mutex::default(), has_debts: AtomicBool::new(false), turns }
+        Self {
+            debts: Mutex::default(),
+            has_debts: AtomicBool::new(false),
+            turns,
+            recent: [NOBODY; 2].map(AtomicU64::new),
+            origin: Instant::now(),
+        }
     }
 }
 
@@ -61,7 +85,7 @@ impl Shares {
 
     /// Charges a large command that has just ended, and has taken `time`. `payer` has the turn that
     /// its next commands need.
-    pub fn charge(&self, payer: Payer, time: Duration) {
+    pub(crate) fn charge(&self, payer: Payer, time: Duration) {
         self.learn_turn(payer);
         self.charge_time(payer.id, time);
     }
@@ -73,14 +97,41 @@ impl Shares {
         }
     }
 
+    /// Charges long writes that began at `started`. Several of them at once
+    /// count once, and so does what the store has charged for the same call.
+    #[inline]
+    pub(crate) fn charge_transfer(&self, id: u32, started: Instant) {
+        if self.has_competitor(id, Instant::now()) {
+            self.extend_debt(id, Instant::now() + started.elapsed());
+        }
+    }
+
+    fn time_ms(&self, at: Instant) -> u32 {
+        (at - self.origin).as_millis() as u32
+    }
+
+    /// Whether this is a user beside whom another payer sends commands. The connections of one
+    /// user are one application, which may spend its share as it likes.
+    fn has_competitor(&self, id: u32, now: Instant) -> bool {
+        let is_competitor = |word: u64| {
+            (word >> 32) as u32 != id
+                && self.time_ms(now).wrapping_sub(word as u32) < COMPETITION_MS
+        };
+        let mut recent = self.recent.iter().map(|word| word.load(Ordering::Relaxed));
+        id & CONNECTION_BIT == 0 && recent.any(is_competitor)
+    }
+
     fn charge_time(&self, id: u32, time: Duration) {
         let now = Instant::now();
-        let mut debts = self.debts();
         // What was left of an earlier debt when this command began.
-        let left = debts.get(&id).map_or(Duration::ZERO, |end| (*end + time) - now);
-        debts.retain(|_, end| *end > now);
+        let left = self.debts().get(&id).map_or(Duration::ZERO, |end| (*end + time) - now);
+        self.extend_debt(id, now + time + left.min(CARRIED_MAX));
+    }
 
-        let end = now + time + left.min(CARRIED_MAX);
+    fn extend_debt(&self, id: u32, end: Instant) {
+        let now = Instant::now();
+        let mut debts = self.debts();
+        debts.retain(|_, end| *end > now);
         debts.entry(id).and_modify(|earlier| *earlier = end.max(*earlier)).or_insert(end);
         self.has_debts.store(true, Ordering::Release);
     }
@@ -121,9 +172,99 @@ impl Shares {
     }
 }
 
+/// Times the commands of a state machine, and charges them. The clock decides only how long a payer
+/// waits at this replica, and never what a command does.
+#[derive(Debug)]
+pub struct Stopwatch {
+    shares: Arc<Shares>,
+    /// When the clock was read last, and the number of commands since.
+    started: Cell<Instant>,
+    untimed: Cell<u8>,
+    /// The same time for [`Shares::recent`].
+    started_ms: Cell<u32>,
+}
+
+impl Stopwatch {
+    /// A stopwatch that charges the payers of `shares`.
+    pub fn new(shares: Arc<Shares>) -> Self {
+        Self {
+            shares,
+            started: Instant::now().into(),
+            untimed: Cell::default(),
+            started_ms: Cell::default(),
+        }
+    }
+
+    /// The debts.
+    pub fn shares(&self) -> &Shares {
+        &self.shares
+    }
+
+    /// Commands begin to run, one after the other. The time until now is nobody's.
+    #[inline]
+    pub fn restart(&self) {
+        self.started.set(Instant::now());
+        self.started_ms.set(self.shares.time_ms(self.started.get()));
+        self.untimed.set(0);
+    }
+
+    /// This encoded command has just ended.
+    #[inline]
+    pub fn lap(&self, command: &[u8], cost: Cost) {
+        if let Some(Payer { id, .. }) = Address::split(command).0.payer {
+            // Only one thread at a time executes commands, so nothing comes between these steps.
+            let [last, other] = &self.shares.recent;
+            let before = last.load(Ordering::Relaxed);
+            if (before >> 32) as u32 != id {
+                other.store(before, Ordering::Relaxed);
+            }
+            last.store(u64::from(id) << 32 | u64::from(self.started_ms.get()), Ordering::Relaxed);
+        }
+        self.untimed.update(|count| count + 1);
+        if cost.work.is_zero() && self.untimed.get() < UNTIMED_MAX {
+            return;
+        }
+
+        let started = self.started.get();
+        self.restart();
+        let Some(payer) = cost.payer else { return };
+        let time = self.started.get() - started + cost.ahead;
+        if cost.is_large {
+            self.shares.charge(payer, time);
+        } else if self.shares.has_competitor(payer.id, started) {
+            self.shares.charge_time(payer.id, time);
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn many_commands_below_half_a_millisecond_are_charged_while_users_compete() {
+        let stopwatch = Stopwatch::new(Arc::default());
+        let run = async |id, work| {
+            let payer = Some(Payer { id, turn: 0 });
+            let mut command = bytes::BytesMut::new();
+            Address { payer, database: 0 }.encode(&mut command);
+            tokio::time::advance(work).await;
+            stopwatch.lap(&command, Cost { work, payer, ..Cost::default() });
+        };
+        for is_competing in [false, true] {
+            for _ in 0..1_000 {
+                run(1, Duration::from_micros(400)).await;
+            }
+            assert_eq!(stopwatch.shares().waits_until(1).is_some(), is_competing);
+            run(2, Duration::ZERO).await;
+        }
+        assert_eq!(stopwatch.shares().waits_until(2), None);
+
+        let started = Instant::now();
+        tokio::time::advance(Duration::from_millis(200)).await;
+        stopwatch.shares().charge_transfer(3, started);
+        assert!(stopwatch.shares().waits_until(3).is_some());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_payer_that_never_pauses_has_half_of_the_time_and_others_never_wait() {

@@ -4,9 +4,10 @@ use crate::ceilings::Ceilings;
 use crate::clients::Clients;
 use crate::commands::table;
 use crate::logins::Penalties;
-use crate::memory::ClientMemory;
+use crate::memory::{BufferScale, ClientMemory};
 use crate::shares::Shares;
 use crate::slow_log::SlowLog;
+use quorate::sockets::Strangers;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -40,6 +41,8 @@ pub struct Statistics {
     pub(crate) expired_before: AtomicU64,
     pub(crate) slow_log: SlowLog,
     pub(crate) clients: Clients,
+    /// The connections that need a login, and have none.
+    pub(crate) strangers: Strangers,
     pub(crate) memory: Arc<ClientMemory>,
     pub(crate) penalties: Penalties,
     /// What each user owes for its large commands. The state machine charges them.
@@ -96,6 +99,13 @@ impl Statistics {
 
 impl Default for Statistics {
     fn default() -> Statistics {
+        Self::new(BufferScale::default())
+    }
+}
+
+impl Statistics {
+    /// Counters at zero, for connections whose memory has this scale.
+    pub fn new(scale: BufferScale) -> Statistics {
         Statistics {
             since: Instant::now(),
             connected: AtomicU64::new(0),
@@ -112,7 +122,8 @@ impl Default for Statistics {
             expired_before: AtomicU64::new(0),
             slow_log: SlowLog::default(),
             clients: Clients::default(),
-            memory: Arc::default(),
+            strangers: Strangers::default(),
+            memory: Arc::new(ClientMemory::new(scale)),
             penalties: Penalties::default(),
             shares: Arc::default(),
             ceilings: Ceilings::default(),

@@ -10,10 +10,6 @@ use rustix::process::{Resource, Rlimit, setrlimit};
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter};
 use std::io;
 
-/// Address space that the worker may add after its start: the memory of a script, its reply, and
-/// the buffers of the mailbox.
-const ADDRESS_BYTES_MAX: u64 = 768 << 20;
-
 /// None of them opens, reads or writes a file, or reaches another process except by the mailbox.
 const SYSTEM_CALLS: [libc::c_long; 17] = [
     libc::SYS_brk,
@@ -35,14 +31,9 @@ const SYSTEM_CALLS: [libc::c_long; 17] = [
     libc::SYS_exit_group,
 ];
 
-/// Limits the memory and the system calls of this process, for good.
+/// Limits the system calls of this process, for good. The replica limits its memory.
 pub(crate) fn confine() -> io::Result<()> {
-    let mapped = procfs::process::Process::myself().and_then(|process| process.stat());
-    let mapped = mapped.map_err(io::Error::other)?.vsize;
-    for (resource, limit) in [(Resource::As, mapped + ADDRESS_BYTES_MAX), (Resource::Core, 0)] {
-        // It fails if the limit is lower already.
-        let _ = setrlimit(resource, Rlimit { current: Some(limit), maximum: Some(limit) });
-    }
+    setrlimit(Resource::Core, Rlimit { current: Some(0), maximum: Some(0) })?;
 
     // At its first use rustix looks up the vDSO, which the filter would prevent. Each look at the
     // core would then be a system call.

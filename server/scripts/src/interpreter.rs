@@ -9,39 +9,43 @@ use mlua::{
 };
 use quorate_store::{Aborted, Args, OwnedArgs};
 use sha1::{Digest, Sha1};
-use std::cell::OnceCell;
+use std::cell::{Cell, OnceCell};
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 use std::rc::Rc;
 
-/// Maximum memory of one script, besides the compiled scripts.
-const MEMORY_BYTES_MAX: usize = 256 << 20;
-const OVER_MEMORY: &str = "ERR the script exceeds its limit of memory; nothing was executed";
+/// Maximum memory of one script besides the compiled scripts, in multiples of its working memory.
+const MEMORY_MULTIPLE: usize = 3;
+const OVER_MEMORY: &str = "ERR the script exceeds its limit of memory; nothing was executed. Split \
+                           its work, or raise maxmemory";
 const OVER_STACK: &str = "ERR the script exceeds its limit of nested calls; nothing was executed";
 pub(crate) const SYNTAX_ERROR: &str = "ERR Error compiling script (new function): user_script:";
 /// A state that occupies more memory after a script is replaced.
-const IDLE_BYTES_MAX: usize = 32 << 20;
-/// Maximum length of a text that is built outside of the memory of Lua: the arguments of a command,
-/// an encoded value, or the reply.
-const TEXT_BYTES_MAX: usize = 32 << 20;
+pub(crate) const IDLE_BYTES_MAX: usize = 32 << 20;
 
 /// Most bytes that a value takes in Lua for each byte of its encoding.
 const EXPANSION_MAX: usize = 128;
 
-/// Why the current script has no effect, once it has met a limit. Clones share it.
+/// The limits of the current script. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Limits(Rc<OnceCell<Aborted>>);
+pub(crate) struct Limits {
+    /// Why it has no effect, once it has met one.
+    met: Rc<OnceCell<Aborted>>,
+    /// Maximum length of a text that is built outside of the memory of Lua: the arguments of a
+    /// command, an encoded value, or the reply.
+    working_bytes: Rc<Cell<usize>>,
+}
 
 impl Limits {
     /// Ends the script without an effect.
     fn abort(&self, reason: Aborted) -> Error {
-        self.0.get_or_init(|| reason);
+        self.met.get_or_init(|| reason);
         Error::runtime("aborted")
     }
 
     /// Fails if a text would become too long. Lua counts a string once, however often it is used.
     pub(crate) fn check_length(&self, length: usize) -> mlua::Result<()> {
-        if length > TEXT_BYTES_MAX { Err(self.abort(OVER_MEMORY.into())) } else { Ok(()) }
+        if length > self.working_bytes.get() { Err(self.abort(OVER_MEMORY.into())) } else { Ok(()) }
     }
 }
 
@@ -175,10 +179,12 @@ impl Machine {
         &self,
         sha: &[u8],
         lists: [Args<'_>; 2],
+        working_bytes: usize,
         reply: &mut BytesMut,
     ) -> Result<(), Aborted> {
+        self.limits.working_bytes.set(working_bytes);
         let result = self.call(sha, lists, reply);
-        match (self.limits.0.get().cloned(), result) {
+        match (self.limits.met.get().cloned(), result) {
             (Some(reason), _) => Err(reason),
             (None, Err(Error::MemoryError(_))) => Err(OVER_MEMORY.into()),
             (None, Err(Error::RuntimeError(text))) => Err(format!("ERR {text}").into()),
@@ -188,7 +194,7 @@ impl Machine {
 
     fn call(&self, sha: &[u8], lists: [Args<'_>; 2], reply: &mut BytesMut) -> mlua::Result<()> {
         let Self { lua, environment, limits, .. } = self;
-        let limit = lua.used_memory() + MEMORY_BYTES_MAX;
+        let limit = lua.used_memory() + MEMORY_MULTIPLE * limits.working_bytes.get();
         environment.set_readonly(false);
         for (name, arguments) in ["KEYS", "ARGV"].into_iter().zip(lists) {
             let list = lua.create_sequence_from(arguments.iter().map(LuaString::wrap))?;

@@ -6,9 +6,9 @@
 //!
 //! The replica trusts nothing in this memory.
 
-use bytes::BytesMut;
+use bytes::{Buf, BytesMut};
 use quorate_ffi::memory::SharedMemory;
-use quorate_store::frame::{frames, put_bytes};
+use quorate_store::frame::{frames, put_varint};
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use rustix::thread::sched_getcpu;
 use std::cell::Cell;
@@ -27,8 +27,6 @@ const HEADER: usize = 128;
 const PART: usize = HEADER + 8;
 const PART_BYTES_MAX: usize = u16::MAX as usize;
 
-/// Maximum length of a message: the longest reply of the store, with its framing.
-const MESSAGE_BYTES_MAX: usize = 128 << 20;
 /// A buffer that has grown beyond this is released.
 pub(crate) const BUFFER_BYTES: usize = 64 << 10;
 /// Most answers take less than this, and waking a process on another core takes longer than they.
@@ -121,6 +119,8 @@ pub(crate) struct Mailbox {
     yields: Yields,
     /// The message that is being sent, or was received.
     buffer: BytesMut,
+    /// Maximum length of a message from the other side.
+    pub(crate) message_bytes_max: usize,
 }
 
 impl Mailbox {
@@ -147,6 +147,7 @@ impl Mailbox {
             other_core: u32::MAX,
             yields: Yields::default(),
             buffer: BytesMut::new(),
+            message_bytes_max: usize::MAX,
         })
     }
 
@@ -163,14 +164,19 @@ impl Mailbox {
         check: Check<'_>,
     ) -> io::Result<u8> {
         self.clear();
-        frames.into_iter().for_each(|frame| put_bytes(&mut self.buffer, frame));
-
-        let mut rest = &self.buffer[..];
-        while let Some(part) = rest.split_off(..PART_BYTES_MAX) {
-            self.put(0, part);
-            self.wait(check)?;
+        for frame in frames {
+            put_varint(&mut self.buffer, frame.len() as u64);
+            // A long frame leaves as it is copied, so that it is not held twice.
+            for piece in frame.chunks(PART_BYTES_MAX).chain([&[][..]]) {
+                self.buffer.extend_from_slice(piece);
+                while self.buffer.len() >= PART_BYTES_MAX {
+                    self.put(0, &self.buffer[..PART_BYTES_MAX]);
+                    self.wait(check)?;
+                    self.buffer.advance(PART_BYTES_MAX);
+                }
+            }
         }
-        self.put(tag, rest);
+        self.put(tag, &self.buffer);
         self.receive(check)
     }
 
@@ -181,7 +187,7 @@ impl Mailbox {
             let header = self.wait(check)?;
             self.other_core = header.core;
             let start = self.buffer.len();
-            if start > MESSAGE_BYTES_MAX {
+            if start > self.message_bytes_max {
                 return Err(io::ErrorKind::InvalidData.into());
             }
             self.buffer.resize(start + usize::from(header.length), 0);

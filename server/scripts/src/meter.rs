@@ -23,7 +23,7 @@ pub(crate) fn processor_time(clock: ClockId) -> Duration {
 /// Measures one script, with its compilation. It must stay on the thread that has started it.
 #[derive(Debug)]
 pub struct Meter {
-    limit: Duration,
+    pub(crate) limit: Duration,
     started: Instant,
     /// The processor time of this thread at the start.
     thread_before: Duration,

@@ -9,13 +9,15 @@
 //! The last frame of an outcome has the processor time of the worker so far, in nanoseconds.
 
 use crate::confinement::confine;
-use crate::interpreter::{Machine, Request, SYNTAX_ERROR};
+use crate::interpreter::{IDLE_BYTES_MAX, Machine, Request, SYNTAX_ERROR};
 use crate::mailbox::{CHECK_INTERVAL, Check, Mailbox, Side};
 use crate::meter::{Meter, processor_time};
 use bytes::{BufMut, BytesMut};
 use quorate_store::frame::{frames, put_bytes, put_framed};
 use quorate_store::{Aborted, Args, OwnedArgs, Script, Token};
-use rustix::process::{Signal, set_parent_process_death_signal};
+use rustix::process::{
+    Pid, Resource, Rlimit, Signal, getrlimit, prlimit, set_parent_process_death_signal,
+};
 use rustix::time::ClockId;
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -30,7 +32,7 @@ use std::time::{Duration, Instant};
 /// To the worker: the SHA-1 and the source. It answers `DONE`, with one byte that is 1 for a
 /// read-only script, or `ABORTED`.
 const LOAD: u8 = 1;
-/// To the worker: the SHA-1, the number of keys, and the arguments.
+/// To the worker: the SHA-1, the number of keys with the working memory, and the arguments.
 const RUN: u8 = 2;
 /// From the worker: deferred commands, and the arguments of a further one, if any. To the worker:
 /// the reply to that one, or the error of a deferred one.
@@ -46,6 +48,12 @@ const ABORTED: u8 = 6;
 const USUAL_BYTES: usize = 1 << 10;
 /// Maximum length of the arguments of the deferred commands, with their framing.
 const DEFERRED_BYTES_MAX: usize = 8 << 10;
+/// The address space that a worker may add after its start: this much, and this multiple of the
+/// working memory. The interpreter has lower limits of its own, but not in all that it calls.
+const ADDRESS_BYTES: u64 = 96 << 20;
+const ADDRESS_MULTIPLE: u64 = 8;
+/// The working memory changes with each write, and these limits follow it in such steps.
+const LIMIT_STEP_BYTES: usize = 4 << 20;
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 const CRASHED: &str =
     "ERR the interpreter ended, probably for lack of memory or stack; nothing was executed";
@@ -60,9 +68,16 @@ struct Process {
     /// Its processor time, as far as meters have counted it.
     counted: Duration,
     checked_at: Instant,
+    /// Its address space after its start.
+    initial_bytes: u64,
 }
 
 impl Process {
+    fn stat(&self) -> io::Result<procfs::process::Stat> {
+        let process = procfs::process::Process::new(self.child.id() as i32);
+        process.and_then(|process| process.stat()).map_err(io::Error::other)
+    }
+
     /// The process has had `total` processor time so far.
     fn count(&mut self, total: Duration, meter: &mut Meter) {
         meter.worker += total.saturating_sub(self.counted);
@@ -71,8 +86,7 @@ impl Process {
 
     /// Counts the time that the kernel reports, in its coarse ticks.
     fn measure(&mut self, meter: &mut Meter) {
-        let process = procfs::process::Process::new(self.child.id() as i32);
-        if let Ok(stat) = process.and_then(|process| process.stat()) {
+        if let Ok(stat) = self.stat() {
             let ticks = Duration::from_secs(stat.utime + stat.stime);
             self.count(ticks / procfs::ticks_per_second() as u32, meter);
         }
@@ -116,6 +130,8 @@ pub struct Worker {
     scripts: HashMap<Vec<u8>, bool>,
     /// Whether it waits for the next script.
     is_usable: bool,
+    /// See [`Worker::set_working_bytes`].
+    working_bytes: usize,
 }
 
 impl Drop for Worker {
@@ -148,15 +164,39 @@ impl Worker {
             .spawn()?;
 
         let started = Instant::now();
-        let process = Process { child, counted: Duration::ZERO, checked_at: started };
-        let mut worker = Self { process, mailbox, scripts: HashMap::new(), is_usable: true };
+        let process =
+            Process { child, counted: Duration::ZERO, checked_at: started, initial_bytes: 0 };
+        let mut worker =
+            Self { process, mailbox, scripts: HashMap::new(), is_usable: true, working_bytes: 0 };
         worker.mailbox.receive(&mut || match worker.process.child.try_wait()? {
             Some(_) => Err(io::Error::other("it has ended at once: does the system deny seccomp?")),
             None if started.elapsed() >= START_TIMEOUT => Err(io::ErrorKind::TimedOut.into()),
             None => Ok(()),
         })?;
         worker.process.counted = worker.reported_time();
+        worker.process.initial_bytes = worker.process.stat()?.vsize;
         Ok(worker)
+    }
+
+    /// Sets the unit of memory for the next scripts: [`quorate_store::Workspace::working_bytes`].
+    ///
+    /// # Errors
+    /// If the kernel refuses the limit.
+    pub fn set_working_bytes(&mut self, bytes: usize) -> io::Result<()> {
+        // The last step also covers the deferred commands and the framing of a message.
+        let limit = (bytes / LIMIT_STEP_BYTES + 2) * LIMIT_STEP_BYTES;
+        if limit != self.mailbox.message_bytes_max {
+            // The worker cannot raise it: its filter denies that call.
+            let wanted =
+                self.process.initial_bytes + ADDRESS_BYTES + ADDRESS_MULTIPLE * limit as u64;
+            let own = getrlimit(Resource::As);
+            let current = Some(own.current.map_or(wanted, |own| own.min(wanted)));
+            let pid = Pid::from_child(&self.process.child);
+            prlimit(Some(pid), Resource::As, Rlimit { current, ..own })?;
+            self.mailbox.message_bytes_max = limit;
+        }
+        self.working_bytes = bytes;
+        Ok(())
     }
 
     /// Whether it waits for the next script. Otherwise it may still run one that has met a ceiling,
@@ -220,7 +260,8 @@ impl Worker {
         Ok(Ok(is_read_only))
     }
 
-    /// Runs a loaded script and appends its reply. `execute` appends the reply to a command.
+    /// Runs a loaded script and appends its reply. `execute` appends the reply to a command, and
+    /// returns the limit of `meter` from then on.
     ///
     /// # Errors
     /// If the script has met a ceiling, or `execute` has.
@@ -228,15 +269,17 @@ impl Worker {
         &mut self,
         script: &Script<'_>,
         meter: &mut Meter,
-        execute: impl FnMut(Args<'_>, &mut BytesMut) -> Result<(), Aborted>,
+        execute: impl FnMut(Args<'_>, &mut BytesMut) -> Result<Duration, Aborted>,
         reply: &mut BytesMut,
     ) -> Result<(), Aborted> {
-        let key_count = script.key_count.to_le_bytes();
-        let request = [script.sha, &key_count].into_iter().chain(script.arguments.iter());
+        let numbers = [script.key_count, self.working_bytes as u64].map(u64::to_le_bytes);
+        let request =
+            [script.sha, numbers.as_flattened()].into_iter().chain(script.arguments.iter());
         let mut tag = self.ask(RUN, request, meter)?;
 
         let mut commands = Commands {
             execute,
+            limit: meter.limit,
             args: OwnedArgs::with_capacity(USUAL_BYTES),
             reply: BytesMut::with_capacity(USUAL_BYTES),
         };
@@ -244,6 +287,7 @@ impl Worker {
             if commands.run_deferred(self.mailbox.first(), &mut || self.process.check(meter))? {
                 commands.run(self.mailbox.frames().skip(1))?;
             }
+            meter.limit = commands.limit;
             tag = self.ask(CALL, [&commands.reply[..]], meter)?;
         }
         if tag == ABORTED {
@@ -261,12 +305,14 @@ impl Worker {
 /// Executes the commands of one script in the replica.
 struct Commands<F> {
     execute: F,
+    /// The time limit after the last command.
+    limit: Duration,
     args: OwnedArgs,
     /// The reply to the last command.
     reply: BytesMut,
 }
 
-impl<F: FnMut(Args<'_>, &mut BytesMut) -> Result<(), Aborted>> Commands<F> {
+impl<F: FnMut(Args<'_>, &mut BytesMut) -> Result<Duration, Aborted>> Commands<F> {
     /// Without arguments, the reply is empty.
     fn run<'a>(&mut self, args: impl Iterator<Item = &'a [u8]>) -> Result<(), Aborted> {
         self.reply.clear();
@@ -275,7 +321,8 @@ impl<F: FnMut(Args<'_>, &mut BytesMut) -> Result<(), Aborted>> Commands<F> {
         if self.args.args().get(0).is_none() {
             return Ok(());
         }
-        (self.execute)(self.args.args(), &mut self.reply)
+        self.limit = (self.execute)(self.args.args(), &mut self.reply)?;
+        Ok(())
     }
 
     /// Returns `false` at the first error, which is then the reply. It would have ended the script
@@ -364,13 +411,16 @@ pub fn serve(redis_version: &str) -> io::Result<()> {
         let result = if tag == LOAD {
             machine.load(request.at(0), request.at(1)).map(|flag| reply.put_u8(flag.into()))
         } else {
-            let key_count = request.at(1).first_chunk().map_or(0, |it| u64::from_le_bytes(*it));
-            let keys = request.from(2).first(key_count as usize);
-            machine.run(request.at(0), [keys, request.from(2 + keys.len())], &mut reply)
+            let number = |index| u64::from_le_bytes(request.at(1).as_chunks().0[index]) as usize;
+            let keys = request.from(2).first(number(0));
+            machine.run(request.at(0), [keys, request.from(2 + keys.len())], number(1), &mut reply)
         };
 
         let (outcome, text) = match &result {
-            Ok(()) if machine.is_full() => (DONE_AND_FULL, &reply[..]),
+            // Both sides keep their buffers for the reply until the next script.
+            Ok(()) if machine.is_full() || reply.len() > IDLE_BYTES_MAX => {
+                (DONE_AND_FULL, &reply[..])
+            }
             Ok(()) => (DONE, &reply[..]),
             Err(text) => (ABORTED, text.as_bytes()),
         };

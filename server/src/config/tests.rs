@@ -17,7 +17,7 @@ fn minimal_file_gets_all_defaults_and_survives_a_round_trip() {
     let config = Config::parse(MINIMAL).unwrap();
     config.check().unwrap();
     assert_eq!(config.replica.durability, MediumKind::File);
-    assert_eq!(config.client.value_bytes_max, 8 << 20);
+    assert_eq!(config.value_bytes_max(), 16 << 20);
     let text = toml::to_string(&config).unwrap();
     assert_eq!(Config::parse(&text).unwrap(), config);
 }
@@ -141,7 +141,15 @@ fn documented_example_parses() {
     assert!(listen.is_some() && defaults.replica.listen_peer.is_some());
     let ClientConfig { users, tls_certificate, tls_key, tls_ca, .. } = defaults.client.clone();
     let files = ClientConfig { users, tls_certificate, tls_key, tls_ca, ..Default::default() };
-    assert_eq!(defaults.client, ClientConfig { listen, ..files });
+    assert_eq!(
+        defaults.client,
+        ClientConfig {
+            listen,
+            connections_max: Some(CONNECTIONS_MAX),
+            value_bytes_max: Some(16 << 20),
+            ..files
+        }
+    );
     let minimal = Config::parse(MINIMAL).unwrap().replica;
     let mut replica = defaults.replica.clone();
     let files = [

@@ -4,7 +4,7 @@ use crate::config::{
     Config, Followers, LimitConfig, MemberConfig, MetricsConfig, ReplicaConfig, TimerConfig,
     TransportKind,
 };
-use crate::node::memory::default_limit;
+use crate::node::memory::available_bytes;
 use anyhow::{Context, Result};
 use quorate_resp::files;
 use quorate_resp::hex;
@@ -161,10 +161,7 @@ impl Manifest {
             metrics: MetricsConfig { listen: Some(self.metrics_address(node)) },
             timers: self.timers.clone(),
             limits: LimitConfig {
-                memory_max: Some(default_limit(
-                    self.replicas.into(),
-                    crate::config::ClientConfig::default().connections_max,
-                )),
+                memory_bytes: Some(available_bytes(self.replicas.into())),
                 ..LimitConfig::default()
             },
             rdma: Default::default(),

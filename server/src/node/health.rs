@@ -43,8 +43,6 @@ pub struct Checked {
     pub users: Arc<Users>,
     /// The counters of the client port.
     pub statistics: Arc<Statistics>,
-    /// The secret of the cluster, if it has one.
-    pub secret: Vec<u8>,
 }
 
 /// The health of one server.
@@ -93,7 +91,7 @@ impl Health {
     /// Sends a digest of the users to the peers, and returns the leader if it has another. The most
     /// permissive replica decides what a client can do to the cluster.
     pub(crate) fn leader_with_other_users(&self, status: &Status) -> Option<NodeId> {
-        let digest = self.checked.users.digest(&self.checked.secret);
+        let digest = self.checked.users.digest();
         // Setting it wakes the replica, which may be quiescent.
         if status.app_tag != digest {
             self.replica.set_app_tag(digest);

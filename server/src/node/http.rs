@@ -9,15 +9,14 @@
 
 use crate::node::metrics::{self, Monitored};
 use anyhow::{Context, Result};
-use std::collections::VecDeque;
+use quorate::sockets::Strangers;
 use std::io;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
-use tokio::task::JoinHandle;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{sleep, timeout};
 
 /// Maximum number of connections whose request is not being answered. A further one displaces the
 /// oldest. With the next limit it stays below the descriptors that clients cannot take.
@@ -26,8 +25,8 @@ const SILENT_MAX: usize = 48;
 const ANSWERS_MAX: usize = 16;
 /// Maximum length of a request.
 const REQUEST_BYTES_MAX: usize = 16 << 10;
-/// Maximum duration of a connection.
-const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum duration of an answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The server, once it has started.
@@ -51,29 +50,26 @@ pub async fn listen(address: &str) -> Result<TcpListener> {
 /// Answers requests until the runtime ends.
 pub async fn serve(listener: TcpListener, server: Started) {
     let answers = Arc::new(Semaphore::new(ANSWERS_MAX));
-    let mut silent: VecDeque<JoinHandle<()>> = VecDeque::new();
-    loop {
-        let Ok((stream, _)) = listener.accept().await else {
-            sleep(ACCEPT_RETRY_DELAY).await;
-            continue;
-        };
-        silent.retain(|reader| !reader.is_finished());
-        if silent.len() == SILENT_MAX {
-            silent.pop_front().inspect(JoinHandle::abort);
+    let strangers = Strangers::default();
+    let accept = async {
+        loop {
+            let Ok((stream, _)) = listener.accept().await else {
+                sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
+            };
+            let request = receive(stream, Arc::clone(&server), Arc::clone(&answers));
+            strangers.greet(SILENT_MAX, request).await;
         }
-        silent.push_back(tokio::spawn(receive(stream, Arc::clone(&server), Arc::clone(&answers))));
-        // A request that came with its connection is read before a flood can displace it.
-        tokio::task::yield_now().await;
-    }
+    };
+    tokio::join!(accept, strangers.expire());
 }
 
 /// Reads a request, and passes it to a task that no other connection displaces.
 async fn receive(mut stream: TcpStream, server: Started, answers: Arc<Semaphore>) {
     let mut request = Vec::new();
-    let deadline = Instant::now() + CONNECTION_TIMEOUT;
     while !request.windows(4).any(|end| end == b"\r\n\r\n") {
-        let read = timeout_at(deadline, stream.read_buf(&mut request)).await;
-        if !matches!(read, Ok(Ok(1..))) || request.len() > REQUEST_BYTES_MAX {
+        let read = stream.read_buf(&mut request).await;
+        if !matches!(read, Ok(1..)) || request.len() > REQUEST_BYTES_MAX {
             return;
         }
     }
@@ -83,7 +79,7 @@ async fn receive(mut stream: TcpStream, server: Started, answers: Arc<Semaphore>
     let place = if is_short { None } else { answers.acquire_owned().await.ok() };
     tokio::spawn(async move {
         // The client may be gone.
-        let _ = timeout(CONNECTION_TIMEOUT, answer(stream, &request, server.get())).await;
+        let _ = timeout(ANSWER_TIMEOUT, answer(stream, &request, server.get())).await;
         drop(place);
     });
 }

@@ -1,15 +1,14 @@
 //! The key-value store as a replicated state machine.
 
-use quorate::{Bytes, BytesMut, CheckpointView, Context, NodeId, StateMachine};
+use quorate::{Bytes, BytesMut, CheckpointView, Context, NodeId, Slot, StateMachine};
 use quorate_resp::pubsub::{Broker, Publisher};
-use quorate_resp::{Memory, Shares};
+use quorate_resp::{Memory, Shares, Stopwatch};
 use quorate_store::{Address, Cost, DATABASES, FrozenView, Interpreter, Limits, Store, Token};
 use std::cell::Cell;
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::time::Instant;
 
 /// A [`Store`] as a [`StateMachine`].
 pub struct KvMachine {
@@ -21,8 +20,10 @@ pub struct KvMachine {
     broker: Option<Arc<Broker>>,
     /// Runs scripts while this replica leads.
     interpreter: Box<dyn Interpreter + Send>,
-    /// Is charged for large commands and reads.
-    shares: Arc<Shares>,
+    /// Charges large commands and reads.
+    stopwatch: Stopwatch,
+    /// The slot of the last command.
+    slot: Slot,
     last_work: Cell<Duration>,
 }
 
@@ -110,7 +111,8 @@ impl KvMachine {
             publisher: None,
             broker: None,
             interpreter: Box::new(()),
-            shares: Arc::default(),
+            stopwatch: Stopwatch::new(Arc::default()),
+            slot: Slot::ZERO,
             last_work: Cell::default(),
         }
     }
@@ -130,7 +132,7 @@ impl KvMachine {
     /// Charges large commands to the payers that the connections of this replica consult.
     #[must_use]
     pub fn with_shares(self, shares: Arc<Shares>) -> Self {
-        Self { shares, ..self }
+        Self { stopwatch: Stopwatch::new(shares), ..self }
     }
 
     /// The number of keys, kept up to date.
@@ -145,14 +147,21 @@ impl KvMachine {
         &self.store
     }
 
-    /// Takes note of a command or query that began at `started`. The clock decides only how long
-    /// its payer waits at this replica, and never what a command does.
+    /// Applies a command through `apply`, and charges it.
     #[inline]
-    fn charge(&self, cost: Cost, started: Instant) {
-        self.last_work.set(cost.work);
-        if let Some(payer) = cost.payer {
-            self.shares.charge(payer, started.elapsed() + cost.ahead);
+    fn execute(&mut self, slot: Slot, command: &[u8], apply: impl FnOnce(&mut Store) -> Cost) {
+        // Nothing else runs between the commands of a slot.
+        if std::mem::replace(&mut self.slot, slot) != slot {
+            self.stopwatch.restart();
         }
+        let cost = self.change(apply);
+        self.charge(command, cost);
+    }
+
+    #[inline]
+    fn charge(&self, command: &[u8], cost: Cost) {
+        self.last_work.set(cost.work);
+        self.stopwatch.lap(command, cost);
     }
 
     fn change<T>(&mut self, with: impl FnOnce(&mut Store) -> T) -> T {
@@ -176,19 +185,12 @@ impl CheckpointView for KvView {
 
 impl StateMachine for KvMachine {
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
-        let Context { time_ms, reply_bytes_max, .. } = *context;
-        let started = Instant::now();
-        let cost =
-            self.change(|store| store.apply_within(reply_bytes_max, time_ms, command, reply));
-        self.charge(cost, started);
+        self.execute(context.slot, command, |store| store.apply(context.time_ms, command, reply));
     }
 
     fn apply_shared(&mut self, context: &Context, command: Bytes, reply: &mut BytesMut) {
-        let Context { time_ms, reply_bytes_max, .. } = *context;
-        let started = Instant::now();
-        let cost =
-            self.change(|store| store.apply_shared(reply_bytes_max, time_ms, &command, reply));
-        self.charge(cost, started);
+        let Context { slot, time_ms, .. } = *context;
+        self.execute(slot, &command, |store| store.apply_shared(time_ms, &command, reply));
     }
 
     fn last_work(&self) -> Duration {
@@ -206,8 +208,7 @@ impl StateMachine for KvMachine {
         room: usize,
     ) -> Vec<Option<Bytes>> {
         // The store is the same afterwards, so there is nothing to publish.
-        let context = (context.reply_bytes_max, context.time_ms);
-        self.store.resolve(context, commands, room, &mut *self.interpreter)
+        self.store.resolve(context.time_ms, commands, room, &mut *self.interpreter)
     }
 
     fn prepare(&self, commands: &[&[u8]]) {
@@ -215,6 +216,8 @@ impl StateMachine for KvMachine {
     }
 
     fn prepare_queries(&self, queries: &[&[u8]]) {
+        // This precedes the queries of each read.
+        self.stopwatch.restart();
         self.prepare(queries);
     }
 
@@ -225,13 +228,11 @@ impl StateMachine for KvMachine {
         }
         // Its payer has come into debt while it waited in the queue.
         if let Some(payer) = Address::split(query).0.payer
-            && self.shares.waits_until(payer.id).is_some()
+            && self.stopwatch.shares().waits_until(payer.id).is_some()
         {
             return Token::Postponed(payer.turn).encode(reply);
         }
-        let started = Instant::now();
-        let cost = self.store.query_within(context.reply_bytes_max, context.time_ms, query, reply);
-        self.charge(cost, started);
+        self.charge(query, self.store.query(context.time_ms, query, reply));
     }
 
     fn next_deadline_ms(&self) -> Option<u64> {

@@ -1,5 +1,7 @@
-//! The default limit for the data of a store.
+//! The memory of a replica, and the default limit for its data.
 
+use crate::config::{CONNECTIONS_MAX, Config};
+use quorate_resp::BufferScale;
 use rustix::process::{Resource, getrlimit};
 use std::fs;
 use std::path::Path;
@@ -9,29 +11,40 @@ const ADDRESS_SPACE_BYTES: u64 = 768 << 20;
 /// Memory without any information about the machine.
 const UNKNOWN_BYTES: u64 = 2 << 30;
 
-/// The most that the queues and buffers of a replica of three hold together, with default limits.
-/// `docs/memory.md` has the sum.
-const BUFFER_BYTES: u64 = 2 << 30;
-/// The same for each connection.
+/// The most that the queues and buffers of a replica of three hold together, with default limits:
+/// a fixed part, and one that shrinks on a small machine. `docs/memory.md` has the sum.
+const FIXED_BYTES: u64 = 360 << 20;
+const SCALED_BYTES: usize = 1920 << 20;
+/// What each connection beyond the default number adds.
 const CONNECTION_BYTES: u64 = 64 << 10;
 
 /// The limit for the data, if a replica may use `bytes`: the formula of `docs/memory.md`, solved
 /// for `memory_max`. Where the buffers alone would not fit, it assumes that they are not all full.
-fn limit_within(bytes: u64, connections: usize) -> u64 {
-    let buffers = BUFFER_BYTES + CONNECTION_BYTES * connections as u64;
-    (bytes.saturating_sub(buffers) / 3).max(bytes / 8)
+fn limit_within(bytes: u64, connections: Option<usize>) -> u64 {
+    let scale = BufferScale::new(bytes);
+    let further = connections.unwrap_or(0).saturating_sub(scale.of(CONNECTIONS_MAX));
+    let buffers = FIXED_BYTES + scale.of(SCALED_BYTES) as u64 + CONNECTION_BYTES * further as u64;
+    // Three copies of the data up to its ceiling, which is a sixteenth above the limit.
+    (bytes.saturating_sub(buffers) / (3 * 17) * 16).max(bytes / 8)
 }
 
-/// The default limit for each of `replicas` on this machine, with so many connections at most.
+/// The limit for the data of a new cluster, in bytes; 0 for none.
 #[must_use]
-pub fn default_limit(replicas: u64, connections: usize) -> u64 {
+pub fn memory_max(config: &Config) -> u64 {
+    let bytes = config.limits.memory_bytes.unwrap_or_else(|| available_bytes(1));
+    config.limits.memory_max.unwrap_or(limit_within(bytes, config.client.connections_max))
+}
+
+/// The memory for each of `replicas` on this machine.
+#[must_use]
+pub fn available_bytes(replicas: u64) -> u64 {
     let address_space = getrlimit(Resource::As).current;
     let limits = [
         machine_bytes().map(|bytes| bytes / replicas),
         control_group_bytes().map(|bytes| bytes / replicas),
         address_space.map(|bytes| bytes.saturating_sub(ADDRESS_SPACE_BYTES)),
     ];
-    limit_within(limits.into_iter().flatten().min().unwrap_or(UNKNOWN_BYTES), connections)
+    limits.into_iter().flatten().min().unwrap_or(UNKNOWN_BYTES)
 }
 
 /// `MemTotal` of proc_meminfo(5).
@@ -63,15 +76,17 @@ mod tests {
 
     #[test]
     fn default_is_shared_by_the_replicas_of_a_machine() {
-        let one = default_limit(1, 0);
-        let three = default_limit(3, 0);
+        let one = available_bytes(1);
+        let three = available_bytes(3);
         assert!(one > 0 && three > 0 && three <= one, "{one} {three}");
-        assert!(machine_bytes().is_none_or(|bytes| one <= bytes / 3));
+        assert!(machine_bytes().is_none_or(|bytes| three <= bytes / 3));
     }
 
     #[test]
     fn default_solves_the_formula_and_leaves_room_on_a_small_machine() {
-        assert_eq!(limit_within(8 << 30, 0), 2 << 30);
-        assert_eq!(limit_within(1 << 30, 10_000), 128 << 20);
+        let mebibytes =
+            [1, 4, 8, 16, 64].map(|gibibytes| limit_within(gibibytes << 30, None) >> 20);
+        assert_eq!(mebibytes, [158, 971, 2_055, 4_424, 19_845]);
+        assert_eq!(limit_within(1 << 30, Some(10_000)), 128 << 20);
     }
 }

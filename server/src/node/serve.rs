@@ -1,16 +1,18 @@
 //! `quorate serve`: runs one replica with its Redis front end.
 
-use crate::config::{ClientConfig, Config, RdmaConfig, ReplicaConfig, TransportKind};
+use crate::config::{
+    CONNECTIONS_MAX, ClientConfig, Config, RdmaConfig, ReplicaConfig, TransportKind,
+};
 use crate::node::backend::ReplicaBackend;
 use crate::node::health::{Checked, Health};
 use crate::node::http;
 use crate::node::machine::KvMachine;
-use crate::node::memory::default_limit;
+use crate::node::memory;
 use crate::node::metrics::Monitored;
 use anyhow::{Context, Result, bail};
 use quorate::random;
 use quorate::sockets::descriptors_for_clients;
-use quorate::{Builder, BytesMut, NodeId, Replica};
+use quorate::{Builder, BytesMut, NodeId, Replica, Secret};
 use quorate_resp::pubsub::{self, Broker, Publisher};
 use quorate_resp::tls::{CertificateFiles, Certificates};
 use quorate_resp::users::Users;
@@ -32,7 +34,7 @@ const THREADS_MAX: usize = 4;
 /// client retries after a second. The kernel's own limit (`somaxconn`) is 4096 by default.
 const BACKLOG: u32 = 4096;
 /// Minimum length of the secret of a cluster.
-const SECRET_BYTES_MIN: usize = quorate::Secret::BYTES_MIN;
+const SECRET_BYTES_MIN: usize = Secret::BYTES_MIN;
 /// How long a replica that stops waits for a command that is still running.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -43,6 +45,9 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 pub fn serve(config: &Config, stop_with_stdin: bool) -> Result<()> {
     check_exposure(config)?;
     raise_descriptor_limit();
+    let mut config = config.clone();
+    config.limits.memory_bytes.get_or_insert_with(|| memory::available_bytes(1));
+
     let threads = match config.client.threads {
         0 => default_threads(),
         threads => threads,
@@ -53,7 +58,7 @@ pub fn serve(config: &Config, stop_with_stdin: bool) -> Result<()> {
         .enable_all()
         .build()
         .context("cannot start the threads of the front end")?;
-    let ran = runtime.block_on(run(config, stop_with_stdin));
+    let ran = runtime.block_on(run(&config, stop_with_stdin));
     // A thread may still read from standard input.
     runtime.shutdown_background();
     ran
@@ -88,18 +93,17 @@ async fn run(config: &Config, stop_with_stdin: bool) -> Result<()> {
     });
     let event_loop = EventLoop::new(tokio::runtime::Handle::current())?;
     let settings = Arc::new(front_end_settings(config, &event_loop)?);
-    let (publisher, dispatcher) = pubsub::new();
+    let (publisher, dispatcher) = pubsub::new(config.limits.scale());
     let broker = publisher.broker();
     tokio::spawn(dispatcher.run());
-    let statistics = Arc::<resp::Statistics>::default();
+    let statistics = Arc::new(resp::Statistics::new(config.limits.scale()));
     let streams = listen_over_rdma(&config.client)?;
     let (listener, replica, health) =
         start(config, &settings, publisher, event_loop, &statistics).await?;
     is_starting.store(false, Ordering::Release);
 
     let handle = replica.handle();
-    let memory_max =
-        config.limits.memory_max.unwrap_or_else(|| default_limit(1, config.client.connections_max));
+    let memory_max = memory::memory_max(config);
     let mut initialize = BytesMut::new();
     Command::Initialize { hash_key: [random(), random()], memory_max }.encode(&mut initialize);
     tokio::spawn(super::disk::watch(Arc::clone(&health)));
@@ -168,7 +172,6 @@ async fn start(
         certificates: client_certificates.map(|it| ("client.tls_certificate", it)).collect(),
         users: Arc::clone(&settings.users),
         statistics: Arc::clone(statistics),
-        secret: Vec::new(),
     };
     let replica = start_replica(config, machine, event_loop, &mut checked)?;
     let handle = replica.handle();
@@ -294,8 +297,7 @@ fn start_replica(
         .segment_bytes(config.replica.segment_bytes)
         .options(config.node_options());
     if let Some(file) = &config.replica.secret_file {
-        checked.secret = read_secret(file)?;
-        builder = builder.secret(checked.secret.clone());
+        builder = builder.secret(read_secret(file)?);
     }
     if config.replica.trusted_network {
         builder = builder.trusted_network();
@@ -401,8 +403,8 @@ fn certificates(files: Option<CertificateFiles>) -> Result<Option<Certificates>>
     files.map(Certificates::open).transpose().map_err(anyhow::Error::msg)
 }
 
-/// Reads the secret of the cluster, without the line end.
-fn read_secret(file: &Path) -> Result<Vec<u8>> {
+/// Reads the secret of the cluster. The replica proves the first line, and accepts each one.
+fn read_secret(file: &Path) -> Result<Secret> {
     let text = std::fs::read(file).with_context(|| {
         format!(
             "cannot read the secret of the cluster in {}: copy it from another replica, or \
@@ -410,11 +412,20 @@ fn read_secret(file: &Path) -> Result<Vec<u8>> {
             file.display()
         )
     })?;
-    let secret = text.trim_ascii_end();
-    if secret.len() < SECRET_BYTES_MIN {
-        bail!("the secret in {} is shorter than {SECRET_BYTES_MIN} bytes", file.display());
+    let lines = text.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii_end);
+    let lines: Vec<&[u8]> = lines.filter(|line| !line.is_empty()).collect();
+    // A comment would be accepted as a secret, and is easy to guess.
+    if lines.len() > 2 || lines.iter().any(|line| line.starts_with(b"#")) {
+        bail!("{} must have one secret, or two on a line each, and no comment", file.display());
     }
-    Ok(secret.to_vec())
+    let secret = lines.into_iter().map(Secret::new).reduce(Secret::or);
+    secret.filter(Secret::is_long_enough).with_context(|| {
+        format!(
+            "the secret in {} is shorter than {SECRET_BYTES_MIN} bytes: each line is one, as from \
+             `openssl rand -hex 32`",
+            file.display()
+        )
+    })
 }
 
 /// The configured number of connections, or as many as there are descriptors for clients.
@@ -434,8 +445,10 @@ fn front_end_settings(config: &Config, event_loop: &Arc<EventLoop>) -> Result<re
     let tls = certificates(client_certificate_files(config))?
         .map(|certificates| resp::Tls { certificates, is_required: config.client.tls_only });
     let idle_timeout = Duration::from_secs(config.client.idle_timeout_s);
+    let connections = config.client.connections_max;
+    let connections = connections.unwrap_or(config.limits.scale().of(CONNECTIONS_MAX));
     Ok(resp::Settings {
-        max_clients: connections_max(config.client.connections_max, descriptors_for_clients()),
+        max_clients: connections_max(connections, descriptors_for_clients()),
         max_batch_bytes: config.node_options().batch_bytes_max,
         idle_timeout: Some(idle_timeout).filter(|timeout| !timeout.is_zero()),
         users,

@@ -5,7 +5,7 @@ use crate::config::Config;
 use crate::local::cluster_directory::ClusterDirectory;
 use crate::local::manifest::{self, Manifest};
 use crate::node::machine::{KvMachine, KvView};
-use crate::node::memory::default_limit;
+use crate::node::memory;
 use crate::progress::{Counted, Progress, megabytes};
 use crate::shell::quoted;
 use anyhow::{Context, Result, bail};
@@ -135,10 +135,9 @@ fn read_rdb(
     configs: &[Config],
     args: &RestoreArgs,
 ) -> Result<Store> {
-    let limit_of = |config: &Config| match config.limits.memory_max {
-        Some(0) => u64::MAX,
-        Some(bytes) => bytes,
-        None => default_limit(1, config.client.connections_max),
+    let limit_of = |config: &Config| match memory::memory_max(config) {
+        0 => u64::MAX,
+        bytes => bytes,
     };
     let memory_max = configs.iter().map(limit_of).min().unwrap_or(u64::MAX);
     let input = BufReader::with_capacity(BUFFER_BYTES, input);

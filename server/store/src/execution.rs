@@ -30,18 +30,7 @@ impl Store {
     ///
     /// The caller must end a request after a command whose [`Cost::work`] is a second or more, as
     /// the replica does. A script that the leader has not run relies on that for its order.
-    pub fn apply(&mut self, now_ms: u64, command: &[u8], reply: &mut BytesMut) -> Cost {
-        self.apply_within(self.limits.max_reply_bytes, now_ms, command, reply)
-    }
-
-    /// As [`Store::apply`], with a lower limit for the reply.
-    pub fn apply_within(
-        &mut self,
-        max_reply_bytes: usize,
-        now_ms: u64,
-        encoded: &[u8],
-        reply: &mut BytesMut,
-    ) -> Cost {
+    pub fn apply(&mut self, now_ms: u64, encoded: &[u8], reply: &mut BytesMut) -> Cost {
         self.advance(now_ms);
         self.sequence += 1;
         self.lower_memory_ceiling();
@@ -66,7 +55,7 @@ impl Store {
             return Cost { work: ENDS_ENTRY, ..Cost::default() };
         }
 
-        let mut budget = self.budget(max_reply_bytes);
+        let mut budget = self.budget();
         self.select(address.database);
         if let Err(failure) = self.execute(&command, encoded.len(), &mut budget, reply) {
             failure.replace_reply(start, reply);
@@ -82,17 +71,11 @@ impl Store {
         Cost { ahead: ahead.map_or(Duration::ZERO, Duration::from_nanos), ..cost }
     }
 
-    /// As [`Store::apply_within`]. A value that fills seven eighths of `command` is not copied: the
+    /// As [`Store::apply`]. A value that fills seven eighths of `command` is not copied: the
     /// store keeps a reference.
-    pub fn apply_shared(
-        &mut self,
-        max_reply_bytes: usize,
-        now_ms: u64,
-        command: &Bytes,
-        reply: &mut BytesMut,
-    ) -> Cost {
+    pub fn apply_shared(&mut self, now_ms: u64, command: &Bytes, reply: &mut BytesMut) -> Cost {
         self.shared_command = Some(command.clone());
-        let cost = self.apply_within(max_reply_bytes, now_ms, command, reply);
+        let cost = self.apply(now_ms, command, reply);
         self.shared_command = None;
         cost
     }
@@ -111,20 +94,9 @@ impl Store {
     /// `now_ms` only affects the remaining time that `TTL` returns. Whether a key has expired
     /// depends on the replicated time.
     pub fn query(&self, now_ms: u64, query: &[u8], reply: &mut BytesMut) -> Cost {
-        self.query_within(self.limits.max_reply_bytes, now_ms, query, reply)
-    }
-
-    /// As [`Store::query`], with a lower limit for the reply.
-    pub fn query_within(
-        &self,
-        max_reply_bytes: usize,
-        now_ms: u64,
-        query: &[u8],
-        reply: &mut BytesMut,
-    ) -> Cost {
         let (address, query) = Address::split(query);
         let start = reply.len();
-        let mut budget = self.budget(max_reply_bytes);
+        let mut budget = self.budget();
         let place = (address.database, now_ms.max(self.time_ms));
         let command = Command::decode(query).map_err(Failure::from);
         if let Err(failure) = command.and_then(|it| self.read(place, &it, &mut budget, reply)) {
@@ -142,8 +114,8 @@ impl Store {
 
     /// The budget of one command.
     #[inline]
-    pub(crate) fn budget(&self, max_reply_bytes: usize) -> Budget {
-        Budget::new(max_reply_bytes.min(self.limits.max_reply_bytes), self.settings.time_limit_ms)
+    pub(crate) fn budget(&self) -> Budget {
+        Budget::new(self.working_bytes(), self.limits, self.settings.time_limit_ms)
     }
 
     /// Executes a command of `length` bytes at the store's time.
@@ -165,7 +137,7 @@ impl Store {
             }
             // The leader has checked the limits on the same state (rule S13).
             Command::Effects { digest, writes, reply: result, .. } => {
-                self.apply_effects(digest, writes, result, budget.reply_bytes, reply)
+                self.apply_effects(digest, writes, result, reply)
             }
             _ => {
                 if command.adds_data() {

@@ -245,7 +245,8 @@ fn lower_limit_leaves_a_read_empty_and_a_write_without_effect() {
     run(&mut store, &format!("set k {}", "x".repeat(100)));
     let mut apply_within = |max_bytes, command: &str| {
         let mut reply = BytesMut::new();
-        store.apply_within(max_bytes, 1, &command.encoded(), &mut reply);
+        store.limits.max_reply_bytes = max_bytes;
+        store.apply(1, &command.encoded(), &mut reply);
         show(&reply)
     };
 
@@ -519,7 +520,7 @@ fn value_shares_its_command_only_if_it_is_most_of_it() {
     for (key, is_shared) in [("k", true), (&long_key, false)] {
         let encoded = format!("set {key} {value}").encoded();
         let command = bytes::Bytes::copy_from_slice(&encoded);
-        store.apply_shared(100, 1, &command, &mut BytesMut::new());
+        store.apply_shared(1, &command, &mut BytesMut::new());
         assert_eq!(command.is_unique(), !is_shared);
 
         // A change in place leaves the command as it is, and releases it.

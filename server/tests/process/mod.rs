@@ -15,7 +15,8 @@ use quorate::{Configuration, NodeId, RoleName, Status};
 use quorate_server::admin;
 use quorate_server::admin::init::{self, Grace, InitReply};
 use quorate_server::config::{
-    Config, Followers, MemberConfig, MetricsConfig, ReplicaConfig, TransportKind,
+    ClientConfig, Config, Followers, LimitConfig, MemberConfig, MetricsConfig, ReplicaConfig,
+    TransportKind,
 };
 use rustix::process::{Pid, Signal, kill_process};
 use std::fmt::Write as _;
@@ -432,6 +433,11 @@ impl Cluster {
         self.replica(node).child.as_mut()?.exit_status()
     }
 
+    /// Replaces the file with the secret, which each replica reads at its next start.
+    pub fn write_secret(&self, lines: &[&str]) {
+        fs::write(self.root.path().join(SECRET), lines.join("\n")).expect("writable");
+    }
+
     pub fn address(&self, node: u16) -> String {
         self.ports.client(node)
     }
@@ -560,10 +566,11 @@ pub fn config(ports: &Ports, home: &Path, node: u16, durability: &str) -> Config
             protocol_max: None,
         },
         members: members.collect(),
-        client: Default::default(),
+        // The defaults would depend on the machine that runs the tests.
+        client: ClientConfig { value_bytes_max: Some(8 << 20), ..Default::default() },
         metrics: MetricsConfig { listen: None },
         timers: Default::default(),
-        limits: Default::default(),
+        limits: LimitConfig { memory_bytes: Some(12 << 30), ..Default::default() },
         rdma: Default::default(),
         checkpoints: Default::default(),
     }

@@ -96,7 +96,7 @@ impl Backend for Single {
         self.run((count, &commands), |store, command, out| {
             let now = store.time_ms() + 1;
             // As a leader without an interpreter does: a script that is not resolved is sent again.
-            let resolved = store.resolve((usize::MAX, now), &[command], 8 << 20, &mut ());
+            let resolved = store.resolve(now, &[command], 8 << 20, &mut ());
             let command = resolved.first().and_then(Option::as_deref).unwrap_or(command);
             self.publisher.observe(store, |store| store.apply(now, command, out));
         })
@@ -177,7 +177,7 @@ async fn run_connection(bytes: &[u8], piece_bytes: usize) -> Vec<u8> {
         ..Settings::default()
     };
 
-    let (publisher, dispatcher) = pubsub::new();
+    let (publisher, dispatcher) = pubsub::new(Default::default());
     tokio::spawn(dispatcher.run());
     let store = Arc::new(Mutex::new(Store::new(STORE_LIMITS)));
     let broker = publisher.broker();

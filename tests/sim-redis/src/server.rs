@@ -29,7 +29,7 @@ pub(crate) struct Parts {
 
 /// The state machine of a new process, and the other ends of it.
 pub(crate) fn machine() -> (Box<dyn StateMachine>, Parts) {
-    let (publisher, dispatcher) = pubsub::new();
+    let (publisher, dispatcher) = pubsub::new(Default::default());
     let broker = publisher.broker();
     let runner = Runner::new(&Settings::default(), Arc::clone(&broker), &[crate::SCRIPT_WORKER]);
     // Every script is large, so that log entries and turns end all the time, and commands are sent

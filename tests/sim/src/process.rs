@@ -250,6 +250,10 @@ pub(crate) fn options(
     options.consensus.clock_drift_ppm = shape.clock_drift_ppm();
 
     options.request_timeout = Duration::from_nanos(shape.request_timeout);
+    // Rule S17. It follows from a drawn value, so that no seed draws anything else than before.
+    if (shape.request_timeout / 1_000_000).is_multiple_of(2) {
+        options.execution_grace = 2 * options.request_timeout;
+    }
     options.command_bytes_max = shape.command_bytes_max;
     options.requests_max = REQUESTS_MAX;
     options.batch_bytes_max = shape.batch_bytes_max;

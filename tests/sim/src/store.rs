@@ -221,7 +221,7 @@ impl StateMachine for Machine {
         with_versions(|command| command.encode(&mut query));
         self.0.query(context.time_ms, &query, &mut versions);
         let start = reply.len();
-        let cost = self.0.apply_within(context.reply_bytes_max, context.time_ms, command, reply);
+        let cost = self.0.apply(context.time_ms, command, reply);
         self.1.set(cost.work);
 
         // Rule S13.
@@ -246,11 +246,11 @@ impl StateMachine for Machine {
         commands: &[&[u8]],
         room: usize,
     ) -> Vec<Option<Bytes>> {
-        self.0.resolve((context.reply_bytes_max, context.time_ms), commands, room, &mut Commands)
+        self.0.resolve(context.time_ms, commands, room, &mut Commands)
     }
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
-        self.0.query_within(context.reply_bytes_max, context.time_ms, query, reply);
+        self.0.query(context.time_ms, query, reply);
     }
 
     fn next_deadline_ms(&self) -> Option<u64> {

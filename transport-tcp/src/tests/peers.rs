@@ -90,7 +90,7 @@ fn reject_second_process(secret: Option<&str>, expected: &str) {
 #[test]
 fn peers_connect_only_if_both_prove_the_same_secret() {
     let connect = |a: Option<&str>, b: Option<&str>| {
-        let secret = |text: Option<&str>| text.map(Secret::new);
+        let secret = |text: Option<&str>| text?.split(' ').map(Secret::new).reduce(Secret::or);
         let options_a = TcpOptions { secret: secret(a), ..options(A, &[B], 7) };
         let mut a = Running::new(TcpTransport::bind(options_a).unwrap());
         let peers = vec![(A, a.transport.local_addr().to_string())];
@@ -104,6 +104,12 @@ fn peers_connect_only_if_both_prove_the_same_secret() {
         if is_up(&b, A) { "up".into() } else { b.transport.status(A).last_error }
     };
     assert_eq!(connect(Some("secret"), Some("secret")), "up");
+    // The neighbouring steps of a change of the secret connect, whichever end dials.
+    for pair in ["old", "old new", "new old", "new"].windows(2) {
+        assert_eq!(connect(Some(pair[0]), Some(pair[1])), "up");
+        assert_eq!(connect(Some(pair[1]), Some(pair[0])), "up");
+    }
+    assert_ne!(connect(Some("new"), Some("old new")), "up");
     let error = connect(Some("secret"), Some("another"));
     assert!(error.contains("replica 1: it has another secret"), "{error}");
     let error = connect(Some("secret"), None);

@@ -212,6 +212,13 @@ struct Running {
     client: Option<Client>,
 }
 
+impl Setup {
+    /// The clients of a benchmark are its own agents, so their secret may follow from the other.
+    fn client_secret(&self) -> Secret {
+        Secret::new([&self.secret[..], b"for clients"].concat())
+    }
+}
+
 impl Running {
     fn start(setup: Setup) -> Result<Self> {
         // The log of the previous cluster. A passive follower keeps only its fence proof there.
@@ -224,6 +231,7 @@ impl Running {
             .members(setup.members.iter().map(ToString::to_string))
             .clients(SocketAddr::new(own.ip(), own.port() + 1).to_string())
             .secret(setup.secret)
+            .client_secret(setup.client_secret())
             .medium(setup.durability.parse().map_err(|error| anyhow!("{error}"))?)
             .directory(if is_passive { "proof" } else { "log" })
             .adjust(move |options| {
@@ -270,7 +278,7 @@ impl Running {
 
     fn connect(&mut self, address: SocketAddr, uses_rdma: bool) -> Result<()> {
         let mut options = ClientOptions::new([address.to_string()]);
-        options.secret = Some(Secret::new(self.setup.secret));
+        options.secret = Some(self.setup.client_secret());
         options.network = if uses_rdma { ClientNetwork::Rdma } else { ClientNetwork::Tcp };
         options.traffic_class = self.setup.traffic_class;
         if self.setup.polls {

@@ -39,5 +39,10 @@ pub(crate) fn expiry(ms: u64) -> Expiry {
 
 /// The sessions of replica 1. Its own one is not open yet.
 pub(crate) fn sessions() -> Sessions {
-    Sessions::new(9, 1, Nanos::from_millis(1_000), watch::Sender::new(EpochState::None))
+    Sessions::new(
+        9,
+        1,
+        (Nanos::from_millis(1_000), usize::MAX),
+        watch::Sender::new(EpochState::None),
+    )
 }

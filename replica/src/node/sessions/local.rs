@@ -205,6 +205,11 @@ impl LocalSession {
         self.open && self.bytes < self.window.limit()
     }
 
+    /// What the commands in flight count for in the window.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Number of commands in flight.
     pub(crate) fn in_flight(&self) -> u64 {
         self.submissions.front().map_or(0, |oldest| self.next_sequence - oldest.first)
@@ -597,6 +602,12 @@ impl LocalSession {
         }
         // The checkpoint may cover the answer to a probe, too.
         self.probe(now);
+    }
+
+    /// This time counts neither for the timeouts of the commands nor as silence (rule S17).
+    pub(crate) fn pause(&mut self, time: Nanos, now: Nanos) {
+        self.submissions.iter_mut().for_each(|it| it.terms.pause(time));
+        self.silent_since = self.silent_since.map(|since| now.min(since + time));
     }
 
     /// Gives up the commands that have expired, and probes for those that seem lost.

@@ -37,6 +37,9 @@ use quorate_consensus::session::SessionTable;
 use quorate_consensus::{Ballot, Nanos, NodeId};
 use tokio::sync::watch;
 
+/// However small the window of the log is, this many bytes of commands may be in flight.
+const IN_FLIGHT_BYTES_MIN: usize = 4 << 20;
+
 /// The way of commands to the leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct Route {
@@ -52,6 +55,8 @@ pub(crate) struct Sessions {
     pub(super) epochs: Epochs,
     pub(super) proxy: SessionProxy,
     pub(super) callers: Callers,
+    /// The local session admits no command while it has this many bytes in flight.
+    bytes_max: usize,
     route: Route,
     /// For the groups that are forwarded.
     buffer: BytesMut,
@@ -62,7 +67,7 @@ impl Sessions {
     pub(super) fn new(
         id: u64,
         owner: u16,
-        request_timeout: Nanos,
+        (request_timeout, window_bytes_max): (Nanos, usize),
         epoch: watch::Sender<EpochState>,
     ) -> Self {
         Self {
@@ -70,6 +75,9 @@ impl Sessions {
             epochs: Epochs::new(id, request_timeout, epoch),
             proxy: SessionProxy::new(request_timeout),
             callers: Callers::default(),
+            // What two followers forward then fits the window of the leader's log. So that
+            // option also bounds the memory of the commands that wait there.
+            bytes_max: (window_bytes_max / 2).max(IN_FLIGHT_BYTES_MIN),
             route: Route::default(),
             buffer: BytesMut::new(),
         }
@@ -79,7 +87,9 @@ impl Sessions {
     #[inline]
     pub(super) fn has_room(&self, body: &Body) -> bool {
         match body {
-            Body::Proposal(Proposal { fence: None, .. }) => self.local.has_room(),
+            Body::Proposal(Proposal { fence: None, .. }) => {
+                self.local.has_room() && self.local.bytes() < self.bytes_max
+            }
             Body::Proposal(_) => self.epochs.session().is_none_or(LocalSession::has_room),
             _ => self.proxy.has_room(),
         }
@@ -153,6 +163,14 @@ impl Sessions {
         }
         while self.proxy.next_due().is_some_and(|(group, _)| send(group)) {
             self.proxy.on_sent();
+        }
+    }
+
+    /// This time does not count for the commands of this process (rule S17).
+    pub(super) fn pause(&mut self, time: Nanos, now: Nanos) {
+        self.local.pause(time, now);
+        if let Some(session) = self.epochs.session_mut() {
+            session.pause(time, now);
         }
     }
 

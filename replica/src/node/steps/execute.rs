@@ -11,7 +11,6 @@ use crate::node::parts::Running;
 use crate::node::reads::Read;
 use crate::node::sessions::Moment;
 use crate::node::storage::SnapshotState;
-use crate::options::COMMAND_BYTES_LIMIT;
 use crate::state::digests::Sample;
 use crate::state::replicated_state::is_supported;
 use crate::status::Problem;
@@ -19,10 +18,6 @@ use crate::status::stages::Stage;
 use quorate_consensus::buggify::Point;
 use quorate_consensus::{Slot, Value};
 use std::sync::atomic::Ordering;
-
-/// A resolved batch may be as long as this many of the longest commands. What several commands have
-/// stored, one replacement must be able to return (rule S14 lets every replica take it).
-const RESOLVED_COMMANDS: usize = 4;
 
 impl Running<'_> {
     /// The next work for the state machine. `None` while another task runs, or if there is none.
@@ -103,10 +98,7 @@ impl Running<'_> {
     /// Takes the batch that the leader holds back, once all earlier slots are applied (rule S13).
     fn next_resolution(&mut self, value: &mut Value) -> Option<Work> {
         *value = self.parts.batcher.begin_resolution(self.core.has_applied_all())?;
-        let slot = self.core.applied_slot().next();
-        let command_bytes = self.parts.env.shared.quota.command_bytes_max();
-        let bytes_max = (RESOLVED_COMMANDS * command_bytes).min(COMMAND_BYTES_LIMIT);
-        Some(Work::Resolve { slot, bytes_max })
+        Some(Work::Resolve(self.core.applied_slot().next()))
     }
 
     /// The barrier of a leader follows all slots that were chosen before its start. If it does not
@@ -177,10 +169,16 @@ impl Running<'_> {
                     storage.on_committed(self.core.applied_slot(), bytes);
                 }
             }
-            Work::Resolve { slot, .. } => {
-                self.parts
-                    .batcher
-                    .on_resolved(std::mem::replace(&mut machine.value, Value::noop()), slot);
+            Work::Resolve(slot) => {
+                let resolved = std::mem::replace(&mut machine.value, Value::noop());
+                let growth_max = self.parts.env.shared.quota.command_bytes_max();
+                // No simulated batch is long enough to span entries by itself.
+                let is_split = self.parts.env.buggify(Point::ShortBatch);
+                self.parts.batcher.on_resolved(
+                    resolved,
+                    slot,
+                    if is_split { 0 } else { growth_max },
+                );
             }
             Work::Read { .. } => {
                 self.parts.env.shared.is_querying.store(false, Ordering::Relaxed);
@@ -195,6 +193,9 @@ impl Running<'_> {
                         .replay_time
                         .end_slot(by_turns, || self.parts.env.precise_now());
                 }
+                let application = &mut self.parts.application;
+                application.part_applied_at =
+                    application.summary.has_parts.then_some(self.parts.env.now());
                 // A shared payload would keep its buffer alive until the next slot.
                 if machine.value.bytes.as_shared().is_some() {
                     machine.value = Value::noop();

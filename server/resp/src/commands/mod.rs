@@ -317,7 +317,7 @@ pub(crate) fn published<'a>(command: &Command<'a>) -> Option<(Kind, &'a [u8])> {
 pub fn subcommands(name: &str) -> &'static [(&'static str, i32)] {
     match name {
         "acl" => &[
-            ("cat", 2),
+            ("cat", -2),
             ("deluser", -3),
             ("getuser", 3),
             ("help", 2),

@@ -6,7 +6,6 @@
 use super::Connection;
 use super::calls::{Call, INPUT_BYTES_MAX, Outcome};
 use crate::backend::{Backend, SubmitError};
-use crate::memory::LIMIT_BYTES;
 use crate::pubsub::{Competitors, Waiter};
 use crate::sequel::Blocking;
 use bytes::{Bytes, BytesMut};
@@ -27,8 +26,6 @@ const COPIES: usize = 4;
 /// The memory of a waiter for each key, without its name.
 const KEY_BYTES: usize = 512;
 
-/// The most that one waiting command may take: about 100,000 keys.
-const BYTES_MAX: usize = LIMIT_BYTES / 4;
 const TOO_MANY_KEYS: &[u8] = b"ERR a blocking command needs too much memory: name fewer keys";
 
 impl Outcome {
@@ -67,7 +64,7 @@ where
 
         // The memory is taken before anything is registered.
         let bytes = COPIES * args.total_bytes() + KEY_BYTES * keys.len();
-        if bytes > BYTES_MAX {
+        if bytes > self.account.lasting_bytes_max() {
             return Ok(Outcome::of(Token::Ceiling(TOO_MANY_KEYS)));
         }
         self.account.wait_for(self.held_bytes() + bytes).await?;

@@ -6,6 +6,7 @@
 
 use super::Connection;
 use crate::backend::{Backend, SubmitError};
+use crate::shares::TRANSFER_BYTES_MIN;
 use bytes::{Bytes, BytesMut};
 use quorate::Commands;
 use quorate_store::frame::take_bytes;
@@ -143,7 +144,12 @@ where
                 Proposal::Large(commands) => commands,
                 Proposal::InTurn(commands) => in_turn(commands, shares.payer(id).turn).into(),
             };
-            backend.write(count, commands).await
+            // Only a long request reads the clock. The store charges the writes with long replies.
+            let bytes = commands.len();
+            let started = (bytes >= TRANSFER_BYTES_MIN).then(Instant::now);
+            let result = backend.write(count, commands).await;
+            started.inspect(|started| shares.charge_transfer(id, *started));
+            result
         });
         // One timer serves many writes: to start one for each would cost every batch a lock.
         let timer = self.watch_timer.get_or_insert_with(|| Box::pin(sleep(WATCH_INTERVAL)));

@@ -1,7 +1,6 @@
 //! The first bytes of a connection: TLS or a plaintext request.
 
 use crate::connection::close;
-use crate::logins::LOGIN_TIMEOUT;
 use crate::settings::{Settings, Tls};
 use crate::statistics::Statistics;
 use std::io;
@@ -36,11 +35,9 @@ pub(crate) async fn accept(
     settings: &Settings,
     statistics: &Statistics,
 ) -> io::Result<Accepted> {
-    let needs_login = settings.users.of_new_connection().is_none();
-    let idle_timeout = if needs_login { Some(LOGIN_TIMEOUT) } else { settings.idle_timeout };
     match &settings.tls {
         // Boxed, since every connection would otherwise keep the memory of a handshake.
-        Some(tls) => Box::pin(tls.accept(stream, idle_timeout, statistics)).await,
+        Some(tls) => Box::pin(tls.accept(stream, settings.idle_timeout, statistics)).await,
         None => Ok(Accepted::Plaintext(stream)),
     }
 }

@@ -79,6 +79,7 @@ pub async fn serve<B: Backend>(
             () = &mut shutdown => break,
             // Removes finished tasks from the set, before they could count as taking a place.
             Some(_) = connections.join_next() => continue,
+            () = statistics.strangers.expire() => continue,
             accepted = listener.accept() => accepted.map(|(it, peer)| (Incoming::Socket(it), peer)),
             accepted = next_stream(&mut streams) => {
                 accepted.map(|(it, peer)| (Incoming::Stream(it), peer))
@@ -92,7 +93,7 @@ pub async fn serve<B: Backend>(
         // Without credentials nobody can keep users out. Strangers are displaced only when places
         // are short, since a crowd of good clients also needs some time for its logins.
         let is_full = connections.len() >= settings.max_clients || is_reserved;
-        if is_full && !statistics.clients.displace_stranger() {
+        if is_full && !statistics.strangers.displace() {
             statistics.rejected.fetch_add(1, Ordering::Relaxed);
             match (stream, Arc::clone(&rejections).try_acquire_owned()) {
                 (Incoming::Socket(stream), Ok(permit))

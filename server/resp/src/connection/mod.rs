@@ -32,7 +32,7 @@ use tally::Tally;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::time::{Sleep, sleep, sleep_until, timeout};
+use tokio::time::{Sleep, sleep, timeout};
 
 /// Read buffer of an idle connection.
 const IDLE_BUFFER_BYTES: usize = 2 * 1024;
@@ -127,12 +127,9 @@ where
         while condition(&self.batch) {
             // A request takes more memory once it is parsed.
             self.account.wait_for_room().await?;
-            // A stranger whose input never runs out does not get to the wait for more.
-            if self.session.login_deadline().is_some_and(|deadline| deadline <= Instant::now()) {
-                return Err(io::ErrorKind::TimedOut.into());
-            }
             let started = Instant::now();
             let sequel = self.fill_batch();
+            self.session.check_login();
             let unparsed = self.input.len();
             let is_blocking = matches!(sequel, Sequel::Block(_));
             if self.batch.has_commands() && self.session.subscriber.is_none() {
@@ -409,20 +406,16 @@ where
         if connected > BUFFERED_CONNECTIONS_MAX { 0 } else { BUSY_BUFFER_BYTES }
     }
 
-    /// Sends the replies. Fails if the client accepts no byte within the write timeout, or if the
-    /// time for its login ends meanwhile.
+    /// Sends the replies. Fails if the client accepts no byte within the write timeout.
     async fn write_output(&mut self) -> io::Result<()> {
         let write_timeout = self.settings.write_timeout;
-        let login_deadline = self.session.login_deadline();
-        let limit =
-            || login_deadline.map_or(write_timeout, |at| write_timeout.min(at - Instant::now()));
         let is_large = self.output.len() > BUSY_BUFFER_BYTES;
         self.session.statistics.output_bytes.fetch_add(self.output.len() as u64, Ordering::Relaxed);
         self.account.hold(self.held_bytes());
         while !self.output.is_empty() {
             let written = tokio::select! {
                 biased;
-                written = timeout(limit(), self.stream.write(&self.output)) => written,
+                written = timeout(write_timeout, self.stream.write(&self.output)) => written,
                 error = self.session.is_disconnected() => return Err(error),
                 error = self.account.is_evicted() => return Err(error),
             };
@@ -436,7 +429,7 @@ where
         }
         self.account.set(self.held_bytes());
         // A TLS stream still has the last records.
-        timeout(limit(), self.stream.flush()).await?
+        timeout(write_timeout, self.stream.flush()).await?
     }
 
     /// Reads more input, or waits for messages. Returns `false` at the end of the stream and at
@@ -451,10 +444,8 @@ where
         self.input.reserve(expected.max(IDLE_BUFFER_BYTES));
         let free_bytes = self.input.capacity() - self.input.len();
 
-        let login_deadline = self.session.login_deadline();
         let idle = async {
             match self.settings.idle_timeout {
-                _ if let Some(deadline) = login_deadline => sleep_until(deadline.into()).await,
                 Some(limit) if self.session.subscriber.is_none() => sleep(limit).await,
                 _ => std::future::pending().await,
             }

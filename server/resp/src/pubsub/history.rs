@@ -18,7 +18,7 @@ use std::sync::atomic::AtomicUsize;
 
 /// Maximum size of all changes. A connection that resumes receives them at once, so this must be
 /// less than the maximum size of a mailbox.
-const HISTORY_BYTES_MAX: usize = 16 << 20;
+pub(super) const HISTORY_BYTES_MAX: usize = 16 << 20;
 /// What a change counts for besides its data.
 const CHANGE_OVERHEAD_BYTES: usize = 128;
 
@@ -37,6 +37,7 @@ struct Prefix {
 /// Changes in the order of the log.
 #[derive(Debug, Default)]
 pub(super) struct History {
+    bytes_max: usize,
     changes: VecDeque<Change>,
     bytes: usize,
     prefixes: BTreeMap<Bytes, Prefix>,
@@ -47,6 +48,10 @@ fn is_below(change: &Change, prefix: &[u8]) -> bool {
 }
 
 impl History {
+    pub(super) fn new(bytes_max: usize) -> Self {
+        Self { bytes_max, ..Self::default() }
+    }
+
     /// Begins to keep the changes below a prefix.
     pub(super) fn begin(&mut self, prefix: Bytes, revision: u64) {
         let new = Prefix { complete_after: revision, watchers: Vec::new() };
@@ -79,7 +84,7 @@ impl History {
 
         self.bytes += change.bytes() + CHANGE_OVERHEAD_BYTES;
         self.changes.push_back(change);
-        while self.bytes > HISTORY_BYTES_MAX
+        while self.bytes > self.bytes_max
             && let Some(oldest) = self.changes.pop_front()
         {
             self.bytes -= oldest.bytes() + CHANGE_OVERHEAD_BYTES;
@@ -135,7 +140,7 @@ mod tests {
 
     #[test]
     fn history_is_complete_or_reports_that_it_is_not() {
-        let mut history = History::default();
+        let mut history = History::new(HISTORY_BYTES_MAX);
         let bytes = AtomicUsize::new(0);
         history.begin("a/".into(), 10);
         history.begin("b/".into(), 10);

@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 /// Maximum size of one mailbox, as in Redis.
 const MAILBOX_BYTES_MAX: usize = 32 << 20;
 /// Maximum size of all mailboxes of this replica.
-const MAILBOXES_BYTES_MAX: usize = 256 << 20;
+pub(super) const MAILBOXES_BYTES_MAX: usize = 256 << 20;
 /// What a message counts for besides its data.
 const MESSAGE_OVERHEAD_BYTES: usize = 128;
 /// Messages up to this size are sent together.

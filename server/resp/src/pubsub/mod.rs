@@ -62,6 +62,10 @@ use tokio::sync::{mpsc, oneshot};
 
 /// Maximum size of the events that wait for the dispatcher.
 const QUEUE_BYTES_MAX: usize = 64 << 20;
+/// However little memory there is, a message of the default size for values passes that queue and
+/// the mailboxes.
+const QUEUE_BYTES_MIN: usize = 16 << 20;
+const MAILBOXES_BYTES_MIN: usize = 32 << 20;
 
 /// The subscriptions of all clients of this replica.
 #[derive(Debug, Default)]
@@ -195,13 +199,21 @@ pub struct Publisher {
 }
 
 /// Creates both ends of the queue, with a new [`Broker`].
-pub fn new() -> (Publisher, Dispatcher) {
+pub fn new(scale: crate::BufferScale) -> (Publisher, Dispatcher) {
+    // What a small replica lacks of each buffer counts as taken from the start.
+    let lacking = |full: usize, least| full - scale.of(full).max(least);
     let broker = Arc::<Broker>::default();
+    broker.queued_bytes.store(lacking(QUEUE_BYTES_MAX, QUEUE_BYTES_MIN), Ordering::Relaxed);
+    let mailbox_bytes = lacking(mailbox::MAILBOXES_BYTES_MAX, MAILBOXES_BYTES_MIN);
+    broker.mailbox_bytes.store(mailbox_bytes, Ordering::Relaxed);
+    broker.registry().name_bytes = lacking(registry::NAME_BYTES_MAX, 0);
+    let history = History::new(scale.of(history::HISTORY_BYTES_MAX));
+
     // Its length is limited by `QUEUE_BYTES_MAX`.
     let (sender, receiver) = mpsc::unbounded_channel();
     broker.queue.get_or_init(|| sender.downgrade());
     let publisher = Publisher { broker: Arc::clone(&broker), queue: sender };
-    (publisher, Dispatcher { broker, queue: receiver, history: History::default() })
+    (publisher, Dispatcher { broker, queue: receiver, history })
 }
 
 impl Publisher {

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Maximum size of the names of all subscriptions.
-const NAME_BYTES_MAX: usize = 64 << 20;
+pub(super) const NAME_BYTES_MAX: usize = 64 << 20;
 /// Maximum length of a name. A report ends at this length, or at that number of names.
 const REPORT_BYTES: usize = 256 << 10;
 const REPORT_NAMES: usize = 2_000;
@@ -45,7 +45,7 @@ pub(super) struct Registry {
     /// For each [`Kind`], the numbers of subscriptions that are in effect. The others are left out:
     /// a client that has seen a subscriber expects that its next message is delivered.
     counts: [BTreeMap<Bytes, usize>; 3],
-    name_bytes: usize,
+    pub(super) name_bytes: usize,
     /// How often all subscribers were disconnected.
     pub(super) gaps: u64,
     /// The number of subscribers so far.

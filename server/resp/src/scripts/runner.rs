@@ -93,15 +93,19 @@ impl Runner {
             return Ok(Err("NOPERM the leader does not have this user: compare the users".into()));
         };
         let mut caller = Caller { workspace, user: &user, is_read_only, broker: &self.broker };
-        worker.run(script, meter, |args, reply| caller.execute(args, reply), reply).map(Ok)
+        let execute = |args: Args<'_>, reply: &mut BytesMut| {
+            caller.execute(args, reply).map(|()| caller.workspace.time_left())
+        };
+        worker.run(script, meter, execute, reply).map(Ok)
     }
 
     /// Takes the worker, which is started if necessary.
-    fn take_worker(&mut self) -> Result<Worker, ErrorText> {
+    fn take_worker(&mut self, working_bytes: usize) -> Result<Worker, ErrorText> {
         if !self.allows_scripts {
             return Err("ERR scripts are turned off at the leader (client.scripts)".into());
         }
-        self.worker.take().map_or_else(|| Worker::start(self.worker_arguments), Ok).map_err(
+        let worker = self.worker.take().map_or_else(|| Worker::start(self.worker_arguments), Ok);
+        worker.and_then(|mut it| it.set_working_bytes(working_bytes).map(|()| it)).map_err(
             |error| {
                 tracing::warn!(%error, "cannot start the process for scripts");
                 format!("TRYAGAIN the leader cannot start the process for scripts: {error}").into()
@@ -122,7 +126,7 @@ impl Interpreter for Runner {
         reply: &mut BytesMut,
     ) -> Result<(), Aborted> {
         let mut meter = Meter::start(workspace.time_left());
-        let ran = match self.take_worker() {
+        let ran = match self.take_worker(workspace.working_bytes()) {
             Ok(mut worker) => {
                 let ran = self.run_in((&mut worker, &mut meter), script, workspace, reply);
                 self.worker = Some(worker).filter(Worker::is_usable);

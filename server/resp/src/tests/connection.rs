@@ -325,8 +325,8 @@ async fn long_reply_waits_while_slow_clients_occupy_the_memory() {
     c.send(format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n{value}").as_bytes()).await;
     c.expect("+OK\r\n").await;
 
-    let mut others = Account::new(Arc::clone(&statistics.memory), 2);
-    others.set(256 << 20);
+    let mut others = [2, 3].map(|id| Account::new(Arc::clone(&statistics.memory), id));
+    others.iter_mut().for_each(|other| other.set(128 << 20));
     c.send(b"GET k\r\n").await;
     while backend.0.reads.load(Ordering::SeqCst) == 0 {
         tokio::task::yield_now().await;

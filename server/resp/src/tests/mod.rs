@@ -64,7 +64,7 @@ struct Inner {
 
 impl Single {
     pub(super) fn new(now_ms: u64) -> Single {
-        let (publisher, dispatcher) = pubsub::new();
+        let (publisher, dispatcher) = pubsub::new(Default::default());
         tokio::spawn(dispatcher.run());
         Single(Arc::new(Inner {
             store: Mutex::new(Store::new(Limits::default())),
@@ -162,8 +162,7 @@ impl Backend for Single {
         self.0.writes.fetch_add(1, Ordering::SeqCst);
         self.run(count, &commands, |store, now, command, out| {
             let mut runner = self.0.runner.lock().expect("not poisoned");
-            let effects =
-                store.resolve((usize::MAX, now), &[command], 8 << 20, &mut *runner).pop().flatten();
+            let effects = store.resolve(now, &[command], 8 << 20, &mut *runner).pop().flatten();
             let command = effects.as_deref().unwrap_or(command);
             self.0.publisher.observe(store, |store| store.apply(now, command, out));
         })

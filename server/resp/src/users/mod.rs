@@ -305,10 +305,10 @@ impl Users {
     }
 
     /// A digest of all users, for the comparison of replicas. It lets its reader test guesses of a
-    /// password, so it is for peers only. `key` hides it from those who overhear them.
+    /// password, so it is for peers only.
     #[must_use]
-    pub fn digest(&self, key: &[u8]) -> u32 {
-        let mut digest = Sha256::new_with_prefix(key);
+    pub fn digest(&self) -> u32 {
+        let mut digest = Sha256::new();
         for user in self.read().values() {
             let mut user = User::clone(user);
             user.passwords.sort_unstable();
@@ -321,6 +321,7 @@ impl Users {
     pub(crate) fn run(&self, args: Args<'_>, exists: CommandExists, writer: &mut Writer<'_>) {
         let word = |index| String::from_utf8_lossy(args.at(index)).into_owned();
         let result = match word(1).to_ascii_lowercase().as_str() {
+            "cat" if args.len() > 2 => return write_category(&word(2), writer),
             "cat" => return write_list(category::NAMES.into_iter().map(String::from), writer),
             "getuser" => return self.show(&word(2), writer),
             "list" => return write_list(self.read().values().map(|user| user.line()), writer),
@@ -391,6 +392,16 @@ impl Users {
         });
         written.map_err(|error| format!("cannot write {}: {error}", file.display()))
     }
+}
+
+/// `ACL CAT name`: the commands of a category.
+fn write_category(name: &str, writer: &mut Writer<'_>) {
+    let Some(category) = category::named(&name.to_ascii_lowercase()) else {
+        return writer.error(&format!("ERR Unknown category '{}'", name.escape_debug()));
+    };
+    let members = crate::commands::table().iter().filter(|spec| spec.categories & category != 0);
+    let names: Vec<String> = members.map(|spec| spec.name.into()).collect();
+    write_list(names.into_iter(), writer);
 }
 
 fn write_list(items: impl ExactSizeIterator<Item = String>, writer: &mut Writer<'_>) {

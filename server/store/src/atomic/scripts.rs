@@ -7,7 +7,17 @@
 //! The interpreter limits the processor time of a script, which also bounds the time to apply its
 //! effects. The effects carry that time, so that every replica charges the same for them.
 //!
-//! The leader stops when the batch has had its work, or when effects find no room in the entry. The
+//! # Why a script that removes data gets more time
+//!
+//! Queues empty themselves in one script, with a few commands for each job, and no fixed limit is
+//! both above a million jobs and tolerable for an endless loop. But a cleanup ends with its data.
+//! So each command that takes the data to a new low extends the limit. So does a reply that is
+//! longer than all before it, since such a script begins by reading its backlog. A loop that only
+//! repeats itself earns neither.
+//!
+//! # Where a batch ends
+//!
+//! The leader stops when the batch has had its work, or when effects find no room in the batch. The
 //! later scripts stay as they are. The first of them ends the entry when it is applied, and its
 //! sender repeats it; the others are deferred (rule S7).
 //!
@@ -32,14 +42,28 @@ use bytes::{Bytes, BytesMut};
 use siphasher::sip::SipHasher13;
 use std::borrow::Cow;
 use std::hash::Hasher;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// Size of all known scripts beyond which some are forgotten. Clients react to `NOSCRIPT`.
-const SCRIPTS_BYTES_MAX: usize = 32 << 20;
+/// Within this range it is a part of `maxmemory`.
+const SCRIPTS_BYTES_RANGE: RangeInclusive<u64> = 4 << 20..=32 << 20;
+const SCRIPTS_PART: u64 = 64;
+/// What a command that removes data adds to the time limit: this work, and this multiple of its
+/// own. It pays for the other commands of its job, and for the script around them.
+const REMOVAL_CREDIT: u64 = 250_000;
+const REMOVAL_MULTIPLE: u64 = 10;
+/// What each byte of the longest reply to a command adds.
+const REPLY_BYTE_CREDIT: u64 = 200;
+/// With all its credit, a script may take this multiple of the time limit.
+const EXTENSION_MAX: u32 = 40;
+/// No further script runs in a batch that has grown by this much.
+const BATCH_GROWTH_BYTES: usize = 4 << 20;
 const OTHER_STATE: &str = "ERR the writes of the script were executed, but with other results \
                            than at the leader: the state of a replica differs, see its status";
 const TOO_LARGE: Failure = Failure::ceiling(
-    "ERR the writes and the reply of the script do not fit one log entry; nothing was executed",
+    "ERR the writes and the reply of the script need too much memory, and nothing was executed: \
+     split it, or raise maxmemory",
 );
 
 /// A call of a script.
@@ -99,12 +123,15 @@ impl Interpreter for () {
 #[derive(Debug)]
 pub struct Workspace<'a> {
     store: &'a mut Store,
-    /// The limit of the reply to one command.
-    reply_bytes: usize,
     /// The size of the state before the script.
     before: Size,
     /// Nanoseconds of processor time so far.
     work: u64,
+    /// The least memory that the data has had, the longest reply, and the time that they have
+    /// earned.
+    lowest_bytes: usize,
+    longest_bytes: usize,
+    credit: Duration,
     writes: PackedItems,
     /// Takes the replies to `writes`.
     hasher: SipHasher13,
@@ -121,8 +148,17 @@ impl Workspace<'_> {
     }
 
     /// The processor time that the script may take. The scripts of a transaction share it.
+    /// It grows while the script removes data.
     pub fn time_left(&self) -> Duration {
-        self.store.time_limit().saturating_sub(Duration::from_nanos(self.work))
+        let limit = self.store.time_limit();
+        let extended = (limit + self.credit).min(EXTENSION_MAX * limit);
+        extended.saturating_sub(Duration::from_nanos(self.work))
+    }
+
+    /// The most that the writes and the reply of the script may take together, in bytes. The
+    /// interpreter may hold a few times as much.
+    pub fn working_bytes(&self) -> usize {
+        self.bytes_max
     }
 
     /// Counts processor time that a script has taken, with its commands.
@@ -154,7 +190,14 @@ impl Workspace<'_> {
             return Ok(0);
         }
 
-        let work = self.store.run_effect(command, self.reply_bytes, reply)?;
+        let work = self.store.run_effect(command, reply)?;
+        if reply.len() - start > self.longest_bytes {
+            // A reply that repeats one value is longer than the data, and no backlog.
+            let length = (reply.len() - start).min(self.store.memory_bytes());
+            let more = length.saturating_sub(self.longest_bytes);
+            self.longest_bytes += more;
+            self.credit += Duration::from_nanos(REPLY_BYTE_CREDIT * more as u64);
+        }
         if command.is_write() {
             let address = Address { payer: None, database: self.store.selected };
             self.writes.push(|out| command.encode_addressed(address, out));
@@ -163,6 +206,10 @@ impl Workspace<'_> {
             self.checks_memory &= !matches!(command, Command::Call { operation, .. }
                 if operation.has(crate::category::WRITE));
             self.store.check_memory_ceiling(self.before)?;
+            if self.store.memory_bytes() < self.lowest_bytes {
+                self.lowest_bytes = self.store.memory_bytes();
+                self.credit += Duration::from_nanos(REMOVAL_CREDIT + REMOVAL_MULTIPLE * work);
+            }
         }
         if self.writes.bytes() > self.bytes_max { Err(TOO_LARGE) } else { Ok(work) }
     }
@@ -188,7 +235,7 @@ impl Workspace<'_> {
                 }
             }
             Command::Transaction { watches, commands, .. } => {
-                let mut budget = self.store.budget(self.reply_bytes);
+                let mut budget = self.store.budget();
                 if !self.store.begin_transaction(watches, commands, &mut budget, reply)? {
                     return Ok(());
                 }
@@ -234,7 +281,7 @@ impl Store {
     /// unchanged afterwards, and records no events.
     pub fn resolve(
         &mut self,
-        (max_reply_bytes, now_ms): (usize, u64),
+        now_ms: u64,
         commands: &[&[u8]],
         room: usize,
         interpreter: &mut dyn Interpreter,
@@ -246,7 +293,6 @@ impl Store {
         self.advance(now_ms);
         interpreter.begin_batch();
 
-        let max_reply_bytes = max_reply_bytes.min(self.limits.max_reply_bytes);
         let mut room_left = room;
         let mut work = Duration::ZERO;
         let mut replacements = Vec::with_capacity(end);
@@ -259,7 +305,7 @@ impl Store {
             let Some(script) = is_due.then(|| Command::decode(rest).ok()).flatten() else {
                 let reply = &mut BytesMut::new();
                 self.journal.copied_bytes = 0;
-                work += self.apply_within(max_reply_bytes, now_ms, command, reply).work;
+                work += self.apply(now_ms, command, reply).work;
                 // Under the savepoint a change in place copies its string. Only the leader has that
                 // cost, so it is in no count, but it must end this batch all the same.
                 // A byte counts as a nanosecond, as in the budget of a transaction.
@@ -268,8 +314,7 @@ impl Store {
                 continue;
             };
 
-            let limits = (max_reply_bytes, room + command.len());
-            let resolved = self.run_ahead((address, &script), limits, interpreter);
+            let resolved = self.run_ahead((address, &script), room + command.len(), interpreter);
             // If it only exceeds the room that its neighbours have left, it is first in a later
             // entry.
             let Some(left) = (room_left + command.len()).checked_sub(resolved.effects.len()) else {
@@ -279,7 +324,8 @@ impl Store {
             replacements.push(Some(resolved.effects));
             // A savepoint for each script would let the batch go on, but would cost every script
             // its own copies. Ceilings are rare, and the later scripts only move to the next entry.
-            if resolved.is_undone {
+            // So they do behind long effects, or a batch would hold the working memory many times.
+            if resolved.is_undone || room - room_left.min(room) >= BATCH_GROWTH_BYTES {
                 break;
             }
             work += Duration::from_nanos(resolved.work);
@@ -298,16 +344,19 @@ impl Store {
     fn run_ahead(
         &mut self,
         (address, command): (Address, &Command<'_>),
-        (reply_bytes, bytes_max): (usize, usize),
+        bytes_max: usize,
         interpreter: &mut dyn Interpreter,
     ) -> Resolved {
         self.sequence += 1;
         self.lower_memory_ceiling();
         self.select(address.database);
         let before = self.size();
+        let bytes_max = bytes_max.min(self.working_bytes());
         let mut workspace = Workspace {
+            lowest_bytes: self.memory_bytes(),
+            longest_bytes: 0,
+            credit: Duration::ZERO,
             store: self,
-            reply_bytes,
             before,
             work: 0,
             writes: PackedItems::default(),
@@ -347,7 +396,6 @@ impl Store {
         digest: u64,
         writes: Items<'_>,
         mut result: &[u8],
-        reply_bytes: usize,
         reply: &mut BytesMut,
     ) -> Outcome {
         let result = take_reply(&mut result).ok_or(Malformed)?;
@@ -359,7 +407,7 @@ impl Store {
             let Ok(write) = Command::decode_inner(write) else { continue };
             self.select(address.database);
             // At the leader it has met no ceiling. If it does here, the digest differs.
-            work += self.run_effect(&write, reply_bytes, reply).unwrap_or(0);
+            work += self.run_effect(&write, reply).unwrap_or(0);
             hasher.write(&reply[start..]);
             reply.truncate(start);
 
@@ -384,14 +432,9 @@ impl Store {
     ///
     /// # Errors
     /// If it meets a ceiling.
-    fn run_effect(
-        &mut self,
-        command: &Command<'_>,
-        reply_bytes: usize,
-        reply: &mut BytesMut,
-    ) -> Outcome<u64> {
+    fn run_effect(&mut self, command: &Command<'_>, reply: &mut BytesMut) -> Outcome<u64> {
         let start = reply.len();
-        let mut budget = self.budget(reply_bytes);
+        let mut budget = self.budget();
         let ran = if command.is_write() {
             budget.room = self.room();
             self.write(command, &mut budget, reply)
@@ -411,9 +454,12 @@ impl Store {
         if self.scripts.find(sha).is_some() {
             return;
         }
+        let (least, most) = SCRIPTS_BYTES_RANGE.into_inner();
+        let memory_max = self.memory_max().filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
+        let bytes_max = (memory_max / SCRIPTS_PART).clamp(least, most) as usize;
         let is_crowded = |store: &Self| {
             let bytes = store.scripts.bytes() + source.len();
-            bytes > SCRIPTS_BYTES_MAX || store.do_scripts_crowd_disks(bytes)
+            bytes > bytes_max || store.do_scripts_crowd_disks(bytes)
         };
         while self.scripts.len() > 0 && is_crowded(self) {
             // No place in the order of hashes is always the next to go.

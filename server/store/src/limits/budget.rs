@@ -23,8 +23,8 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// The ceiling for the work of one command or transaction, and for the processor time of one
-/// script, until `CONFIG SET command-time-limit` changes it. It is below the default timeout of a
-/// request, so that the caller of a command which completes also gets its reply.
+/// script, until `CONFIG SET command-time-limit` changes it. A script that removes data gets more
+/// (`atomic/scripts.rs`).
 pub(crate) const TIME_LIMIT_DEFAULT_MS: u64 = 3_000;
 /// The values that the time limit accepts, in milliseconds: up to an hour.
 pub const TIME_LIMIT_RANGE_MS: RangeInclusive<u64> = 10..=3_600_000;
@@ -54,21 +54,25 @@ const STEP_WORK: u64 = 4;
 /// The part of a command's work that does not count towards its log entry. The length of an entry
 /// bounds the number of its commands, and a pipeline of short ones should not be cut.
 const SHORT_WORK: u64 = 10_000;
-/// A command with less work is charged to nobody. Usual commands and the scripts of job queues
-/// stay below it, so that one user may take all of an otherwise idle cluster with them.
+/// A command with less work ends no turn, and is charged only while users compete. Usual commands
+/// and the scripts of job queues stay below it, so that one user may take all of an otherwise idle
+/// cluster with them.
 pub(crate) const LARGE_WORK: u64 = 500_000;
 
-/// What a command may build besides its reply, in multiples of the longest reply.
-const SCRATCH_REPLIES: usize = 4;
+/// What a command may build besides its reply, in multiples of its working memory (`room.rs`).
+const SCRATCH_MULTIPLE: usize = 4;
+/// A reply may be this long however full the store is: the longest value must be readable.
+const REPLY_BYTES_MIN: usize = 32 << 20;
 
 pub(crate) const TOO_MUCH_WORK: Failure = Failure::ceiling(
     "ERR the command takes longer than command-time-limit, and nothing was executed: split it, or \
      raise the limit with CONFIG SET",
 );
 pub(crate) const REPLY_TOO_LONG: Failure =
-    Failure::ceiling("ERR the reply exceeds the limit of the server");
+    Failure::ceiling("ERR the reply exceeds the limit of the server: split it, or raise maxmemory");
 pub(crate) const TOO_MUCH_SCRATCH: Failure = Failure::ceiling(
-    "ERR the command needs too much temporary memory, and nothing was executed: split it",
+    "ERR the command needs too much temporary memory, and nothing was executed: split it, or \
+     raise maxmemory",
 );
 
 /// Limits of values and replies. They must be **equal on all replicas**, or the replicas diverge.
@@ -76,14 +80,14 @@ pub(crate) const TOO_MUCH_SCRATCH: Failure = Failure::ceiling(
 pub struct Limits {
     /// Longest value that `APPEND`, `SETRANGE` and the writes of bits may build, in bytes.
     pub max_value_bytes: usize,
-    /// Longest reply of one command, in bytes. `KEYS`, `MGET` and transactions beyond it return an
-    /// error.
+    /// Longest reply of one command, in bytes, if there is room for it. `KEYS`, `MGET` and
+    /// transactions beyond it return an error.
     pub max_reply_bytes: usize,
 }
 
 impl Default for Limits {
     fn default() -> Self {
-        Limits { max_value_bytes: 8 << 20, max_reply_bytes: 64 << 20 }
+        Limits { max_value_bytes: 8 << 20, max_reply_bytes: 1 << 30 }
     }
 }
 
@@ -92,22 +96,28 @@ impl Default for Limits {
 pub struct Cost {
     /// What counts towards the budget of its log entry, or of its batch of reads (rule S7).
     pub work: Duration,
-    /// Who is charged for a large command, with the turn that its next commands need. `None` for
-    /// any other.
+    /// Who is charged for it, with the turn that its next commands need. `None` for a short one.
     pub payer: Option<Payer>,
+    /// Whether it is charged even if nobody else is waiting.
+    pub is_large: bool,
     /// The processor time that the leader has spent on a script before it entered the log.
     pub ahead: Duration,
 }
 
 impl Cost {
-    /// The cost of `work`, which is charged to `payer` if it is large.
+    /// The cost of `work`, which is charged to `payer` unless it is short.
     #[inline]
     pub(crate) fn of(work: u64, payer: Option<Payer>) -> Self {
         if work <= SHORT_WORK {
             return Self::default();
         }
-        let payer = payer.filter(|_| work >= LARGE_WORK);
-        Self { work: Duration::from_nanos(work - SHORT_WORK), payer, ahead: Duration::ZERO }
+        let is_large = work >= LARGE_WORK;
+        Self {
+            work: Duration::from_nanos(work - SHORT_WORK),
+            payer,
+            is_large,
+            ahead: Duration::ZERO,
+        }
     }
 }
 
@@ -127,9 +137,10 @@ pub(crate) struct Budget {
 
 impl Budget {
     #[inline]
-    pub(crate) fn new(reply_bytes: usize, time_limit_ms: u64) -> Self {
+    pub(crate) fn new(working_bytes: usize, limits: Limits, time_limit_ms: u64) -> Self {
         let ceiling = time_limit_ms * WORK_PER_MS;
-        let scratch_bytes = reply_bytes.saturating_mul(SCRATCH_REPLIES);
+        let reply_bytes = working_bytes.max(REPLY_BYTES_MIN).min(limits.max_reply_bytes);
+        let scratch_bytes = working_bytes.saturating_mul(SCRATCH_MULTIPLE);
         Self { reply_bytes, work: ceiling, ceiling, room: Room::UNLIMITED, scratch_bytes }
     }
 

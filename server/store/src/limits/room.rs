@@ -15,6 +15,13 @@
 //!
 //! Builds with debug assertions, and so all tests, fuzzers and simulations, check each write for
 //! growth that neither way has seen.
+//!
+//! # Working memory
+//!
+//! A command also needs memory while it runs: for its reply, for temporary copies, and a script for
+//! its interpreter and its effects. That comes out of the room which the data does not use. So a
+//! queue may take a million jobs in one reply where there is memory for it, a full store stays
+//! within its formula (`docs/memory.md`), and `maxmemory` is the only setting for both.
 
 use super::budget::Budget;
 use super::disks::{DISK_LIMIT_MARGIN, DISK_LOW};
@@ -43,6 +50,12 @@ const ARGUMENT_BYTES: u64 = 384;
 /// Most bytes that a write adds whatever its arguments: the longest result of `INCRBYFLOAT`, or the
 /// trees of collections that were packed.
 const WRITE_BYTES: u64 = 16 << 10;
+
+/// The working memory of a command is this much, and this part of the room. A script holds about
+/// ten copies of it on the way from the interpreter to its client. The formula reserves three
+/// bytes for each one of the room, which covers them.
+const WORKING_BYTES_MIN: u64 = 16 << 20;
+const WORKING_PART: u64 = 5;
 
 /// By how much the data may grow.
 #[derive(Clone, Copy, Debug)]
@@ -128,6 +141,13 @@ impl Store {
             Some(on_disk) if on_disk < bytes => Room { bytes: on_disk, is_of_disks: true },
             _ => Room { bytes, is_of_disks: false },
         }
+    }
+
+    /// The unit of what the next command may hold, in bytes.
+    #[inline]
+    pub(crate) fn working_bytes(&self) -> usize {
+        let bytes = WORKING_BYTES_MIN + self.room().bytes / WORKING_PART;
+        bytes.min(self.limits.max_reply_bytes as u64) as usize
     }
 
     pub(crate) fn size(&self) -> Size {

@@ -89,6 +89,7 @@ fn memory_of_a_collection_does_not_depend_on_its_history() {
 #[test]
 fn transaction_cannot_return_a_copied_string_without_limit() {
     let mut store = Store::default();
+    run(&mut store, &Command::Configure(Setting::MemoryMax(64 << 20)));
     run(&mut store, &format!("set large {}", "v".repeat(1 << 20)));
     let mut commands = vec!["getex copy persist"; 100];
     commands[0] = "copy large copy";
@@ -180,7 +181,7 @@ fn equal_states_have_equal_images_whatever_was_restored_or_undone() {
             let commands = commands_of(ahead);
             let batch: Vec<&[u8]> =
                 commands.iter().map(Vec::as_slice).chain([&script[..]]).collect();
-            leader.resolve((1_000, now_ms), &batch, 1_000, &mut Increment);
+            leader.resolve(now_ms, &batch, 1_000, &mut Increment);
         }
         restarted = Store::restore(Limits::default(), &image(&restarted.freeze())).expect("own");
 

@@ -42,7 +42,7 @@ fn a_large_command_completes_and_ends_the_turn_of_its_payer_only() {
 
 #[test]
 fn a_command_that_fails_is_charged_for_what_it_has_done() {
-    let mut store = Store::default();
+    let mut store = Store::new(Limits { max_reply_bytes: 64 << 20, ..Limits::default() });
     (0..9).for_each(|_| drop(run(&mut store, &format!("rpush l {}", "x".repeat(8_000_000)))));
     let (reply, cost) = cost(&mut store, Payer { id: 1, turn: 0 }, "lpop l 9");
     assert_eq!(reply, format!("-{REPLY_TOO_LONG}"));
@@ -140,7 +140,7 @@ fn the_limit_of_memory_does_not_take_effect_between_the_writes_of_a_transaction(
 
 #[test]
 fn no_write_takes_the_data_above_the_ceiling_of_memory() {
-    let mut store = with_list(10_000);
+    let mut store = with_list(4_000);
     run(&mut store, &format!("set long {}", "v".repeat(10_000)));
     run(&mut store, &format!("set x {}", "v".repeat(10_000)));
     run(&mut store, &Command::Configure(Setting::MemoryMax(2 << 20)));
@@ -204,6 +204,21 @@ fn the_ceiling_follows_the_data_down_to_a_limit_that_was_lowered() {
 #[test]
 fn replies_of_integers_count_towards_the_limit_of_a_transaction_of_reads() {
     let mut reply = BytesMut::new();
-    with_list(10_000).query_within(100_000, 1, &exec(&[], &["lpos l x count 0"; 50]), &mut reply);
+    let mut store = with_list(10_000);
+    store.limits.max_reply_bytes = 100_000;
+    store.query(1, &exec(&[], &["lpos l x count 0"; 50]), &mut reply);
     assert!((50_000..110_000).contains(&reply.len()), "{} bytes", reply.len());
+}
+
+#[test]
+fn a_reply_may_take_the_room_that_the_data_leaves() {
+    let mut store = Store::default();
+    run(&mut store, "setrange k 8000000 x");
+    let [small, large] = [16, 512].map(|mebibytes: u64| {
+        run(&mut store, &Command::Configure(Setting::MemoryMax(mebibytes << 20)));
+        let mut reply = BytesMut::new();
+        store.query(1, &"mget k k k k k k k k k k".encoded(), &mut reply);
+        reply.len()
+    });
+    assert!(small < 1_000 && large > 80_000_000, "{small} and {large} bytes");
 }

@@ -38,7 +38,7 @@ pub(super) fn script(time_ms: u64) -> BytesMut {
 fn resolve(store: &mut Store, batch: &[BytesMut], room: usize) -> Vec<Option<Bytes>> {
     let before = image(&store.freeze());
     let batch: Vec<&[u8]> = batch.iter().map(|command| &command[..]).collect();
-    let replaced = store.resolve((1_000, 1), &batch, room, &mut Increment);
+    let replaced = store.resolve(1, &batch, room, &mut Increment);
     assert_eq!(image(&store.freeze()), before);
     replaced
 }
@@ -132,4 +132,39 @@ fn the_copies_that_a_run_ahead_needs_end_its_batch() {
     }
     batch.push(script(0));
     assert!(resolve(&mut store, &batch, 1_000).iter().all(Option::is_none));
+}
+
+#[test]
+fn only_commands_that_take_the_data_to_a_new_low_extend_the_time_of_a_script() {
+    /// Replies with the time that it has gained by these commands, in milliseconds.
+    struct Gain(Vec<String>);
+
+    impl Interpreter for Gain {
+        fn run(
+            &mut self,
+            _: &Script<'_>,
+            workspace: &mut Workspace<'_>,
+            reply: &mut BytesMut,
+        ) -> Result<(), Aborted> {
+            let before = workspace.time_left();
+            for command in self.0.iter().map(|command| command.as_str().encoded()) {
+                workspace
+                    .execute(&Command::decode(&command).expect("valid"), &mut BytesMut::new())?;
+            }
+            Token::Int((workspace.time_left() - before).as_millis() as i64).encode(reply);
+            Ok(())
+        }
+    }
+
+    let gain = |commands: fn(u32) -> [String; 2]| {
+        let mut store = Store::default();
+        (0..100).for_each(|key| drop(run(&mut store, &format!("set {key} v"))));
+        let mut interpreter = Gain((0..100).flat_map(commands).collect());
+        let effects = store.resolve(1, &[&script(0)], 100_000, &mut interpreter).remove(0);
+        run(&mut store, &BytesMut::from(effects.expect("resolved")))
+            .parse::<u32>()
+            .expect("a number")
+    };
+    assert!(gain(|key| [format!("get {key}"), format!("del {key}")]) >= 25);
+    assert_eq!(gain(|_| ["set new v".into(), "del new".into()]), 0);
 }

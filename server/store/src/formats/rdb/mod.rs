@@ -172,7 +172,8 @@ pub fn import(
     hash_key: [u64; 2],
 ) -> Result<Imported, Error> {
     let input = Checked { inner: input, digest: Digest::new(CRC) };
-    let bytes_max = limits.max_reply_bytes;
+    // A longer string could be read only while the store has much room.
+    let bytes_max = limits.max_reply_bytes.min(64 << 20);
     let mut decoder = Decoder { input, version: 0, work: u64::MAX, room: memory_max, bytes_max };
     decoder.version =
         version(&decoder.array::<HEADER_BYTES>()?).ok_or(Error::Damaged("no header"))?;

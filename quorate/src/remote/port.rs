@@ -1,0 +1,78 @@
+//! The settings of a [`Builder`] for its port for clients.
+
+use super::{Guard, Listener, Router};
+use crate::builder::resolve;
+use crate::{Builder, Secret, StartError};
+use std::net::SocketAddr;
+
+impl Builder {
+    /// Sets the secret that [`crate::Client`]s must prove, with at least 16 random bytes. It must
+    /// not be that of the replicas, or each application could act as one. To change it, restart the
+    /// replicas with `new.or(old)`, move the clients, and restart them with `new`.
+    #[must_use]
+    pub fn client_secret(mut self, secret: impl Into<Secret>) -> Self {
+        self.guard.secret = Some(secret.into());
+        self
+    }
+
+    /// Adds an address at which clients reach this replica through a translation, such as a
+    /// published port of a container. Without TLS, a client's proof of its secret is valid only for
+    /// the address that it has connected to, and the replica must recognize that as its own.
+    /// An address that several replicas share, as behind a load balancer, is valid at all of them.
+    #[must_use]
+    pub fn client_alias(mut self, address: SocketAddr) -> Self {
+        self.guard.aliases.push(address);
+        self
+    }
+
+    /// What the port at `address` requires of its clients.
+    fn guard(&self, address: SocketAddr) -> Result<Guard, String> {
+        let guard = Guard {
+            #[cfg(feature = "tls")]
+            tls: self.tls.clone(),
+            ..self.guard.clone()
+        };
+        let is_local = address.ip().to_canonical().is_loopback();
+        let may_be_open = self.is_network_trusted || is_local && self.secret.is_none();
+        match &guard.secret {
+            None if guard.has_tls() || may_be_open => Ok(guard),
+            None => Err(format!(
+                "anything that reaches {address} could change the replicated state: set \
+                 `Builder::client_secret` (`openssl rand -hex 32` creates one) or `Builder::tls`, \
+                 or call `Builder::trusted_network`"
+            )),
+            Some(own) if !own.is_long_enough() => Err(
+                "the clients' secret has fewer than 16 bytes: `openssl rand -hex 32` creates one"
+                    .into(),
+            ),
+            Some(own) if self.secret.as_ref().is_some_and(|secret| secret.overlaps(own)) => {
+                Err("with the secret of the replicas a client could act as one: give \
+                 `Builder::client_secret` another one"
+                    .into())
+            }
+            Some(_) => Ok(guard),
+        }
+    }
+
+    pub(crate) fn listen_for_clients(
+        &self,
+        address: &str,
+        router: impl Router,
+    ) -> Result<Listener, StartError> {
+        let resolved = resolve(address)?;
+        let guard = self.guard(resolved).map_err(StartError::Options)?;
+        #[cfg(feature = "rdma")]
+        let streams = match &self.network {
+            crate::builder::Network::Rdma(device, _) => {
+                let spin = self.node_options()?.spin;
+                super::StreamPort::bind(&device.verbs()?, resolved.ip(), spin)
+            }
+            _ => None,
+        };
+        #[cfg(not(feature = "rdma"))]
+        let streams = None;
+        Listener::bind(resolved, streams, router, guard).map_err(|error| {
+            StartError::Options(format!("cannot listen for clients at {address}: {error}"))
+        })
+    }
+}

@@ -1,0 +1,71 @@
+//! Who may use the port for clients.
+
+use quorate::{Builder, Client, ClientOptions, MediumKind, Replica, Secret};
+use quorate_rig::machines::Counter;
+use quorate_rig::{TIMEOUT, loopback_addresses};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::time::Duration;
+
+const OF_REPLICAS: &str = "the secret of the replicas";
+const OLD: &str = "the former secret of the clients";
+const NEW: &str = "the secret of the clients";
+
+fn builder() -> Builder {
+    let builder = Replica::builder(1).members(loopback_addresses(1)).medium(MediumKind::Memory);
+    builder.secret(OF_REPLICAS).clients("127.0.0.1:0")
+}
+
+fn start(builder: Builder) -> (SocketAddr, Replica) {
+    let replica = builder.start(Counter::default()).inspect(crate::init).unwrap();
+    (replica.clients_address().unwrap(), replica)
+}
+
+/// Asserts whether a client with this secret is served at this address.
+fn assert_served(is_expected: bool, address: SocketAddr, secret: Option<&str>) {
+    let mut options = ClientOptions::new([address.to_string()]);
+    options.secret = secret.map(Secret::new);
+    options.timeout = if is_expected { TIMEOUT } else { Duration::from_millis(500) };
+    let outcome = Client::with_options(options).unwrap().propose(b"+").wait();
+    assert_eq!(outcome.is_ok(), is_expected, "{secret:?}: {outcome:?}");
+}
+
+#[test]
+fn client_port_demands_a_secret_of_the_clients_and_not_that_of_the_replicas() {
+    let (address, _replica) = start(builder().client_secret(Secret::new(NEW).or(OLD)));
+    for secret in [None, Some(OF_REPLICAS)] {
+        assert_served(false, address, secret);
+    }
+    for secret in [NEW, OLD] {
+        assert_served(true, address, Some(secret));
+    }
+
+    for builder in [builder(), builder().client_secret(Secret::new(NEW).or(OF_REPLICAS))] {
+        let error = builder.start(Counter::default()).unwrap_err();
+        assert!(error.to_string().contains("`Builder::client_secret`"), "{error}");
+    }
+}
+
+/// Passes the first connections of `listener` on to `target`, as a stranger or a router would.
+fn relay(listener: TcpListener, target: SocketAddr) {
+    std::thread::spawn(move || {
+        for client in listener.incoming().take(100).flatten() {
+            let Ok(replica) = TcpStream::connect(target) else { return };
+            let copies = (client.try_clone().unwrap(), replica.try_clone().unwrap());
+            for (mut from, mut to) in [(client, replica), (copies.1, copies.0)] {
+                std::thread::spawn(move || std::io::copy(&mut from, &mut to));
+            }
+        }
+    });
+}
+
+#[test]
+fn a_proof_for_one_address_is_worthless_at_a_replica_with_another() {
+    let [stranger, router] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let [foreign, alias] = [&stranger, &router].map(|it| it.local_addr().unwrap());
+    let (address, _replica) = start(builder().client_secret(NEW).client_alias(alias));
+    relay(stranger, address);
+    relay(router, address);
+
+    assert_served(true, alias, Some(NEW));
+    assert_served(false, foreign, Some(NEW));
+}
