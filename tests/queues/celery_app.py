@@ -12,7 +12,8 @@ import redis
 
 from python_app import URL, record, timed
 
-app = celery.Celery("jobs", broker=URL)
+# Celery takes no options in its URL.
+app = celery.Celery("jobs", broker=URL.partition("?")[0])
 client = redis.Redis.from_url(URL)
 
 

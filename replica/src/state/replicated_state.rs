@@ -398,8 +398,9 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
 mod tests {
     use super::*;
     use bytes::{BufMut, BytesMut};
-    use quorate_consensus::batch::put_item;
+    use quorate_consensus::batch::{Part, put_item};
     use quorate_consensus::session::EPOCH_IDLE_MS;
+    use quorate_consensus::{Incarnation, Member, NodeId};
 
     /// Replies with the number of applied commands.
     #[derive(Default)]
@@ -450,6 +451,33 @@ mod tests {
         put_item(&mut bytes, b"+");
         let bytes = bytes.freeze();
         Value { kind: ValueKind::Commands, checksum: crc32c(&bytes), bytes: bytes.into() }
+    }
+
+    // Rule S13.
+    #[test]
+    fn a_state_from_a_checkpoint_between_two_parts_applies_the_resolved_batch() {
+        let mut state = ReplicatedState::new(Box::new(Counter::default()));
+        state.sessions.control(Slot(1), SessionCommand::Open { session: 7, owner: 0, idle_ms: 0 });
+        let resolved = batch(7, 1).bytes;
+        let part = |offset: usize, end: usize| {
+            let (total, bytes) = (resolved.len() as u32, &resolved[offset..end]);
+            let bytes = Part { total, offset: offset as u32, bytes }.to_batch().into();
+            Value { kind: ValueKind::Commands, checksum: 0, bytes }
+        };
+        state.apply(Slot(2), &part(0, 20), &mut ());
+
+        let voter = Member { node: NodeId(1), incarnation: Incarnation(1) };
+        let configuration = Configuration::of_voters(1, vec![voter]);
+        let record =
+            BootstrapRecord { cluster: 1, configuration, recovered_from: None, origin: None };
+        let mut restored = ReplicatedState::new(Box::new(Counter::default()));
+        restored.resume(state.preamble(Slot(2), &record, Contents::View));
+
+        // This original would find no session.
+        let mut calls = Calls::default();
+        restored.apply(Slot(3), &part(20, resolved.len()), &mut calls);
+        restored.apply(Slot(4), &batch(8, 1), &mut calls);
+        assert_eq!(calls.0, ["applied"]);
     }
 
     // Rule S11.

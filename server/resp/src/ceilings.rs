@@ -38,6 +38,11 @@ impl Ceilings {
         recent.insert(command, Series { count, last_at: Instant::now(), error });
     }
 
+    /// Forgets the commands that have not failed since `time`, after which a ceiling has changed.
+    pub fn forget_before(&self, time: Instant) {
+        self.recent().retain(|_, series| series.last_at >= time);
+    }
+
     /// The name of the command that has failed most often, if repeatedly, and its last error.
     pub fn repeated(&self) -> Option<(&'static str, String)> {
         let recent = self.recent();

@@ -11,6 +11,9 @@
 //! which occupy links and disks rather than the store. A payer may be
 //! [`ALLOWANCE`] ahead.
 //!
+//! A debt is not paid off while another payer's large command runs. Two payers would otherwise take
+//! turns, each working while the other waits, and leave nothing to a third.
+//!
 //! The writes that a payer has in flight by then are beyond the reach of a wait. The store sends
 //! those back, by the *turn* that each command carries (`server/store/src/limits/turns.rs`).
 
@@ -25,9 +28,12 @@ use tokio::time::{Instant, sleep_until};
 
 /// A debt up to this needs no wait.
 const ALLOWANCE: Duration = Duration::from_millis(50);
-/// Most debt of earlier commands that a charge carries on. A payer that waits has less. But a
-/// replica that applies its log after a restart would add up the work of hours.
+/// Most debt of earlier commands that a charge carries on, unless its own time is more. A payer
+/// that waits has less. But a replica that catches up would add up hours.
 const CARRIED_MAX: Duration = Duration::from_secs(1);
+/// The work of others prolongs a debt to this multiple of its length at most. So a payer is not
+/// kept waiting for ever by many that never pause together.
+const PROLONGED_MAX: u32 = 4;
 /// A command of the front end that takes less is not charged.
 const LOCAL_TIME_MIN: Duration = Duration::from_micros(500);
 /// A payer competes for this long after a command. Those that another payer has in flight take up
@@ -50,13 +56,23 @@ pub(crate) fn payer_id(name: &[u8]) -> u32 {
     u32::from_le_bytes(Sha256::digest(name).as_chunks().0[0]) & !CONNECTION_BIT
 }
 
+/// The wait of one payer.
+#[derive(Clone, Copy, Debug)]
+struct Debt {
+    end: Instant,
+    /// The latest end that the work of others can cause.
+    latest: Instant,
+}
+
 /// The debts of the payers at this replica.
 #[derive(Debug)]
 pub struct Shares {
-    /// When each debt ends. An entry lasts about as long as the work that made it took, so there
-    /// are few.
-    debts: Mutex<BTreeMap<u32, Instant>>,
+    /// Each charge removes those that had ended before its work began, so there are few.
+    debts: Mutex<BTreeMap<u32, Debt>>,
+    /// Whether any of them has not ended.
     has_debts: AtomicBool,
+    /// See [`Shares::set_replaying`].
+    is_replaying: AtomicBool,
     /// The turns as this replica has last seen them. A wrong one costs a second attempt.
     turns: Box<[AtomicU8]>,
     /// The last two payers whose commands this replica has executed, each as its ID above the time
@@ -71,6 +87,7 @@ impl Default for Shares {
         Self {
             debts: Mutex::default(),
             has_debts: AtomicBool::new(false),
+            is_replaying: AtomicBool::new(false),
             turns,
             recent: [NOBODY; 2].map(AtomicU64::new),
             origin: Instant::now(),
@@ -79,14 +96,28 @@ impl Default for Shares {
 }
 
 impl Shares {
-    fn debts(&self) -> MutexGuard<'_, BTreeMap<u32, Instant>> {
+    fn debts(&self) -> MutexGuard<'_, BTreeMap<u32, Debt>> {
         self.debts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets whether the replica applies its log after a start. Nothing is charged meanwhile: the
+    /// payers of those commands have waited for them long ago.
+    pub fn set_replaying(&self, is_replaying: bool) {
+        self.is_replaying.store(is_replaying, Ordering::Relaxed);
     }
 
     /// Charges a large command that has just ended, and has taken `time`. `payer` has the turn that
     /// its next commands need.
     pub(crate) fn charge(&self, payer: Payer, time: Duration) {
         self.learn_turn(payer);
+        // A debt that has ended during this work begins again. Its payer may have sent its next
+        // command by now, and then carries the rest on behind that.
+        let now = Instant::now();
+        for (_, debt) in self.debts().iter_mut().filter(|(id, _)| **id != payer.id) {
+            if debt.end + time > now {
+                debt.end = debt.latest.min(debt.end + time);
+            }
+        }
         self.charge_time(payer.id, time);
     }
 
@@ -102,7 +133,7 @@ impl Shares {
     #[inline]
     pub(crate) fn charge_transfer(&self, id: u32, started: Instant) {
         if self.has_competitor(id, Instant::now()) {
-            self.extend_debt(id, Instant::now() + started.elapsed());
+            self.extend_debt(id, Instant::now() + started.elapsed(), Duration::ZERO);
         }
     }
 
@@ -124,15 +155,20 @@ impl Shares {
     fn charge_time(&self, id: u32, time: Duration) {
         let now = Instant::now();
         // What was left of an earlier debt when this command began.
-        let left = self.debts().get(&id).map_or(Duration::ZERO, |end| (*end + time) - now);
-        self.extend_debt(id, now + time + left.min(CARRIED_MAX));
+        let left = self.debts().get(&id).map_or(Duration::ZERO, |debt| (debt.end + time) - now);
+        self.extend_debt(id, now + time + left.min(CARRIED_MAX.max(time)), time);
     }
 
-    fn extend_debt(&self, id: u32, end: Instant) {
+    /// Lets the debt of a payer last until `end` at least, after work that has taken `time`.
+    fn extend_debt(&self, id: u32, end: Instant, time: Duration) {
+        if self.is_replaying.load(Ordering::Relaxed) {
+            return;
+        }
         let now = Instant::now();
         let mut debts = self.debts();
-        debts.retain(|_, end| *end > now);
-        debts.entry(id).and_modify(|earlier| *earlier = end.max(*earlier)).or_insert(end);
+        debts.retain(|_, debt| debt.end + time > now);
+        let end = debts.get(&id).map_or(end, |earlier| end.max(earlier.end));
+        debts.insert(id, Debt { end, latest: now + PROLONGED_MAX * (end - now) });
         self.has_debts.store(true, Ordering::Release);
     }
 
@@ -143,12 +179,13 @@ impl Shares {
             return None;
         }
         let now = Instant::now();
-        let mut debts = self.debts();
-        if debts.values().all(|end| *end <= now) {
-            debts.clear();
+        let debts = self.debts();
+        if debts.values().all(|debt| debt.end <= now) {
             self.has_debts.store(false, Ordering::Release);
         }
-        debts.get(&id).filter(|end| **end > now + ALLOWANCE).map(|end| *end - ALLOWANCE)
+        // A payer that has to wait pays all of its debt. Otherwise it would return after each
+        // single command, and the others would never have the replica to themselves.
+        Some(debts.get(&id)?.end).filter(|end| *end > now + ALLOWANCE)
     }
 
     /// Resolves when the payer with this ID may send commands.
@@ -283,8 +320,33 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_replay_of_a_long_log_leaves_a_short_debt() {
+    async fn two_payers_that_never_pause_leave_a_quarter_of_the_time_to_others() {
+        for time in [100, 3_000].map(Duration::from_millis) {
+            let shares = Shares::default();
+            let machine = tokio::sync::Mutex::new(());
+            let send = async |id| {
+                for _ in 0..100 {
+                    shares.wait(id).await;
+                    let _executing = machine.lock().await;
+                    tokio::time::sleep(time).await;
+                    shares.charge(Payer { id, turn: 0 }, time);
+                }
+            };
+            let started = Instant::now();
+            tokio::join!(send(1), send(2));
+            let share = (200 * time).div_duration_f64(started.elapsed());
+            assert!((0.4..0.75).contains(&share), "{share} with commands of {time:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_restart_leaves_no_debt_and_a_long_catch_up_a_short_one() {
         let shares = Shares::default();
+        shares.set_replaying(true);
+        shares.charge(Payer { id: 1, turn: 0 }, Duration::from_secs(3));
+        shares.set_replaying(false);
+        assert_eq!(shares.waits_until(1), None);
+
         for _ in 0..1_000 {
             tokio::time::advance(Duration::from_millis(100)).await;
             shares.charge(Payer { id: 1, turn: 0 }, Duration::from_millis(100));

@@ -27,9 +27,6 @@ const LOG_SEGMENTS: u64 = 4;
 /// most twice as large.
 const ROUNDING_BYTES: u64 = 64 << 20;
 
-/// A pipeline of deletions fits this, also where other files have left a limit of 0.
-const ALWAYS_PERMITTED_BYTES: u64 = 2 << 20;
-
 /// The file system of a data directory, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Disk {
@@ -175,7 +172,7 @@ async fn report(health: &Health, limit: DiskLimit) -> bool {
 /// Whether a submission of `length` bytes is too long for a disk with this limit. The log takes
 /// each record whole, also one that adds no data, so that it could take the room of a checkpoint.
 pub(super) fn is_too_long(length: usize, limit: u64) -> bool {
-    length as u64 > (limit / 4).max(ALWAYS_PERMITTED_BYTES)
+    length as u64 > DiskLimit::command_bytes_max(limit)
 }
 
 /// Whether a full store would reject each of these framed commands.

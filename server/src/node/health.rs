@@ -54,6 +54,8 @@ pub struct Health {
     /// Device and inode of the directory at the start.
     directory_id: Option<(u64, u64)>,
     probed_at: Mutex<Option<Instant>>,
+    /// `maxmemory` and `command-time-limit` at the last look at them, and its time.
+    ceiling_settings: Mutex<Option<((u64, Duration), tokio::time::Instant)>>,
     /// The most data that the disk of this replica has room for.
     pub(super) disk_limit: AtomicU64,
     pub(super) pauses: Pauses,
@@ -70,6 +72,7 @@ impl Health {
             checked,
             directory_id,
             probed_at: Mutex::default(),
+            ceiling_settings: Mutex::default(),
             disk_limit: u64::MAX.into(),
             pauses: Pauses::new(),
         })
@@ -125,7 +128,15 @@ impl Health {
         } else if memory.used >= own_limit {
             problems.push(Problem::DiskTooSmall { bytes: own_limit });
         }
-        if let Some((command, error)) = self.checked.statistics.ceilings.repeated() {
+        let ceilings = &self.checked.statistics.ceilings;
+        let settings = (memory.max, self.keyspace.time_limit());
+        let mut known = self.ceiling_settings.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((before, seen_at)) = known.replace((settings, tokio::time::Instant::now()))
+            && before != settings
+        {
+            ceilings.forget_before(seen_at);
+        }
+        if let Some((command, error)) = ceilings.repeated() {
             problems.push(Problem::CeilingMet { command: command.to_ascii_uppercase(), error });
         }
         problems

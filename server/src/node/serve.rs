@@ -97,6 +97,7 @@ async fn run(config: &Config, stop_with_stdin: bool) -> Result<()> {
     let broker = publisher.broker();
     tokio::spawn(dispatcher.run());
     let statistics = Arc::new(resp::Statistics::new(config.limits.scale()));
+    statistics.shares.set_replaying(true);
     let streams = listen_over_rdma(&config.client)?;
     let (listener, replica, health) =
         start(config, &settings, publisher, event_loop, &statistics).await?;

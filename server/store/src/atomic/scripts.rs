@@ -36,6 +36,7 @@ use crate::formats::frame::SLACK_BYTES;
 use crate::formats::items::{Items, PackedItems};
 use crate::formats::reply::{Token, take_reply};
 use crate::limits::budget::{TOO_MUCH_WORK, TURN_WORK};
+use crate::limits::disks::DiskLimit;
 use crate::limits::room::Size;
 use crate::store::Store;
 use bytes::{Bytes, BytesMut};
@@ -64,6 +65,11 @@ const OTHER_STATE: &str = "ERR the writes of the script were executed, but with 
 const TOO_LARGE: Failure = Failure::ceiling(
     "ERR the writes and the reply of the script need too much memory, and nothing was executed: \
      split it, or raise maxmemory",
+);
+
+const TOO_LARGE_FOR_DISKS: Failure = Failure::ceiling(
+    "OOM command not allowed when disk space is low: the writes and the reply of the script are \
+     too long; nothing was executed",
 );
 
 /// A call of a script.
@@ -137,8 +143,10 @@ pub struct Workspace<'a> {
     hasher: SipHasher13,
     /// Whether a full store rejects further data. As in Redis, only the first write checks that.
     checks_memory: bool,
-    /// The limit of the writes and the reply.
+    working_bytes: usize,
+    /// The limit of the writes and the reply, and the error beyond it.
     bytes_max: usize,
+    too_large: Failure,
 }
 
 impl Workspace<'_> {
@@ -155,10 +163,10 @@ impl Workspace<'_> {
         extended.saturating_sub(Duration::from_nanos(self.work))
     }
 
-    /// The most that the writes and the reply of the script may take together, in bytes. The
+    /// The working memory of the script in bytes (`limits/room.rs`). No reply is longer, and the
     /// interpreter may hold a few times as much.
     pub fn working_bytes(&self) -> usize {
-        self.bytes_max
+        self.working_bytes
     }
 
     /// Counts processor time that a script has taken, with its commands.
@@ -211,7 +219,7 @@ impl Workspace<'_> {
                 self.credit += Duration::from_nanos(REMOVAL_CREDIT + REMOVAL_MULTIPLE * work);
             }
         }
-        if self.writes.bytes() > self.bytes_max { Err(TOO_LARGE) } else { Ok(work) }
+        if self.writes.bytes() > self.bytes_max { Err(self.too_large.clone()) } else { Ok(work) }
     }
 
     /// Runs a script, a transaction, or a command of one.
@@ -244,7 +252,7 @@ impl Workspace<'_> {
                 // One that begins below the limit is not checked again, as in Redis.
                 self.checks_memory = self.store.check_limits(0).is_err();
                 let run_inner = |inner| match Command::decode_inner(inner)? {
-                    _ if reply.len() > self.bytes_max => Err(TOO_LARGE),
+                    _ if reply.len() > self.bytes_max => Err(self.too_large.clone()),
                     _ if self.time_left().is_zero() => Err(TOO_MUCH_WORK),
                     inner => self.run(&inner, interpreter, reply),
                 };
@@ -351,7 +359,15 @@ impl Store {
         self.lower_memory_ceiling();
         self.select(address.database);
         let before = self.size();
-        let bytes_max = bytes_max.min(self.working_bytes());
+        let working_bytes = self.working_bytes();
+        let in_memory = bytes_max.min(working_bytes);
+        let (bytes_max, too_large) =
+            match self.disks.lowest(self.time_ms).map(DiskLimit::command_bytes_max) {
+                Some(on_disk) if on_disk < in_memory as u64 => {
+                    (on_disk as usize, TOO_LARGE_FOR_DISKS)
+                }
+                _ => (in_memory, TOO_LARGE),
+            };
         let mut workspace = Workspace {
             lowest_bytes: self.memory_bytes(),
             longest_bytes: 0,
@@ -362,11 +378,13 @@ impl Store {
             writes: PackedItems::default(),
             hasher: SipHasher13::new(),
             checks_memory: true,
+            working_bytes,
             bytes_max,
+            too_large,
         };
         let mut reply = BytesMut::new();
         let ran = workspace.run(command, interpreter, &mut reply);
-        let Workspace { work, writes, hasher, .. } = workspace;
+        let Workspace { work, writes, hasher, too_large, .. } = workspace;
         self.selected = 0;
 
         let encode = |writes: &PackedItems, hasher: &SipHasher13, reply: &[u8]| {
@@ -378,7 +396,7 @@ impl Store {
         let effects = ran.and_then(|()| self.check_ceilings(before)).and_then(|()| {
             Some(encode(&writes, &hasher, &reply))
                 .filter(|it| it.len() <= bytes_max)
-                .ok_or(TOO_LARGE)
+                .ok_or(too_large)
         });
         match effects {
             Ok(effects) => Resolved { effects, work, is_undone: false },

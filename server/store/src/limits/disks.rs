@@ -45,6 +45,17 @@ pub struct DiskLimit {
     pub is_shared: bool,
 }
 
+impl DiskLimit {
+    /// The longest request, and the longest effects of a script, where a disk has room for this
+    /// much data. They pass through the log whatever they leave in the store, and a log that a
+    /// single command fills cannot be trimmed.
+    pub fn command_bytes_max(data_bytes: u64) -> u64 {
+        // A pipeline of deletions fits this, also where other files have left a limit of 0.
+        const ALWAYS_PERMITTED_BYTES: u64 = 2 << 20;
+        (data_bytes / 4).max(ALWAYS_PERMITTED_BYTES)
+    }
+}
+
 /// The reports, as a hash by replica, so that savepoints and checkpoints treat them like scripts.
 #[derive(Clone, Debug)]
 pub(crate) struct Disks(pub(crate) Collection);

@@ -140,9 +140,9 @@ fn the_limit_of_memory_does_not_take_effect_between_the_writes_of_a_transaction(
 
 #[test]
 fn no_write_takes_the_data_above_the_ceiling_of_memory() {
-    let mut store = with_list(4_000);
+    let mut store = with_list(10_000);
     run(&mut store, &format!("set long {}", "v".repeat(10_000)));
-    run(&mut store, &format!("set x {}", "v".repeat(10_000)));
+    run(&mut store, &format!("set x {}", "v".repeat(4_000)));
     run(&mut store, &Command::Configure(Setting::MemoryMax(2 << 20)));
     let before = (store.digest(), store.memory_bytes());
 

@@ -134,36 +134,52 @@ fn the_copies_that_a_run_ahead_needs_end_its_batch() {
     assert!(resolve(&mut store, &batch, 1_000).iter().all(Option::is_none));
 }
 
+/// Runs these commands, and replies with the time that it has gained by them, in milliseconds.
+struct Gain(Vec<String>);
+
+impl Interpreter for Gain {
+    fn run(
+        &mut self,
+        _: &Script<'_>,
+        workspace: &mut Workspace<'_>,
+        reply: &mut BytesMut,
+    ) -> Result<(), Aborted> {
+        let before = workspace.time_left();
+        for command in self.0.iter().map(|command| command.as_str().encoded()) {
+            workspace.execute(&Command::decode(&command).expect("valid"), &mut BytesMut::new())?;
+        }
+        Token::Int((workspace.time_left() - before).as_millis() as i64).encode(reply);
+        Ok(())
+    }
+}
+
+impl Gain {
+    /// The reply to this script in `store`.
+    fn commit(mut self, store: &mut Store) -> String {
+        let effects = store.resolve(1, &[&script(0)], 1 << 30, &mut self).remove(0);
+        run(store, &BytesMut::from(effects.expect("resolved")))
+    }
+}
+
+#[test]
+fn effects_must_fit_the_disks_although_they_leave_little_data() {
+    let script = || Gain(vec![format!("set k {}", "v".repeat(100_000)); 30]);
+    let mut store = Store::default();
+    assert!(!script().commit(&mut store).starts_with('-'));
+
+    let limit = DiskLimit { replica: 1, bytes: 3 << 20, tolerated: 0, is_shared: false };
+    run(&mut store, &Command::DiskLimit(limit));
+    let reply = script().commit(&mut store);
+    assert!(reply.starts_with("-OOM command not allowed when disk space is low"), "{reply}");
+}
+
 #[test]
 fn only_commands_that_take_the_data_to_a_new_low_extend_the_time_of_a_script() {
-    /// Replies with the time that it has gained by these commands, in milliseconds.
-    struct Gain(Vec<String>);
-
-    impl Interpreter for Gain {
-        fn run(
-            &mut self,
-            _: &Script<'_>,
-            workspace: &mut Workspace<'_>,
-            reply: &mut BytesMut,
-        ) -> Result<(), Aborted> {
-            let before = workspace.time_left();
-            for command in self.0.iter().map(|command| command.as_str().encoded()) {
-                workspace
-                    .execute(&Command::decode(&command).expect("valid"), &mut BytesMut::new())?;
-            }
-            Token::Int((workspace.time_left() - before).as_millis() as i64).encode(reply);
-            Ok(())
-        }
-    }
-
     let gain = |commands: fn(u32) -> [String; 2]| {
         let mut store = Store::default();
         (0..100).for_each(|key| drop(run(&mut store, &format!("set {key} v"))));
-        let mut interpreter = Gain((0..100).flat_map(commands).collect());
-        let effects = store.resolve(1, &[&script(0)], 100_000, &mut interpreter).remove(0);
-        run(&mut store, &BytesMut::from(effects.expect("resolved")))
-            .parse::<u32>()
-            .expect("a number")
+        let script = Gain((0..100).flat_map(commands).collect());
+        script.commit(&mut store).parse::<u32>().expect("a number")
     };
     assert!(gain(|key| [format!("get {key}"), format!("del {key}")]) >= 25);
     assert_eq!(gain(|_| ["set new v".into(), "del new".into()]), 0);
