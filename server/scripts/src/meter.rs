@@ -48,6 +48,11 @@ impl Meter {
         elapsed.min(thread + self.worker)
     }
 
+    /// The elapsed time so far.
+    pub fn elapsed(&self) -> Duration {
+        self.started.elapsed()
+    }
+
     /// Whether the limit may be reached at `now`. This needs no system call.
     pub(crate) fn may_be_over(&self, now: Instant) -> bool {
         now - self.started >= self.limit

@@ -32,8 +32,8 @@ pub struct Runner {
     worker_arguments: &'static [&'static str],
     /// Started for the first script, and again after one has met a ceiling.
     worker: Option<Worker>,
-    /// The time that a script is charged for.
-    time_of: fn(&Meter) -> Duration,
+    /// The processor time of a script, and its elapsed time.
+    clocks: [fn(&Meter) -> Duration; 2],
 }
 
 impl Runner {
@@ -52,7 +52,7 @@ impl Runner {
             broker,
             worker_arguments,
             worker: None,
-            time_of: Meter::spent,
+            clocks: [Meter::spent, Meter::elapsed],
         }
     }
 
@@ -60,7 +60,7 @@ impl Runner {
     /// repeat needs its own.
     #[must_use]
     pub fn with_clock(self, time_of: fn(&Meter) -> Duration) -> Self {
-        Self { time_of, ..self }
+        Self { clocks: [time_of; 2], ..self }
     }
 
     /// Compiles and runs a script. The inner error is its reply: as in Redis, it does not affect
@@ -134,7 +134,9 @@ impl Interpreter for Runner {
             }
             Err(text) => Ok(Err(text)),
         };
-        workspace.spend((self.time_of)(&meter));
+        let [spent, elapsed] = self.clocks.map(|time_of| time_of(&meter));
+        workspace.spend(spent);
+        workspace.delay(elapsed.saturating_sub(spent));
         if let Err(text) = ran? {
             Token::Error(text.as_bytes()).encode(reply);
         }

@@ -35,7 +35,7 @@ use crate::formats::command::{Address, Command, Malformed, code};
 use crate::formats::frame::SLACK_BYTES;
 use crate::formats::items::{Items, PackedItems};
 use crate::formats::reply::{Token, take_reply};
-use crate::limits::budget::{TOO_MUCH_WORK, TURN_WORK};
+use crate::limits::budget::{LARGE_WORK, TOO_MUCH_WORK, TURN_WORK};
 use crate::limits::disks::DiskLimit;
 use crate::limits::room::Size;
 use crate::store::Store;
@@ -133,6 +133,8 @@ pub struct Workspace<'a> {
     before: Size,
     /// Nanoseconds of processor time so far.
     work: u64,
+    /// See [`Workspace::delay`].
+    delay: Duration,
     /// The least memory that the data has had, the longest reply, and the time that they have
     /// earned.
     lowest_bytes: usize,
@@ -172,6 +174,12 @@ impl Workspace<'_> {
     /// Counts processor time that a script has taken, with its commands.
     pub fn spend(&mut self, time: Duration) {
         self.work = self.work.saturating_add(time.as_nanos().try_into().unwrap_or(u64::MAX));
+    }
+
+    /// Counts further time in which a script was waiting for a processor. That is not part of its
+    /// limit. But the cluster has stood still meanwhile, so a large script pays for it.
+    pub fn delay(&mut self, time: Duration) {
+        self.delay += time;
     }
 
     /// The source of a known script.
@@ -277,7 +285,7 @@ pub fn is_unresolved(command: &[u8]) -> bool {
 /// A script that the leader has run.
 struct Resolved {
     effects: Bytes,
-    /// Nanoseconds of processor time.
+    /// Nanoseconds that its payer is charged for.
     work: u64,
     /// Whether it has failed after a write, so that the state is not that behind its effects.
     is_undone: bool,
@@ -370,6 +378,7 @@ impl Store {
             };
         let mut workspace = Workspace {
             lowest_bytes: self.memory_bytes(),
+            delay: Duration::ZERO,
             longest_bytes: 0,
             credit: Duration::ZERO,
             store: self,
@@ -384,7 +393,9 @@ impl Store {
         };
         let mut reply = BytesMut::new();
         let ran = workspace.run(command, interpreter, &mut reply);
-        let Workspace { work, writes, hasher, too_large, .. } = workspace;
+        let Workspace { work, delay, writes, hasher, too_large, .. } = workspace;
+        let work =
+            if work < LARGE_WORK { work } else { work.saturating_add(delay.as_nanos() as u64) };
         self.selected = 0;
 
         let encode = |writes: &PackedItems, hasher: &SipHasher13, reply: &[u8]| {

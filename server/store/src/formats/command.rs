@@ -146,7 +146,7 @@ pub enum Command<'a> {
     /// `EVAL` and its relatives. The leader replaces it by [`Command::Effects`].
     Eval(Script<'a>),
     /// The `writes` and the `reply` of a script. At the leader its writes have replied what has
-    /// this `digest`, and it has taken `work` nanoseconds of processor time.
+    /// this `digest`, and it has taken `work` nanoseconds.
     Effects { digest: u64, work: u64, writes: Items<'a>, reply: &'a [u8] },
     /// Remembers a script that has compiled. The reply is `sha`.
     ScriptLoad { sha: &'a [u8], source: &'a [u8] },

@@ -100,7 +100,7 @@ pub struct Cost {
     pub payer: Option<Payer>,
     /// Whether it is charged even if nobody else is waiting.
     pub is_large: bool,
-    /// The processor time that the leader has spent on a script before it entered the log.
+    /// The time that the leader has spent on a script before it entered the log.
     pub ahead: Duration,
 }
 
