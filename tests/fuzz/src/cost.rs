@@ -87,8 +87,9 @@ fn main() -> ExitCode {
     }
 
     let [seconds, limit_ms, seed] = options;
-    let until = Instant::now() + Duration::from_secs(seconds);
     let mut search = Search::new(seed.max(1), Duration::from_millis(limit_ms));
+    // Only now: filling the store can take longer than a short search.
+    let until = Instant::now() + Duration::from_secs(seconds);
     let mut executions = 0u64;
     let mut findings = 0;
     while Instant::now() < until {
