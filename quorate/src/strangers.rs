@@ -45,6 +45,7 @@ pub struct Stranger {
 
 impl Drop for Stranger {
     fn drop(&mut self) {
+        // The closure is dropped outside of the lock: what it holds may be another stranger.
         let close = self.strangers.waiting().connections.remove(&self.key);
         drop(close);
     }

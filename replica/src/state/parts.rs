@@ -58,6 +58,9 @@ impl Parts {
     #[inline]
     pub(crate) fn add(&mut self, batch: &Payload) -> bool {
         let Some(Part { total, offset, bytes }) = Part::of_batch(batch) else { return false };
+        // A part is out of sequence if a slot before it holds another value, as when an operator
+        // has skipped that slot. Such a part is dropped like those before it, so that the original
+        // is applied. It still counts as a part, which has no commands and replaces nothing.
         let follows = (total, offset as usize) == (self.total, self.length);
         if !follows {
             *self = Self { total, ..Self::default() };

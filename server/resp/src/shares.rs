@@ -154,7 +154,8 @@ impl Shares {
 
     fn charge_time(&self, id: u32, time: Duration) {
         let now = Instant::now();
-        // What was left of an earlier debt when this command began.
+        // What was left of an earlier debt when this command began, `time` ago. For one that had
+        // ended by then the difference of instants saturates to zero.
         let left = self.debts().get(&id).map_or(Duration::ZERO, |debt| (debt.end + time) - now);
         self.extend_debt(id, now + time + left.min(CARRIED_MAX.max(time)), time);
     }
@@ -168,6 +169,8 @@ impl Shares {
         let mut debts = self.debts();
         debts.retain(|_, debt| debt.end + time > now);
         let end = debts.get(&id).map_or(end, |earlier| end.max(earlier.end));
+        // Only the payer's own work gets here. So the bound does not grow while the payer waits,
+        // but only with its next command.
         debts.insert(id, Debt { end, latest: now + PROLONGED_MAX * (end - now) });
         self.has_debts.store(true, Ordering::Release);
     }
@@ -264,7 +267,11 @@ impl Stopwatch {
 
         let started = self.started.get();
         self.restart();
+        // A short command has no payer in its cost, though it counts as a competitor above. Its
+        // time is dropped, or added to that of the next long one, whoever sent it: a few hundred
+        // microseconds at most, which is the price of not reading the clock for each.
         let Some(payer) = cost.payer else { return };
+        // The leader has run a script before it entered the log, where this clock did not see it.
         let time = self.started.get() - started + cost.ahead;
         if cost.is_large {
             self.shares.charge(payer, time);
