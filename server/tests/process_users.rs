@@ -39,10 +39,17 @@ fn administration_needs_a_login() {
     let (code, text) = run(Some("ops:key"), &["transfer"]);
     assert_eq!(code, Some(0), "{text}");
 
-    let mut ops = Client::new(&cluster.address(2));
-    assert!(ops.insist("AUTH ops key").is_ok() && ops.reply("ACL SETUSER new on").is_ok());
-    let (code, text) = run(Some("ops:key"), &["status"]);
-    assert!(code == Some(1) && text.contains("users"), "{text}");
+    // Whatever its role, the replica whose users change reports that in its next reply.
+    for node in 1..=3 {
+        wait("equal users", PATIENCE, || {
+            (run(Some("ops:key"), &["status"]).0 == Some(0)).then_some(())
+        });
+        let mut ops = Client::new(&cluster.address(node));
+        assert!(ops.insist("AUTH ops key").is_ok() && ops.reply("ACL SETUSER new on").is_ok());
+        let (code, text) = run(Some("ops:key"), &["status"]);
+        assert!(code == Some(1) && text.contains("users"), "{text}");
+        assert!(ops.reply("ACL LOAD").is_ok());
+    }
 
     let mut client = Client::new(&cluster.address(1));
     assert!(client.insist("AUTH app word").is_ok());

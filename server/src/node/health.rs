@@ -91,16 +91,21 @@ impl Health {
         status
     }
 
-    /// Sends a digest of the users to the peers, and returns the leader if it has another. The most
+    /// Sends a digest of the users to the peers, and returns a peer that has another. The most
     /// permissive replica decides what a client can do to the cluster.
-    pub(crate) fn leader_with_other_users(&self, status: &Status) -> Option<NodeId> {
+    ///
+    /// A follower compares itself with the leader, and the leader with every follower. So the
+    /// replica whose users have just changed reports that at once, before its digest has travelled.
+    pub(crate) fn peer_with_other_users(&self, status: &Status) -> Option<NodeId> {
         let digest = self.checked.users.digest();
         // Setting it wakes the replica, which may be quiescent.
         if status.app_tag != digest {
             self.replica.set_app_tag(digest);
         }
-        let leader = status.peers.iter().find(|peer| Some(peer.node) == status.leader)?;
-        (!leader.outdated && ![0, digest].contains(&leader.app_tag)).then_some(leader.node)
+        let leader = status.leader?;
+        let mut peers = status.peers.iter().filter(|it| leader == status.node || leader == it.node);
+        // A tag of 0 is that of a peer which has not sent a digest yet.
+        Some(peers.find(|peer| !peer.outdated && ![0, digest].contains(&peer.app_tag))?.node)
     }
 
     fn own_problems(&self, status: &Status) -> Vec<Problem> {
@@ -140,7 +145,7 @@ impl Health {
             problems.push(Problem::CeilingMet { command: command.to_ascii_uppercase(), error });
         }
         problems
-            .extend(self.leader_with_other_users(status).map(|peer| Problem::UsersDiffer { peer }));
+            .extend(self.peer_with_other_users(status).map(|peer| Problem::UsersDiffer { peer }));
         problems
     }
 

@@ -30,8 +30,8 @@ pub fn text(server: &Monitored) -> String {
     let mut page = Page::new(&status);
     page.gauges([(
         "quorate_users_differ",
-        "1 if the users of this replica differ from those of the leader.",
-        f64::from(server.health.leader_with_other_users(&server.health.replica.status()).is_some()),
+        "1 if the users differ between this replica and its leader, or one of its followers.",
+        f64::from(server.health.peer_with_other_users(&server.health.replica.status()).is_some()),
     )]);
     let expiry = |(key, certificates): &(&str, Certificates)| {
         (format!("key=\"{key}\""), certificates.validity().not_after as f64)
