@@ -98,16 +98,17 @@ impl Tree {
 
     /// The number of elements of a sorted tree that precede this order and name.
     pub(crate) fn rank(&self, order: u64, name: &[u8]) -> usize {
-        let is_before = |element: &Element| element.is_before(order, name);
-        let starts_before =
-            |node: &Node| node.order < order || (node.order == order && is_before(node.first()));
         let Some(mut node) = self.root.as_ref() else { return 0 };
         let mut rank = 0;
         loop {
             match &node.content {
-                Leaf(elements) => return rank + elements.partition_point(is_before),
+                Leaf(elements) => {
+                    let is_before = |element: &Element| element.name() < name;
+                    return rank + count_before(elements, order, |it| it.order, is_before);
+                }
                 Branch(children) => {
-                    let index = children[1..].partition_point(starts_before);
+                    let starts_before = |child: &Node| child.first().name() < name;
+                    let index = count_before(&children[1..], order, |it| it.order, starts_before);
                     rank += total_len(&children[..index]);
                     node = &children[index];
                 }
@@ -261,6 +262,23 @@ impl Node {
             _ => unreachable!("all leaves have the same depth"),
         }
     }
+}
+
+/// The number of sorted items that precede `order`. `is_before` decides for those that have it.
+///
+/// In a large tree the time goes into waiting for memory. A binary search would wait once for each
+/// of its steps, whereas the processor loads ahead of a scan. Names lie elsewhere, so those are
+/// searched in few steps.
+#[inline]
+fn count_before<T>(
+    items: &[T],
+    order: u64,
+    order_of: impl Fn(&T) -> u64,
+    is_before: impl Fn(&T) -> bool,
+) -> usize {
+    let lower = items.iter().take_while(|item| order_of(item) < order).count();
+    let equal = items[lower..].iter().take_while(|item| order_of(item) == order).count();
+    lower + items[lower..lower + equal].partition_point(is_before)
 }
 
 fn total_len(nodes: &[Node]) -> usize {
