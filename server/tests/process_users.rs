@@ -93,7 +93,10 @@ fn three_rolling_restarts_change_the_secret() {
     cluster.write_secret(&[old]);
     cluster.kill(1);
     cluster.restart(1);
-    cluster.wait("a refusal", || cluster.logs().contains("secret").then_some(()));
+    cluster.wait("a status that names the cause", || {
+        let output = cluster.status(false);
+        String::from_utf8_lossy(&output.stdout).contains("another secret").then_some(())
+    });
     assert!(!Client::new(&cluster.address(1)).words("SET key other").is_ok());
 }
 

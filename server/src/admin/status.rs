@@ -228,12 +228,34 @@ fn problems(polls: &[Poll], missing: &[Problem]) -> Vec<String> {
             }
         }
     }
+    problems.extend(link_errors(polls));
     if let Some(leader) = leader {
         let peers = leader.peers.iter().filter(|peer| is_named(leader, peer.node));
         problems.extend(peers.filter_map(|peer| lagging(polls, leader, peer)));
         problems.extend(unconnected_followers(polls, leader));
     }
     problems
+}
+
+/// Why replicas that have no leader are not connected to others that run. The cause is often in
+/// their configuration, such as another secret, and only the end that dials learns of it.
+fn link_errors(polls: &[Poll]) -> Vec<String> {
+    let running = || polls.iter().filter_map(Poll::reachable);
+    let mut errors = Vec::new();
+    for status in running() {
+        for PeerStatus { node, link, .. } in &status.peers {
+            let Some(other) = running().find(|other| other.node == *node) else { continue };
+            let lacks_leader =
+                [status, other].iter().any(|it| it.problem == Some(Problem::NoLeader));
+            if lacks_leader && !link.control_up && !link.last_error.is_empty() {
+                errors.push(format!(
+                    "replica {} has no connection to replica {node}: {}",
+                    status.node, link.last_error
+                ));
+            }
+        }
+    }
+    errors
 }
 
 /// Followers that both reach the leader, but could not elect another one together.
