@@ -133,6 +133,18 @@ impl Clients {
         self.lock().values().cloned().collect()
     }
 
+    /// Lists `client` under `user`, unless that has `count_max` other connections.
+    pub(crate) fn assign(&self, client: &Client, user: &str, count_max: usize) -> bool {
+        let clients = self.lock();
+        let others = clients.values().filter(|it| it.id != client.id && &*it.state().user == user);
+        // They are counted only on a replica that is nearly full.
+        let has_place = clients.len() <= count_max || others.count() < count_max;
+        if has_place {
+            client.state().user = user.into();
+        }
+        has_place
+    }
+
     /// Closes a connection, as if its client had left: a command in flight may take effect.
     pub(crate) fn kill(&self, client: &Client) {
         self.remove(client.id);

@@ -13,7 +13,6 @@ use quorate_store::OwnedArgs;
 use quorate_store::frame::take_bytes;
 use quorate_store::{Token, take_reply};
 use std::sync::atomic::Ordering;
-use tokio::time::Instant;
 
 const MISSING_REPLY: &str = "ERR internal error: malformed reply";
 /// Size of the replies to commands of the front end in a transaction, from which on further ones
@@ -71,15 +70,12 @@ impl<'a, B: Backend> Renderer<'a, B> {
         take_bytes(&mut self.replies).ok_or(MISSING_REPLY)
     }
 
-    /// Runs a command of the front end that may take long, and charges it. While its payer waits,
-    /// the other connections of this thread run.
+    /// Runs a command of the front end that may take long. The other connections of this thread run
+    /// after it, and the end of this step charges it (`Shares::meter`).
     async fn run_local(&mut self, local: Local, args: &OwnedArgs) -> Option<Sequel> {
-        let payer = self.session.payer();
-        self.session.statistics.shares.wait(payer.id).await;
-        let started = Instant::now();
+        self.session.statistics.shares.wait(self.session.payer().id).await;
         let sequel = local::run(self.session, local, args.args(), self.backend, self.out);
-        self.session.statistics.shares.charge_local(payer.id, started.elapsed());
-        tokio::task::coop::consume_budget().await;
+        tokio::task::yield_now().await;
         sequel
     }
 

@@ -120,6 +120,8 @@ pub(crate) enum Outcome {
 pub(crate) struct Client {
     pub(crate) world: Rc<World>,
     name: String,
+    /// A user of `users.acl`.
+    user: &'static str,
     link: Option<Link>,
     /// Its socket timeout.
     patience: Duration,
@@ -138,6 +140,7 @@ impl Client {
         Self {
             world: Rc::clone(world),
             name,
+            user: world.pick(&["default", "first", "second"]),
             link: None,
             patience,
             first: world.below(Cluster::REPLICAS),
@@ -179,6 +182,8 @@ impl Client {
             let address = link.ask(&format!("SENTINEL get-master-addr-by-name {NAME}")).await?;
             link = Link::open(&self.world, address.number()? as usize)?;
         }
+        let login = link.ask(&format!("AUTH {} any", self.user)).await?;
+        assert!(login.begins_with("OK"), "{login:?}");
         link.ask("ROLE").await?.begins_with("master").then_some(link)
     }
 

@@ -3,6 +3,7 @@
 use quorate::{BytesMut, Handle, NodeId, StateMachine};
 use quorate_resp::pubsub::{self, Broker, Dispatcher};
 use quorate_resp::scripts::Runner;
+use quorate_resp::users::Users;
 use quorate_resp::{Connection, Session, Settings, Statistics};
 use quorate_server::config::OnFollower;
 use quorate_server::node::backend::ReplicaBackend;
@@ -24,6 +25,7 @@ pub(crate) struct Parts {
     keyspace: Arc<Keyspace>,
     broker: Arc<Broker>,
     dispatcher: Dispatcher,
+    settings: Arc<Settings>,
     statistics: Arc<Statistics>,
 }
 
@@ -31,7 +33,10 @@ pub(crate) struct Parts {
 pub(crate) fn machine() -> (Box<dyn StateMachine>, Parts) {
     let (publisher, dispatcher) = pubsub::new(Default::default());
     let broker = publisher.broker();
-    let runner = Runner::new(&Settings::default(), Arc::clone(&broker), &[crate::SCRIPT_WORKER]);
+    let file = concat!(env!("CARGO_MANIFEST_DIR"), "/users.acl");
+    let users = Users::open(file.as_ref(), quorate_resp::commands::exists).expect("valid rules");
+    let settings = Arc::new(Settings { users: Arc::new(users), ..Settings::default() });
+    let runner = Runner::new(&settings, Arc::clone(&broker), &[crate::SCRIPT_WORKER]);
     // Every script is large, so that log entries and turns end all the time, and commands are sent
     // again. Simulated time stands still while one runs.
     let runner = runner.with_clock(|_| Duration::from_millis(15));
@@ -40,7 +45,7 @@ pub(crate) fn machine() -> (Box<dyn StateMachine>, Parts) {
         .with_publisher(publisher)
         .with_interpreter(runner)
         .with_shares(Arc::clone(&statistics.shares));
-    let parts = Parts { keyspace: machine.keyspace(), broker, dispatcher, statistics };
+    let parts = Parts { keyspace: machine.keyspace(), broker, dispatcher, settings, statistics };
     (Box::new(machine), parts)
 }
 
@@ -73,7 +78,7 @@ impl Server {
         Self {
             process,
             backend,
-            settings: Arc::default(),
+            settings: parts.settings,
             statistics: parts.statistics,
             shutdown: watch::Sender::new(false),
             tasks,

@@ -6,7 +6,6 @@
 
 use super::Connection;
 use crate::backend::{Backend, SubmitError};
-use crate::shares::TRANSFER_BYTES_MIN;
 use bytes::{Bytes, BytesMut};
 use quorate::Commands;
 use quorate_store::frame::take_bytes;
@@ -139,17 +138,19 @@ where
         let (backend, shares) = (&self.backend, &self.session.statistics.shares);
         let id = self.batch.payer.map_or(0, |payer| payer.id);
         let mut written = pin!(async {
-            shares.wait(id).await;
+            let bytes = match &proposal {
+                Proposal::Large(commands) => commands.len(),
+                Proposal::InTurn(commands) => commands.len(),
+            };
+            // A replica that cannot serve takes a moment to reject a call. The calls behind a full
+            // window must not each wait for that, so the window is passed on at once then.
+            let _in_flight =
+                shares.admit(id, count, bytes).await.filter(|_| !backend.is_unavailable());
             let commands = match proposal {
                 Proposal::Large(commands) => commands,
                 Proposal::InTurn(commands) => in_turn(commands, shares.payer(id).turn).into(),
             };
-            // Only a long request reads the clock. The store charges the writes with long replies.
-            let bytes = commands.len();
-            let started = (bytes >= TRANSFER_BYTES_MIN).then(Instant::now);
-            let result = backend.write(count, commands).await;
-            started.inspect(|started| shares.charge_transfer(id, *started));
-            result
+            backend.write(count, commands).await
         });
         // One timer serves many writes: to start one for each would cost every batch a lock.
         let timer = self.watch_timer.get_or_insert_with(|| Box::pin(sleep(WATCH_INTERVAL)));

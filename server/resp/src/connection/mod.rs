@@ -20,19 +20,21 @@ use crate::renderer::Renderer;
 use crate::sequel::Sequel;
 use crate::session::{Flow, Session};
 use crate::settings::Settings;
+use crate::shares::FRONT_END_TIME_MIN;
 use crate::wire::parser::Parser;
 use bytes::{Buf, BytesMut};
 use calls::Call;
+use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 use tally::Tally;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
-use tokio::time::{Sleep, sleep, timeout};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 
 /// Read buffer of an idle connection.
 const IDLE_BUFFER_BYTES: usize = 2 * 1024;
@@ -124,12 +126,47 @@ where
 
     /// Serves batches while `condition` holds. Returns whether the connection is still open.
     async fn serve_while(&mut self, condition: fn(&Batch) -> bool) -> io::Result<bool> {
+        let shares = Arc::clone(&self.session.statistics.shares);
+        let payer = AtomicU32::new(self.session.payer().id);
+        let mut served = pin!(self.serve_batches(condition, &payer));
+        let step = |context: &mut std::task::Context<'_>| {
+            shares.meter(payer.load(Ordering::Relaxed), || served.as_mut().poll(context))
+        };
+        poll_fn(step).await
+    }
+
+    /// The same without the charge. It keeps the ID of its user in `payer`, where the caller can
+    /// read it while this future has the session. A logout leaves it there, and so evades nothing.
+    async fn serve_batches(
+        &mut self,
+        condition: fn(&Batch) -> bool,
+        payer: &AtomicU32,
+    ) -> io::Result<bool> {
+        let mut must_give_way = false;
         while condition(&self.batch) {
+            if must_give_way && !self.input.is_empty() {
+                tokio::task::yield_now().await;
+                self.session.statistics.shares.wait(payer.load(Ordering::Relaxed)).await;
+            }
+
             // A request takes more memory once it is parsed.
             self.account.wait_for_room().await?;
             let started = Instant::now();
+            let received = self.input.len();
             let sequel = self.fill_batch();
             self.session.check_login();
+            self.account.set_user(self.session.paying_user());
+            if let Some(user) = self.session.paying_user() {
+                payer.store(user, Ordering::Relaxed);
+            }
+            // A batch with store commands gives way when it calls the backend. Any other would keep
+            // the thread for as long as its client sends. A `PING` is short, and answered also
+            // while its user waits. A request that is still arriving is not held up: it would keep
+            // its memory for so long that the connection is evicted.
+            must_give_way = !self.batch.has_commands()
+                && self.input.len() < received
+                && (started.elapsed() >= FRONT_END_TIME_MIN || self.has_more_input);
+
             let unparsed = self.input.len();
             let is_blocking = matches!(sequel, Sequel::Block(_));
             if self.batch.has_commands() && self.session.subscriber.is_none() {

@@ -6,7 +6,7 @@ use crate::slow_log::shorten;
 use quorate_store::OwnedArgs;
 use quorate_store::{Args, category};
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Instant;
+use tokio::time::Instant;
 
 /// The valid requests of one batch.
 #[derive(Debug, Default)]
@@ -41,7 +41,7 @@ impl Tally {
             return;
         }
         let now = Instant::now();
-        session.update_client(now);
+        session.update_client(now.into_std());
 
         let duration = now - started.unwrap_or(now);
         let statistics = &session.statistics;

@@ -25,8 +25,9 @@ async fn only_the_payer_of_large_work_waits() {
     let [first, second] =
         [1, 2].map(|id| Session::new(id, None, Arc::clone(&statistics), Arc::default()));
     let payer = first.payer();
-    statistics.shares.charge(payer, Duration::from_secs(2));
-    let [mut debtor, mut other] = [first, second].map(|it| Client::connect_as(&backend, it, 1024));
+    statistics.shares.charge(payer, Duration::from_secs(2), Duration::from_secs(2));
+    let [mut debtor, mut other] =
+        [first, second].map(|it| Client::connect_as(&backend, it, 1 << 20));
 
     let started = tokio::time::Instant::now();
     debtor.send(b"INCR n\r\n").await;
@@ -36,10 +37,20 @@ async fn only_the_payer_of_large_work_waits() {
     assert!(started.elapsed() > Duration::from_millis(1_900));
 
     // A large `SET` takes another way to the log.
-    statistics.shares.charge(payer, Duration::from_secs(2));
+    statistics.shares.charge(payer, Duration::from_secs(2), Duration::from_secs(2));
     debtor.send(&encode(&["SET", "k", &"x".repeat(Commands::LARGE_BYTES)])).await;
     debtor.expect("+OK\r\n").await;
     assert!(started.elapsed() > Duration::from_millis(3_800));
+
+    // The front end still answers a health check, but no flood.
+    statistics.shares.charge(payer, Duration::from_secs(2), Duration::from_secs(2));
+    let started = tokio::time::Instant::now();
+    debtor.send(b"PING\r\n").await;
+    debtor.expect("+PONG\r\n").await;
+    assert_eq!(started.elapsed(), Duration::ZERO);
+    debtor.send(&b"PING\r\n".repeat(50_000)).await;
+    debtor.expect(&"+PONG\r\n".repeat(50_000)).await;
+    assert!(started.elapsed() > Duration::from_millis(1_900));
 }
 
 #[tokio::test]

@@ -281,3 +281,21 @@ async fn no_change_of_the_users_opens_an_exposed_port() {
         assert!(String::from_utf8_lossy(&line).contains("open to its network"), "{command}");
     }
 }
+
+#[tokio::test]
+async fn one_user_cannot_take_all_connections() {
+    let server = Server::new("user app on >a +@all\nuser ops on >b +@all");
+    let settings = Arc::new(Settings { max_clients: 16, ..server.settings.clone() });
+    let statistics = Arc::<Statistics>::default();
+    let connect = |id| {
+        let session = Session::new(id, None, Arc::clone(&statistics), Arc::clone(&settings));
+        Client::connect_as(&server.backend, session, 1024)
+    };
+    let mut admitted: Vec<_> = (1..=15).map(connect).collect();
+    for client in &mut admitted {
+        only(client, "AUTH app a", "+OK\r\n").await;
+    }
+    only(&mut connect(16), "AUTH app a", "-ERR max number of clients reached\r\n").await;
+    only(&mut connect(17), "AUTH ops b", "+OK\r\n").await;
+    only(&mut admitted[0], "AUTH app a", "+OK\r\n").await;
+}

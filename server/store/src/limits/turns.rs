@@ -1,6 +1,6 @@
 //! Whose turn it is: after large work, the commands that its sender has in flight are postponed.
 //!
-//! The front end lets a user wait for as long as its large commands have taken, by its own clock
+//! The front end lets a user wait in proportion to the time of its large commands, by its own clock
 //! (`server/resp/src/shares.rs`). That alone is too late for a user with many connections. The cost
 //! of a command is known only afterwards, and by then a hundred others of that user may be on their
 //! way to the log, ahead of everybody else's.

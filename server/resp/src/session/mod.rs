@@ -1,31 +1,30 @@
 //! The state of a connection between requests, and the effect of each request on it.
 
+mod login;
+
 use crate::backend::{Backend, Freshness};
 use crate::batch::{Batch, Slot};
 use crate::clients::Client;
 use crate::commands::transaction::{Queued, Transaction};
 use crate::commands::{Control, Handler, Local, Parser, Spec, arguments, published, resolve};
-use crate::logins::{Denied, FAILURES_MAX};
 use crate::pubsub::{Kind, Subscriber};
 use crate::sequel::{Blocking, Sequel};
 use crate::settings::Settings;
 use crate::shares::{CONNECTION_BIT, payer_id};
 use crate::statistics::Statistics;
-use crate::users::{PasswordHash, User};
+use crate::users::User;
 use crate::wire::errors::ErrorText;
 use crate::wire::keyword::is;
 use crate::wire::writer::{Protocol, Writer};
 use bytes::BytesMut;
-use quorate::sockets::Stranger;
+use login::Login;
 use quorate::{Commands, PROTOCOL_FIRST};
 use quorate_store::OwnedArgs;
 use quorate_store::{
-    Address, Args, Command, Items, Operation, PackedItems, Payer, TRANSACTION_OVERHEAD_BYTES,
-    category,
+    Address, Args, Command, Items, Operation, PackedItems, TRANSACTION_OVERHEAD_BYTES, category,
 };
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 /// The largest number of keys that one connection can watch.
@@ -63,29 +62,6 @@ fn is_http(name: &[u8]) -> bool {
     let begins_with =
         |text: &[u8]| name.get(..text.len()).is_some_and(|start| start.eq_ignore_ascii_case(text));
     name.eq_ignore_ascii_case(b"post") || begins_with(b"host:")
-}
-
-#[derive(Debug)]
-struct Login {
-    /// The authenticated user; `None` before `AUTH`.
-    user: Option<Arc<User>>,
-    /// Version of the users when `user` was looked up.
-    users_version: u64,
-    /// The password with which `user` logged in; `None` if it needed none.
-    password: Option<PasswordHash>,
-    /// Present while there is no user, once that was noticed.
-    stranger: Option<Stranger>,
-    failures: u8,
-    /// The number of `user` as a payer, unless the connection pays for itself.
-    payer_id: Option<u32>,
-}
-
-/// The outcome of `AUTH`.
-pub(crate) struct LoginAttempt {
-    /// The error reply, if it has failed.
-    pub(crate) error: Option<&'static str>,
-    /// The penalty for failures, also for earlier ones from the same address.
-    pub(crate) sequel: Option<Sequel>,
 }
 
 /// Whether a command replies after its batch. No transaction can contain such a reply.
@@ -143,20 +119,11 @@ impl Session {
         statistics: Arc<Statistics>,
         settings: Arc<Settings>,
     ) -> Session {
-        let users = &settings.users;
-        let users_version = users.version();
-        let user = users.of_new_connection();
-        let client = statistics.clients.add(id, peer, user.as_deref().map_or("", User::name));
+        let login = Login::new(&settings.users);
+        let client = statistics.clients.add(id, peer, login.user.as_deref().map_or("", User::name));
         let mut session = Session {
             client,
-            login: Login {
-                users_version,
-                user,
-                password: None,
-                stranger: None,
-                failures: 0,
-                payer_id: None,
-            },
+            login,
             // Each replica numbers its own connections, so the number alone would not do.
             own_payer_id: payer_id(format!("{id} {peer:?}").as_bytes()) | CONNECTION_BIT,
             statistics,
@@ -212,17 +179,6 @@ impl Session {
             + self.subscriber.as_ref().map_or(0, Subscriber::unconfirmed_bytes)
     }
 
-    /// Makes a connection without a user a stranger, which is closed unless it logs in soon.
-    #[inline]
-    pub(crate) fn check_login(&mut self) {
-        if self.user().is_some() {
-            self.login.stranger = None;
-        } else if self.login.stranger.is_none() {
-            let client = Arc::clone(&self.client);
-            self.login.stranger = Some(self.statistics.strangers.enter(move || client.abort()));
-        }
-    }
-
     pub(crate) fn unwatch(&mut self) {
         self.watches = PackedItems::default();
     }
@@ -242,66 +198,7 @@ impl Session {
         self.protocol = Protocol::Resp2;
         self.reply_mode = ReplyMode::On;
         self.freshness = Freshness::Linearizable;
-        self.login.user = self.settings.users.of_new_connection();
-        self.login.password = None;
-        self.login.payer_id = None;
-    }
-
-    /// The authenticated user. A change of the users applies to open connections.
-    pub(crate) fn user(&mut self) -> Option<&User> {
-        let users = &self.settings.users;
-        let version = users.version();
-        if self.login.users_version != version {
-            self.login.users_version = version;
-            self.login.user =
-                self.login.user.take().and_then(|user| users.refresh(&user, self.login.password));
-            self.login.payer_id = self.login.user.as_ref().and_then(|user| users.payer_id(user));
-        }
-        self.login.user.as_deref()
-    }
-
-    /// Logs in as another user, or leaves the user unchanged.
-    pub(crate) fn authenticate(&mut self, name: &[u8], password: &[u8]) -> LoginAttempt {
-        let Login { failures, .. } = &mut self.login;
-        // A transaction can contain further attempts.
-        let check = || {
-            self.settings.users.authenticate(name, password).filter(|_| *failures < FAILURES_MAX)
-        };
-        let (login, delay) =
-            self.statistics.penalties.attempt(self.client.peer.map(|it| it.ip()), check);
-        let mut sequel = (!delay.is_zero()).then_some(Sequel::Delay(delay));
-        let is_refused = matches!(login, Err(Denied::TooManyFailures));
-        if let Ok((user, password)) = login {
-            self.login.stranger = None;
-            self.login.payer_id = self.settings.users.payer_id(&user);
-            self.login.user = Some(user);
-            self.login.password = password;
-            return LoginAttempt { error: None, sequel };
-        }
-
-        *failures = failures.saturating_add(1);
-        if *failures >= FAILURES_MAX {
-            sequel = Some(Sequel::Close(delay));
-        }
-        let total = self.statistics.denied.fetch_add(1, Ordering::Relaxed) + 1;
-        if self.statistics.login_warning_is_due() {
-            tracing::warn!(
-                peer = ?self.client.peer,
-                total,
-                "failed login: wrong user or password; more warnings follow after a minute"
-            );
-        }
-        let error = if is_refused {
-            "TRYAGAIN too many failed logins from this address"
-        } else {
-            "WRONGPASS invalid username-password pair or user is disabled."
-        };
-        LoginAttempt { error: Some(error), sequel }
-    }
-
-    /// Who is charged for the next commands.
-    pub(crate) fn payer(&self) -> Payer {
-        self.statistics.shares.payer(self.login.payer_id.unwrap_or(self.own_payer_id))
+        self.log_out();
     }
 
     /// Checks the permission for a command.

@@ -1,0 +1,140 @@
+//! Who the client of a session is, and who pays for its commands.
+
+use super::Session;
+use crate::logins::{Denied, FAILURES_MAX};
+use crate::sequel::Sequel;
+use crate::users::{PasswordHash, User, Users};
+use quorate::sockets::Stranger;
+use quorate_store::Payer;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+/// One of several users leaves this part of the connections to the others. An application that
+/// leaks connections then does not lock out the operator who could close them.
+const RESERVED_PART: usize = 16;
+
+/// The user of a connection, and its attempts to log in.
+#[derive(Debug)]
+pub(super) struct Login {
+    /// The authenticated user; `None` before `AUTH`.
+    pub(super) user: Option<Arc<User>>,
+    /// Version of the users when `user` was looked up.
+    users_version: u64,
+    /// The password with which `user` logged in; `None` if it needed none.
+    password: Option<PasswordHash>,
+    /// Present while there is no user, once that was noticed.
+    stranger: Option<Stranger>,
+    failures: u8,
+    /// The number of `user` as a payer, unless the connection pays for itself.
+    payer_id: Option<u32>,
+}
+
+/// The outcome of `AUTH`.
+pub(crate) struct LoginAttempt {
+    /// The error reply, if it has failed.
+    pub(crate) error: Option<&'static str>,
+    /// The penalty for failures, also for earlier ones from the same address.
+    pub(crate) sequel: Option<Sequel>,
+}
+
+impl Login {
+    /// That of a new connection: the default user, if it needs no password.
+    pub(super) fn new(users: &Users) -> Self {
+        // The version comes first, so that a change in between is noticed later.
+        let users_version = users.version();
+        let user = users.of_new_connection();
+        Self { users_version, user, password: None, stranger: None, failures: 0, payer_id: None }
+    }
+}
+
+impl Session {
+    /// Makes a connection without a user a stranger, which is closed unless it logs in soon.
+    #[inline]
+    pub(crate) fn check_login(&mut self) {
+        if self.user().is_some() {
+            self.login.stranger = None;
+        } else if self.login.stranger.is_none() {
+            let client = Arc::clone(&self.client);
+            self.login.stranger = Some(self.statistics.strangers.enter(move || client.abort()));
+        }
+    }
+
+    /// The authenticated user. A change of the users applies to open connections.
+    pub(crate) fn user(&mut self) -> Option<&User> {
+        let users = &self.settings.users;
+        let version = users.version();
+        if self.login.users_version != version {
+            self.login.users_version = version;
+            self.login.user =
+                self.login.user.take().and_then(|user| users.refresh(&user, self.login.password));
+            self.login.payer_id = self.login.user.as_ref().and_then(|user| users.payer_id(user));
+        }
+        self.login.user.as_deref()
+    }
+
+    /// Logs in as another user, or leaves the user unchanged.
+    pub(crate) fn authenticate(&mut self, name: &[u8], password: &[u8]) -> LoginAttempt {
+        let Login { failures, .. } = &mut self.login;
+        // A transaction can contain further attempts.
+        let check = || {
+            self.settings.users.authenticate(name, password).filter(|_| *failures < FAILURES_MAX)
+        };
+        let (login, delay) =
+            self.statistics.penalties.attempt(self.client.peer.map(|it| it.ip()), check);
+        let mut sequel = (!delay.is_zero()).then_some(Sequel::Delay(delay));
+        let is_refused = matches!(login, Err(Denied::TooManyFailures));
+        if let Ok((user, password)) = login {
+            let payer_id = self.settings.users.payer_id(&user);
+            let places = self.settings.max_clients - self.settings.max_clients / RESERVED_PART;
+            if payer_id.is_some()
+                && !self.statistics.clients.assign(&self.client, user.name(), places)
+            {
+                self.statistics.rejected.fetch_add(1, Ordering::Relaxed);
+                // Clients know these words, and connect again later.
+                let error = Some("ERR max number of clients reached");
+                return LoginAttempt { error, sequel: Some(Sequel::Close(delay)) };
+            }
+            self.login.stranger = None;
+            self.login.payer_id = payer_id;
+            self.login.user = Some(user);
+            self.login.password = password;
+            return LoginAttempt { error: None, sequel };
+        }
+
+        *failures = failures.saturating_add(1);
+        if *failures >= FAILURES_MAX {
+            sequel = Some(Sequel::Close(delay));
+        }
+        let total = self.statistics.denied.fetch_add(1, Ordering::Relaxed) + 1;
+        if self.statistics.login_warning_is_due() {
+            tracing::warn!(
+                peer = ?self.client.peer,
+                total,
+                "failed login: wrong user or password; more warnings follow after a minute"
+            );
+        }
+        let error = if is_refused {
+            "TRYAGAIN too many failed logins from this address"
+        } else {
+            "WRONGPASS invalid username-password pair or user is disabled."
+        };
+        LoginAttempt { error: Some(error), sequel }
+    }
+
+    /// The ID of the user as a payer, unless the connection pays for itself.
+    pub(crate) fn paying_user(&self) -> Option<u32> {
+        self.login.payer_id
+    }
+
+    /// Who is charged for the next commands.
+    pub(crate) fn payer(&self) -> Payer {
+        self.statistics.shares.payer(self.login.payer_id.unwrap_or(self.own_payer_id))
+    }
+
+    /// Returns to the user of a new connection. Failed logins still count.
+    pub(super) fn log_out(&mut self) {
+        self.login.user = self.settings.users.of_new_connection();
+        self.login.password = None;
+        self.login.payer_id = None;
+    }
+}
