@@ -6,6 +6,7 @@
 //! other, so the sum can exceed the elapsed time; then that counts instead.
 
 use rustix::time::{ClockId, clock_gettime};
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 /// A script also ends after this multiple of its limit in elapsed time. Otherwise a worker that was
@@ -15,9 +16,26 @@ const ELAPSED_FACTOR: u32 = 10;
 /// is too short to be charged in any case.
 const SHORT: Duration = Duration::from_micros(250);
 
-/// The processor time of this thread or process so far.
-pub(crate) fn processor_time(clock: ClockId) -> Duration {
-    clock_gettime(clock).try_into().unwrap_or_default()
+/// A reading of the processor time is used again for this long.
+const READING_AGE_MAX: Duration = Duration::from_micros(100);
+
+thread_local! {
+    /// The last result of [`recent_thread_time`], and when it was read.
+    static READING: Cell<Option<(Instant, Duration)>> = const { Cell::new(None) };
+}
+
+/// The processor time of this thread so far.
+fn thread_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
+}
+
+/// The same, but up to [`READING_AGE_MAX`] before `now`. That clock needs a system call, for which
+/// both sides wait, so short scripts share one. What one of them misses counts for a later one.
+pub(crate) fn recent_thread_time(now: Instant) -> Duration {
+    let recent = READING.get().filter(|(at, _)| now - *at < READING_AGE_MAX);
+    let (at, time) = recent.unwrap_or_else(|| (now, thread_time()));
+    READING.set(Some((at, time)));
+    time
 }
 
 /// Measures one script, with its compilation. It must stay on the thread that has started it.
@@ -34,8 +52,9 @@ pub struct Meter {
 impl Meter {
     /// Starts to measure a script that may take `limit`.
     pub fn start(limit: Duration) -> Self {
-        let thread_before = processor_time(ClockId::ThreadCPUTime);
-        Self { limit, started: Instant::now(), thread_before, worker: Duration::ZERO }
+        let started = Instant::now();
+        let thread_before = recent_thread_time(started);
+        Self { limit, started, thread_before, worker: Duration::ZERO }
     }
 
     /// The processor time so far.
@@ -44,7 +63,7 @@ impl Meter {
         if elapsed < SHORT {
             return elapsed;
         }
-        let thread = processor_time(ClockId::ThreadCPUTime).saturating_sub(self.thread_before);
+        let thread = thread_time().saturating_sub(self.thread_before);
         elapsed.min(thread + self.worker)
     }
 

@@ -11,14 +11,13 @@
 use crate::confinement::confine;
 use crate::interpreter::{IDLE_BYTES_MAX, Machine, Request, SYNTAX_ERROR};
 use crate::mailbox::{CHECK_INTERVAL, Check, Mailbox, Side};
-use crate::meter::{Meter, processor_time};
+use crate::meter::{Meter, recent_thread_time};
 use bytes::{BufMut, BytesMut};
 use quorate_store::frame::{frames, put_bytes, put_framed};
 use quorate_store::{Aborted, Args, OwnedArgs, Script, Token};
 use rustix::process::{
     Pid, Resource, Rlimit, Signal, getrlimit, prlimit, set_parent_process_death_signal,
 };
-use rustix::time::ClockId;
 use std::cell::RefCell;
 use std::collections::HashMap;
 use std::io;
@@ -375,7 +374,8 @@ impl Link {
     fn finish(&mut self, tag: u8, text: &[u8]) -> io::Result<u8> {
         // A script that has met a limit has no effect, so its deferred commands are dropped.
         let deferred = (tag != ABORTED).then_some(&self.deferred[..]);
-        let time = (processor_time(ClockId::ProcessCPUTime).as_nanos() as u64).to_le_bytes();
+        // No other thread of this process works.
+        let time = (recent_thread_time(Instant::now()).as_nanos() as u64).to_le_bytes();
         let next = self.mailbox.ask(tag, deferred.into_iter().chain([text, &time]), &mut || Ok(()));
         self.deferred.clear();
         next

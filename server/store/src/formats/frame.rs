@@ -130,6 +130,7 @@ pub fn frames(mut input: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || take_bytes(&mut input))
 }
 
+#[inline]
 fn varint_width(value: u64) -> usize {
     let bits = (64 - value.leading_zeros()).max(1) as usize;
     bits.div_ceil(7)

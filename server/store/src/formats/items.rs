@@ -67,6 +67,7 @@ impl<'a> Args<'a> {
     }
 
     /// The sum of the argument lengths, in bytes.
+    #[inline]
     pub fn total_bytes(&self) -> usize {
         self.spans.iter().map(|span| (span.end - span.start) as usize).sum()
     }
@@ -98,6 +99,7 @@ impl OwnedArgs {
     }
 
     /// The length of all arguments together.
+    #[inline]
     pub fn total_bytes(&self) -> usize {
         self.bytes.len()
     }
@@ -161,10 +163,12 @@ impl<'a> Items<'a> {
     }
 
     /// The sum of the lengths of the items, in bytes.
+    #[inline]
     pub fn total_bytes(&self) -> usize {
         self.iter().map(<[u8]>::len).sum()
     }
 
+    #[inline]
     pub(crate) fn encode(&self, out: &mut BytesMut) {
         put_varint(out, self.len() as u64);
         match self {
@@ -174,6 +178,7 @@ impl<'a> Items<'a> {
     }
 
     /// Takes a list off the front of `input`. `None` if an item is missing.
+    #[inline]
     pub(crate) fn take(input: &mut &'a [u8]) -> Option<Items<'a>> {
         let count = usize::try_from(take_varint(input)?).ok()?;
         let bytes = *input;
@@ -233,6 +238,7 @@ pub struct ItemsIter<'a> {
 impl<'a> Iterator for ItemsIter<'a> {
     type Item = &'a [u8];
 
+    #[inline]
     fn next(&mut self) -> Option<&'a [u8]> {
         if let Some((span, rest)) = self.args.spans.split_first() {
             self.args.spans = rest;

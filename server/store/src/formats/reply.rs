@@ -95,6 +95,7 @@ impl<'a> Token<'a> {
     }
 
     /// Takes one token off the front of `input`. `None` if it is malformed.
+    #[inline]
     pub fn take(input: &mut &'a [u8]) -> Option<Token<'a>> {
         Some(match take_byte(input)? {
             NIL => Token::Nil,
@@ -149,6 +150,7 @@ fn put_header(out: &mut BytesMut, tag: u8, length: u64) {
     put_varint(out, length);
 }
 
+#[inline]
 fn put_tagged(out: &mut BytesMut, tag: u8, bytes: &[u8]) {
     out.put_u8(tag);
     put_bytes(out, bytes);
