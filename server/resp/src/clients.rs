@@ -1,5 +1,6 @@
 //! The open connections of this replica, for `CLIENT LIST` and `CLIENT KILL`.
 
+use crate::users::User;
 use crate::wire::writer::Protocol;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -133,14 +134,25 @@ impl Clients {
         self.lock().values().cloned().collect()
     }
 
-    /// Lists `client` under `user`, unless that has `count_max` other connections.
-    pub(crate) fn assign(&self, client: &Client, user: &str, count_max: usize) -> bool {
+    /// Lists `client` under `user`, unless that would take one of the last of all `places`.
+    ///
+    /// No user gets the last sixteenth, so an application that leaks connections does not lock out
+    /// the others. Half of that is only for operators, who can then close them. Strangers do not
+    /// count, since they are displaced.
+    pub(crate) fn assign(&self, client: &Client, user: &User, places: usize) -> bool {
+        let own_max = places - places / 16;
+        let total_max = if user.is_operator() { places } else { places - places / 32 };
         let clients = self.lock();
-        let others = clients.values().filter(|it| it.id != client.id && &*it.state().user == user);
+        let count = |is_counted: &dyn Fn(&str) -> bool| {
+            clients.values().filter(|it| it.id != client.id && is_counted(&it.state().user)).count()
+        };
+
         // They are counted only on a replica that is nearly full.
-        let has_place = clients.len() <= count_max || others.count() < count_max;
+        let has_place = clients.len() <= own_max
+            || (count(&|name| name == user.name()) < own_max
+                && count(&|name| !name.is_empty()) < total_max);
         if has_place {
-            client.state().user = user.into();
+            client.state().user = user.name().into();
         }
         has_place
     }

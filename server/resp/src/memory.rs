@@ -4,7 +4,8 @@
 //! A connection waits before it takes more than there is, so a crowd of good clients is only
 //! slowed. Waiting alone would let a client that neither sends nor reads block all others. When
 //! memory is short, the connections that have held theirs longest without the server owing them
-//! anything are therefore closed. No client loses a reply because of another one.
+//! anything are therefore closed. So are those with unsent replies or half a request, whatever
+//! their age, if replies to writes take the total beyond its ceiling.
 //!
 //! The requests of a user that waits for its share (`shares.rs`) keep their memory, and are owed
 //! their replies. So that the others do not wait with it, a user that holds little may pass the
@@ -88,7 +89,7 @@ impl ClientMemory {
         if bytes <= UNCOUNTED_BYTES { 0 } else { bytes.min(self.limit / 8 * 5) }
     }
 
-    /// What all connections may have with the exceptions to the limit. The formula counts this.
+    /// What all connections may have with the exceptions to the limit (`docs/memory.md`).
     fn ceiling(&self) -> usize {
         self.limit + self.limit / 2
     }
@@ -216,6 +217,7 @@ impl Account {
         }
         let used = memory.used.load(Ordering::Relaxed) + more;
         let limit = if self.bytes > 0 { memory.limit } else { memory.limit / 4 * 3 };
+        // With an eighth each, four users find room between the limit and the ceiling.
         let holds_little =
             |user| memory.by_user().get(&user).unwrap_or(&0) + more <= memory.limit / 8;
         used <= limit || (used <= memory.ceiling() && self.user.is_some_and(holds_little))

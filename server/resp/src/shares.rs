@@ -45,7 +45,7 @@ const CARRIED_MAX: Duration = Duration::from_secs(3);
 ///
 /// An equal wait would leave the others half of each replica, but far less of the cluster. The
 /// replicas let the user read at different times, and a request needs several of them to be free at
-/// once. With a quarter taken from each, all three are free for 42 percent of the time.
+/// once. With a quarter taken from each, all three are free for 42 percent on average.
 const COMPETING_MULTIPLE: u32 = 3;
 /// The work of others prolongs a debt to this multiple of its length at most. So a payer is not
 /// kept waiting for ever by many that never pause together.
@@ -55,8 +55,8 @@ const PROLONGED_MAX: u32 = 4;
 pub(crate) const FRONT_END_TIME_MIN: Duration = Duration::from_micros(100);
 /// The same as [`COMPETING_MULTIPLE`] for the front end, which delays only its own replica.
 const FRONT_END_MULTIPLE: u32 = 2;
-/// A payer competes for this long after a command. Those that another payer has in flight take up
-/// to as long.
+/// A payer competes for this long after a command, since its next one may be queued for as long
+/// behind the commands of others.
 const COMPETITION_MS: u32 = 1_000;
 /// The size of a window, and the least that a command takes of it. So it holds 1,024 commands,
 /// which is one full batch. A longer call takes all of it.
@@ -135,7 +135,8 @@ pub struct Shares {
     /// The last two payers whose commands this replica has executed, each as its ID above the time
     /// of that command. The time is in milliseconds since `origin`, and wraps around.
     recent: [AtomicU64; 2],
-    /// When a wait has last ended, in the same unit.
+    /// When a wait has last ended, in the same unit. It is one for all payers: whoever has sent
+    /// nothing lately, be it because of its own wait, needs no room made for it.
     waited_ms: AtomicU32,
     origin: Instant,
 }
@@ -212,8 +213,9 @@ impl Shares {
     /// Whether this user has a competitor that has sent a command in the last part of the latest
     /// wait, or since. Every wait is at least as long as that part.
     fn pays_for_small_work(&self, id: u32, at: Instant) -> bool {
-        let since_wait_ms = self.time_ms(at).wrapping_sub(self.waited_ms.load(Ordering::Relaxed));
-        let span_ms = since_wait_ms.saturating_add(ALLOWANCE.as_millis() as u32);
+        // A wait may have ended after `at`, on another thread.
+        let distance_ms = self.time_ms(at).wrapping_sub(self.waited_ms.load(Ordering::Relaxed));
+        let span_ms = distance_ms.cast_signed().unsigned_abs() + ALLOWANCE.as_millis() as u32;
         self.has_competitor_within(span_ms.min(COMPETITION_MS), id, at)
     }
 
@@ -261,7 +263,7 @@ impl Shares {
         if debts.values().all(|debt| debt.end <= now + ALLOWANCE) {
             self.has_debts.store(false, Ordering::Release);
         }
-        // A payer that has to wait pays all of its debt. Otherwise it would return after each
+        // A connection that has to wait sits out the whole debt. Otherwise it would return after a
         // single command, and the others would never have the replica to themselves.
         Some(debts.get(&id)?.end).filter(|end| *end > now + ALLOWANCE)
     }

@@ -14,8 +14,8 @@ pub(crate) mod transaction;
 
 use crate::pubsub::Kind;
 use crate::scripts;
-use crate::users::User;
 use crate::users::permissions::{self, Call, Permissions};
+use crate::users::{KILL_CATEGORIES, User};
 use crate::wire::errors::{ErrorText, wrong_arity};
 use crate::wire::keyword::is;
 use quorate_store::category::{
@@ -520,7 +520,6 @@ fn subcommand_of_store(name: &str) -> Spec {
 
 /// The categories of the commands that change or export the cluster.
 const OPERATOR: Categories = ADMIN | DANGEROUS;
-const KILL_CATEGORIES: Categories = OPERATOR | SLOW;
 
 static CLIENT_KILL: Spec = local("client|kill", -3, KILL_CATEGORIES, Local::Client);
 /// `CONFIG SET` of a setting in the replicated state.

@@ -8,7 +8,7 @@ use crate::settings::Settings;
 use crate::statistics::Statistics;
 use quorate::sockets::{prepare, takes_reserved_descriptor};
 use std::future::Future;
-use std::io;
+use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -174,7 +174,8 @@ async fn serve_client<B: Backend>(
 
 /// Sends the error without blocking: the buffer of a new socket has space for one line.
 fn reject(stream: TcpStream) {
-    let _ = stream.try_write(TOO_MANY_CLIENTS.as_bytes());
+    // The runtime would not try the write before it has seen the socket become writable.
+    let _ = stream.into_std().and_then(|mut stream| stream.write(TOO_MANY_CLIENTS.as_bytes()));
 }
 
 /// Sends the error after a TLS handshake, if the client starts one.

@@ -136,7 +136,7 @@ where
     }
 
     /// The same without the charge. It keeps the ID of its user in `payer`, where the caller can
-    /// read it while this future has the session. A logout leaves it there, and so evades nothing.
+    /// read it while this future has the session. It stays after a logout, which has a cost too.
     async fn serve_batches(
         &mut self,
         condition: fn(&Batch) -> bool,
@@ -144,6 +144,7 @@ where
     ) -> io::Result<bool> {
         let mut must_give_way = false;
         while condition(&self.batch) {
+            // Without input a subscriber has woken for its messages, which must not wait.
             if must_give_way && !self.input.is_empty() {
                 tokio::task::yield_now().await;
                 self.session.statistics.shares.wait(payer.load(Ordering::Relaxed)).await;
@@ -161,7 +162,7 @@ where
             }
             // A batch with store commands gives way when it calls the backend. Any other would keep
             // the thread for as long as its client sends. A `PING` is short, and answered also
-            // while its user waits. A request that is still arriving is not held up: it would keep
+            // while its user waits. Nor does a part of a long request cause a wait: it would keep
             // its memory for so long that the connection is evicted.
             must_give_way = !self.batch.has_commands()
                 && self.input.len() < received

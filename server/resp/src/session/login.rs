@@ -9,10 +9,6 @@ use quorate_store::Payer;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// One of several users leaves this part of the connections to the others. An application that
-/// leaks connections then does not lock out the operator who could close them.
-const RESERVED_PART: usize = 16;
-
 /// The user of a connection, and its attempts to log in.
 #[derive(Debug)]
 pub(super) struct Login {
@@ -85,10 +81,8 @@ impl Session {
         let is_refused = matches!(login, Err(Denied::TooManyFailures));
         if let Ok((user, password)) = login {
             let payer_id = self.settings.users.payer_id(&user);
-            let places = self.settings.max_clients - self.settings.max_clients / RESERVED_PART;
-            if payer_id.is_some()
-                && !self.statistics.clients.assign(&self.client, user.name(), places)
-            {
+            let places = self.settings.max_clients;
+            if payer_id.is_some() && !self.statistics.clients.assign(&self.client, &user, places) {
                 self.statistics.rejected.fetch_add(1, Ordering::Relaxed);
                 // Clients know these words, and connect again later.
                 let error = Some("ERR max number of clients reached");

@@ -284,18 +284,23 @@ async fn no_change_of_the_users_opens_an_exposed_port() {
 
 #[tokio::test]
 async fn one_user_cannot_take_all_connections() {
-    let server = Server::new("user app on >a +@all\nuser ops on >b +@all");
-    let settings = Arc::new(Settings { max_clients: 16, ..server.settings.clone() });
+    let server =
+        Server::new("user app on >a +get\nuser other on >c +@connection\nuser ops on >b +@admin");
+    let settings = Arc::new(Settings { max_clients: 32, ..server.settings.clone() });
     let statistics = Arc::<Statistics>::default();
     let connect = |id| {
         let session = Session::new(id, None, Arc::clone(&statistics), Arc::clone(&settings));
         Client::connect_as(&server.backend, session, 1024)
     };
-    let mut admitted: Vec<_> = (1..=15).map(connect).collect();
+    let mut admitted: Vec<_> = (1..=30).map(connect).collect();
     for client in &mut admitted {
         only(client, "AUTH app a", "+OK\r\n").await;
     }
-    only(&mut connect(16), "AUTH app a", "-ERR max number of clients reached\r\n").await;
-    only(&mut connect(17), "AUTH ops b", "+OK\r\n").await;
+    let full = "-ERR max number of clients reached\r\n";
+    only(&mut connect(31), "AUTH app a", full).await;
+    let mut other = connect(32);
+    only(&mut other, "AUTH other c", "+OK\r\n").await;
+    only(&mut connect(33), "AUTH other c", full).await;
+    only(&mut connect(34), "AUTH ops b", "+OK\r\n").await;
     only(&mut admitted[0], "AUTH app a", "+OK\r\n").await;
 }

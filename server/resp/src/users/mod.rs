@@ -19,7 +19,8 @@ use crate::files;
 use crate::hex;
 use crate::shares::payer_id;
 use crate::wire::writer::Writer;
-use permissions::{Patterns, Permissions};
+use permissions::{Call, Patterns, Permissions};
+use quorate_store::category::{ADMIN, Categories, DANGEROUS, SLOW};
 use quorate_store::{Args, category};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
@@ -28,6 +29,9 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+
+/// The categories of `CLIENT KILL`.
+pub(crate) const KILL_CATEGORIES: Categories = ADMIN | DANGEROUS | SLOW;
 
 /// The user of connections that have not sent `AUTH`, and of `AUTH` without a name.
 pub const DEFAULT_USER: &str = "default";
@@ -127,6 +131,12 @@ impl User {
     /// Whether anybody can become this user, and then do something.
     fn is_open(&self) -> bool {
         self.is_enabled && self.needs_no_password && self.permissions.allows_something()
+    }
+
+    /// Whether it may close the connections of others.
+    pub(crate) fn is_operator(&self) -> bool {
+        let call = Call { command: "client", argument: b"kill", categories: KILL_CATEGORIES };
+        self.permissions.check_call(&self.name, call).is_ok()
     }
 
     fn flags(&self) -> Vec<&'static str> {
