@@ -197,12 +197,15 @@ impl Account {
             let used =
                 self.memory.used.fetch_add(bytes - before, Ordering::Relaxed) + bytes - before;
             if used > self.memory.ceiling() {
+                // Only the growth: holders that were evicted for earlier excess still count until
+                // their tasks have run.
                 self.memory.evict(bytes - before, Duration::ZERO);
             }
         }
     }
 
-    /// The most that a command may take for as long as it likes.
+    /// The most that a command may take while it blocks. Several may fill the memory, but they
+    /// are holders meanwhile, and so are evicted when others need it.
     pub(crate) fn lasting_bytes_max(&self) -> usize {
         self.memory.limit / 4
     }
@@ -250,6 +253,8 @@ impl Account {
             self.memory.evict(excess, PATIENCE);
         }
         let is_exceeded = self.bytes > 0 && excess > 0;
+        // What a connection has always fits, so it asks for a byte more. One that counts for the
+        // most already passes: it frees its memory only by going on.
         if is_exceeded { self.wait_for(self.bytes + 1).await } else { Ok(()) }
     }
 

@@ -38,7 +38,7 @@ use tokio::time::{Instant, sleep_until};
 
 /// A debt up to this needs no wait.
 const ALLOWANCE: Duration = Duration::from_millis(50);
-/// Most debt of earlier commands that a charge carries on, unless its own time is more. A payer
+/// Most debt of earlier commands that a charge carries on, unless its own price is more. A payer
 /// that waits has less. But a replica that catches up would add up hours.
 const CARRIED_MAX: Duration = Duration::from_secs(3);
 /// A user that competes waits for this multiple of its work.
@@ -242,6 +242,7 @@ impl Shares {
         if let Some(earlier) = debts.get(&id) {
             // The work itself has paid nothing off, so this is what was left when it began.
             let left = (earlier.end + time) - now;
+            // The cap rises with the price, or of two long commands in a row one would be cheap.
             end = earlier.end.max(end + left.min(CARRIED_MAX.max(price)));
         }
         // Only the payer's own work gets here. So the bound does not grow while the payer waits,

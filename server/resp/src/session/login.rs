@@ -39,6 +39,7 @@ impl Login {
         // The version comes first, so that a change in between is noticed later.
         let users_version = users.version();
         let user = users.of_new_connection();
+        // The default user is never a payer: each of its connections pays for itself.
         Self { users_version, user, password: None, stranger: None, failures: 0, payer_id: None }
     }
 }
@@ -82,6 +83,9 @@ impl Session {
         if let Ok((user, password)) = login {
             let payer_id = self.settings.users.payer_id(&user);
             let places = self.settings.max_clients;
+            // Only the login shows whose place this connection takes. Where all clients are one
+            // user, there is no other to keep places for. They are counted in the list of clients,
+            // which follows each batch, so a logout has nothing to return.
             if payer_id.is_some() && !self.statistics.clients.assign(&self.client, &user, places) {
                 self.statistics.rejected.fetch_add(1, Ordering::Relaxed);
                 // Clients know these words, and connect again later.
