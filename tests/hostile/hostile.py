@@ -63,7 +63,8 @@ class Hostile:
 
     async def once(self, request, node=None):
         """Repeats a request until it has an outcome. Returns its error and its seconds."""
-        deadline, reason = time.monotonic() + 120, None
+        # After a command of a minute the server lets its user wait for three.
+        deadline, reason = time.monotonic() + 300, None
         while time.monotonic() < deadline and not self.cluster.exits():
             try:
                 with Link(self.cluster.port(node or self.leader)) as link:

@@ -66,6 +66,8 @@ pub(crate) struct Batch {
     pub(crate) arguments: usize,
     /// The number of errors among the local replies.
     pub(crate) errors: u64,
+    /// Whether the next request was left in the input because its user has to wait.
+    pub(crate) is_postponed: bool,
     /// Batches of store commands since the last other request.
     pub(crate) streak: u8,
 }

@@ -4,7 +4,7 @@ use crate::backend::Backend;
 use crate::batch::Slot;
 use crate::commands::transaction::Queued;
 use crate::commands::{Local, local};
-use crate::pubsub::Kind;
+use crate::pubsub::{Kind, MatchPace};
 use crate::sequel::{RequestedChanges, Sequel};
 use crate::session::Session;
 use crate::wire::writer::{Protocol, Writer};
@@ -185,6 +185,7 @@ impl<'a, B: Backend> Renderer<'a, B> {
 
         writer.array(queue.iter().map(Queued::len).sum());
         let mut local_bytes = 0;
+        let mut pace = MatchPace::default();
         for queued in queue {
             let mut writer = Writer::new(self.out, protocol);
             match queued {
@@ -201,6 +202,8 @@ impl<'a, B: Backend> Renderer<'a, B> {
                 }
                 Queued::Publish(kind, channel) => {
                     let reply = take_reply(&mut reply).ok_or(MISSING_REPLY)?;
+                    pace.add(self.backend.broker().match_steps()).await;
+                    self.session.statistics.shares.wait(self.session.payer().id).await;
                     put_receivers(reply, (*kind, channel), self.backend, &mut writer);
                 }
                 Queued::Local(kind, args)

@@ -62,6 +62,13 @@ impl Session {
         if !batch.slots.is_empty() || self.subscriber.as_ref().is_some_and(|it| !it.has_room()) {
             return Flow::Defer;
         }
+        // One request can name thousands of channels. If a connection waited only behind it, as
+        // for other commands of the front end, many connections would each run one, in a row.
+        if self.paying_user().is_some_and(|user| self.statistics.shares.waits_until(user).is_some())
+        {
+            batch.is_postponed = true;
+            return Flow::Defer;
+        }
         // As in Redis, `CLIENT REPLY` does not affect the confirmations.
         self.take_muted();
         batch.requests += 1;
@@ -346,7 +353,9 @@ pub(crate) fn run<B: Backend>(
     let is_of_shards = is(args.at(1), "shardnumsub") || is(args.at(1), "shardchannels");
     let kind = if is_of_shards { Kind::Shard } else { Kind::Channel };
     match args.at(1) {
-        word if is(word, "numpat") => writer.int(broker.names(Kind::Pattern).len() as i64),
+        word if is(word, "numpat") => {
+            writer.int(broker.names(Kind::Pattern, |_| true).len() as i64)
+        }
         word if is(word, "numsub") || is(word, "shardnumsub") => {
             writer.array(2 * (args.len() - 2));
             for channel in args.from(2).iter() {
@@ -363,12 +372,12 @@ pub(crate) fn run<B: Backend>(
         _ => {
             let pattern = args.get(2).unwrap_or(b"*");
             let mut steps = MATCH_STEPS_MAX;
-            let mut channels = broker.names(kind);
             let user = session.user();
-            channels.retain(|name| {
-                user.is_some_and(|user| user.permissions.check_channel(kind, name).is_ok())
+            let channels = broker.names(kind, |name| {
+                steps > 0
+                    && user.is_some_and(|user| user.permissions.check_channel(kind, name).is_ok())
+                    && glob::matches_within(pattern, name, false, &mut steps)
             });
-            channels.retain(|name| glob::matches_within(pattern, name, false, &mut steps));
             if steps == 0 {
                 return writer.error("ERR the pattern takes too long: use a shorter one");
             }

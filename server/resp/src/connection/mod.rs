@@ -167,6 +167,7 @@ where
             must_give_way = !self.batch.has_commands()
                 && self.input.len() < received
                 && (started.elapsed() >= FRONT_END_TIME_MIN || self.has_more_input);
+            must_give_way |= std::mem::take(&mut self.batch.is_postponed);
 
             let unparsed = self.input.len();
             let is_blocking = matches!(sequel, Sequel::Block(_));

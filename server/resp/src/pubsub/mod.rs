@@ -155,11 +155,16 @@ impl Broker {
         own + self.reports.receivers(channel)
     }
 
-    /// The channels or patterns with subscribers at any replica, sorted.
-    pub fn names(&self, kind: Kind) -> Vec<Bytes> {
-        let mut names = self.reports.names(kind);
-        names.extend(self.registry().counts(kind).keys().cloned());
-        names.into_iter().collect()
+    /// The channels or patterns with subscribers at any replica that `is_wanted` accepts, sorted.
+    /// There can be half a million, so only the wanted ones are copied and sorted.
+    pub fn names(&self, kind: Kind, mut is_wanted: impl FnMut(&[u8]) -> bool) -> Vec<Bytes> {
+        let (stored, own) = self.reports.of_others();
+        let of_others = stored.names(kind, own).filter(|(name, _)| is_wanted(name));
+        let mut names: Vec<_> = of_others.map(|(name, _)| Bytes::copy_from_slice(name)).collect();
+        names.extend(self.registry().counts(kind).keys().filter(|it| is_wanted(it)).cloned());
+        names.sort();
+        names.dedup();
+        names
     }
 
     /// The number of subscribers of a channel at all replicas, without those of patterns.
@@ -171,6 +176,27 @@ impl Broker {
     /// The number of channels or patterns with subscribers at this replica.
     pub fn local_count(&self, kind: Kind) -> usize {
         self.registry().counts(kind).len()
+    }
+}
+
+/// Lets the other tasks of a thread run while one matches many channels against patterns. Tokio's
+/// own budget counts messages, and a message can take from nanoseconds to milliseconds.
+#[derive(Debug, Default)]
+pub(crate) struct MatchPace {
+    steps: u64,
+}
+
+impl MatchPace {
+    /// About 15 ms, if the patterns need all the steps that they may take.
+    const STEPS_MAX: u64 = 4_000_000;
+
+    /// Announces a match that may take so many steps.
+    pub(crate) async fn add(&mut self, steps: u64) {
+        self.steps += steps;
+        if self.steps > Self::STEPS_MAX {
+            self.steps = steps;
+            tokio::task::yield_now().await;
+        }
     }
 }
 
@@ -213,7 +239,7 @@ pub fn new(scale: crate::BufferScale) -> (Publisher, Dispatcher) {
     let (sender, receiver) = mpsc::unbounded_channel();
     broker.queue.get_or_init(|| sender.downgrade());
     let publisher = Publisher { broker: Arc::clone(&broker), queue: sender };
-    (publisher, Dispatcher { broker, queue: receiver, history })
+    (publisher, Dispatcher { broker, queue: receiver, history, pace: MatchPace::default() })
 }
 
 impl Publisher {
@@ -269,6 +295,7 @@ pub struct Dispatcher {
     broker: Arc<Broker>,
     queue: mpsc::UnboundedReceiver<Item>,
     history: History,
+    pace: MatchPace,
 }
 
 impl Dispatcher {
@@ -308,6 +335,9 @@ impl Dispatcher {
         for event in events {
             // One command can have many events, and other tasks share this thread.
             tokio::task::coop::consume_budget().await;
+            if matches!(event, Event::Message { .. } | Event::Key { .. }) {
+                self.pace.add(self.broker.match_steps.load(Ordering::Relaxed)).await;
+            }
             match event {
                 Event::Message { kind, channel, message } => {
                     registry().deliver(position, (kind, &channel), &message, mailbox_bytes);

@@ -56,7 +56,7 @@ impl Reports {
     }
 
     /// A clone of the reports, and the replica whose own ones must be left out.
-    fn of_others(&self) -> (Subscriptions, u16) {
+    pub(super) fn of_others(&self) -> (Subscriptions, u16) {
         (self.stored().clone(), self.replica.get().copied().unwrap_or(0))
     }
 
@@ -97,13 +97,6 @@ impl Reports {
             }
         }
         receivers
-    }
-
-    /// The channels or patterns at the other replicas.
-    pub(super) fn names(&self, kind: Kind) -> BTreeSet<Bytes> {
-        let (stored, own) = self.of_others();
-        let names = stored.names(kind, own);
-        names.map(|(name, _)| Bytes::copy_from_slice(name)).collect()
     }
 }
 

@@ -38,7 +38,7 @@ impl Server {
 async fn only(client: &mut Client, command: &str, expected: &str) {
     client.send(format!("{command}\r\n").as_bytes()).await;
     // After a reply that is too short, the client would wait for the rest for ever.
-    let replied = tokio::time::timeout(Duration::from_secs(30), client.expect(expected));
+    let replied = timeout(Duration::from_secs(30), client.expect(expected));
     assert!(replied.await.is_ok(), "{command} has not replied {expected:?}");
 }
 
