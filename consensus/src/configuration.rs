@@ -28,7 +28,8 @@ pub struct Address {
     pub node: NodeId,
     /// The address for its peers: `HOST:PORT`, or the form that a custom network uses.
     pub peer: String,
-    /// `HOST:PORT` for clients; empty if it serves none.
+    /// Data of the application, usually its address for clients: any text of at most
+    /// [`Configuration::ADDRESS_BYTES_MAX`]. Empty if there is none.
     pub client: String,
 }
 

@@ -7,6 +7,20 @@ use core::fmt;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct NodeId(pub u16);
 
+impl From<u16> for NodeId {
+    fn from(number: u16) -> Self {
+        Self(number)
+    }
+}
+
+impl core::str::FromStr for NodeId {
+    type Err = core::num::ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        text.parse().map(Self)
+    }
+}
+
 /// A proposal number. Ballots are totally ordered, by round and then by proposer, so that no two
 /// proposers own the same one (Lamport, "The Part-Time Parliament", section 2.1).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

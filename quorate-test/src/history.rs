@@ -6,6 +6,7 @@
 
 use crate::Rng;
 use crate::host::{DAY_MS, START_MS, any_magnitude, hash};
+use crate::probes::{self, Probes};
 use crate::workload::Workload;
 use quorate::{BytesMut, Context, Slot};
 use quorate_replica::REPLY_BYTES_MAX;
@@ -60,6 +61,12 @@ pub(crate) trait Recorder {
     /// Makes a call and returns the reply.
     fn call(&mut self, context: &Context, call: &Call) -> Result<BytesMut, String>;
 
+    /// What `next_deadline_ms` returns.
+    fn deadline_ms(&self) -> Result<Option<u64>, String>;
+
+    /// The bytes of the state, if they are equal for equal states. Unlike `save` it has no effect.
+    fn state(&self) -> Result<Option<Vec<u8>>, String>;
+
     /// Saves the state after the step with this index. Returns its bytes, if these are equal for
     /// equal states.
     fn save(&mut self, index: usize) -> Result<Option<Vec<u8>>, String>;
@@ -68,7 +75,11 @@ pub(crate) trait Recorder {
 /// A call of a state machine.
 pub(crate) enum Call {
     Advance,
+    /// A batch without commands.
+    Tick,
     Command(Vec<u8>),
+    /// A command, and the end of its batch.
+    LastCommand(Vec<u8>),
     Query(Vec<u8>),
 }
 
@@ -77,6 +88,9 @@ pub(crate) struct Step {
     pub(crate) context: Context,
     pub(crate) call: Call,
     pub(crate) reply: BytesMut,
+    /// The next deadline after the call. One that is kept beside the state is easily lost in a
+    /// restart.
+    deadline_ms: Option<u64>,
     /// Whether this is a save point: a checkpoint or a commit followed the call.
     pub(crate) saves: bool,
     /// See [`Recorder::save`].
@@ -88,10 +102,23 @@ impl Step {
         matches!(self.call, Call::Query(_))
     }
 
+    /// Checks another replica after this step. A deadline may be earlier than necessary, so the
+    /// times need not be equal.
+    pub(crate) fn check_deadline(&self, machine: &impl Recorder) -> Result<(), String> {
+        match (self.deadline_ms, machine.deadline_ms()?) {
+            (Some(at), None) => Err(format!(
+                "a deadline never fires: one replica has it at {at} ms, another one has none"
+            )),
+            _ => Ok(()),
+        }
+    }
+
     fn bytes(&self) -> usize {
         let request = match &self.call {
-            Call::Advance => 0,
-            Call::Command(request) | Call::Query(request) => request.len(),
+            Call::Advance | Call::Tick => 0,
+            Call::Command(request) | Call::LastCommand(request) | Call::Query(request) => {
+                request.len()
+            }
         };
         size_of::<Self>()
             + request
@@ -158,6 +185,7 @@ impl History {
         let describe = machine.description();
         let mut history = Self { plan, describe, steps: Vec::new(), bytes: 0 };
 
+        let mut probes = Probes::default();
         let mut phase = Phase::draw(plan, random);
         let mut context =
             Context { slot: Slot(1), time_ms: START_MS, reply_bytes_max: REPLY_BYTES_MAX };
@@ -170,7 +198,11 @@ impl History {
             let command = phase.command(&*requests, workload.kind_bytes, random);
             let is_last = remaining == 0 || history.bytes >= HISTORY_BYTES_MAX;
             let saves = is_last || random.usize(..plan.commands) < M::SAVES;
-            let step = history.append(machine, context, Call::Command(command.clone()), saves)?;
+            // A quarter of the commands share their slot with the next one. As in a cluster,
+            // checkpoints and queries see only the state after a whole slot.
+            let shares_slot = !saves && random.u8(..4) == 0;
+            let call = if shares_slot { Call::Command } else { Call::LastCommand };
+            let step = history.append(machine, context, call(command.clone()), saves)?;
             requests.on_reply(&command, &step.reply);
             if saves {
                 for _ in 0..M::QUERIES_PER_SAVE {
@@ -182,9 +214,7 @@ impl History {
                 break;
             }
 
-            // A quarter of the commands share their slot with the next one. As in a cluster,
-            // checkpoints and queries see only the state after a whole slot.
-            if !saves && random.u8(..4) == 0 {
+            if shares_slot {
                 continue;
             }
             if random.u8(..COMMANDS_PER_QUERY) == 0 {
@@ -195,9 +225,17 @@ impl History {
             let interval_ms = phase.interval_ms(random);
             if interval_ms > 0 {
                 context.time_ms += interval_ms;
+                let at = |problem| {
+                    format!("slot {}, at {} ms: {problem}", context.slot, context.time_ms)
+                };
+                let answers = probes
+                    .before_advance(machine, &context, interval_ms, &*requests)
+                    .map_err(at)?;
                 history.append(machine, context, Call::Advance, false)?;
+                answers.check_unchanged(machine, &context).map_err(at)?;
             }
         }
+        probes::check_deadline_ends(machine, context)?;
         Ok(history)
     }
 
@@ -209,9 +247,17 @@ impl History {
         call: Call,
         saves: bool,
     ) -> Result<&Step, String> {
-        let mut step = Step { context, call, reply: BytesMut::new(), saves, checkpoint: None };
+        let mut step = Step {
+            context,
+            call,
+            reply: BytesMut::new(),
+            deadline_ms: None,
+            saves,
+            checkpoint: None,
+        };
         step.reply =
             machine.call(&context, &step.call).map_err(|problem| self.at(&step, &problem))?;
+        step.deadline_ms = machine.deadline_ms().map_err(|problem| self.at(&step, &problem))?;
         if saves {
             let saved = machine.save(self.steps.len());
             step.checkpoint = saved.map_err(|problem| self.at(&step, &problem))?;
@@ -227,8 +273,8 @@ impl History {
     pub(crate) fn name(&self, step: &Step) -> String {
         let Context { slot, time_ms, .. } = step.context;
         match &step.call {
-            Call::Advance => format!("slot {}, `advance` to {time_ms} ms", slot.0),
-            Call::Command(command) => {
+            Call::Advance | Call::Tick => format!("slot {}, `advance` to {time_ms} ms", slot.0),
+            Call::Command(command) | Call::LastCommand(command) => {
                 format!("slot {}, command {}", slot.0, (self.describe)(command))
             }
             Call::Query(query) => format!("slot {}, query \"{}\"", slot.0, query.escape_ascii()),

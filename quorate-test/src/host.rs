@@ -1,8 +1,9 @@
 //! [`Host`]: the clocks, environment variables, process ID and random bytes of one replica.
 
 use crate::Rng;
-use quorate::{BytesMut, CheckpointView, Context, StateMachine};
+use quorate::{BytesMut, CheckpointView, Context};
 use quorate_interpose::{Settings, System};
+use quorate_replica::DynStateMachine;
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher, RandomState};
 use std::io::{self, Read};
@@ -177,8 +178,8 @@ impl Host {
     }
 
     /// Creates a state machine whose methods all run on this host.
-    pub(crate) fn start(self, create: impl FnOnce() -> Box<dyn StateMachine>) -> HostedMachine {
-        Hosted { inner: self.enter(create), host: Arc::new(self) }
+    pub(crate) fn start(self, create: impl FnOnce() -> Box<dyn DynStateMachine>) -> HostedMachine {
+        HostedMachine { inner: self.enter(create), host: Arc::new(self) }
     }
 }
 
@@ -204,15 +205,13 @@ pub(crate) fn on_new_thread<R: Send>(seed: u64, run: impl FnOnce() -> R + Send) 
     })
 }
 
-/// An object of the application whose methods run on a host.
-pub(crate) struct Hosted<T> {
-    inner: T,
+/// A state machine whose methods run on a host.
+pub(crate) struct HostedMachine {
+    inner: Box<dyn DynStateMachine>,
     host: Arc<Host>,
 }
 
-pub(crate) type HostedMachine = Hosted<Box<dyn StateMachine>>;
-
-impl StateMachine for HostedMachine {
+impl DynStateMachine for HostedMachine {
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         self.host.enter_at(context.time_ms, || self.inner.apply(context, command, reply));
     }
@@ -237,18 +236,21 @@ impl StateMachine for HostedMachine {
         self.host.enter(|| self.inner.set_time_back(by_ms));
     }
 
-    fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
+    fn end_batch(&mut self, context: &Context) {
+        self.host.enter(|| self.inner.end_batch(context));
+    }
+
+    fn enter_new_cluster(&mut self, time_ms: u64) {
+        self.host.enter(|| self.inner.enter_new_cluster(time_ms));
+    }
+
+    fn checkpoint(&self) -> Option<CheckpointView> {
         let inner = self.host.enter(|| self.inner.checkpoint())?;
-        Some(Box::new(Hosted { inner, host: Arc::clone(&self.host) }))
+        let host = Arc::clone(&self.host);
+        Some(CheckpointView::new(move |out| host.enter(|| inner.write_to(out))))
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
         self.host.enter(|| self.inner.restore(image))
-    }
-}
-
-impl CheckpointView for Hosted<Box<dyn CheckpointView>> {
-    fn next_piece(&mut self, out: &mut BytesMut) -> bool {
-        self.host.enter(|| self.inner.next_piece(out))
     }
 }

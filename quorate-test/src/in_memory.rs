@@ -4,7 +4,8 @@ use crate::Rng;
 use crate::history::{Call, History, Plan, Recorder};
 use crate::host::{Host, HostedMachine, Hosts, hash, on_new_thread};
 use crate::workload::{Create, Workload};
-use quorate::{BytesMut, Context, StateMachine};
+use quorate::{BytesMut, Context};
+use quorate_replica::DynStateMachine;
 use quorate_sim::{attempt, serialize};
 
 impl Recorder for HostedMachine {
@@ -19,10 +20,26 @@ impl Recorder for HostedMachine {
         let mut reply = BytesMut::new();
         let outcome = attempt(|| match call {
             Call::Advance => self.advance(context.time_ms),
+            Call::Tick => {
+                self.advance(context.time_ms);
+                self.end_batch(context);
+            }
             Call::Command(command) => self.apply(context, command, &mut reply),
+            Call::LastCommand(command) => {
+                self.apply(context, command, &mut reply);
+                self.end_batch(context);
+            }
             Call::Query(query) => self.query(context, query, &mut reply),
         });
         outcome.map(|()| reply).map_err(|panic| format!("panic: {panic}"))
+    }
+
+    fn deadline_ms(&self) -> Result<Option<u64>, String> {
+        attempt(|| self.next_deadline_ms()).map_err(|panic| format!("panic: {panic}"))
+    }
+
+    fn state(&self) -> Result<Option<Vec<u8>>, String> {
+        checkpoint(self)
     }
 
     fn save(&mut self, _: usize) -> Result<Option<Vec<u8>>, String> {
@@ -80,6 +97,7 @@ impl<'a> Replays<'a> {
                 if *reply != step.reply {
                     return Err(replies_differ(&step.reply, reply));
                 }
+                step.check_deadline(machine)?;
                 if step.checkpoint.is_none() {
                     return Ok(());
                 }

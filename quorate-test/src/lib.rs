@@ -67,6 +67,8 @@
 //!   at different times, some after a restart, from the log or on top of a checkpoint;
 //! - a checkpoint does not restore the state that it was taken from;
 //! - an answer to a query differs from that of the same state in another replica;
+//! - a query changes the state, or a deadline never fires: `next_deadline_ms` omits it, or
+//!   `advance` never removes it;
 //! - the requests are not linearizable: an acknowledged command is missing, was applied twice, or
 //!   is not visible to a later query;
 //! - the state machine panics, or the cluster does not recover when the faults end. An assertion in
@@ -82,7 +84,7 @@
 //! - **What the generators never reach:** a rare value, a request above [`REQUEST_BYTES_MAX`], more
 //!   commands than [`Simulation::history_commands_max`]. A history also ends when its replies and
 //!   checkpoints reach 64 MiB.
-//! - **A defect in `StateMachine::resolve`.** It is not called: commands are applied as generated.
+//! - **A defect in `Resolution::resolve`.** It is not called: commands are applied as generated.
 //! - **Other properties of a machine:** files, the working directory, the network, the host name,
 //!   the number of cores, the processor type and its time stamp counter, `std::env::vars`, and
 //!   system calls that bypass the C library.
@@ -99,8 +101,8 @@
 //! - **Differences between two versions** of your program or its dependencies.
 //! - **Data that a [`StateMachine`] stores itself.** No crash affects its files. Implement
 //!   [`DurableStateMachine`], and use [`Simulation::durable`].
-//! - **Defects in `prepare`, `prepare_queries`, `apply_shared`, `privileged` and
-//!   `enter_new_cluster`,** which are not called.
+//! - **Defects in `Views`, `Tuning`, `is_privileged` and `enter_new_cluster`,**
+//!   which are not called. Neither is a trait that `EXTENSIONS` does not list.
 //! - **Clocks, variables and the process ID on other targets** than x86-64 and AArch64 with a
 //!   dynamically linked glibc. With musl, for example, all replicas read the real values, hash
 //!   order does not repeat from the seed, and the test prints a warning. Everything else works.
@@ -132,6 +134,7 @@ mod durable;
 mod history;
 mod host;
 mod in_memory;
+mod probes;
 mod storage;
 mod workload;
 
@@ -139,7 +142,8 @@ pub use fastrand::Rng;
 
 use history::Plan;
 use host::{Hosts, on_new_thread};
-use quorate::{DurableStateMachine, StateMachine, Typed, TypedStateMachine};
+use quorate::durable::DurableStateMachine;
+use quorate::{StateMachine, Typed, TypedStateMachine};
 use quorate_sim::run_application;
 use std::collections::BTreeSet;
 use std::fmt::Debug;
@@ -207,7 +211,8 @@ impl Simulation {
     /// Tests a state machine with bytes. The arguments are those of [`Simulation::typed`]. The
     /// first byte of a command counts as its kind.
     ///
-    /// A run panics if `machine` returns a [`quorate::Durable`]: see [`Simulation::durable`].
+    /// A run panics if `machine` returns a [`quorate::durable::Durable`]: see
+    /// [`Simulation::durable`].
     pub fn new<S: StateMachine>(
         machine: impl Fn() -> S + Send + Sync + 'static,
         command: impl Fn(&mut Rng, &[(Vec<u8>, Vec<u8>)]) -> Vec<u8> + Send + Sync + 'static,
@@ -256,8 +261,8 @@ impl Simulation {
     ///   on threads of the storage, or through `msync` and `O_SYNC`.
     /// - **The handling of other I/O errors,** such as a full disk or a damaged file.
     /// - **State that no query or reply shows,** and state outside of the directory.
-    /// - **Defects in `next_deadline_ms` and `enter_new_cluster`,** which are not called, and
-    ///   with positions above 128 KiB.
+    /// - **The loss of several commits.** With `BackgroundSync`, a sync follows each commit here.
+    /// - **Defects with positions above 128 KiB.**
     /// - **Races.** `files` and `install` run on the thread of the commands. A crash copies the
     ///   files one by one, so turn off background threads that change them, such as compaction:
     ///   they can fail a seed although the storage is correct.

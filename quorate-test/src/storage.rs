@@ -4,8 +4,9 @@ use crate::Rng;
 use crate::history::{Call, Recorder};
 use crate::host::{Host, hash};
 use crate::workload::Open;
-use quorate::{BytesMut, Context, DurableStateMachine, Snapshot, SnapshotFile};
-use quorate_replica::{pack_files, unpack_files};
+use quorate::durable::{Snapshot, SnapshotFile};
+use quorate::{BytesMut, Context};
+use quorate_replica::{DynDurable, Syncer, pack_files, unpack_files};
 use quorate_sim::attempt;
 use std::io::{self, Read};
 use std::num::NonZeroU64;
@@ -62,7 +63,8 @@ pub(crate) struct Storage<'a> {
     open: &'a Open,
     host: Host,
     /// `None` only during a restart, or after a failed one.
-    machine: Option<Box<dyn DurableStateMachine>>,
+    machine: Option<Box<dyn DynDurable>>,
+    syncer: Option<Syncer>,
     frozen: Option<Frozen>,
     /// Holds the directory of the state machine, and its copy during a crash.
     root: TempDir,
@@ -72,7 +74,7 @@ impl<'a> Storage<'a> {
     /// Opens the state machine in an empty directory.
     pub(crate) fn new(open: &'a Open, host: Host) -> Result<Self, String> {
         let root = TempDir::with_prefix("quorate-test-").expect(TEMPORARY);
-        let mut storage = Self { open, host, machine: None, frozen: None, root };
+        let mut storage = Self { open, host, machine: None, syncer: None, frozen: None, root };
         fs::create_dir(storage.directory()).expect(TEMPORARY);
         storage.start()?;
         if storage.position()?.is_some() {
@@ -89,12 +91,13 @@ impl<'a> Storage<'a> {
         let directory = self.directory();
         let opened = checked("open", || self.host.enter(|| (self.open)(&directory)));
         self.machine = Some(opened.inspect_err(|_| self.host.reject_newest_variable())?);
+        self.syncer = self.method("syncer", |machine| Ok(machine.syncer()))?;
         Ok(())
     }
 
     fn close(&mut self) -> Result<(), String> {
         self.drop_snapshot()?;
-        let machine = self.machine.take();
+        let machine = (self.syncer.take(), self.machine.take());
         attempt(|| self.host.enter(|| drop(machine))).map_err(panicked("drop"))
     }
 
@@ -120,7 +123,7 @@ impl<'a> Storage<'a> {
     fn method<R>(
         &mut self,
         name: &str,
-        call: impl FnOnce(&mut dyn DurableStateMachine) -> io::Result<R>,
+        call: impl FnOnce(&mut dyn DynDurable) -> io::Result<R>,
     ) -> Result<R, String> {
         let machine = self.machine.as_deref_mut().expect(IS_OPEN);
         checked(name, || self.host.enter(|| call(machine)))
@@ -131,7 +134,7 @@ impl<'a> Storage<'a> {
         &mut self,
         name: &str,
         fault: Option<Fault>,
-        call: impl FnOnce(&mut dyn DurableStateMachine) -> io::Result<()>,
+        call: impl FnOnce(&mut dyn DynDurable) -> io::Result<()>,
     ) -> Result<Outcome, String> {
         let Some(Fault::Sync(number)) = fault else {
             return self.method(name, call).map(|()| Outcome::Done);
@@ -152,7 +155,12 @@ impl<'a> Storage<'a> {
     /// Commits the state after the step with this index.
     pub(crate) fn commit(&mut self, index: usize, fault: Option<Fault>) -> Result<Outcome, String> {
         let position = position_after(index);
-        self.method_with_fault("commit", fault, |machine| machine.commit(&position))
+        // Without its sync a commit may be lost in a crash, and the replays expect to find it.
+        let syncer = self.syncer.clone();
+        self.method_with_fault("commit", fault, |machine| {
+            machine.commit(&position)?;
+            syncer.map_or(Ok(()), |sync| sync())
+        })
     }
 
     pub(crate) fn install(
@@ -214,18 +222,34 @@ impl Recorder for Storage<'_> {
     fn call(&mut self, context: &Context, call: &Call) -> Result<BytesMut, String> {
         let machine = self.machine.as_deref_mut().expect(IS_OPEN);
         let name = match call {
-            Call::Advance => "advance",
-            Call::Command(_) => "apply",
+            Call::Advance | Call::Tick => "advance",
+            Call::Command(_) | Call::LastCommand(_) => "apply",
             Call::Query(_) => "query",
         };
         let mut reply = BytesMut::new();
         let run = || match call {
             Call::Advance => machine.advance(context.time_ms),
+            Call::Tick => {
+                machine.advance(context.time_ms).and_then(|()| machine.end_batch(context))
+            }
             Call::Command(command) => machine.apply(context, command, &mut reply),
+            Call::LastCommand(command) => {
+                machine.apply(context, command, &mut reply)?;
+                machine.end_batch(context)
+            }
             Call::Query(query) => machine.query(context, query, &mut reply),
         };
         checked(name, || self.host.enter_at(context.time_ms, run))?;
         Ok(reply)
+    }
+
+    fn deadline_ms(&self) -> Result<Option<u64>, String> {
+        let machine = self.machine.as_ref().expect(IS_OPEN);
+        checked("next_deadline_ms", || Ok(self.host.enter(|| machine.next_deadline_ms())))
+    }
+
+    fn state(&self) -> Result<Option<Vec<u8>>, String> {
+        Ok(None)
     }
 
     fn save(&mut self, index: usize) -> Result<Option<Vec<u8>>, String> {

@@ -2,17 +2,18 @@
 
 use crate::host::{Hosts, lock};
 use crate::{REPLIES_MAX, REQUEST_BYTES_MAX, Rng};
-use quorate::{DurableStateMachine, StateMachine};
+use quorate::StateMachine;
+use quorate_replica::{DynDurable, DynStateMachine};
 use quorate_sim::{Application, Requests};
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
 /// Creates the initial state of a replica.
-pub(crate) type Create = dyn Fn() -> Box<dyn StateMachine> + Send + Sync;
+pub(crate) type Create = dyn Fn() -> Box<dyn DynStateMachine> + Send + Sync;
 
 /// Opens the storage of a replica in a directory.
-pub(crate) type Open = dyn Fn(&Path) -> io::Result<Box<dyn DurableStateMachine>> + Send + Sync;
+pub(crate) type Open = dyn Fn(&Path) -> io::Result<Box<dyn DynDurable>> + Send + Sync;
 
 /// The state machine of a [`Simulation`](crate::Simulation).
 #[derive(Clone)]
@@ -97,7 +98,7 @@ pub(crate) struct Deployment {
 }
 
 impl Application for Deployment {
-    fn machine(&self) -> Box<dyn StateMachine> {
+    fn machine(&self) -> Box<dyn DynStateMachine> {
         let host = self.hosts.draw(lock(&self.random).u64(..));
         Box::new(host.start(&*self.create))
     }

@@ -1,9 +1,12 @@
 //! A state that changes with time alone.
 
-use quorate::{Context, TypedStateMachine};
+use quorate::extensions::Timers;
+use quorate::{Context, Extensions, TypedStateMachine};
 use quorate_test::Simulation;
 use serde::{Deserialize, Serialize};
+use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::io;
 
 /// Sessions by their end, in milliseconds since 1970, and their number.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -13,6 +16,8 @@ struct Sessions {
 }
 
 impl TypedStateMachine for Sessions {
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.timers();
+
     /// Opens a session for some milliseconds.
     type Command = u64;
     type Reply = (usize, u64);
@@ -29,15 +34,18 @@ impl TypedStateMachine for Sessions {
     fn query(&self, _: &Context, (): ()) -> (usize, u64) {
         (self.open.len(), self.expired)
     }
+}
 
+impl Timers for Sessions {
     fn next_deadline_ms(&self) -> Option<u64> {
         self.open.first().map(|(end, _)| *end)
     }
 
-    fn advance(&mut self, time_ms: u64) {
+    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
         let open = self.open.split_off(&(time_ms + 1, 0));
         self.expired += self.open.len() as u64;
         self.open = open;
+        Ok(())
     }
 }
 
@@ -45,4 +53,75 @@ impl TypedStateMachine for Sessions {
 #[ignore = "a search, or slow: `.ci/run long`"]
 fn long_expiry_is_deterministic() {
     Simulation::typed(Sessions::default, |random, _| random.u64(1..500), |_, _| ()).run(0..100);
+}
+
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize)]
+enum Mistake {
+    None,
+    NoDeadline,
+    NeverRemoved,
+    QueryExpires,
+}
+
+/// One lease, which a command takes if it is free.
+#[derive(Clone, Serialize, Deserialize)]
+struct Lease {
+    mistake: Mistake,
+    end_ms: Cell<Option<u64>>,
+}
+
+impl Lease {
+    fn expire(&self, time_ms: u64) {
+        self.end_ms.update(|end| end.filter(|end| *end > time_ms));
+    }
+}
+
+impl TypedStateMachine for Lease {
+    type Command = u64;
+    type Reply = ();
+    type Query = ();
+    type Answer = bool;
+
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.timers();
+
+    fn apply(&mut self, context: &Context, milliseconds: u64) {
+        self.end_ms.get_mut().get_or_insert(context.time_ms + milliseconds);
+    }
+
+    fn query(&self, context: &Context, (): ()) -> bool {
+        if self.mistake == Mistake::QueryExpires {
+            self.expire(context.time_ms);
+        }
+        self.end_ms.get().is_some()
+    }
+}
+
+impl Timers for Lease {
+    fn next_deadline_ms(&self) -> Option<u64> {
+        self.end_ms.get().filter(|_| self.mistake != Mistake::NoDeadline)
+    }
+
+    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
+        if self.mistake != Mistake::NeverRemoved {
+            self.expire(time_ms);
+        }
+        Ok(())
+    }
+}
+
+#[test]
+fn a_deadline_that_never_fires_and_a_query_that_changes_the_state_are_found() {
+    let check = |mistake| {
+        let lease = move || Lease { mistake, end_ms: Cell::default() };
+        Simulation::typed(lease, |random, _| random.u64(2_000..5_000), |_, _| ()).check(0..2)
+    };
+    assert_eq!(check(Mistake::None), Ok(()));
+    for (mistake, text) in [
+        (Mistake::NoDeadline, "has not named this time"),
+        (Mistake::NeverRemoved, "ticks for ever"),
+        (Mistake::QueryExpires, "a query changes the state"),
+    ] {
+        let problem = check(mistake).expect_err(text).problem;
+        assert!(problem.contains(text), "{problem}");
+    }
 }

@@ -35,15 +35,6 @@ struct Forgetful {
     count: u64,
 }
 
-struct Whole(u64);
-
-impl CheckpointView for Whole {
-    fn next_piece(&mut self, out: &mut BytesMut) -> bool {
-        out.extend_from_slice(&self.0.to_le_bytes());
-        false
-    }
-}
-
 impl StateMachine for Forgetful {
     fn apply(&mut self, _: &Context, command: &[u8], reply: &mut BytesMut) {
         self.sum += u64::from(command[0]);
@@ -55,8 +46,9 @@ impl StateMachine for Forgetful {
         reply.extend_from_slice(&self.sum.to_le_bytes());
     }
 
-    fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
-        Some(Box::new(Whole(self.sum)))
+    fn checkpoint(&self) -> Option<CheckpointView> {
+        let bytes = self.sum.to_le_bytes();
+        Some(CheckpointView::new(move |out| out.write_all(&bytes)))
     }
 
     fn restore(&mut self, image: &mut dyn std::io::Read) -> std::io::Result<()> {

@@ -1,7 +1,7 @@
 //! Planted defects of a state machine with its own storage.
 
-use quorate::{BytesMut, Context, Durable, DurableStateMachine, ReceivedFiles};
-use quorate::{Snapshot, SnapshotFile};
+use quorate::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile};
+use quorate::{BytesMut, Context};
 use quorate_test::{Rng, Simulation};
 use std::fs::{self, File};
 use std::io::{self, Cursor, Read, Write};

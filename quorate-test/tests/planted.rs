@@ -1,13 +1,15 @@
 //! A table of leases with one planted defect at a time. Each must be found, with its slot and its
 //! call, and again from its seed alone. The correct variants must pass.
 
-use quorate::{Context, TypedStateMachine};
+use io::Write;
+use quorate::extensions::Timers;
+use quorate::{Context, Extensions, TypedStateMachine};
 use quorate_test::{Rng, Simulation, Violation};
 use serde::{Deserialize, Serialize};
 use std::cell::Cell;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{BuildHasherDefault, DefaultHasher};
-use std::io::Write;
+use std::io;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
@@ -232,6 +234,8 @@ impl TypedStateMachine for Leases {
     type Query = u8;
     type Answer = bool;
 
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.timers();
+
     fn apply(&mut self, context: &Context, command: Command) -> u64 {
         match command {
             Command::Grant(key) => self.grant(context, key),
@@ -252,19 +256,26 @@ impl TypedStateMachine for Leases {
         }
     }
 
-    fn advance(&mut self, _: u64) {
-        if self.variant == ClockInAdvance {
-            let now_ms = wall_ms();
-            self.ends.retain(|_, end| *end > now_ms);
-        }
-    }
-
-    fn from_checkpoint(_: u32, image: &[u8]) -> std::io::Result<Self> {
+    fn from_checkpoint(_: u32, image: &[u8]) -> io::Result<Self> {
         let mut leases: Self = quorate::typed::decode(image)?;
         if leases.variant == FixedHasherRebuiltAtRestore {
             leases.local.index = leases.ends.keys().copied().collect();
         }
         Ok(leases)
+    }
+}
+
+impl Timers for Leases {
+    fn next_deadline_ms(&self) -> Option<u64> {
+        None
+    }
+
+    fn advance(&mut self, _: u64) -> io::Result<()> {
+        if self.variant == ClockInAdvance {
+            let now_ms = wall_ms();
+            self.ends.retain(|_, end| *end > now_ms);
+        }
+        Ok(())
     }
 }
 
@@ -282,7 +293,7 @@ fn simulation(variant: Variant) -> Simulation {
 fn has_hosts() -> bool {
     let is_available = quorate_interpose::is_available();
     if !is_available {
-        std::io::stderr().write_all(b"skipped: no replaced C functions here\n").unwrap();
+        io::stderr().write_all(b"skipped: no replaced C functions here\n").unwrap();
     }
     is_available
 }

@@ -5,8 +5,9 @@
 //! A child process runs the replicas, which replicate over shared memory. One command of 64 bytes
 //! is in flight. The last column is a `Handle` in that process: no client can be faster.
 
-use quorate::{BytesMut, Client, ClientNetwork, ClientOptions, Context, Pending};
-use quorate::{MediumKind, Replica, StateMachine};
+use quorate::client::ClientNetwork;
+use quorate::options::MediumKind;
+use quorate::{BytesMut, Client, ClientOptions, Context, Pending, Replica, StateMachine};
 use std::error::Error;
 use std::io::{BufRead, BufReader, Write, stdin};
 use std::process::{Command, Stdio};

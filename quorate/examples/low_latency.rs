@@ -5,7 +5,9 @@
 //! It needs four cores for the best result: one per replica, and one for the caller. With fewer,
 //! the followers and the caller share a core, and thread switches dominate the latency.
 
-use quorate::{BytesMut, Context, FrontEnd, LocalClient, MediumKind, Replica, StateMachine};
+use quorate::front_end::{FrontEnd, LocalClient};
+use quorate::options::MediumKind;
+use quorate::{BytesMut, Context, Replica, StateMachine};
 use rustix::thread::{CpuSet, sched_getaffinity};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};

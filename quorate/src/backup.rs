@@ -3,7 +3,8 @@
 use crate::builder::{Builder, StartError};
 use crate::random;
 use quorate_pmem_log::{BlockStream, CheckpointId, LogOptions};
-use quorate_replica::{CheckpointView, RestoreError, RestoredBackup, StateMachine};
+pub use quorate_replica::{BackupError, CheckpointTaken, RestoreError, RestoredBackup};
+use quorate_replica::{CheckpointView, StateMachine};
 use std::io::{self, Read};
 
 /// Reads a backup to its end, and checks that it is complete and undamaged. Returns where it is
@@ -22,7 +23,7 @@ pub fn verify(backup: impl Read) -> io::Result<Source> {
 ///
 /// # Errors
 /// [`RestoreError::Backup`].
-pub fn load(backup: impl Read, machine: &mut dyn StateMachine) -> Result<Source, RestoreError> {
+pub fn load(backup: impl Read, machine: &mut impl StateMachine) -> Result<Source, RestoreError> {
     quorate_replica::check_backup(backup, machine).map(Source::of)
 }
 
@@ -40,7 +41,7 @@ pub fn restore(backup: impl Read, replicas: &[Builder]) -> Result<RestoredBackup
 /// # Errors
 /// If a directory cannot be used. All are empty again then.
 pub fn import(
-    view: Box<dyn CheckpointView>,
+    view: CheckpointView,
     digest: u64,
     replicas: &[Builder],
 ) -> Result<RestoredBackup, StartError> {
@@ -49,7 +50,7 @@ pub fn import(
 
 fn directories(replicas: &[Builder]) -> Result<Vec<LogOptions>, StartError> {
     if replicas.iter().any(|replica| replica.directory.is_none()) {
-        return Err(StartError::Options("a backup is restored into a `directory`".into()));
+        return Err(StartError::option("directory", "a backup is restored into a `directory`"));
     }
     replicas.iter().map(Builder::log_options).collect()
 }

@@ -1,13 +1,16 @@
 //! [`Builder`] and [`Replica`]: configures and runs a replica.
 
-use crate::{
-    Durability, Failure, Handle, MediumKind, NodeId, NodeOptions, Pending, Reason, StateMachine,
-    Status,
-};
+use crate::options::{Durability, MediumKind, NodeOptions};
+use crate::status::Status;
+use crate::{Failure, Handle, NodeId, Pending, Reason, StateMachine};
 use quorate_consensus::Incarnation;
 use quorate_pmem_log::{Log, LogOptions, OpenError};
-use quorate_replica::{LeaderEligibility, Node, NodeError, RestoreError, RestoredBackup, Runner};
+use quorate_replica::{
+    LeaderEligibility, Node, NodeError, OptionError, RestoreError, RestoredBackup, Runner,
+};
 use quorate_transport::Transport;
+use std::collections::BTreeMap;
+use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
@@ -19,8 +22,8 @@ pub const SEGMENT_BYTES: u64 = 64 << 20;
 #[non_exhaustive]
 pub enum StartError {
     /// The options are invalid or inconsistent.
-    #[error("{0}")]
-    Options(String),
+    #[error(transparent)]
+    Options(#[from] OptionError),
     /// The medium does not provide the required durability.
     #[error(
         "the medium `{medium}` survives {provided}, but {required} is required: choose another \
@@ -40,15 +43,50 @@ pub enum StartError {
     /// A backup was not restored.
     #[error(transparent)]
     Restore(#[from] RestoreError),
-    /// The transport could not start.
-    #[error("{0}")]
-    Transport(String),
+    /// The transport could not start. The kind is [`io::ErrorKind::AddrInUse`] for a port that is
+    /// taken, for example, and the error contains its cause.
+    #[error(transparent)]
+    Transport(io::Error),
+    /// The port for clients could not be opened.
+    #[error("cannot listen for clients at {address}: {source}")]
+    ClientPort {
+        /// The address of [`Builder::clients`].
+        address: String,
+        /// The cause.
+        source: io::Error,
+    },
+    /// A file beside the log, or that of shared memory, cannot be used.
+    #[error("{}: {source}", path.display())]
+    File {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
     /// The log does not match the options, or its state cannot be restored.
     #[error(transparent)]
     Node(#[from] NodeError),
     /// The system could not create a thread.
     #[error("cannot start the replica's thread: {0}")]
-    Thread(#[from] std::io::Error),
+    Thread(#[from] io::Error),
+}
+
+impl StartError {
+    #[doc(hidden)]
+    pub fn option(option: &'static str, message: impl Into<String>) -> Self {
+        Self::Options(OptionError::new(option, message))
+    }
+
+    #[cfg(feature = "tcp")]
+    pub(crate) fn of_bind(error: quorate_transport_tcp::BindError) -> Self {
+        use quorate_transport_tcp::BindError;
+        let kind = match &error {
+            BindError::InUse { .. } => io::ErrorKind::AddrInUse,
+            BindError::Listen { source, .. } | BindError::Poll(source) => source.kind(),
+            BindError::Options(_) => io::ErrorKind::InvalidInput,
+        };
+        Self::Transport(io::Error::new(kind, error))
+    }
 }
 
 /// Options of a replica. Created by [`Replica::builder`].
@@ -56,6 +94,7 @@ pub enum StartError {
 pub struct Builder {
     pub(crate) node: NodeId,
     pub(crate) members: Vec<(NodeId, String)>,
+    member_data: BTreeMap<NodeId, String>,
     pub(crate) directory: Option<PathBuf>,
     medium: MediumKind,
     min_durability: Option<Durability>,
@@ -75,7 +114,7 @@ pub struct Builder {
     pub(crate) options: Option<NodeOptions>,
     leader_eligible: Option<LeaderEligibility>,
     /// The lock only lets threads share a builder.
-    pub(crate) front_end: Option<Mutex<Box<dyn crate::FrontEnd>>>,
+    pub(crate) front_end: Option<Mutex<Box<dyn crate::front_end::FrontEnd>>>,
 }
 
 /// What carries the log between the replicas. The last choice of the caller counts.
@@ -106,13 +145,10 @@ impl Device {
     pub(crate) fn verbs(&self) -> Result<quorate_transport_rdma::verbs::Library, StartError> {
         match self {
             Self::Card => quorate_transport_rdma::verbs::Library::load()
-                .map_err(|error| StartError::Transport(error.to_string())),
+                .map_err(|error| StartError::Transport(io::Error::other(error))),
             #[cfg(feature = "shm")]
-            Self::SharedMemory(file) => {
-                quorate_transport_rdma::shm::library(file).map_err(|error| {
-                    StartError::Transport(format!("shared memory in {}: {error}", file.display()))
-                })
-            }
+            Self::SharedMemory(file) => quorate_transport_rdma::shm::library(file)
+                .map_err(|source| StartError::File { path: file.clone(), source }),
         }
     }
 }
@@ -141,9 +177,10 @@ pub struct Replica {
 impl Replica {
     /// Configures the replica with the ID `node`, 1..=65535.
     #[must_use]
-    pub fn builder(node: u16) -> Builder {
+    pub fn builder(node: impl Into<NodeId>) -> Builder {
         Builder {
-            node: NodeId(node),
+            node: node.into(),
+            member_data: BTreeMap::new(),
             members: Vec::new(),
             directory: None,
             medium: MediumKind::File,
@@ -248,8 +285,18 @@ impl Builder {
     /// Adds a member with its peer address. [`Handle::init`] creates a cluster of these members. A
     /// replica for an existing cluster needs itself and some members of that cluster.
     #[must_use]
-    pub fn member(mut self, node: u16, address: impl Into<String>) -> Self {
-        self.members.push((NodeId(node), address.into()));
+    pub fn member(mut self, node: impl Into<NodeId>, address: impl Into<String>) -> Self {
+        self.members.push((node.into(), address.into()));
+        self
+    }
+
+    /// Sets what the application wants to find out about a member, usually its address for clients.
+    /// [`Status::addresses`] shows it as `client`, from the first configuration on. Pass the same
+    /// values to all initial members, as with their peer addresses; later ones get them replicated.
+    /// [`Handle::change_member`] sets that of a new member, or changes one.
+    #[must_use]
+    pub fn member_data(mut self, node: impl Into<NodeId>, data: impl Into<String>) -> Self {
+        self.member_data.insert(node.into(), data.into());
         self
     }
 
@@ -318,7 +365,7 @@ impl Builder {
     /// Opens a port for [`crate::Client`]s in other processes. With port 0 the system chooses one:
     /// see [`Replica::clients_address`]. Beyond loopback, and at a replica with a secret, it needs
     /// [`Builder::client_secret`] or TLS. A replica with `rdma` or `shared_memory` also serves
-    /// clients that way: see [`crate::ClientNetwork`].
+    /// clients that way: see [`crate::client::ClientNetwork`].
     #[cfg(feature = "client")]
     #[must_use]
     pub fn clients(mut self, address: impl Into<String>) -> Self {
@@ -367,7 +414,7 @@ impl Builder {
         self
     }
 
-    /// Changes limits and timers. Everything else in the options is already set by this builder.
+    /// Changes limits and timers.
     ///
     /// ```
     /// # use quorate::Replica;
@@ -396,7 +443,7 @@ impl Builder {
     /// Runs your service on the replica's thread, which saves two thread switches per command. Not
     /// available for shards.
     #[must_use]
-    pub fn front_end(mut self, front_end: impl crate::FrontEnd) -> Self {
+    pub fn front_end(mut self, front_end: impl crate::front_end::FrontEnd) -> Self {
         self.front_end = Some(Mutex::new(Box::new(front_end)));
         self
     }
@@ -408,8 +455,7 @@ impl Builder {
         self.adjust(move |options| options.dedicated_core = Some(core))
     }
 
-    /// Sets all limits and timers at once; [`Builder::adjust`] changes some of them. The builder's
-    /// ID, members and seed replace those in `options`.
+    /// Sets all limits and timers at once; [`Builder::adjust`] changes some of them.
     #[must_use]
     pub fn options(mut self, options: NodeOptions) -> Self {
         self.options = Some(options);
@@ -425,6 +471,12 @@ impl Builder {
     /// [`StartError`].
     pub fn start(mut self, machine: impl StateMachine) -> Result<Replica, StartError> {
         let options = self.node_options()?;
+        if let Some(node) =
+            self.member_data.keys().find(|it| !options.internal.contacts.contains(it))
+        {
+            let message = format!("replica {node} has data, but is not among the members");
+            return Err(StartError::option("member_data", message));
+        }
         if options.passive {
             self.check_passive()?;
         }
@@ -457,7 +509,7 @@ impl Builder {
     ///
     /// # Errors
     /// If the backup is damaged, or the directory cannot be used. That is empty again then.
-    pub fn restore(&self, backup: impl std::io::Read) -> Result<RestoredBackup, StartError> {
+    pub fn restore(&self, backup: impl io::Read) -> Result<RestoredBackup, StartError> {
         crate::backup::restore(backup, std::slice::from_ref(self))
     }
 
@@ -479,11 +531,14 @@ impl Builder {
         if is_local || self.is_authenticated() || self.is_network_trusted {
             return Ok(());
         }
-        Err(StartError::Options(format!(
-            "anything that reaches {address} could change the replicated state: set \
+        Err(StartError::option(
+            "secret",
+            format!(
+                "anything that reaches {address} could change the replicated state: set \
              `Builder::secret` (`openssl rand -hex 32` creates one) or `Builder::tls`, or call \
              `Builder::trusted_network`"
-        )))
+            ),
+        ))
     }
 
     /// The transport for a replica or a host.
@@ -512,10 +567,10 @@ impl Builder {
     fn open_transport(&mut self) -> Result<Box<dyn Transport>, StartError> {
         match std::mem::take(&mut self.network) {
             Network::Custom(_) if self.is_authenticated() || self.listen.is_some() => {
-                Err(StartError::Options(
+                Err(StartError::option(
+                    "transport",
                     "`secret`, `tls` and `listen` have no effect on the transport that `transport` \
-                     sets: configure them there, or use `connector` for a byte stream"
-                        .into(),
+                     sets: configure them there, or use `connector` for a byte stream",
                 ))
             }
             Network::Custom(transport) => Ok(transport),
@@ -539,34 +594,34 @@ impl Builder {
         let mut members: Vec<NodeId> = named.iter().map(|(node, _)| *node).collect();
         members.sort_unstable();
         if members.windows(2).any(|pair| pair[0] == pair[1]) {
-            return Err(StartError::Options("two members have the same ID".into()));
+            return Err(StartError::option("members", "two members have the same ID"));
         }
 
-        let mut options = self.options.clone().unwrap_or_else(|| {
-            let mut options = NodeOptions::new(self.node, Vec::new(), 0);
-            options.consensus.protocol = crate::PROTOCOL_NEWEST;
-            options
-        });
-        options.consensus.node = self.node;
-        options.consensus.contacts = members;
-        options.consensus.seed = crate::random();
+        let mut options = self.options.clone().unwrap_or_default();
+        options.internal.node = self.node;
+        options.internal.contacts = members;
+        options.internal.seed = crate::random();
 
-        if options.addresses.is_empty() {
-            let address = |(node, peer): &(NodeId, String)| crate::Address {
-                node: *node,
-                peer: peer.clone(),
-                client: String::new(),
-            };
-            options.addresses = named.iter().map(address).collect();
+        let limit = crate::members::Configuration::ADDRESS_BYTES_MAX;
+        if self.member_data.values().any(|data| data.len() > limit) {
+            let message = format!("the data of a member must have at most {limit} bytes");
+            return Err(StartError::option("member_data", message));
         }
+        let address = |(node, peer): &(NodeId, String)| crate::members::Address {
+            node: *node,
+            peer: peer.clone(),
+            client: self.member_data.get(node).cloned().unwrap_or_default(),
+        };
+        options.internal.addresses = named.iter().map(address).collect();
 
         for change in &self.adjustments.0 {
             change(&mut options);
         }
         if let Some(eligibility) = &self.leader_eligible {
-            options.leader_eligible = eligibility.clone();
+            options.internal.leader_eligible = eligibility.clone();
         }
-        options.check().map_err(StartError::Options)?;
+        options.check_identity()?;
+        options.check()?;
         Ok(options)
     }
 
@@ -581,7 +636,7 @@ impl Builder {
             (None, MediumKind::Memory) => PathBuf::new(),
             (None, medium) => {
                 let text = format!("the medium `{medium}` needs a directory");
-                return Err(StartError::Options(text));
+                return Err(StartError::option("directory", text));
             }
         };
         let segment_bytes = self.segment_bytes.unwrap_or(SEGMENT_BYTES);
@@ -593,9 +648,9 @@ impl Builder {
         let own = self.members.iter().find(|(node, _)| *node == self.node);
         let listen = self.listen.as_ref().or(own.map(|(_, address)| address));
         let listen = listen.ok_or_else(|| {
-            StartError::Options(format!("replica {} is not among the members", self.node))
+            StartError::option("members", format!("replica {} is not among the members", self.node))
         })?;
-        resolve(listen)
+        resolve(if self.listen.is_some() { "listen" } else { "members" }, listen)
     }
 
     /// The selection of the RDMA device: by the listen address, or by the address of the member if
@@ -609,7 +664,7 @@ impl Builder {
     ) -> Result<Option<quorate_transport_rdma::AdapterOptions>, StartError> {
         let Network::Rdma(_, adapter) = &self.network else { return Ok(None) };
         let own = self.members.iter().find(|(node, _)| *node == self.node);
-        let own = own.and_then(|(_, address)| resolve(address).ok());
+        let own = own.and_then(|(_, address)| resolve("members", address).ok());
         let candidates = [Some(self.listen_address()?), own].into_iter().flatten();
         let selected = candidates.map(|address| address.ip()).find(|ip| !ip.is_unspecified());
         let address = adapter.address.or(selected);
@@ -620,7 +675,6 @@ impl Builder {
     #[cfg(feature = "tcp")]
     fn bind_transport(&self) -> Result<Box<dyn Transport>, StartError> {
         use quorate_transport_tcp::TcpTransport;
-        let failed = |error: &dyn std::error::Error| StartError::Transport(error.to_string());
         let options = self.stream_options(self.listen_address()?)?;
 
         #[cfg(feature = "rdma")]
@@ -629,12 +683,16 @@ impl Builder {
         {
             use quorate_transport_rdma::{RdmaOptions, RdmaTransport};
             let options = RdmaOptions { tcp: options, adapter };
-            let transport =
-                RdmaTransport::bind(&device.verbs()?, options).map_err(|error| failed(&error))?;
-            return Ok(Box::new(transport));
+            return match RdmaTransport::bind(&device.verbs()?, options) {
+                Ok(transport) => Ok(Box::new(transport)),
+                Err(quorate_transport_rdma::StartError::Tcp(error)) => {
+                    Err(StartError::of_bind(error))
+                }
+                Err(error) => Err(StartError::Transport(io::Error::other(error))),
+            };
         }
 
-        Ok(Box::new(TcpTransport::bind(options).map_err(|error| failed(&error))?))
+        Ok(Box::new(TcpTransport::bind(options).map_err(StartError::of_bind)?))
     }
 
     /// Checks that this replica can be a passive follower (decision 23, B6): its log is in memory.
@@ -643,11 +701,14 @@ impl Builder {
     fn check_passive(&mut self) -> Result<(), StartError> {
         use quorate_transport_rdma::proof::FenceProof;
         if self.medium != MediumKind::Memory {
-            return Err(StartError::Options(format!(
-                "passive followers vote with their memory alone, and the medium `{}` is more \
+            return Err(StartError::option(
+                "passive",
+                format!(
+                    "passive followers vote with their memory alone, and the medium `{}` is more \
                  durable: use `memory`, or omit `passive`",
-                self.medium
-            )));
+                    self.medium
+                ),
+            ));
         }
 
         // The provider of a custom transport is responsible for its fence.
@@ -655,10 +716,10 @@ impl Builder {
             return Ok(());
         }
         let Network::Rdma(_, adapter) = &mut self.network else {
-            return Err(StartError::Options(
+            return Err(StartError::option(
+                "passive",
                 "passive followers require RDMA: select a device (`Builder::rdma`), or omit \
-                 `passive`"
-                    .into(),
+                 `passive`",
             ));
         };
 
@@ -669,29 +730,33 @@ impl Builder {
 
     #[cfg(not(feature = "rdma"))]
     fn check_passive(&self) -> Result<(), StartError> {
-        Err(StartError::Options(
-            "passive followers require RDMA: omit `passive`, or build with the feature `rdma`"
-                .into(),
+        Err(StartError::option(
+            "passive",
+            "passive followers require RDMA: omit `passive`, or build with the feature `rdma`",
         ))
     }
 
     /// Fails: this build has no transport.
     #[cfg(not(feature = "tcp"))]
     fn bind_transport(&self) -> Result<Box<dyn Transport>, StartError> {
-        Err(StartError::Options(
-            "this build does not include TCP: set a transport, or build with the feature `tcp`"
-                .into(),
+        Err(StartError::option(
+            "transport",
+            "this build does not include TCP: set a transport, or build with the feature `tcp`",
         ))
     }
 }
 
 #[cfg(feature = "tcp")]
-pub(crate) fn resolve(address: &str) -> Result<std::net::SocketAddr, StartError> {
+pub(crate) fn resolve(
+    option: &'static str,
+    address: &str,
+) -> Result<std::net::SocketAddr, StartError> {
     quorate_transport_tcp::listen_addresses(address).map(|addresses| addresses[0]).map_err(
         |error| {
-            StartError::Options(format!(
-                "the address '{address}' is invalid ({error}): expected HOST:PORT"
-            ))
+            StartError::option(
+                option,
+                format!("the address '{address}' is invalid ({error}): expected HOST:PORT"),
+            )
         },
     )
 }

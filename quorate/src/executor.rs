@@ -9,12 +9,13 @@ use tokio::runtime::Handle;
 
 /// Async tasks that run on whichever thread calls [`Executor::run_for`]. Clones share them.
 ///
-/// A [`crate::FrontEnd`] serves its connections with it on the replica's thread. They are ordinary
-/// async functions that use a [`crate::Handle`], and neither a request nor its reply needs a thread
-/// switch. The executor has no timers and watches no sockets: enter a runtime for those.
+/// A [`crate::front_end::FrontEnd`] serves its connections with it on the replica's thread. They
+/// are ordinary async functions that use a [`crate::Handle`], and neither a request nor its reply
+/// needs a thread switch. The executor has no timers and watches no sockets: enter a runtime for
+/// those.
 ///
 /// ```
-/// use quorate::Executor;
+/// use quorate::front_end::Executor;
 /// use std::{task::Waker, time::Duration};
 ///
 /// let executor = Executor::new(Waker::noop().clone());

@@ -40,7 +40,7 @@
 //!
 //! #[tokio::main(flavor = "current_thread")]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//!     let number = std::env::args().nth(1).ok_or("pass 1, 2 or 3")?.parse()?;
+//!     let number: u16 = std::env::args().nth(1).ok_or("pass 1, 2 or 3")?.parse()?;
 //!     let replica = Replica::builder(number)
 //!         .members(["10.0.0.1:7101", "10.0.0.2:7101", "10.0.0.3:7101"])
 //!         .directory("/var/lib/counter")
@@ -75,24 +75,25 @@
 //! | --- | --- |
 #![cfg_attr(feature = "typed", doc = "| [`TypedStateMachine`] | your service, with serde types |")]
 //! | [`StateMachine`] | your service, with bytes; without checkpoints its log is never trimmed |
+//! | [`extensions`] | timers and leases, large reads beside commands, the end of a batch |
 //! | [`Builder`] | options of a replica: members, medium of the log, transport, limits, timers |
 //! | [`Handle`] | proposes commands and executes queries in the replica's process |
 //! | [`Client`] | the same from another process, through the port of [`Builder::clients`] |
-//! | [`DurableStateMachine`] | your service, with its state in a database or in files |
-//! | [`Leadership`] | work that only the leader may do, and commands that it fences |
-//! | [`FrontEnd`], [`LocalClient`] | your event loop on the replica's thread, for low latency |
-//! | [`Status`] | role, progress, peers, latencies, and what is wrong |
+//! | [`durable::DurableStateMachine`] | your service, with its state in a database or in files |
+//! | [`members::Leadership`] | work that only the leader may do, and commands that it fences |
+//! | [`front_end`] | your event loop on the replica's thread, for low latency |
+//! | [`status::Status`] | role, progress, peers, latencies, and what is wrong |
 //! | `streams::Connector` | your own network: Unix sockets, QUIC, a port of the application |
-//! | `shards` (a feature) | many replicated state machines in one process, with shared connections |
+//! | the crate `quorate-shards` | many replicated state machines in one process |
 //!
 //! # Guarantees
 //!
 //! A reply means that the command is durable at a majority of the replicas, and applied exactly
-//! once, in the same order everywhere. [`Replica::status`] shows the [`Durability`]. Without a
-//! reply there is a [`Failure`]: the command was not executed ([`Failure::Rejected`]) or may have
-//! been ([`Failure::Unknown`]). Either arrives within the timeout of the request: 5 s, or that of
-//! [`Handle::with_timeout`]. An unknown command may still take effect, but never behind one that is
-//! sent after its timeout.
+//! once, in the same order everywhere. [`Replica::status`] shows the [`options::Durability`].
+//! Without a reply there is a [`Failure`]: the command was not executed ([`Failure::Rejected`]) or
+//! may have been ([`Failure::Unknown`]). Either arrives within the timeout of the request: 5 s, or
+//! that of [`Handle::with_timeout`]. An unknown command may still take effect, but never behind one
+//! that is sent after its timeout.
 //!
 //! [`Handle::availability`] states whether this replica can serve. While it cannot, a request waits
 //! for its timeout in case the outage ends; one of [`Handle::for_relay`] is rejected soon.
@@ -119,9 +120,10 @@ mod builder;
 #[cfg(feature = "tokio")]
 mod executor;
 #[cfg(feature = "client")]
+#[doc(hidden)]
+pub mod hosting;
+#[cfg(feature = "client")]
 mod remote;
-#[cfg(feature = "shards")]
-pub mod shards;
 #[cfg(feature = "tokio")]
 mod strangers;
 #[cfg(feature = "tcp")]
@@ -129,25 +131,14 @@ pub mod streams;
 #[cfg(feature = "typed")]
 pub mod typed;
 
-pub use builder::{Builder, Replica, SEGMENT_BYTES, StartError};
+pub use builder::{Builder, Replica, StartError};
 pub use bytes::{Bytes, BytesMut};
-#[cfg(feature = "tokio")]
-pub use executor::Executor;
-pub use quorate_consensus::{
-    Address, Ballot, Change, Configuration, ConfigurationError, Incarnation, Member, MemberChange,
-    Nanos, NodeId, PROTOCOL_FIRST, PROTOCOL_NEWEST, ReconfigurationError, RoleName, Settings, Slot,
-};
-pub use quorate_pmem_log::{
-    CheckpointError, Durability, Fault, LogError, LogStatistics, MediumKind, OpenError,
-};
+pub use quorate_consensus::{NodeId, Slot};
+#[doc(hidden)]
+pub use quorate_replica::random;
 pub use quorate_replica::{
-    Availability, BUCKET_BOUNDS, BackupError, Buckets, CheckpointStatus, CheckpointTaken,
-    CheckpointView, Commands, Committed, Consistency, Context, Counters, Durable,
-    DurableStateMachine, Failure, FrontEnd, Handle, INIT_GRACE, Initialized, Latencies,
-    LeaderEligibility, Leadership, LocalClient, NodeError, NodeOptions, Notification, PeerStatus,
-    Pending, Problem, Quantiles, Reason, ReceivedFiles, Receiving, RecoverError, RecoveredCluster,
-    Recovery, Reply, RestoreError, RestoredBackup, Skip, Snapshot, SnapshotFile, Stage,
-    StageLatency, StateMachine, Status, Subscription, random,
+    CheckpointView, Consistency, Context, Extensions, Failure, Handle, Pending, PendingReplies,
+    Reason, StateMachine, View,
 };
 #[cfg(feature = "tcp")]
 pub use quorate_transport_tcp::Secret;
@@ -155,9 +146,79 @@ pub use quorate_transport_tcp::Secret;
 #[doc(hidden)]
 pub use remote::protocol as client_protocol;
 #[cfg(feature = "client")]
-pub use remote::{CLIENTS_MAX, Client, ClientNetwork, ClientOptions, ConnectError, IN_FLIGHT_MAX};
+pub use remote::{Client, ClientOptions};
 #[cfg(feature = "typed")]
-pub use typed::{Typed, TypedClient, TypedPending, TypedStateMachine};
+pub use typed::{Typed, TypedClient, TypedStateMachine};
+
+/// What only some state machines need. [`Extensions`] selects these traits.
+pub mod extensions {
+    pub use quorate_replica::{
+        BackgroundSync, Boundaries, Inspection, Resolution, Timers, Tuning, Views,
+    };
+}
+
+/// A state machine with storage of its own, such as a database.
+pub mod durable {
+    pub use quorate_replica::{
+        Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile,
+    };
+}
+
+/// The timers, the limits and the medium of a replica, for its [`Builder`].
+pub mod options {
+    pub use crate::builder::SEGMENT_BYTES;
+    pub use quorate_consensus::{PROTOCOL_FIRST, PROTOCOL_NEWEST};
+    pub use quorate_pmem_log::{Durability, MediumKind};
+    pub use quorate_replica::{NodeOptions, OptionError};
+}
+
+/// The members of a cluster, their changes, and their leader.
+pub mod members {
+    pub use quorate_consensus::{
+        Address, Ballot, Change, Configuration, ConfigurationError, Incarnation, Member,
+        MemberChange, ReconfigurationError,
+    };
+    pub use quorate_replica::{INIT_GRACE, Initialized, Leadership};
+}
+
+/// What a replica reports: see [`Handle::status`] and [`Handle::subscribe`].
+pub mod status {
+    pub use quorate_consensus::RoleName;
+    pub use quorate_pmem_log::LogStatistics;
+    pub use quorate_replica::{
+        Availability, BUCKET_BOUNDS, Buckets, CheckpointStatus, Counters, Latencies, Notification,
+        PeerStatus, Problem, Quantiles, Receiving, Stage, StageLatency, Status, Subscription,
+    };
+}
+
+/// The log as data: see [`Handle::read_log`].
+pub mod log {
+    pub use quorate_replica::{Committed, LogEvent};
+}
+
+/// An event loop of the application on the replica's thread: see [`Builder::front_end`].
+pub mod front_end {
+    #[cfg(feature = "tokio")]
+    pub use crate::executor::Executor;
+    pub use quorate_replica::{Commands, FrontEnd, LocalClient, Reply};
+}
+
+/// The networks, errors and limits of a [`Client`].
+#[cfg(feature = "client")]
+pub mod client {
+    pub use crate::remote::{CLIENTS_MAX, ClientNetwork, ConnectError, IN_FLIGHT_MAX};
+}
+
+/// Changes to the directory of a stopped replica, after a quorum loss or a command that panics.
+pub mod repair {
+    pub use quorate_replica::{RecoverError, RecoveredCluster, Recovery, Skip};
+}
+
+/// The causes of a [`StartError`].
+pub mod errors {
+    pub use quorate_pmem_log::{CheckpointError, Fault, LogError, OpenError};
+    pub use quorate_replica::NodeError;
+}
 
 /// The metrics of a replica in the text format of Prometheus.
 ///
@@ -217,7 +278,7 @@ pub mod transport {
     };
 }
 
-/// Runs the example of the page about shards.
-#[cfg(all(doctest, feature = "client", feature = "shards"))]
-#[doc = include_str!("../../docs/shards.md")]
-struct ShardsPage;
+/// Runs the example of the page about reads.
+#[cfg(all(doctest, feature = "tcp"))]
+#[doc = include_str!("../../docs/reads.md")]
+struct ReadsPage;

@@ -13,7 +13,7 @@
 //! have reported that they support it. A program that meets an activated version that it does not
 //! support, for example after a rollback, stops applying commands. For that reason only the process
 //! of a replica may propose an activation, and remote clients get an error
-//! (`StateMachine::privileged`).
+//! (`Inspection::is_privileged`).
 //!
 //! Two alternatives were rejected:
 //!
@@ -22,12 +22,15 @@
 //! * With automatic activation, as for the protocol version of the replicas, an application could
 //!   not return to the old program after it has tried the new one.
 
+use crate::extensions::Inspection;
+use crate::status::PeerStatus;
 use crate::{
-    Bytes, BytesMut, CheckpointView, Consistency, Context, Failure, Handle, PeerStatus, Pending,
+    Bytes, BytesMut, CheckpointView, Consistency, Context, Extensions, Failure, Handle, Pending,
     Reason, StateMachine,
 };
 use bytes::{Buf, BufMut};
 use postcard::ser_flavors::Flavor;
+use quorate_replica::Calls;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::Debug;
@@ -47,9 +50,6 @@ const ACTIVATE: &[u8] = b"\x01quorate activate";
 const EXECUTED: u8 = 0;
 /// The whole reply to a request that does not decode, or is not active.
 const REFUSED: u8 = 1;
-
-/// Size of a piece of a checkpoint.
-const PIECE_BYTES: usize = 1 << 20;
 
 /// A replicated state with typed commands and queries. [`Typed`] makes it a [`StateMachine`], and
 /// [`TypedClient`] sends it requests.
@@ -92,12 +92,15 @@ pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'stat
     /// The reply to a query.
     type Answer: Serialize + DeserializeOwned;
 
+    /// The further traits that the replica calls: `Timers`, `Boundaries` and `Views`.
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE;
+
     /// Newest version of the commands that this program supports. A new cluster starts with
     /// version 1.
     const VERSION: u32 = 1;
 
     /// Whether the replicas compare their whole states at checkpoints: see
-    /// [`StateMachine::checkpoint_format`]. If equal states of one [`VERSION`](Self::VERSION) can
+    /// `Inspection::checkpoint_format`. If equal states of one [`VERSION`](Self::VERSION) can
     /// serialize to different bytes, as with a `HashMap`, this takes healthy replicas out of
     /// service.
     const COMPARES_STATES: bool = false;
@@ -112,20 +115,6 @@ pub trait TypedStateMachine: Clone + Serialize + DeserializeOwned + Send + 'stat
     fn version_of(_command: &Self::Command) -> u32 {
         1
     }
-
-    /// See [`StateMachine::next_deadline_ms`].
-    fn next_deadline_ms(&self) -> Option<u64> {
-        None
-    }
-
-    /// See [`StateMachine::advance`].
-    fn advance(&mut self, _time_ms: u64) {}
-
-    /// See [`StateMachine::set_time_back`].
-    fn set_time_back(&mut self, _by_ms: u64) {}
-
-    /// See [`StateMachine::enter_new_cluster`].
-    fn enter_new_cluster(&mut self, _time_ms: u64) {}
 
     /// Decodes the state from a checkpoint of this or an older version of the program. Override it
     /// when the type of the state changes, and [`decode`] the older type.
@@ -176,36 +165,18 @@ impl Flavor for Output<'_> {
     }
 }
 
-type Observer<M> = Box<dyn FnMut(&M) + Send>;
-
 /// The [`StateMachine`] of a [`TypedStateMachine`].
 pub struct Typed<M> {
     machine: M,
     /// The active version: replicated, and part of a checkpoint.
     active: u32,
-    observer: Option<Observer<M>>,
 }
 
 impl<M: TypedStateMachine> Typed<M> {
     /// Starts with the state `machine`, which must be the same on every replica.
     #[must_use]
     pub fn new(machine: M) -> Self {
-        Self { machine, active: 1, observer: None }
-    }
-
-    /// Calls `observer` with the state of this replica after each change, for example to notify
-    /// clients that watch it. It runs on the replica's thread and must not block. After a restart
-    /// it observes the commands in the log again.
-    #[must_use]
-    pub fn observe(mut self, observer: impl FnMut(&M) + Send + 'static) -> Self {
-        self.observer = Some(Box::new(observer));
-        self
-    }
-
-    fn notify(&mut self) {
-        if let Some(observer) = &mut self.observer {
-            observer(&self.machine);
-        }
+        Self { machine, active: 1 }
     }
 
     /// Encodes a command for [`Handle::propose`].
@@ -271,6 +242,22 @@ fn put_reply<T: Serialize>(value: &T, reply: &mut BytesMut) {
 }
 
 impl<M: TypedStateMachine> StateMachine for Typed<M> {
+    const EXTENSIONS: Extensions<Self> = {
+        assert!(!M::EXTENSIONS.calls.has_inspection, "`Typed` inspects its commands itself");
+        let calls = Calls::<Self> {
+            next_deadline_ms: |it| (M::EXTENSIONS.calls.next_deadline_ms)(&it.machine),
+            advance: |it, ms| (M::EXTENSIONS.calls.advance)(&mut it.machine, ms),
+            set_time_back: |it, ms| (M::EXTENSIONS.calls.set_time_back)(&mut it.machine, ms),
+            end_batch: |it, context| (M::EXTENSIONS.calls.end_batch)(&mut it.machine, context),
+            enter_new_cluster: |it, ms| {
+                (M::EXTENSIONS.calls.enter_new_cluster)(&mut it.machine, ms)
+            },
+            view: |it| (M::EXTENSIONS.calls.view)(&it.machine),
+            ..Extensions::NONE.calls
+        };
+        Extensions { calls }.inspection()
+    };
+
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         if let Some(Ok(version)) = command.strip_prefix(ACTIVATE).map(decode) {
             self.activate(version);
@@ -279,10 +266,7 @@ impl<M: TypedStateMachine> StateMachine for Typed<M> {
         // An older program cannot decode a command that is not active yet. Its reply must be equal.
         match Self::decode_command(command).filter(|command| M::version_of(command) <= self.active)
         {
-            Some(command) => {
-                put_reply(&self.machine.apply(context, command), reply);
-                self.notify();
-            }
+            Some(command) => put_reply(&self.machine.apply(context, command), reply),
             None => reply.put_u8(REFUSED),
         }
     }
@@ -294,46 +278,10 @@ impl<M: TypedStateMachine> StateMachine for Typed<M> {
         }
     }
 
-    fn describe(&self) -> fn(&[u8]) -> String {
-        |bytes| match Self::decode_command(bytes) {
-            Some(command) => format!("{command:?}"),
-            None => format!("\"{}\"", bytes[..bytes.len().min(40)].escape_ascii()),
-        }
-    }
-
-    fn privileged(&self) -> fn(&[u8]) -> bool {
-        // An activation stops every replica that does not support its version.
-        |command| command.starts_with(ACTIVATE)
-    }
-
-    fn set_time_back(&mut self, by_ms: u64) {
-        self.machine.set_time_back(by_ms);
-        self.notify();
-    }
-
-    fn enter_new_cluster(&mut self, time_ms: u64) {
-        self.machine.enter_new_cluster(time_ms);
-        self.notify();
-    }
-
-    fn next_deadline_ms(&self) -> Option<u64> {
-        self.machine.next_deadline_ms()
-    }
-
-    fn advance(&mut self, time_ms: u64) {
-        let changes = self.next_deadline_ms().is_some_and(|deadline| deadline <= time_ms);
-        self.machine.advance(time_ms);
-        if changes {
-            self.notify();
-        }
-    }
-
-    fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
-        Some(Box::new(View::Cloned(self.machine.clone(), self.active)))
-    }
-
-    fn checkpoint_format(&self) -> Option<u32> {
-        M::COMPARES_STATES.then_some(M::VERSION)
+    fn checkpoint(&self) -> Option<CheckpointView> {
+        let machine = self.machine.clone();
+        let active = self.active;
+        Some(CheckpointView::new(move |out| out.write_all(&serialize(machine, active)?)))
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
@@ -358,43 +306,44 @@ impl<M: TypedStateMachine> StateMachine for Typed<M> {
         }
         self.machine = M::from_checkpoint(written_by, rest)?;
         self.active = active;
-        self.notify();
         Ok(())
     }
 }
 
-/// A checkpoint: program version u32, active version u32, and the state.
-enum View<M> {
-    /// The state and the active version, not serialized yet.
-    Cloned(M, u32),
-    /// The remaining bytes.
-    Serialized(Bytes),
+impl<M: TypedStateMachine> Inspection for Typed<M> {
+    fn describe(bytes: &[u8]) -> String {
+        match Self::decode_command(bytes) {
+            Some(command) => format!("{command:?}"),
+            None => format!("\"{}\"", bytes[..bytes.len().min(40)].escape_ascii()),
+        }
+    }
+
+    fn is_privileged(command: &[u8]) -> bool {
+        // An activation stops every replica that does not support its version.
+        command.starts_with(ACTIVATE)
+    }
+
+    fn checkpoint_format(&self) -> Option<u32> {
+        M::COMPARES_STATES.then_some(M::VERSION)
+    }
 }
 
-/// # Panics
-/// If the state does not encode and decode, which fails the checkpoint: the log must not be trimmed
-/// behind a checkpoint that no replica can restore.
-fn serialize<M: TypedStateMachine>(machine: M, active: u32) -> Bytes {
+/// A checkpoint: program version u32, active version u32, and the state.
+///
+/// # Errors
+/// If the state does not encode and decode: the log must not be trimmed behind a checkpoint that no
+/// replica can restore.
+fn serialize<M: TypedStateMachine>(machine: M, active: u32) -> io::Result<BytesMut> {
+    let unsupported = |error| {
+        io::Error::other(format!("postcard does not support the type of the state: {error}"))
+    };
     let mut bytes = BytesMut::new();
     bytes.put_u32_le(M::VERSION);
     bytes.put_u32_le(active);
-    encode(&machine, &mut bytes).expect("postcard supports the type of the state");
+    encode(&machine, &mut bytes).map_err(unsupported)?;
     drop(machine);
-    M::from_checkpoint(M::VERSION, &bytes[8..]).expect("postcard decodes the type of the state");
-    bytes.freeze()
-}
-
-impl<M: TypedStateMachine> CheckpointView for View<M> {
-    fn next_piece(&mut self, out: &mut BytesMut) -> bool {
-        let mut rest = match std::mem::replace(self, Self::Serialized(Bytes::new())) {
-            Self::Cloned(machine, active) => serialize(machine, active),
-            Self::Serialized(rest) => rest,
-        };
-        out.put(rest.split_to(rest.len().min(PIECE_BYTES)));
-        let has_more = !rest.is_empty();
-        *self = Self::Serialized(rest);
-        has_more
-    }
+    M::from_checkpoint(M::VERSION, &bytes[8..]).map_err(unsupported)?;
+    Ok(bytes)
 }
 
 /// Sends typed requests to a [`Typed`] state machine: through the [`Handle`] of a replica in this

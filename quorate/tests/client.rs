@@ -2,9 +2,10 @@
 //! and the three outcomes.
 
 #![cfg(feature = "client")]
+use quorate::options::MediumKind;
+use quorate::status::RoleName;
 use quorate::{
-    BytesMut, Client, ClientOptions, Consistency, Context, Failure, MediumKind, Reason, Replica,
-    RoleName, StateMachine,
+    BytesMut, Client, ClientOptions, Consistency, Context, Failure, Reason, Replica, StateMachine,
 };
 use quorate_rig::{loopback_addresses, until_probed};
 use std::io::{Read, Write};
@@ -198,7 +199,7 @@ fn a_replica_that_has_replied_says_that_it_serves() {
     for _ in 0..2 {
         handle.propose(b"1").wait().unwrap();
     }
-    assert_eq!(handle.availability(), quorate::Availability::Serving);
+    assert_eq!(handle.availability(), quorate::status::Availability::Serving);
     assert_eq!(handle.leader(), Some(quorate::NodeId(1)));
 }
 
@@ -440,7 +441,7 @@ fn commands_over_shared_memory_apply_once_across_the_upgrade_and_a_failover() {
     let mut replicas: Vec<_> = (1..=3).map(|node| start(node).unwrap()).collect();
     let connect = |replicas: &[Replica], secret: Option<&str>| {
         let mut options = ClientOptions::new(addresses(replicas));
-        options.network = quorate::ClientNetwork::SharedMemory(file.clone());
+        options.network = quorate::client::ClientNetwork::SharedMemory(file.clone());
         options.secret = secret.map(quorate::Secret::new);
         options.timeout = Duration::from_secs(60);
         Client::with_options(options).unwrap()

@@ -4,8 +4,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use quorate::{BytesMut, Client, ClientNetwork, ClientOptions, Context, MediumKind};
-use quorate::{Replica, StateMachine};
+use quorate::client::ClientNetwork;
+use quorate::options::MediumKind;
+use quorate::{BytesMut, Client, ClientOptions, Context, Replica, StateMachine};
 use quorate_rig::{loopback_addresses, until};
 use std::time::Duration;
 

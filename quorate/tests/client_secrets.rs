@@ -1,6 +1,7 @@
 //! Who may use the port for clients.
 
-use quorate::{Builder, Client, ClientOptions, MediumKind, Replica, Secret};
+use quorate::options::MediumKind;
+use quorate::{Builder, Client, ClientOptions, Replica, Secret};
 use quorate_rig::machines::Counter;
 use quorate_rig::{TIMEOUT, loopback_addresses};
 use std::net::{SocketAddr, TcpListener, TcpStream};

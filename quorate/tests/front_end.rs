@@ -1,8 +1,9 @@
 //! A service of the application on the replica's thread, and the other means for low latency.
 
-use quorate::{
-    Builder, Failure, FrontEnd, LocalClient, MediumKind, Pending, Problem, Reason, Replica, Reply,
-};
+use quorate::front_end::{FrontEnd, LocalClient, Reply};
+use quorate::options::MediumKind;
+use quorate::status::Problem;
+use quorate::{Builder, Failure, Pending, Reason, Replica};
 use quorate_rig::{TIMEOUT, loopback_addresses, machines::Counter, until};
 use std::io::{Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};

@@ -1,8 +1,11 @@
 //! A cluster grows from one replica, which then loses its disk. Its options name only itself, so
 //! the other members must find it (rule N10), also if the operator repeats the act of creation.
 
-use quorate::{Builder, Consistency, Handle, MediumKind, NodeId, Problem, Replica};
+use quorate::options::MediumKind;
+use quorate::status::Problem;
+use quorate::{Builder, Consistency, Handle, NodeId, Replica};
 use quorate_rig::{loopback_addresses, machines::Counter, until};
+use quorate_shards::Host;
 
 struct Growing {
     addresses: Vec<String>,
@@ -77,8 +80,8 @@ fn founder_with_a_new_disk_joins_whichever_end_dials() {
 #[test]
 fn founder_of_shards_with_a_new_disk_joins_each_when_it_is_opened() {
     for growing in [1, 3].map(Growing::new) {
-        let start = |node| growing.builder(node).host().unwrap();
-        let open = |host: &quorate::shards::Host, id| host.open(id, Counter::default()).unwrap();
+        let start = |node| Host::start(growing.builder(node)).unwrap();
+        let open = |host: &Host, id| host.open(id, Counter::default()).unwrap();
         let founder = start(growing.founder);
         let others: Vec<_> = growing.others().into_iter().map(start).collect();
         let shards = [0, 1].map(|id| {

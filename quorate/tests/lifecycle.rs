@@ -1,6 +1,7 @@
 //! A replica in an async service: readiness, and the end.
 
-use quorate::{Consistency, MediumKind, Reason, Replica};
+use quorate::options::MediumKind;
+use quorate::{Consistency, Reason, Replica};
 use quorate_rig::{loopback_addresses, machines::Counter};
 use std::future::Future;
 use std::pin::pin;

@@ -4,12 +4,12 @@
 
 mod client;
 mod client_secrets;
+mod extensions;
 mod front_end;
 mod init;
 mod lifecycle;
 mod panic;
 mod passive;
-mod shards;
 mod storage;
 mod tcp;
 mod transports;

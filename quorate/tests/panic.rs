@@ -1,7 +1,8 @@
 //! A command on which the state machine panics is in the log: it returns at every start, until the
 //! program is repaired or the slot is skipped.
 
-use quorate::{BytesMut, Context, Failure, Reason, Replica, Skip, Slot, StateMachine};
+use quorate::repair::Skip;
+use quorate::{BytesMut, Context, Failure, Reason, Replica, Slot, StateMachine};
 use quorate_rig::loopback_addresses;
 use std::path::Path;
 use std::time::{Duration, Instant};

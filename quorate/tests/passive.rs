@@ -1,6 +1,8 @@
 //! Passive followers are rejected without memory durability, RDMA and a working fence.
 
-use quorate::{Builder, BytesMut, Context, MediumKind, Replica, StateMachine};
+use quorate::options::MediumKind;
+use quorate::{Builder, BytesMut, Context, Replica, StateMachine};
+use quorate_shards::Host;
 
 struct Nothing;
 
@@ -29,6 +31,6 @@ fn durable_media_and_transports_without_a_fence_are_rejected() {
     let error = start_error(passive(MediumKind::Memory));
     assert!(error.contains("require RDMA"), "{error}");
 
-    let error = passive(MediumKind::Memory).host().unwrap_err().to_string();
+    let error = Host::start(passive(MediumKind::Memory)).unwrap_err().to_string();
     assert!(error.contains("share their connections"), "{error}");
 }

@@ -2,12 +2,16 @@
 
 mod restarts;
 
+use quorate::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile};
+use quorate::errors::NodeError;
+use quorate::members::{Address, Change, Configuration, Leadership};
+use quorate::status::{Problem, RoleName};
 use quorate::{
-    Address, Builder, BytesMut, Change, Configuration, Consistency, Context, Durable,
-    DurableStateMachine, Failure, Handle, Leadership, NodeError, NodeId, Pending, Problem, Reason,
-    ReceivedFiles, Replica, RoleName, Slot, Snapshot, SnapshotFile, StartError,
+    Builder, BytesMut, Consistency, Context, Failure, Handle, NodeId, Pending, Reason, Replica,
+    Slot, StartError,
 };
 use quorate_rig::{loopback_addresses, machines::Counter, until};
+use quorate_shards::Host;
 use rustix::process::Signal;
 use std::io::{self, BufRead, Cursor, Read, Write};
 use std::path::Path;
@@ -153,7 +157,7 @@ impl Site {
                 options.batch_bytes_max = 16 << 10;
                 options.checkpoint_log_bytes = 32 << 10;
                 options.log_tail_bytes = 0;
-                options.consensus.cache_bytes_max = 1;
+                options.cache_bytes_max = 1;
             });
         match usize::from(node) > self.size {
             true => builder.member(node, &self.addresses[usize::from(node) - 1]),
@@ -301,7 +305,8 @@ fn storage_and_directory_must_belong_together() {
     assert!(matches!(error, StartError::Node(NodeError::ForeignState { .. })), "{error}");
 
     let volatile = Replica::builder(1).members(&site.addresses[..1]);
-    let error = volatile.medium(quorate::MediumKind::Memory).start(site.machine(1)).unwrap_err();
+    let error =
+        volatile.medium(quorate::options::MediumKind::Memory).start(site.machine(1)).unwrap_err();
     assert!(error.to_string().contains("survives a restart"), "{error}");
 }
 
@@ -618,7 +623,7 @@ fn a_member_joins_during_a_slow_backup() {
 #[test]
 fn a_shard_that_is_closed_during_an_export_does_not_stall_its_host() {
     let site = Site::new(1);
-    let host = site.builder(1).host().unwrap();
+    let host = Host::start(site.builder(1)).unwrap();
     let handles = [1, 2]
         .map(|shard| host.open(shard, site.machine(shard)).inspect(quorate_rig::init).unwrap());
     handles[0].propose(b"a").wait().unwrap();
@@ -697,7 +702,7 @@ fn read_log(handle: &Handle, mut first: Slot) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     while first <= handle.applied_slot() {
         let committed = handle.read_log(first).wait()?;
-        bytes.extend(committed.commands.iter().map(|(_, command)| command[0]));
+        bytes.extend(committed.commands().map(|(_, command)| command[0]));
         first = committed.next;
     }
     Ok(bytes)
@@ -717,7 +722,7 @@ fn the_log_is_followed_and_retained_within_its_limit() {
     handle.propose(b"a").wait().unwrap();
     let following = handle.read_log(handle.applied_slot().next());
     handle.propose(b"b").wait().unwrap();
-    assert_eq!(following.wait().unwrap().commands, [(handle.applied_slot(), "b".into())]);
+    assert!(following.wait().unwrap().commands().eq([(handle.applied_slot(), &"b".into())]));
 
     for _ in 0..4 {
         let before = handle.applied_slot();
@@ -738,7 +743,8 @@ const PAUSED_LEADER: &str = "QUORATE_PAUSED_LEADER";
 
 fn counter(node: u16, addresses: &[String], is_eligible: &Arc<AtomicBool>) -> Replica {
     let is_eligible = Arc::clone(is_eligible);
-    let builder = Replica::builder(node).members(addresses).medium(quorate::MediumKind::Memory);
+    let builder =
+        Replica::builder(node).members(addresses).medium(quorate::options::MediumKind::Memory);
     let builder = builder.leader_eligible(move || is_eligible.load(Ordering::Relaxed));
     builder.start(Counter::default()).inspect(crate::init).unwrap()
 }

@@ -1,9 +1,8 @@
 //! The public API: three replicas over TCP with their logs in files, and errors at the start.
 
-use quorate::{
-    BytesMut, Consistency, Context, Durability, MediumKind, Replica, RoleName, StartError,
-    StateMachine,
-};
+use quorate::options::{Durability, MediumKind};
+use quorate::status::RoleName;
+use quorate::{BytesMut, Consistency, Context, Replica, StartError, StateMachine};
 use quorate_rig::loopback_addresses;
 use std::net::TcpListener;
 use std::path::Path;

@@ -151,10 +151,9 @@ impl TypedStateMachine for NamedSum {
 }
 
 fn image(machine: &impl StateMachine) -> Vec<u8> {
-    let mut image = BytesMut::new();
-    let mut view = machine.checkpoint().unwrap();
-    while view.next_piece(&mut image) {}
-    image.into()
+    let mut image = Vec::new();
+    machine.checkpoint().unwrap().write_to(&mut image).unwrap();
+    image
 }
 
 #[test]

@@ -35,16 +35,18 @@ mod state;
 mod status;
 pub mod threads;
 
+pub use checkpoint::view::CheckpointView;
 pub use checkpoint::{CheckpointSteps, IMAGE_PIECE_BYTES};
 pub use client::commands::Commands;
 pub use client::handle::Handle;
 pub use client::leadership::Leadership;
 pub use client::local_client::{LocalClient, Reply};
 pub use client::operations::{BackupError, INIT_GRACE, Initialized};
-pub use client::outcome::{Committed, Failure, GroupOutcome, Reason};
-pub use client::pending::{Pending, Responder, WaitingWork};
+pub use client::outcome::{Committed, Failure, GroupOutcome, LogEvent, Reason};
+pub use client::pending::{Pending, PendingReplies, Responder, WaitingWork};
 pub use client::request::{Consistency, Notification, REQUEST_BYTES_MAX};
 pub use client::subscription::Subscription;
+pub use client::view::View;
 pub use clock::Clock;
 pub use node::{GROUPS_MAX, Node, NodeError, Task, Turn};
 pub use offline::recovery::{RecoverError, RecoveredCluster, Recovery};
@@ -53,11 +55,18 @@ pub use offline::restore::{
     RestoreError, RestoredBackup, check_backup, import, restore, restore_into,
 };
 pub use offline::skip::Skip;
-pub use options::{COMMAND_BYTES_LIMIT, LeaderEligibility, NodeOptions, REQUESTS_MAX, SPIN};
+pub use options::{
+    COMMAND_BYTES_LIMIT, Internals, LeaderEligibility, NodeOptions, OptionError, REQUESTS_MAX, SPIN,
+};
 pub use random::random;
 pub use state::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile};
 pub use state::durable::{pack_files, unpack_files};
-pub use state::state_machine::{CheckpointView, Context, REPLY_BYTES_MAX, StateMachine};
+pub use state::dynamic::{DynDurable, DynStateMachine};
+pub use state::extensions::{
+    AnyView, BackgroundSync, Boundaries, Calls, Extensions, Inspection, Resolution, Syncer, Timers,
+    Tuning, Views,
+};
+pub use state::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};
 pub use status::distribution::{BUCKET_BOUNDS, Buckets, Quantiles};
 pub use status::metrics;
 pub use status::stages::{Stage, StageLatency};

@@ -1,6 +1,10 @@
 //! Options of a replica, with the default of each value.
 
-use quorate_consensus::{Address, Incarnation, Nanos, NodeId, Settings, Slot};
+use quorate_consensus::buggify::Buggify;
+use quorate_consensus::trace::Trace;
+use quorate_consensus::{
+    Address, Incarnation, Nanos, NodeId, PROTOCOL_FIRST, PROTOCOL_NEWEST, Settings, Slot,
+};
 use quorate_pmem_log::Durability;
 use quorate_transport::codec::MESSAGE_BYTES_MAX;
 use quorate_transport::ring::is_ring_length;
@@ -22,24 +26,65 @@ const BATCH_BYTES_LIMIT: usize = MESSAGE_BYTES_MAX / 2;
 /// between replicas. Every replica carries and stores it, whatever its own options are (rule S14).
 pub const COMMAND_BYTES_LIMIT: usize = MESSAGE_BYTES_MAX - 1024;
 
-/// Options of one replica. [`NodeOptions::new`] and [`Settings::new`] state the defaults.
+/// The timers and limits of one replica.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct NodeOptions {
-    /// Identity, members, timers and windows of the consensus protocol.
-    pub consensus: Settings,
+    /// What the builder and the simulator set.
+    #[doc(hidden)]
+    pub internal: Internals,
+    /// Heartbeat interval. The election timeout must be at least three times this. By default 25
+    /// ms.
+    pub heartbeat_interval: Duration,
+    /// Maximum time until followers learn of a commit while the leader has no further record for
+    /// them. A follower that waits for it learns of it at once. By default 1 ms.
+    pub commit_notice_delay: Duration,
+    /// Minimum election timeout. A leader steps down after the same time without contact to a
+    /// quorum. By default 200 ms.
+    pub election_timeout_min: Duration,
+    /// Maximum election timeout. Each timeout is drawn at random between the two, which ends split
+    /// votes. By default 400 ms.
+    pub election_timeout_max: Duration,
+    /// Maximum delay of an election after the link to the leader broke. Each delay is drawn at
+    /// random. With 0 the followers campaign at once, and the highest ID tends to win; a process
+    /// with many state machines needs a delay to spread their leaders. By default zero.
+    pub campaign_delay_max: Duration,
+    /// Leader priority. A leader transfers leadership to a caught-up replica with a higher one. By
+    /// default 100.
+    pub priority: u8,
+    /// Newest protocol version that this replica supports. A lower value keeps the cluster
+    /// compatible with older programs. By default the newest.
+    pub protocol: u16,
+    /// Leader lease duration: a follower that acknowledged a heartbeat promises no other ballot for
+    /// this long, so that the leader serves reads without a quorum round trip. 0 disables leases.
+    /// At least three heartbeat intervals, and at most the minimum election timeout. A follower
+    /// grants no longer lease than its own. A replica also waits this long after a restart: before
+    /// lowering the value, stop the whole cluster for the old duration. By default zero.
+    pub lease: Duration,
+    /// Maximum rate error of any replica's clock, in parts per million. Only leases depend on it.
+    /// By default 1,000.
+    pub clock_drift_ppm: u32,
+    /// Heartbeats without activity after which the leader and its followers quiesce; 0 disables it.
+    /// One replica with 0 keeps all awake. Meant for processes with many state machines: the crash
+    /// of a quiescent leader is detected only when its connection breaks or a request arrives. By
+    /// default 0.
+    pub quiesce_after_heartbeats: u32,
+    /// Maximum number of slots in flight: proposed, and not known to be chosen. By default 8,192.
+    pub window_slots_max: u64,
+    /// Maximum number of payload bytes in flight. By default 64 MiB.
+    pub window_bytes_max: usize,
+    /// Payload bytes of applied entries kept in memory for lagging followers. By default 64 MiB.
+    pub cache_bytes_max: usize,
+    /// Maximum number of payload bytes per catch-up request. A slow link gets smaller ones. By
+    /// default 4 MiB.
+    pub catch_up_bytes: u32,
     /// Passive follower (decision 23): where the transport supports it, a completed write of the
     /// leader into this replica's ring counts as its vote. Also whether this replica, as leader,
-    /// counts such votes of others. Requires a log in memory.
+    /// counts such votes of others. Requires a log in memory. By default false.
     pub passive: bool,
-    /// Known addresses of members. The next membership change publishes them.
-    pub addresses: Vec<Address>,
-    /// Asked about 50 times per second, but only once a minute while the replica is quiescent: any
-    /// request wakes it. A replica that is not eligible transfers leadership away and does not
-    /// campaign; it still votes.
-    pub leader_eligible: LeaderEligibility,
     /// Time limit for requests. The error states whether the request may have taken effect. Under
-    /// an overload, a request that has waited for half of it fails with [`crate::Reason::Busy`].
+    /// an overload, a request that has waited for half of it fails with [`crate::Reason::Busy`]. By
+    /// default 5 s.
     pub request_timeout: Duration,
     /// For how long one command or query may occupy the state machine, here or at the leader,
     /// without that time counting for the timeouts of this process's requests. A leader also
@@ -48,22 +93,26 @@ pub struct NodeOptions {
     pub execution_grace: Duration,
     /// Maximum size of a submission in a **new** cluster, below 32 MiB. The value of its first
     /// leader counts for all replicas; [`crate::Handle::set_command_bytes_max`] changes it later.
+    /// By default 8.25 MiB.
     pub command_bytes_max: usize,
-    /// Maximum number of queued requests. Further ones fail with [`crate::Reason::Busy`].
+    /// Maximum number of queued requests. Further ones fail with [`crate::Reason::Busy`]. By
+    /// default 65,536.
     pub requests_max: usize,
     /// Size at which a batch is complete, at most 16 MiB. A larger submission is a batch by itself.
+    /// By default 128 KiB.
     pub batch_bytes_max: usize,
     /// Size of the receive ring for each peer, a multiple of 64. A larger value travels in
-    /// fragments. Replicas may have different sizes.
+    /// fragments. Replicas may have different sizes. By default 16 MiB.
     pub ring_bytes: usize,
     /// Take a checkpoint after this many log bytes; 0 disables this trigger. A small state is
     /// written earlier, and a large one after as many log bytes as it has. A log in memory is
     /// trimmed without checkpoints: it holds at most this size times `checkpoints_kept`, and the
     /// tail. By default 256 MiB.
     pub checkpoint_log_bytes: u64,
-    /// Take a checkpoint after this many applied slots; 0 disables this trigger.
+    /// Take a checkpoint after this many applied slots; 0 disables this trigger. By default 0.
     pub checkpoint_slots: u64,
-    /// Take a checkpoint after this time, if entries were applied; zero disables this trigger.
+    /// Take a checkpoint after this time, if entries were applied; zero disables this trigger. By
+    /// default one hour.
     pub checkpoint_interval: Duration,
     /// Take a checkpoint once the entries after the last one took about this long to apply, plus a
     /// second for each 10 MB of that checkpoint; zero disables this trigger. A restart applies them
@@ -76,31 +125,73 @@ pub struct NodeOptions {
     /// default 64 MiB.
     pub log_tail_bytes: u64,
     /// The first slot that the log keeps for the application from the start of the replica on: see
-    /// [`crate::Handle::retain_log`].
+    /// [`crate::Handle::retain_log`]. By default none.
     pub retain_log_from: Option<Slot>,
     /// The size to which the log may grow for that. Beyond it the oldest entries are trimmed. By
     /// default 4 GiB.
     pub retained_log_bytes_max: u64,
     /// As leader, slow writes to three quarters of the rate at which a replica catches up, if it
     /// needs more than 5 s. Without this, a replica that is slower than the writes never finishes.
+    /// By default true.
     pub slow_writes_for_catch_up: bool,
     /// Bandwidth limit for checkpoints in bytes per second, reads and writes together; 0 for no
-    /// limit.
+    /// limit. By default 64 MiB.
     pub checkpoint_bytes_per_second: u64,
     /// Minimum pause before each pass of the scrub, which verifies the log and the checkpoints in
     /// the background; zero disables it. The pause is at least ten times as long as the last pass.
+    /// By default 30 s.
     pub scrub_interval: Duration,
     /// Longest time that the replica's thread polls for work before it blocks; zero disables
     /// polling. The thread yields its core meanwhile, and blocks at once while most waits are
-    /// longer.
+    /// longer. By default 100 µs.
     pub spin: Duration,
     /// A processor for the replica's thread alone, by the number that `taskset` uses. The thread is
     /// pinned to it, and polls there without ever yielding or blocking; `spin` has no effect. This
     /// gives the lowest latency, and occupies the processor also while the replica is idle.
-    /// Checkpoints run on other processors; name lookups and the setup of connections share it.
-    /// So does a thread that the state machine or the front end spawns, since it inherits that.
-    /// A log in mapped memory occupies two segments from the start, to avoid page faults.
+    /// Checkpoints run on other processors; name lookups and the setup of connections share it. So
+    /// does a thread that the state machine or the front end spawns, since it inherits that. A log
+    /// in mapped memory occupies two segments from the start, to avoid page faults. By default
+    /// none.
     pub dedicated_core: Option<usize>,
+}
+
+/// The part of the options that is not for applications.
+#[derive(Clone, Debug, Default)]
+pub struct Internals {
+    /// See [`Settings::node`].
+    pub node: NodeId,
+    /// See [`Settings::contacts`].
+    pub contacts: Vec<NodeId>,
+    /// Random. It identifies the session of this process, and seeds the election timeouts.
+    pub seed: u64,
+    /// Known addresses of members. The next membership change publishes them.
+    pub addresses: Vec<Address>,
+    /// Asked about 50 times per second, but only once a minute while the replica is quiescent: any
+    /// request wakes it. A replica that is not eligible transfers leadership away and does not
+    /// campaign; it still votes.
+    pub leader_eligible: LeaderEligibility,
+    /// Fault injection; inactive outside the simulator.
+    pub buggify: Buggify,
+    /// Where the steps of the core are recorded; inactive outside the tests.
+    pub trace: Trace,
+}
+
+/// An option that is invalid, or that contradicts another one.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{message}")]
+#[non_exhaustive]
+pub struct OptionError {
+    /// What to change: the name of a field of [`NodeOptions`], or of a method of the builder.
+    pub option: &'static str,
+    /// What is wrong, and what to do.
+    pub message: String,
+}
+
+impl OptionError {
+    #[doc(hidden)]
+    pub fn new(option: &'static str, message: impl Into<String>) -> Self {
+        Self { option, message: message.into() }
+    }
 }
 
 /// Decides whether a replica may lead; without a function it may. The function runs on the
@@ -186,21 +277,26 @@ impl CheckpointPolicy {
     }
 }
 
-impl NodeOptions {
-    /// Default options. `members` are the initial members, this replica included; for a replica
-    /// that joins a cluster, some of that cluster's members and itself. `seed` must be random: it
-    /// identifies the session of this process and seeds the election timeouts.
-    #[must_use]
-    pub fn new(node: NodeId, members: Vec<NodeId>, seed: u64) -> Self {
-        // The log supplies the incarnation at the start.
-        let mut consensus = Settings::new(node, Incarnation(0));
-        consensus.contacts = members;
-        consensus.seed = seed;
+impl Default for NodeOptions {
+    fn default() -> Self {
+        let core = Settings::new(NodeId(0), Incarnation(0));
         Self {
-            consensus,
+            internal: Internals::default(),
+            heartbeat_interval: Duration::from_nanos(core.heartbeat_interval.0),
+            commit_notice_delay: Duration::from_nanos(core.commit_notice_delay.0),
+            election_timeout_min: Duration::from_nanos(core.election_timeout_min.0),
+            election_timeout_max: Duration::from_nanos(core.election_timeout_max.0),
+            campaign_delay_max: Duration::from_nanos(core.campaign_delay_max.0),
+            priority: core.priority,
+            protocol: PROTOCOL_NEWEST,
+            lease: Duration::from_nanos(core.lease.0),
+            clock_drift_ppm: core.clock_drift_ppm,
+            quiesce_after_heartbeats: core.quiesce_after_heartbeats,
+            window_slots_max: core.window_slots_max,
+            window_bytes_max: core.window_bytes_max,
+            cache_bytes_max: core.cache_bytes_max,
+            catch_up_bytes: core.catch_up_bytes,
             passive: false,
-            addresses: Vec::new(),
-            leader_eligible: LeaderEligibility::default(),
             request_timeout: Duration::from_secs(5),
             execution_grace: Duration::ZERO,
             command_bytes_max: COMMAND_BYTES_MAX,
@@ -222,13 +318,48 @@ impl NodeOptions {
             dedicated_core: None,
         }
     }
+}
 
-    /// Checks that the values are valid and consistent.
+impl NodeOptions {
+    /// The options of a replica that starts without the builder, in the first protocol version.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(node: NodeId, contacts: Vec<NodeId>, seed: u64) -> Self {
+        let internal = Internals { node, contacts, seed, ..Internals::default() };
+        Self { internal, protocol: PROTOCOL_FIRST, ..Self::default() }
+    }
+
+    /// The settings of the consensus core, for the log with this incarnation.
+    pub(crate) fn settings(&self, incarnation: Incarnation) -> Settings {
+        let Internals { node, contacts, seed, buggify, trace, .. } = self.internal.clone();
+        let mut settings = Settings::new(node, incarnation);
+        settings.contacts = contacts;
+        settings.seed = seed;
+        settings.buggify = buggify;
+        settings.trace = trace;
+
+        settings.heartbeat_interval = nanos(self.heartbeat_interval);
+        settings.commit_notice_delay = nanos(self.commit_notice_delay);
+        settings.election_timeout_min = nanos(self.election_timeout_min);
+        settings.election_timeout_max = nanos(self.election_timeout_max);
+        settings.campaign_delay_max = nanos(self.campaign_delay_max);
+        settings.priority = self.priority;
+        settings.protocol = self.protocol;
+        settings.lease = nanos(self.lease);
+        settings.clock_drift_ppm = self.clock_drift_ppm;
+        settings.quiesce_after_heartbeats = self.quiesce_after_heartbeats;
+        settings.window_slots_max = self.window_slots_max;
+        settings.window_bytes_max = self.window_bytes_max;
+        settings.cache_bytes_max = self.cache_bytes_max;
+        settings.catch_up_bytes = self.catch_up_bytes;
+        settings
+    }
+
+    /// Checks that the values are valid and consistent. The start of a replica does the same.
     ///
     /// # Errors
     /// The option, its value and what it must be.
-    pub fn check(&self) -> Result<(), String> {
-        self.check_identity()?;
+    pub fn check(&self) -> Result<(), OptionError> {
         self.check_timers()?;
 
         for (name, bytes, limit) in [
@@ -236,71 +367,78 @@ impl NodeOptions {
             ("batch_bytes_max", self.batch_bytes_max, BATCH_BYTES_LIMIT),
         ] {
             if bytes > limit {
-                return Err(format!(
+                let message = format!(
                     "{name} is {bytes}: replicas exchange a batch in one message, so it must be at \
                      most {limit}"
-                ));
+                );
+                return Err(OptionError::new(name, message));
             }
         }
         if !is_ring_length(self.ring_bytes) {
-            return Err(format!(
+            let message = format!(
                 "ring_bytes is {}: it must be a multiple of 64, from 1 KiB to below 4 GiB",
                 self.ring_bytes
-            ));
-        }
-        let window_is_empty =
-            self.consensus.window_slots_max == 0 || self.consensus.window_bytes_max == 0;
-        if self.batch_bytes_max == 0 || window_is_empty {
-            return Err(
-                "batch_bytes_max, window_slots_max and window_bytes_max must be above 0".into()
             );
+            return Err(OptionError::new("ring_bytes", message));
         }
-        if self.request_timeout.is_zero() {
-            return Err("request_timeout is 0: every request would fail at once".into());
-        }
-        if self.checkpoints_kept == 0 {
-            return Err("checkpoints_kept is 0: keep at least one checkpoint".into());
+        for (name, is_zero) in [
+            ("batch_bytes_max", self.batch_bytes_max == 0),
+            ("window_slots_max", self.window_slots_max == 0),
+            ("window_bytes_max", self.window_bytes_max == 0),
+            ("request_timeout", self.request_timeout.is_zero()),
+            ("checkpoints_kept", self.checkpoints_kept == 0),
+        ] {
+            if is_zero {
+                return Err(OptionError::new(name, format!("{name} is 0: it must be above 0")));
+            }
         }
         Ok(())
     }
 
-    fn check_identity(&self) -> Result<(), String> {
-        let Settings { node, contacts, .. } = &self.consensus;
+    /// Checks that this replica is among its members.
+    #[doc(hidden)]
+    pub fn check_identity(&self) -> Result<(), OptionError> {
+        let Internals { node, contacts, .. } = &self.internal;
         if *node == NodeId(0) || !contacts.contains(node) {
-            return Err(format!("replica {node} is not among the members"));
+            let message = format!("replica {node} is not among the members");
+            return Err(OptionError::new("members", message));
         }
         Ok(())
     }
 
-    fn check_timers(&self) -> Result<(), String> {
-        let Settings { election_timeout_min, election_timeout_max, lease, .. } = self.consensus;
-        let three_heartbeats = Nanos(self.consensus.heartbeat_interval.0.saturating_mul(3));
+    fn check_timers(&self) -> Result<(), OptionError> {
+        let Self { election_timeout_min, election_timeout_max, lease, .. } = *self;
+        let three_heartbeats = self.heartbeat_interval.saturating_mul(3);
 
-        if three_heartbeats == Nanos(0) || election_timeout_min < three_heartbeats {
-            return Err("the election timeout must be at least three heartbeats".into());
+        if three_heartbeats.is_zero() || election_timeout_min < three_heartbeats {
+            let message = "the election timeout must be at least three heartbeats";
+            return Err(OptionError::new("heartbeat_interval", message));
         }
         if election_timeout_max <= election_timeout_min {
-            return Err("election_timeout_max must be above election_timeout_min".into());
+            let message = "election_timeout_max must be above election_timeout_min";
+            return Err(OptionError::new("election_timeout_max", message));
         }
-        if lease > Nanos(0) && (lease < three_heartbeats || lease > election_timeout_min) {
-            return Err("a lease must be at least three heartbeats and at most \
-                        election_timeout_min long, or 0 for none"
-                .into());
+        if !lease.is_zero() && (lease < three_heartbeats || lease > election_timeout_min) {
+            let message = "a lease must be at least three heartbeats and at most \
+                           election_timeout_min long, or 0 for none";
+            return Err(OptionError::new("lease", message));
         }
-        if self.consensus.clock_drift_ppm > CLOCK_DRIFT_PPM_MAX {
-            return Err(format!("clock_drift_ppm must be at most {CLOCK_DRIFT_PPM_MAX}"));
+        if self.clock_drift_ppm > CLOCK_DRIFT_PPM_MAX {
+            let message = format!("clock_drift_ppm must be at most {CLOCK_DRIFT_PPM_MAX}");
+            return Err(OptionError::new("clock_drift_ppm", message));
         }
         Ok(())
     }
 
     /// Checks the options against the log of the replica.
-    pub(crate) fn check_log(&self, durability: Durability) -> Result<(), String> {
+    pub(crate) fn check_log(&self, durability: Durability) -> Result<(), OptionError> {
         // Rule B6.
         if self.passive && durability != Durability::Volatile {
-            return Err(format!(
+            let message = format!(
                 "passive followers vote with their memory alone, and this log survives \
                  {durability}: keep the log in memory, or remove `passive`"
-            ));
+            );
+            return Err(OptionError::new("passive", message));
         }
         Ok(())
     }

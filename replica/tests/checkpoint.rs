@@ -20,17 +20,6 @@ use std::time::Duration;
 #[derive(Default)]
 struct Appender(Arc<Vec<u8>>);
 
-struct View(Arc<Vec<u8>>, usize);
-
-impl CheckpointView for View {
-    fn next_piece(&mut self, out: &mut BytesMut) -> bool {
-        let end = self.0.len().min(self.1 + 1000);
-        out.extend_from_slice(&self.0[self.1..end]);
-        self.1 = end;
-        end < self.0.len()
-    }
-}
-
 impl StateMachine for Appender {
     fn apply(&mut self, _: &Context, command: &[u8], reply: &mut BytesMut) {
         let list = Arc::make_mut(&mut self.0);
@@ -43,8 +32,9 @@ impl StateMachine for Appender {
         reply.extend_from_slice(&self.0);
     }
 
-    fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
-        Some(Box::new(View(Arc::clone(&self.0), 0)))
+    fn checkpoint(&self) -> Option<CheckpointView> {
+        let bytes = Arc::clone(&self.0);
+        Some(CheckpointView::new(move |out| out.write_all(&bytes)))
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
@@ -101,7 +91,7 @@ impl Cluster {
         let options = &mut start.options;
         options.command_bytes_max = 8 << 10;
         options.batch_bytes_max = 8 << 10;
-        options.consensus.cache_bytes_max = 16 << 10;
+        options.cache_bytes_max = 16 << 10;
         options.checkpoint_log_bytes = 0;
         options.log_tail_bytes = 0;
         options.checkpoint_bytes_per_second = 0;
@@ -174,7 +164,7 @@ impl StateMachine for Sleeper {
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
-    fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
+    fn checkpoint(&self) -> Option<CheckpointView> {
         self.0.checkpoint()
     }
 }
@@ -278,7 +268,7 @@ impl StateMachine for Paused {
         self.machine.query(context, query, reply);
     }
 
-    fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
+    fn checkpoint(&self) -> Option<CheckpointView> {
         self.machine.checkpoint()
     }
 
@@ -532,4 +522,27 @@ fn a_damaged_checkpoint_that_a_peer_asks_for_is_replaced_although_an_older_one_s
         checkpoints.any(|it| (it.taken, it.kept, it.bad) == (3, 2, 0))
     });
     assert_eq!(read(&replicas[2].handle()), read(&handles[0]));
+}
+
+#[test]
+fn a_checkpoint_that_hangs_is_a_problem() {
+    let mut start = Start::of(NodeId(1));
+    start.options.internal.contacts = vec![NodeId(1)];
+    let mut node = start.node(MemoryNetwork::new(1).endpoint(NodeId(1), &[]), Appender::default());
+    let handle = node.handle();
+
+    // Nothing steps the checkpoint worker.
+    let mut problem_after = |ms: std::ops::Range<u64>| {
+        for wall_ms in ms.step_by(10) {
+            node.step(quorate_replica::Clock {
+                now: quorate_consensus::Nanos::from_millis(wall_ms),
+                wall_ms,
+            });
+        }
+        node.status().problem
+    };
+    assert_eq!(problem_after(0..5_000), None);
+    let _requested = handle.checkpoint();
+    assert_eq!(problem_after(5_000..60_000), None);
+    assert!(problem_after(60_000..70_000).unwrap().to_string().contains("for a minute"));
 }

@@ -89,7 +89,7 @@ fn a_leader_with_a_lease_serves_reads_and_is_replaced_after_a_crash() {
     let directory = tempfile::tempdir().unwrap();
     let start = |node| {
         start_with(&network, node, memory(directory.path(), node), |options| {
-            options.consensus.lease = options.consensus.election_timeout_min;
+            options.lease = options.election_timeout_min;
         })
     };
     let mut replicas: Vec<_> = (1..=3).map(start).collect();
@@ -114,7 +114,7 @@ fn lease_reads_include_every_acknowledged_write() {
     let directory = tempfile::tempdir().unwrap();
     let start = |node| {
         start_with(&network, node, memory(directory.path(), node), |options| {
-            options.consensus.lease = options.consensus.election_timeout_min;
+            options.lease = options.election_timeout_min;
         })
     };
     let replicas: Vec<_> = (1..=3).map(start).collect();
@@ -181,7 +181,7 @@ fn leadership_transfers_on_request_and_to_eligible_replicas() {
     let start = |node: u16| {
         let eligible = Arc::clone(&eligible[usize::from(node) - 1]);
         start_with(&network, node, memory(directory.path(), node), |options| {
-            options.leader_eligible =
+            options.internal.leader_eligible =
                 LeaderEligibility::new(move || eligible.load(Ordering::Relaxed));
         })
     };
@@ -226,7 +226,7 @@ fn replicas_without_a_link_to_the_leader_serve_clients() {
     let all: Vec<_> = (1..=REPLICAS).map(NodeId).collect();
     let start = |node: u16| {
         let mut start = Start::at_random(NodeId(node));
-        start.options.consensus.contacts = all.clone();
+        start.options.internal.contacts = all.clone();
         let others: Vec<_> = all.iter().copied().filter(|other| other.0 != node).collect();
         let endpoint = network.endpoint(NodeId(node), &others);
         Runner::start(start.node(endpoint, Appender::default()), Duration::ZERO).unwrap()
@@ -317,7 +317,7 @@ fn a_replica_applies_nothing_under_a_protocol_version_that_it_does_not_support()
     let directory = tempfile::tempdir().unwrap();
     let start = |node, protocol| {
         start_with(&network, node, memory(directory.path(), node), |options| {
-            options.consensus.protocol = protocol;
+            options.protocol = protocol;
         })
     };
     let mut replicas: Vec<_> = (1..=3).map(|node| start(node, 2)).collect();

@@ -2,8 +2,7 @@
 
 use quorate_consensus::{Nanos, NodeId, Slot};
 use quorate_pmem_log::Medium;
-use quorate_replica::Problem;
-use quorate_replica::{Consistency, LeaderEligibility, Node, NodeOptions, Runner};
+use quorate_replica::{Consistency, LeaderEligibility, Node, NodeOptions, Problem, Runner};
 use quorate_rig::machines::Counter;
 use quorate_rig::{Driven, Start, Turns, members, until};
 use quorate_support_disk::{Disk, GROUPED};
@@ -71,10 +70,10 @@ fn leader_serves_while_its_fsync_hangs() {
         if node == NodeId(1) {
             start.medium = disk.clone();
         }
-        start.options.leader_eligible = LeaderEligibility::new(move || node == NodeId(1));
+        start.options.internal.leader_eligible = LeaderEligibility::new(move || node == NodeId(1));
         // A starved machine must not cause an election: the leader could not promise.
-        start.options.consensus.election_timeout_min = Nanos::from_millis(1_000);
-        start.options.consensus.election_timeout_max = Nanos::from_millis(1_100);
+        start.options.election_timeout_min = Duration::from_millis(1_000);
+        start.options.election_timeout_max = Duration::from_millis(1_100);
         Runner::start(start.node_in(&network, Counter::default()), Duration::ZERO).unwrap()
     };
     let replicas: Vec<Runner> = members().into_iter().map(start).collect();

@@ -1,9 +1,10 @@
 //! A state that differs although every reply is equal.
 
-use bytes::{BufMut, BytesMut};
+use bytes::BytesMut;
 use quorate_consensus::NodeId;
 use quorate_pmem_log::{MediumKind, open_medium};
 use quorate_replica::{CheckpointView, Context, Failure, Reason, Runner, StateMachine};
+use quorate_replica::{Extensions, Inspection};
 use quorate_rig::{Start, until};
 use quorate_support_network::MemoryNetwork;
 use std::io::{self, Read};
@@ -15,26 +16,16 @@ use std::time::Duration;
 #[derive(Clone, Default)]
 struct Byte(Arc<AtomicU8>);
 
-struct View(u8);
-
-impl CheckpointView for View {
-    fn next_piece(&mut self, out: &mut BytesMut) -> bool {
-        out.put_u8(self.0);
-        false
-    }
-}
-
 impl StateMachine for Byte {
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.inspection();
+
     fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 
-    fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
-        Some(Box::new(View(self.0.load(Ordering::Relaxed))))
-    }
-
-    fn checkpoint_format(&self) -> Option<u32> {
-        Some(1)
+    fn checkpoint(&self) -> Option<CheckpointView> {
+        let bytes = [self.0.load(Ordering::Relaxed)];
+        Some(CheckpointView::new(move |out| out.write_all(&bytes)))
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
@@ -42,6 +33,12 @@ impl StateMachine for Byte {
         image.read_exact(&mut byte)?;
         self.0.store(byte[0], Ordering::Relaxed);
         Ok(())
+    }
+}
+
+impl Inspection for Byte {
+    fn checkpoint_format(&self) -> Option<u32> {
+        Some(1)
     }
 }
 

@@ -3,7 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::Nanos;
 use quorate_consensus::batch::put_item;
-use quorate_replica::{Commands, Context, StateMachine};
+use quorate_replica::{Commands, Context, Extensions, StateMachine, Tuning};
 use quorate_rig::{Driven, Start, Turns, members};
 use quorate_support_network::MemoryNetwork;
 use std::sync::{Arc, Mutex};
@@ -21,15 +21,19 @@ impl SharingMachine {
 }
 
 impl StateMachine for SharingMachine {
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.tuning();
+
     fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {
         self.0.lock().unwrap().push(Bytes::new());
     }
 
+    fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+}
+
+impl Tuning for SharingMachine {
     fn apply_shared(&mut self, _: &Context, command: Bytes, _: &mut BytesMut) {
         self.0.lock().unwrap().push(command);
     }
-
-    fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 }
 
 /// Three replicas that keep no applied value in their windows, and the index of the leader.
@@ -37,7 +41,7 @@ fn cluster(machines: &[SharingMachine; 3]) -> (Driven, usize) {
     let network = MemoryNetwork::new(1);
     let nodes = members().into_iter().zip(machines).map(|(node, machine)| {
         let mut start = Start::of(node);
-        start.options.consensus.cache_bytes_max = 0;
+        start.options.cache_bytes_max = 0;
         start.options.command_bytes_max = 3 * LARGE_BYTES;
         start.node_in(&network, machine.clone())
     });

@@ -132,7 +132,7 @@ fn a_passive_follower_needs_a_log_in_memory() {
         let transport = Box::new(network.endpoint(id(0), &peers_of(id(0))));
         let error = start.try_node(transport, CommandLog::default()).err();
         let Some(NodeError::Options(why)) = error else { panic!("{medium:?}: {error:?}") };
-        assert!(why.contains("memory"), "{why}");
+        assert!(why.message.contains("memory"), "{why}");
     }
 }
 

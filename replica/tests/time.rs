@@ -6,8 +6,10 @@ use quorate_replica::{
     Clock, Consistency, Context, Handle, LeaderEligibility, Node, Pending, Problem, Runner,
     StateMachine,
 };
+use quorate_replica::{Extensions, Timers};
 use quorate_rig::{Driven, Start, Turns, members};
 use quorate_support_network::MemoryNetwork;
+use std::io;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -20,6 +22,8 @@ struct Stamps {
 }
 
 impl StateMachine for Stamps {
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.timers();
+
     fn apply(&mut self, context: &Context, _: &[u8], _: &mut BytesMut) {
         self.commands.lock().unwrap().push(context.time_ms);
     }
@@ -28,19 +32,23 @@ impl StateMachine for Stamps {
     fn query(&self, _: &Context, _: &[u8], reply: &mut BytesMut) {
         reply.extend_from_slice(&[u8::from(self.next_deadline_ms().is_some())]);
     }
+}
 
+impl Timers for Stamps {
     fn next_deadline_ms(&self) -> Option<u64> {
         *self.deadline.lock().unwrap()
     }
 
-    fn advance(&mut self, time_ms: u64) {
+    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
         self.advances.lock().unwrap().push(time_ms);
         let mut deadline = self.deadline.lock().unwrap();
         *deadline = deadline.filter(|due| *due > time_ms);
+        Ok(())
     }
 
-    fn set_time_back(&mut self, by_ms: u64) {
+    fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
         self.deadline.lock().unwrap().iter_mut().for_each(|due| *due -= by_ms);
+        Ok(())
     }
 }
 
@@ -54,7 +62,7 @@ struct Stepped {
 impl Stepped {
     fn start(machine: Stamps) -> Self {
         let mut start = Start::of(NodeId(1));
-        start.options.consensus.contacts = vec![NodeId(1)];
+        start.options.internal.contacts = vec![NodeId(1)];
         let transport = MemoryNetwork::new(1).endpoint(NodeId(1), &[]);
         let mut stepped =
             Self { node: start.node(transport, machine), now: Nanos(0), wall_ms: 5_000 };
@@ -135,7 +143,7 @@ fn a_read_long_after_a_deadline_waits_for_its_tick() {
     let nodes = members().into_iter().zip(machines.clone());
     let nodes = nodes.map(|(node, machine)| {
         let mut start = Start::of(node);
-        start.options.consensus.window_slots_max = 1;
+        start.options.window_slots_max = 1;
         start.node_in(&network, machine)
     });
     let mut cluster = Driven::new(nodes, Nanos::MILLISECOND);
@@ -246,7 +254,7 @@ fn nodes_that_quiesce() -> Vec<Node> {
     let network = MemoryNetwork::new(1);
     let start = |node| {
         let mut start = Start::of(node);
-        start.options.consensus.quiesce_after_heartbeats = 2;
+        start.options.quiesce_after_heartbeats = 2;
         start.node_in(&network, Stamps::default())
     };
     members().into_iter().map(start).collect()
@@ -307,11 +315,11 @@ fn a_command_that_arrives_in_the_middle_of_a_turn_gets_a_later_time_stamp() {
     let proposed: Arc<Mutex<Vec<(u64, Pending)>>> = Arc::default();
 
     let mut start = Start::at_random(NodeId(1));
-    start.options.consensus.contacts = vec![NodeId(1)];
+    start.options.internal.contacts = vec![NodeId(1)];
     let own = Arc::clone(&handle);
     let sent = Arc::clone(&proposed);
     // The replica calls this after it has read the clock, and before it takes its requests.
-    start.options.leader_eligible = LeaderEligibility::new(move || {
+    start.options.internal.leader_eligible = LeaderEligibility::new(move || {
         std::thread::sleep(Duration::from_millis(10));
         if let Some(handle) = own.get() {
             sent.lock().unwrap().push((wall_ms(), handle.propose(b"x")));

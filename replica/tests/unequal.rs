@@ -7,13 +7,14 @@ use quorate_rig::{Driven, Start, Turns, members};
 use quorate_support_network::MemoryNetwork;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 fn cluster(machines: &[CommandLog; 3], adjust: impl Fn(usize, &mut Start)) -> Driven {
     let network = MemoryNetwork::new(1);
     let nodes = members().into_iter().zip(machines).enumerate().map(|(at, (node, machine))| {
         let mut start = Start::of(node);
         // The seed identifies the session, and all three replicas propose.
-        start.options.consensus.seed = 2 * u64::from(node.0);
+        start.options.internal.seed = 2 * u64::from(node.0);
         adjust(at, &mut start);
         start.node_in(&network, machine.clone())
     });
@@ -89,7 +90,7 @@ fn one_limit_holds_at_all_replicas_whatever_their_rings_and_segments() {
 fn a_batch_that_no_message_could_carry_is_an_error_in_the_options() {
     let mut options = Start::of(members()[0]).options;
     options.batch_bytes_max = COMMAND_BYTES_LIMIT;
-    assert!(options.check().unwrap_err().starts_with("batch_bytes_max is"));
+    assert!(options.check().unwrap_err().message.starts_with("batch_bytes_max is"));
 }
 
 // Rule E14.
@@ -98,10 +99,10 @@ fn a_leader_stays_although_the_heartbeats_of_others_are_slower_than_its_timeout(
     for fast in [1, 2] {
         let mut cluster = cluster(&Default::default(), |at, start| {
             if at >= fast {
-                let settings = &mut start.options.consensus;
-                settings.heartbeat_interval = Nanos::from_millis(1_000);
-                settings.election_timeout_min = Nanos::from_millis(5_000);
-                settings.election_timeout_max = Nanos::from_millis(10_000);
+                let settings = &mut start.options;
+                settings.heartbeat_interval = Duration::from_millis(1_000);
+                settings.election_timeout_min = Duration::from_millis(5_000);
+                settings.election_timeout_max = Duration::from_millis(10_000);
             }
         });
         // First a fast replica leads, then a slow one.

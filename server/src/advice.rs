@@ -5,7 +5,7 @@
 //! and most start errors arrive as text, and so do the reasons for which a peer rejects this
 //! replica; these are matched by a phrase.
 
-use quorate::{Problem, Status};
+use quorate::status::{Problem, Status};
 
 /// Phrases of the library, each with its command or setting.
 const REMEDIES: [(&str, &str); 12] = [
@@ -89,7 +89,8 @@ fn insert(text: &str, quote: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate::{NodeId, OpenError, Slot};
+    use quorate::errors::OpenError;
+    use quorate::{NodeId, Slot};
 
     #[test]
     fn problems_get_their_commands() {

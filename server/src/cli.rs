@@ -5,8 +5,8 @@ use crate::local::manifest::{self, Manifest};
 use anyhow::{Context, Result};
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
-use quorate::Nanos;
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// A linearizable, durable key-value store with the Redis protocol.
 #[derive(Debug, Parser)]
@@ -140,7 +140,7 @@ pub struct ClusterArgs {
     /// persistent memory), `emulated` (a crash of all processes) or `memory` (nothing)
     /// [default: `file`, or that of the existing cluster].
     #[arg(long, value_name = "MEDIUM")]
-    pub durability: Option<quorate::MediumKind>,
+    pub durability: Option<quorate::options::MediumKind>,
     /// Transport between replicas.
     #[arg(long, value_enum, default_value_t)]
     pub transport: TransportKind,
@@ -172,9 +172,9 @@ impl Timers {
         match self {
             Self::Default => quiescent,
             Self::Fast => TimerConfig {
-                heartbeat_ms: Some(Millis(Nanos::from_millis(4))),
-                election_timeout_min_ms: Some(Millis(Nanos::from_millis(16))),
-                election_timeout_max_ms: Some(Millis(Nanos::from_millis(32))),
+                heartbeat_ms: Some(Millis(Duration::from_millis(4))),
+                election_timeout_min_ms: Some(Millis(Duration::from_millis(16))),
+                election_timeout_max_ms: Some(Millis(Duration::from_millis(32))),
                 ..quiescent
             },
         }

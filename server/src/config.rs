@@ -1,15 +1,14 @@
 //! The configuration file of `quorate serve`, in TOML. `docs/configuration.md` and
 //! `docs/tuning.md` document every key.
 //!
-//! An optional key overrides the default of [`NodeOptions`] or [`Settings`], which state it.
+//! An optional key overrides the default of [`NodeOptions`], which states it.
 
 mod millis;
 
 pub use millis::Millis;
 
 use clap::ValueEnum;
-use quorate::PROTOCOL_FIRST;
-use quorate::{Address, MediumKind, Nanos, NodeId, NodeOptions, PROTOCOL_NEWEST, Settings};
+use quorate::options::{MediumKind, NodeOptions, PROTOCOL_FIRST, PROTOCOL_NEWEST};
 use quorate_resp::BufferScale;
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
@@ -331,11 +330,11 @@ fn default_durability() -> MediumKind {
 /// The default of [`ReplicaConfig::spin_us`].
 #[must_use]
 pub fn default_spin_us() -> u64 {
-    NodeOptions::new(NodeId(1), Vec::new(), 1).spin.as_micros() as u64
+    NodeOptions::default().spin.as_micros() as u64
 }
 
 fn default_segment_bytes() -> u64 {
-    quorate::SEGMENT_BYTES
+    quorate::options::SEGMENT_BYTES
 }
 
 impl Default for ClientConfig {
@@ -363,13 +362,19 @@ impl Default for ClientConfig {
 
 impl TimerConfig {
     /// Applies the overrides.
-    pub fn apply(&self, settings: &mut Settings) {
-        replace(&mut settings.heartbeat_interval, self.heartbeat_ms.map(Nanos::from));
-        replace(&mut settings.election_timeout_min, self.election_timeout_min_ms.map(Nanos::from));
-        replace(&mut settings.election_timeout_max, self.election_timeout_max_ms.map(Nanos::from));
-        replace(&mut settings.lease, self.lease_ms.map(Nanos::from));
-        replace(&mut settings.clock_drift_ppm, self.clock_drift_ppm);
-        replace(&mut settings.quiesce_after_heartbeats, self.quiesce_after_heartbeats);
+    pub fn apply(&self, options: &mut NodeOptions) {
+        replace(&mut options.heartbeat_interval, self.heartbeat_ms.map(Duration::from));
+        replace(
+            &mut options.election_timeout_min,
+            self.election_timeout_min_ms.map(Duration::from),
+        );
+        replace(
+            &mut options.election_timeout_max,
+            self.election_timeout_max_ms.map(Duration::from),
+        );
+        replace(&mut options.lease, self.lease_ms.map(Duration::from));
+        replace(&mut options.clock_drift_ppm, self.clock_drift_ppm);
+        replace(&mut options.quiesce_after_heartbeats, self.quiesce_after_heartbeats);
     }
 }
 
@@ -381,14 +386,14 @@ impl LimitConfig {
     }
 
     fn apply(&self, options: &mut NodeOptions) {
-        let Settings { window_bytes_max, cache_bytes_max, .. } = &mut options.consensus;
+        let NodeOptions { window_bytes_max, cache_bytes_max, .. } = options;
         for bytes in [window_bytes_max, cache_bytes_max] {
             *bytes = self.scale().of(*bytes).max(LOG_BUFFER_BYTES_MIN);
         }
         replace(&mut options.batch_bytes_max, self.batch_bytes_max);
         replace(&mut options.slow_writes_for_catch_up, self.slow_writes_for_catch_up);
-        replace(&mut options.consensus.window_bytes_max, self.window_bytes_max);
-        replace(&mut options.consensus.cache_bytes_max, self.cache_bytes_max);
+        replace(&mut options.window_bytes_max, self.window_bytes_max);
+        replace(&mut options.cache_bytes_max, self.cache_bytes_max);
     }
 }
 
@@ -563,7 +568,7 @@ impl Config {
         if let Err(text) = check_segment(self.replica.segment_bytes) {
             return contradiction(format!("replica.segment_bytes: {text}"));
         }
-        self.node_options().check().map_err(ConfigError::Contradiction)
+        self.node_options().check().map_err(|error| ConfigError::Contradiction(error.message))
     }
 
     /// The limit on values in a new cluster. The default admits a job of 10 MB in base64, as Celery
@@ -580,18 +585,17 @@ impl Config {
         self.members.iter().find(|member| member.node == node)
     }
 
-    /// The replica's options. [`quorate::Builder`] sets the seed.
+    /// The replica's options.
     #[must_use]
     pub fn node_options(&self) -> NodeOptions {
-        let members = self.members.iter().map(|member| NodeId(member.node)).collect();
-        let mut options = NodeOptions::new(NodeId(self.replica.node), members, 0);
+        let mut options = NodeOptions::default();
 
-        self.timers.apply(&mut options.consensus);
+        self.timers.apply(&mut options);
         self.limits.apply(&mut options);
         self.checkpoints.apply(&mut options);
         let request_timeout = self.client.request_timeout_ms.map(Duration::from_millis);
         replace(&mut options.request_timeout, request_timeout);
-        replace(&mut options.consensus.priority, self.replica.priority);
+        replace(&mut options.priority, self.replica.priority);
 
         options.command_bytes_max = self.value_bytes_max() + COMMAND_OVERHEAD_BYTES;
         let (min, max) = RING_BYTES_RANGE.into_inner();
@@ -599,17 +603,10 @@ impl Config {
         options.ring_bytes = ring_bytes.max(min).next_multiple_of(64);
         options.execution_grace = EXECUTION_GRACE;
         let protocol_max = self.replica.protocol_max.unwrap_or(PROTOCOL_NEWEST);
-        options.consensus.protocol = protocol_max.clamp(PROTOCOL_FIRST, PROTOCOL_NEWEST);
+        options.protocol = protocol_max.clamp(PROTOCOL_FIRST, PROTOCOL_NEWEST);
         options.spin = Duration::from_micros(self.replica.spin_us);
         options.dedicated_core = self.replica.dedicated_core;
         options.passive = self.replica.followers == Followers::Passive;
-
-        let address = |member: &MemberConfig| Address {
-            node: NodeId(member.node),
-            peer: member.peer.clone(),
-            client: member.client.clone(),
-        };
-        options.addresses = self.members.iter().map(address).collect();
         options
     }
 }

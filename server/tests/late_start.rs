@@ -1,7 +1,8 @@
 //! A replica that applies a long log after a restart.
 
 use crate::process::Ports;
-use quorate::{BytesMut, Context, MediumKind, Replica, StateMachine};
+use quorate::options::MediumKind;
+use quorate::{BytesMut, Context, Replica, StateMachine};
 use quorate_resp::{Backend, Freshness, SubmitError};
 use quorate_server::config::OnFollower;
 use quorate_server::node::backend::ReplicaBackend;

@@ -3,7 +3,7 @@
 
 use crate::process::client::{Client, Outcome};
 use crate::process::{self, Cluster, PATIENCE, quorate, wait};
-use quorate::RoleName;
+use quorate::status::RoleName;
 
 fn ran(arguments: &[&str]) -> String {
     let output = quorate(arguments);

@@ -3,8 +3,7 @@
 
 use crate::process::client::{Client, Reply};
 use crate::process::{Cluster, quorate};
-use quorate::Problem;
-use quorate::Status;
+use quorate::status::{Problem, Status};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

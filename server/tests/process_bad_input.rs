@@ -3,8 +3,7 @@
 
 use crate::process::client::{Client, Outcome, Reply, encode, read_reply};
 use crate::process::{Cluster, Directory, PATIENCE, Ports, config, quorate, wait};
-use quorate::Problem;
-use quorate::RoleName;
+use quorate::status::{Problem, RoleName};
 use quorate_linearizability::generate::Random;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::fs;

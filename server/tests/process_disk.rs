@@ -3,8 +3,7 @@
 use crate::process::client::{Client, Outcome};
 use crate::process::load::{Account, Load};
 use crate::process::{self, Cluster, PATIENCE, quorate, wait};
-use quorate::Problem;
-use quorate::Status;
+use quorate::status::{Problem, Status};
 use rustix::io::{ReadWriteFlags, preadv2};
 use std::fs;
 use std::io::IoSliceMut;

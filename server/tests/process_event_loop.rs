@@ -2,7 +2,7 @@
 
 use crate::process::client::{Client, Reply, encode, read_reply};
 use crate::process::{Cluster, PATIENCE, quorate, wait};
-use quorate::Stage;
+use quorate::status::Stage;
 use std::io::{BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
 

@@ -5,7 +5,8 @@ use crate::process::history::Clients;
 use crate::process::{Cluster, PATIENCE, environment};
 use crate::process_cards::prepare_with;
 use crate::process_linearizability::judge;
-use quorate::{Nanos, NodeId, Problem, RoleName};
+use quorate::NodeId;
+use quorate::status::{Problem, RoleName};
 use quorate_cards::Cards;
 use quorate_linearizability::History;
 use quorate_linearizability::generate::Random;
@@ -21,8 +22,8 @@ fn start(card: &str, durability: &str, adjust: impl Fn(&mut Config)) -> (Cluster
 
 /// Large values and pauses then cause no election, also on a busy machine.
 fn slow_elections(config: &mut Config) {
-    config.timers.election_timeout_min_ms = Some(Millis(Nanos::from_millis(2_000)));
-    config.timers.election_timeout_max_ms = Some(Millis(Nanos::from_millis(4_000)));
+    config.timers.election_timeout_min_ms = Some(Millis(Duration::from_millis(2_000)));
+    config.timers.election_timeout_max_ms = Some(Millis(Duration::from_millis(4_000)));
 }
 
 fn passive(config: &mut Config) {

@@ -3,7 +3,7 @@
 use crate::process::client::{Client, Reply};
 use crate::process::{Cluster, Directory, PATIENCE, Process, QUORATE, quorate, wait};
 use crate::process_operations::free_base_port;
-use quorate::{Problem, Status};
+use quorate::status::{Problem, Status};
 use quorate_server::admin;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};

@@ -5,7 +5,8 @@
 
 use crate::process::history::Clients;
 use crate::process::{Cluster, PATIENCE, environment, wait};
-use quorate::{Ballot, RoleName};
+use quorate::members::Ballot;
+use quorate::status::RoleName;
 use quorate_linearizability::generate::Random;
 use quorate_linearizability::{
     History, HistoryError, Kv, KvInput, KvOutput, Limits, Operation, Verdict, check,

@@ -2,7 +2,7 @@
 
 use crate::process::client::{Client, Outcome, Reply};
 use crate::process::{self, Cluster, Directory, QUORATE, quorate, wait};
-use quorate::RoleName;
+use quorate::status::RoleName;
 use quorate_server::admin;
 use rustix::fs::{CWD, FileType, Mode, OFlags, mknodat};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};

@@ -20,15 +20,26 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// Programs whose commands cannot run here. `soft-roce/tests/machines/tutorial.rs` runs those of
 /// the RDMA tutorial.
-const MISSING: [&str; 8] =
-    ["-- hosts ", "soft-roce ", "apt ", "cargo install ", "kubectl ", "ndctl ", "nft ", "rdma"];
+const MISSING: [&str; 9] = [
+    "etcdctl",
+    "-- hosts ",
+    "soft-roce ",
+    "apt ",
+    "cargo install ",
+    "kubectl ",
+    "ndctl ",
+    "nft ",
+    "rdma",
+];
 
 /// The page with the configuration of the cluster that other pages use.
 const CLUSTER: &str = "docs/tutorials/server.md";
 
 /// The pages whose Rust code `.ci/tutorial` executes, or a test of the library compares with code
 /// that runs.
-const RUST: [&str; 4] = [
+const RUST: [&str; 6] = [
+    "docs/reads.md",
+    "docs/tutorials/etcd.md",
     "docs/tutorials/library.md",
     "docs/tutorials/sqlite.md",
     "docs/transports.md",

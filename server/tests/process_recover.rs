@@ -6,7 +6,7 @@
 use crate::process::client::{Client, Reply};
 use crate::process::load::Load;
 use crate::process::{self, Cluster, PATIENCE, quorate, wait};
-use quorate::RoleName;
+use quorate::status::RoleName;
 use std::fs;
 use std::path::Path;
 use std::process::Output;

@@ -3,7 +3,8 @@
 use crate::process::client::{Client, Outcome, Reply};
 use crate::process::{Cluster, PATIENCE};
 use crate::process_backup::{ran, text};
-use quorate::{NodeId, Problem};
+use quorate::NodeId;
+use quorate::status::Problem;
 use std::fs;
 use std::io::Write;
 use std::path::PathBuf;

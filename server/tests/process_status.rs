@@ -2,9 +2,9 @@
 
 use crate::process::client::Client;
 use crate::process::{self, Cluster, quorate};
-use quorate::{RoleName, Slot, Status};
-use quorate_server::admin::Poll;
-use quorate_server::admin::status;
+use quorate::Slot;
+use quorate::status::{RoleName, Status};
+use quorate_server::admin::{Poll, status};
 use serde_json::Value;
 use std::process::Output;
 

@@ -3,8 +3,7 @@
 use crate::process::Cluster;
 use crate::process::client::{Client, Outcome, Reply};
 use crate::process_backup::{ran, text};
-use quorate::Problem;
-use quorate::Status;
+use quorate::status::{Problem, Status};
 use std::fs::{self, OpenOptions};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;

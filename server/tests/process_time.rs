@@ -3,10 +3,11 @@
 use crate::process::Cluster;
 use crate::process::client::{Client, Reply};
 use crate::process_backup::ran;
-use quorate::{Nanos, Problem};
+use quorate::status::Problem;
 use quorate_server::config::Millis;
 use std::io::Write;
 use std::path::PathBuf;
+use std::time::Duration;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The library that shifts the clock of a process.
@@ -24,7 +25,7 @@ fn a_reset_ends_the_lead_and_keys_keep_their_time_to_live_across_a_restart() {
     };
     let mut cluster = Cluster::prepare("reset-time", "file", |config| {
         // The leader then reads on another thread, which computes the time by itself.
-        config.timers.lease_ms = Some(Millis(Nanos::from_millis(100)));
+        config.timers.lease_ms = Some(Millis(Duration::from_millis(100)));
     });
     let ahead = [
         ("LD_PRELOAD", library.to_str().unwrap()),

@@ -6,7 +6,7 @@
 use crate::process::client::{Client, Outcome, Reply};
 use crate::process::load::Load;
 use crate::process::{Cluster, PATIENCE, quorate, wait};
-use quorate::PROTOCOL_NEWEST;
+use quorate::options::PROTOCOL_NEWEST;
 
 /// Restarts `node` with `protocol_max = version`.
 fn restart(cluster: &mut Cluster, node: u16, version: Option<u16>) {

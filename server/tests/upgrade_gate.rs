@@ -1,7 +1,8 @@
 //! The gate for newer commands follows the active protocol version of a running cluster.
 
 use crate::process::Ports;
-use quorate::{NodeOptions, Replica};
+use quorate::Replica;
+use quorate::options::NodeOptions;
 use quorate_resp::{Backend, ClusterProtocol};
 use quorate_server::config::OnFollower;
 use quorate_server::node::backend::ReplicaBackend;
@@ -25,11 +26,11 @@ fn start(node: u16, peers: &[String], root: &Path, program: fn(&mut NodeOptions)
 }
 
 fn older(options: &mut NodeOptions) {
-    options.consensus.protocol = 1;
+    options.protocol = 1;
 }
 
 fn newer(options: &mut NodeOptions) {
-    options.consensus.protocol = 2;
+    options.protocol = 2;
 }
 
 /// Waits until the front end of `replica` sees these versions.

@@ -24,11 +24,12 @@ const MACHINE_PATHS: [&str; 4] =
     [concat!("/wo", "rk/"), concat!("/ro", "ot/"), concat!("/fa", "rm/"), concat!("/ho", "me/")];
 
 /// The sources of the library.
-const LIBRARY: [&str; 8] = [
+const LIBRARY: [&str; 9] = [
     "consensus/src/",
     "ffi/src/",
     "pmem-log/src/",
     "quorate/src/",
+    "quorate-shards/src/",
     "replica/src/",
     "transport/src/",
     "transport-rdma/src/",

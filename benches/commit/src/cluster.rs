@@ -1,7 +1,9 @@
 //! The configuration of the two replicas.
 
 use anyhow::{Context as _, Result, bail, ensure};
-use quorate::{Builder, BytesMut, Context, MediumKind, Replica, RoleName, StateMachine};
+use quorate::options::MediumKind;
+use quorate::status::RoleName;
+use quorate::{Builder, BytesMut, Context, Replica, StateMachine};
 use rustix::thread::{CpuSet, sched_getaffinity};
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;

@@ -1,8 +1,8 @@
 //! A commit over shared memory, through the public interface: a leader and one follower with a
 //! core each, an empty state machine, and commands of 64 bytes.
 //!
-//! The client is a [`quorate::FrontEnd`] of the leader. [`measure`] takes its latency, and
-//! [`run_lockstep`] is the program whose instructions `.ci/instructions` counts.
+//! The client is a [`quorate::front_end::FrontEnd`] of the leader. [`measure`] takes its latency,
+//! and [`run_lockstep`] is the program whose instructions `.ci/instructions` counts.
 #![forbid(unsafe_code)]
 
 mod cluster;

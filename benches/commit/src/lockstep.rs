@@ -11,7 +11,9 @@
 use crate::COMMAND;
 use crate::cluster::{Cluster, FOLLOWER, LEADER, Mode, Nothing};
 use anyhow::{Context, Result, ensure};
-use quorate::{Failure, FrontEnd, LocalClient, Nanos, NodeOptions};
+use quorate::Failure;
+use quorate::front_end::{FrontEnd, LocalClient};
+use quorate::options::NodeOptions;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -59,10 +61,10 @@ pub fn run_lockstep(mode: Mode, commits: u64) -> Result<()> {
 
 /// Keeps timers from firing between two commits, which take long under a profiler.
 fn slow_timers(options: &mut NodeOptions) {
-    options.consensus.heartbeat_interval = Nanos::from_millis(1_000);
-    options.consensus.commit_notice_delay = Nanos::from_millis(1_000);
-    options.consensus.election_timeout_min = Nanos::from_millis(3_000);
-    options.consensus.election_timeout_max = Nanos::from_millis(3_100);
+    options.heartbeat_interval = Duration::from_millis(1_000);
+    options.commit_notice_delay = Duration::from_millis(1_000);
+    options.election_timeout_min = Duration::from_millis(3_000);
+    options.election_timeout_max = Duration::from_millis(3_100);
     options.request_timeout = TIMEOUT;
 }
 

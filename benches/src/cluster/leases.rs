@@ -7,9 +7,9 @@
 use crate::scratch::{Scratch, manifest, settings};
 use crate::{ClusterArgs, LeaseArgs};
 use anyhow::{Context, Result, bail};
-use quorate::{
-    BytesMut, Consistency, Handle, MediumKind, Nanos, NodeId, NodeOptions, Replica, RoleName,
-};
+use quorate::options::{MediumKind, NodeOptions};
+use quorate::status::RoleName;
+use quorate::{BytesMut, Consistency, Handle, Replica};
 use quorate_rig::loopback_addresses;
 use quorate_server::config::Millis;
 use quorate_server::node::machine::KvMachine;
@@ -109,11 +109,11 @@ fn in_process(args: &ClusterArgs, lease: bool) -> Result<Vec<Replica>> {
 
     let timers = args.timers.config();
     let start = |node: u16| {
-        // The builder sets the members and the seed.
-        let mut options = NodeOptions::new(NodeId(node), Vec::new(), 0);
-        let settings = &mut options.consensus;
-        timers.apply(settings);
-        settings.lease = if lease { settings.election_timeout_min } else { Nanos(0) };
+        let mut options = NodeOptions::default();
+        timers.apply(&mut options);
+        if lease {
+            options.lease = options.election_timeout_min;
+        }
         Replica::builder(node)
             .members(addresses.iter().map(ToString::to_string))
             .medium(MediumKind::Memory)

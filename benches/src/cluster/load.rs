@@ -182,21 +182,8 @@ impl Recorder {
 impl Load {
     /// Runs the load with the Redis protocol.
     pub(crate) fn run(&self, server: &Server) -> Result<LoadResult> {
-        let handshake = async |stream| Ok(stream);
-        self.run_with(server, handshake, |stream, number, recorder| {
-            Client::new(*self, stream, number).run(recorder)
-        })
-    }
-
-    /// Runs one `client` for each numbered connection. The handshakes are not measured.
-    pub(crate) fn run_with<C, F: Future<Output = Result<()>> + 'static>(
-        &self,
-        server: &Server,
-        handshake: impl AsyncFn(TcpStream) -> Result<C>,
-        client: impl Fn(C, u64, Recorder) -> F,
-    ) -> Result<LoadResult> {
         let runtime = Builder::new_current_thread().enable_all().build()?;
-        let streams = runtime.block_on(self.connect(&server.address, handshake))?;
+        let streams = runtime.block_on(self.connect(&server.address))?;
         let cpu_before = cpu_seconds(&server.processes);
         let leader_cpu_before = cpu_seconds(&[server.leader]);
         let recorder = Recorder::start(self.time)?;
@@ -204,7 +191,7 @@ impl Load {
         LocalSet::new().block_on(&runtime, async {
             let mut clients = JoinSet::new();
             for (number, stream) in (0..).zip(streams) {
-                clients.spawn_local(client(stream, number, recorder.clone()));
+                clients.spawn_local(Client::new(*self, stream, number).run(recorder.clone()));
             }
             let outcomes = timeout(self.time + TIMEOUT, clients.join_all()).await;
             outcomes.context("the server does not reply")?.into_iter().collect::<Result<()>>()
@@ -218,17 +205,13 @@ impl Load {
         Ok(result)
     }
 
-    async fn connect<C>(
-        &self,
-        address: &str,
-        handshake: impl AsyncFn(TcpStream) -> Result<C>,
-    ) -> Result<Vec<C>> {
+    async fn connect(&self, address: &str) -> Result<Vec<TcpStream>> {
         let mut streams = Vec::new();
         for _ in 0..self.connections {
             let stream = TcpStream::connect(address).await;
             let stream = stream.with_context(|| format!("cannot connect to {address}"))?;
             stream.set_nodelay(true)?;
-            streams.push(timeout(TIMEOUT, handshake(stream)).await??);
+            streams.push(stream);
         }
         Ok(streams)
     }

@@ -35,7 +35,7 @@ struct Cli {
 enum Command {
     /// Measure throughput and latency of writes.
     Bench(BenchArgs),
-    /// Compare with Valkey, etcd, Redis and other peers.
+    /// Compare with Valkey, Redis and other peers.
     Compare(Box<CompareArgs>),
     /// Measure how long writes are unavailable when the leader changes.
     Failover(FailoverArgs),

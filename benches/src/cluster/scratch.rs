@@ -4,7 +4,7 @@ use crate::ClusterArgs;
 use crate::load::Server;
 use crate::process::{Process, unused, wait_for};
 use anyhow::{Context, Result, bail};
-use quorate_consensus::{Incarnation, NodeId, Settings};
+use quorate::options::NodeOptions;
 use quorate_server::admin;
 use quorate_server::admin::init::{self, Grace, InitReply};
 use quorate_server::config::{Followers, TimerConfig, TransportKind};
@@ -28,8 +28,8 @@ pub(crate) fn manifest(args: &ClusterArgs, durability: &str) -> Manifest {
 }
 
 /// The protocol settings of a cluster with these timers.
-pub(crate) fn settings(timers: &TimerConfig) -> Settings {
-    let mut settings = Settings::new(NodeId(1), Incarnation(0));
+pub(crate) fn settings(timers: &TimerConfig) -> NodeOptions {
+    let mut settings = NodeOptions::default();
     timers.apply(&mut settings);
     settings
 }

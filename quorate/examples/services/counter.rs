@@ -2,7 +2,8 @@
 //!
 //! `cargo run -p quorate-examples --bin counter` starts three replicas on this machine. On hosts
 //! with RDMA devices, write `.rdma()` instead of `.shared_memory(…)`.
-use quorate::{Context, MediumKind, Replica, Typed, TypedClient, TypedStateMachine};
+use quorate::options::MediumKind;
+use quorate::{Context, Replica, Typed, TypedClient, TypedStateMachine};
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, Instant};
 

@@ -115,12 +115,18 @@ fn tutorial_shows_the_job_queue() {
 }
 
 #[test]
-fn tutorial_shows_code_of_the_replicated_sqlite() {
-    let source = include_str!("sqlite.rs");
-    let tutorial = include_str!("../../../docs/tutorials/sqlite.md");
-    for block in tutorial.split("```rust\n").skip(1) {
-        let block = block.split("```").next().unwrap();
-        assert!(source.contains(block), "not in sqlite.rs:\n{block}");
+fn tutorials_show_code_of_their_examples() {
+    let sqlite = [include_str!("sqlite.rs"), include_str!("sqlite_reads.rs")].concat();
+    let files = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../etcd/src")).unwrap();
+    let etcd = files.flat_map(|file| std::fs::read_to_string(file.unwrap().path())).collect();
+    for (tutorial, source) in [
+        (include_str!("../../../docs/tutorials/sqlite.md"), sqlite),
+        (include_str!("../../../docs/tutorials/etcd.md"), etcd),
+    ] {
+        for block in tutorial.split("```rust\n").skip(1) {
+            let block = block.split("```").next().unwrap();
+            assert!(source.contains(block), "not in the example:\n{block}");
+        }
     }
 }
 
@@ -130,5 +136,5 @@ fn examples_stay_short() {
     {
         assert!(source.lines().count() < 150, "an example is too long");
     }
-    assert!(include_str!("sqlite.rs").lines().count() < 310, "the database is too long");
+    assert!(include_str!("sqlite.rs").lines().count() < 340, "the database is too long");
 }

@@ -11,10 +11,13 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use quorate::{Context, Replica, Typed, TypedClient, TypedStateMachine};
+use quorate::extensions::Views;
+use quorate::{
+    Consistency, Context, Extensions, Failure, Handle, Replica, Typed, TypedClient,
+    TypedStateMachine,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use tokio::sync::watch;
 
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Settings {
@@ -35,6 +38,8 @@ impl TypedStateMachine for Settings {
     type Query = ();
     type Answer = Settings;
 
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.views();
+
     fn apply(&mut self, _: &Context, Set { name, value }: Set) -> Settings {
         if self.values.get(&name) != Some(&value) {
             self.values.insert(name, value);
@@ -48,29 +53,35 @@ impl TypedStateMachine for Settings {
     }
 }
 
-#[derive(Clone)]
-struct Service {
-    client: TypedClient<Settings>,
-    /// The settings of this replica.
-    settings: watch::Receiver<Settings>,
+impl Views for Settings {
+    type View = Settings;
+
+    /// A copy, since settings are few.
+    fn view(&self) -> std::io::Result<Settings> {
+        Ok(self.clone())
+    }
+}
+
+type Response = Result<Json<Settings>, (StatusCode, String)>;
+
+fn unavailable(failure: Failure) -> (StatusCode, String) {
+    (StatusCode::SERVICE_UNAVAILABLE, failure.to_string())
 }
 
 /// Replies when the settings are newer than the version that the client has.
-async fn wait_for_change(
-    State(mut service): State<Service>,
-    Path(version): Path<u64>,
-) -> Result<Json<Settings>, StatusCode> {
-    let changed = service.settings.wait_for(|settings| settings.version > version).await;
-    changed.map(|settings| Json(settings.clone())).map_err(|_| StatusCode::SERVICE_UNAVAILABLE)
+async fn wait_for_change(State(replica): State<Handle>, Path(version): Path<u64>) -> Response {
+    loop {
+        let view = replica.view::<Settings>(Consistency::Stale).await.map_err(unavailable)?;
+        if view.state.version > version {
+            return Ok(Json(view.state));
+        }
+        replica.applied_after(view.slot).await.map_err(unavailable)?;
+    }
 }
 
-async fn set(
-    State(service): State<Service>,
-    Path(name): Path<String>,
-    value: String,
-) -> Result<Json<Settings>, (StatusCode, String)> {
-    let outcome = service.client.execute(&Set { name, value }).await;
-    outcome.map(Json).map_err(|error| (StatusCode::SERVICE_UNAVAILABLE, error.to_string()))
+async fn set(State(replica): State<Handle>, Path(name): Path<String>, value: String) -> Response {
+    let settings = TypedClient::<Settings>::from(replica);
+    settings.execute(&Set { name, value }).await.map(Json).map_err(unavailable)
 }
 
 #[tokio::main]
@@ -81,13 +92,10 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let host = arguments.next().unwrap_or_else(|| "127.0.0.1".into());
     let directory = arguments.next().unwrap_or_else(|| "target/settings".into());
 
-    let (sender, settings) = watch::channel(Settings::default());
-    let machine = Typed::new(Settings::default())
-        .observe(move |settings: &Settings| drop(sender.send_replace(settings.clone())));
     let replica = Replica::builder(node)
         .members([7001, 7002, 7003].map(|port| format!("{host}:{port}")))
         .directory(format!("{directory}/{node}"))
-        .start(machine)?;
+        .start(Typed::new(Settings::default()))?;
     if std::env::args().any(|word| word == "init") {
         replica.handle().init().await?;
     }
@@ -96,7 +104,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let service = Router::new()
         .route("/settings/after/{version}", get(wait_for_change))
         .route("/settings/{name}", post(set))
-        .with_state(Service { client: replica.handle().into(), settings });
+        .with_state(replica.handle());
     let listener = tokio::net::TcpListener::bind((host, 8000 + node)).await?;
     tokio::select! {
         served = axum::serve(listener, service) => served?,

@@ -11,8 +11,9 @@ use axum::Router;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::{get, post};
-use quorate::{Bytes, BytesMut, Consistency, Context, Durable, DurableStateMachine, Failure};
-use quorate::{Handle, ReceivedFiles, Replica, Snapshot, SnapshotFile};
+use quorate::durable::{Durable, DurableStateMachine, ReceivedFiles, Snapshot, SnapshotFile};
+use quorate::extensions::BackgroundSync;
+use quorate::{Bytes, BytesMut, Context, Extensions, Failure, Handle, Replica};
 use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::functions::FunctionFlags;
 use rusqlite::hooks::{AuthAction, AuthContext, Authorization};
@@ -23,7 +24,9 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+mod sqlite_reads;
 #[cfg(test)]
 mod sqlite_simulation;
 
@@ -48,17 +51,25 @@ struct Database {
     is_restricted: Arc<AtomicBool>,
     /// Whether that SQL has used the highest row ID, after which SQLite draws them at random.
     has_used_last_id: Arc<AtomicBool>,
+    /// Shared with each view, which releases it after its connection.
+    must_end_reads: Arc<AtomicBool>,
 }
 
 impl Database {
     fn open(file: PathBuf) -> rusqlite::Result<Self> {
+        // With `NORMAL` a commit is atomic, and `syncer` makes it durable. A deferred foreign key
+        // would fail the commit of other clients' commands.
+        let setup = "PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL;
+            PRAGMA journal_size_limit = 16777216; PRAGMA foreign_keys = OFF;
+            CREATE TABLE IF NOT EXISTS quorate_position (id INTEGER PRIMARY KEY, position BLOB);
+            BEGIN";
+        Self::connect(file, setup)
+    }
+
+    /// A connection that has run `setup`, and restricts the SQL of clients.
+    fn connect(file: PathBuf, setup: &str) -> rusqlite::Result<Self> {
         let connection = Connection::open(&file)?;
-        // A deferred foreign key would fail the commit of other clients' commands.
-        connection.execute_batch(
-            "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL; PRAGMA foreign_keys = OFF;
-             CREATE TABLE IF NOT EXISTS quorate_position (id INTEGER PRIMARY KEY, position BLOB);
-             BEGIN",
-        )?;
+        connection.execute_batch(setup)?;
         for name in FORBIDDEN_FUNCTIONS.split(' ') {
             let text = format!("{name}() is not deterministic: pass its value");
             let refuse = move |_: &rusqlite::functions::Context| Err::<u8, _>(refusal(&text));
@@ -76,7 +87,13 @@ impl Database {
         connection.update_hook(Some(move |_, _: &str, _: &str, row_id| {
             is_last.fetch_or(row_id == i64::MAX, Ordering::Relaxed);
         }));
-        Ok(Self { file, connection, is_restricted, has_used_last_id })
+        Ok(Self {
+            file,
+            connection,
+            is_restricted,
+            has_used_last_id,
+            must_end_reads: Arc::default(),
+        })
     }
 
     /// Runs the statements of a client, all or none, and replies with their rows or their error.
@@ -165,6 +182,8 @@ fn text(value: ValueRef<'_>) -> String {
 }
 
 impl DurableStateMachine for Database {
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.views().background_sync();
+
     fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
         let sql = "SELECT position FROM quorate_position";
         self.connection.query_row(sql, [], |row| row.get(0)).optional().map_err(io::Error::other)
@@ -185,6 +204,9 @@ impl DurableStateMachine for Database {
     }
 
     fn snapshot(&mut self) -> io::Result<Box<dyn Snapshot>> {
+        // Commands wait for this method, and the replica asks again after an error.
+        self.end_reads(Duration::from_millis(200))?;
+
         // The write-ahead log moves into the file. A reader then keeps later commits out of it.
         let freeze = || {
             self.connection.execute_batch("COMMIT")?;
@@ -210,6 +232,7 @@ impl DurableStateMachine for Database {
         file.sync_all()?;
 
         // Closing removes the write-ahead log, which must never meet the new file.
+        self.end_reads(Duration::MAX)?;
         let placeholder = Connection::open_in_memory().map_err(io::Error::other)?;
         let closed = std::mem::replace(&mut self.connection, placeholder).close();
         closed.map_err(|(_, error)| io::Error::other(error))?;
@@ -222,6 +245,14 @@ impl DurableStateMachine for Database {
         directory.sync_all()?;
         *self = Self::open(self.file.clone()).map_err(io::Error::other)?;
         Ok(())
+    }
+}
+
+impl BackgroundSync for Database {
+    fn syncer(&self) -> Box<dyn Fn() -> io::Result<()> + Send + Sync> {
+        // SQLite itself syncs what it moves from the write-ahead log into the database.
+        let wal = self.file.with_extension("db-wal");
+        Box::new(move || File::open(&wal)?.sync_data())
     }
 }
 
@@ -251,10 +282,6 @@ async fn execute(State(replica): State<Handle>, sql: Bytes) -> Response {
     respond(replica.propose(&sql).await)
 }
 
-async fn query(State(replica): State<Handle>, sql: Bytes) -> Response {
-    respond(replica.query(&sql, Consistency::Linearizable).await)
-}
-
 async fn init(State(replica): State<Handle>) -> Response {
     respond(replica.init().await.map(|outcome| format!("+{outcome:?}\n").into()))
 }
@@ -280,6 +307,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     fs::create_dir_all(&directory)?;
     let database = Database::open(directory.join(format!("{node}.db")))?;
+    let wal = database.file.with_extension("db-wal");
     let mut builder = Replica::builder(node)
         .members([7001, 7002, 7003].map(|port| format!("{host}:{port}")))
         .directory(directory.join(node.to_string()));
@@ -290,7 +318,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let service = Router::new()
         .route("/execute", post(execute))
-        .route("/query", post(query))
+        .route("/query", post(|State(replica), sql| sqlite_reads::query(replica, wal, sql)))
         .route("/init", post(init))
         .route("/members/{node}", post(add_member))
         .route("/status", get(status))

@@ -134,3 +134,26 @@ fn ordinary_statements_succeed() {
     }
     assert_eq!(refused, [""; 0]);
 }
+
+#[test]
+fn a_view_is_frozen_and_an_endless_one_fails_a_snapshot_instead_of_stopping_commands() {
+    use quorate::durable::DurableStateMachine;
+    use quorate::extensions::Views;
+
+    let directory = tempfile::tempdir().unwrap();
+    let mut database = Database::open(directory.path().join("1.db")).unwrap();
+    let mut views = Vec::new();
+    for sql in ["CREATE TABLE t AS SELECT 1 AS a", "UPDATE t SET a = 2"] {
+        database.run(sql.as_bytes(), true, &mut BytesMut::new()).unwrap();
+        database.commit(b"position").unwrap();
+        views.push(database.view().unwrap());
+    }
+    assert!(database.snapshot().is_err());
+
+    for (view, expected) in views.into_iter().zip(["+1\n", "+2\n"]) {
+        let mut reply = BytesMut::new();
+        view.run(b"SELECT a FROM t", false, &mut reply).unwrap();
+        assert_eq!(reply, expected);
+    }
+    assert!(database.snapshot().is_ok());
+}

@@ -8,7 +8,7 @@
 //! A guest may leave without notice, for example into a long call of the application. So the home
 //! thread checks it each [`WATCH_INTERVAL`], and no task waits for more than two of those.
 
-use crate::Executor;
+use crate::front_end::Executor;
 use quorate_replica::{FrontEnd, LocalClient, WaitingWork};
 use quorate_transport_rdma::stream::Poller;
 use std::pin::pin;

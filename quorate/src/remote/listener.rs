@@ -55,7 +55,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Selects the replica that serves a connection.
-pub(crate) trait Router: Send + Sync + 'static {
+pub trait Router: Send + Sync + 'static {
     /// `shard` is what the client addresses. An error is sent to the client.
     fn route(&self, shard: Option<u16>) -> Result<Handle, String>;
 }
@@ -130,7 +130,7 @@ impl Spawner {
 
 /// A listening port with its thread. Dropping it closes all connections.
 #[derive(Debug)]
-pub(crate) struct Listener {
+pub struct Listener {
     address: SocketAddr,
     #[cfg(feature = "rdma")]
     spawner: Spawner,
@@ -192,7 +192,8 @@ impl Listener {
         None
     }
 
-    pub(crate) fn address(&self) -> SocketAddr {
+    /// The address of the port.
+    pub fn address(&self) -> SocketAddr {
         self.address
     }
 }

@@ -50,7 +50,7 @@ pub mod protocol {
 pub use client::{Client, ConnectError};
 pub(crate) use handshake::Guard;
 pub use listener::{CLIENTS_MAX, IN_FLIGHT_MAX};
-pub(crate) use listener::{Listener, Router};
+pub use listener::{Listener, Router};
 pub use request::{ClientNetwork, ClientOptions};
 #[cfg(feature = "rdma")]
 pub(crate) use upgrade::StreamPort;

@@ -59,8 +59,9 @@ impl Builder {
         address: &str,
         router: impl Router,
     ) -> Result<Listener, StartError> {
-        let resolved = resolve(address)?;
-        let guard = self.guard(resolved).map_err(StartError::Options)?;
+        let resolved = resolve("clients", address)?;
+        let guard =
+            self.guard(resolved).map_err(|message| StartError::option("client_secret", message))?;
         #[cfg(feature = "rdma")]
         let streams = match &self.network {
             crate::builder::Network::Rdma(device, _) => {
@@ -71,8 +72,7 @@ impl Builder {
         };
         #[cfg(not(feature = "rdma"))]
         let streams = None;
-        Listener::bind(resolved, streams, router, guard).map_err(|error| {
-            StartError::Options(format!("cannot listen for clients at {address}: {error}"))
-        })
+        Listener::bind(resolved, streams, router, guard)
+            .map_err(|source| StartError::ClientPort { address: address.into(), source })
     }
 }

@@ -47,11 +47,11 @@ impl Builder {
         if self.is_authenticated() || self.is_network_trusted {
             return Ok(());
         }
-        Err(StartError::Options(
+        Err(StartError::option(
+            "secret",
             "anything that reaches the connector could change the replicated state: set \
              `Builder::secret` (`openssl rand -hex 32` creates one) or `Builder::tls`, or call \
-             `Builder::trusted_network`"
-                .into(),
+             `Builder::trusted_network`",
         ))
     }
 
@@ -60,14 +60,15 @@ impl Builder {
         connector: Mutex<Box<dyn Connector>>,
     ) -> Result<Box<dyn Transport>, StartError> {
         if self.listen.is_some() {
-            return Err(StartError::Options(
-                "`listen` has no effect on a connector, which listens itself: omit `listen`".into(),
+            return Err(StartError::option(
+                "listen",
+                "`listen` has no effect on a connector, which listens itself: omit `listen`",
             ));
         }
         let connector = connector.into_inner().unwrap_or_else(PoisonError::into_inner);
         match StreamTransport::new(self.stream_options(connector)?) {
             Ok(transport) => Ok(Box::new(transport)),
-            Err(error) => Err(StartError::Transport(error.to_string())),
+            Err(error) => Err(StartError::of_bind(error)),
         }
     }
 
@@ -75,11 +76,12 @@ impl Builder {
     pub(crate) fn stream_options<L>(&self, listen: L) -> Result<StreamOptions<L>, StartError> {
         if !self.members.iter().any(|(node, _)| *node == self.node) && self.listen.is_none() {
             let text = format!("replica {} is not among the members", self.node);
-            return Err(StartError::Options(text));
+            return Err(StartError::option("members", text));
         }
         if self.secret.as_ref().is_some_and(|secret| !secret.is_long_enough()) {
-            return Err(StartError::Options(
-                "the secret has fewer than 16 bytes: `openssl rand -hex 32` creates one".into(),
+            return Err(StartError::option(
+                "secret",
+                "the secret has fewer than 16 bytes: `openssl rand -hex 32` creates one",
             ));
         }
 

@@ -1,12 +1,13 @@
 //! Starts with storage that is ahead of the log, or names another cluster.
 
 use super::*;
+use quorate_shards::Host;
 
 // Rule K14.
 #[test]
 fn a_restart_after_a_crash_keeps_the_retained_log() {
     let site = Site::new(1);
-    let host = site.builder(1).host().unwrap();
+    let host = Host::start(site.builder(1)).unwrap();
     let handle = host.open(1, site.machine(1)).inspect(quorate_rig::init).unwrap();
     until("the log is trimmed", || {
         handle.propose(&[b'f'; 10_000]).wait().unwrap();
@@ -22,7 +23,7 @@ fn a_restart_after_a_crash_keeps_the_retained_log() {
             options.checkpoint_log_bytes = 1 << 30;
         })
     };
-    let host = builder().host().unwrap();
+    let host = Host::start(builder()).unwrap();
     let state = host
         .open(1, site.machine(1))
         .inspect(quorate_rig::init)
@@ -37,7 +38,7 @@ fn a_restart_after_a_crash_keeps_the_retained_log() {
     until("a copy", || copy.status().unwrap().success());
     drop(host);
 
-    let host = builder().directory(crashed).host().unwrap();
+    let host = Host::start(builder().directory(crashed)).unwrap();
     // The periodic checks of a shard precede its first task if the host has run for a while.
     std::thread::sleep(Duration::from_millis(100));
     let handle = host.open(1, site.machine(1)).inspect(quorate_rig::init).unwrap();
@@ -112,7 +113,10 @@ fn a_recovered_cluster_refuses_later_storage_of_the_lost_one() {
     until("a commit", || site.disk(2).with(|disk| disk.commands == b"ax"));
     drop((second, third));
 
-    quorate::Recovery::plan(&site.directory.path().join("1"), &[]).unwrap().carry_out(77).unwrap();
+    quorate::repair::Recovery::plan(&site.directory.path().join("1"), &[])
+        .unwrap()
+        .carry_out(77)
+        .unwrap();
     let recovered = site.start(1);
     assert_eq!(read(&recovered), b"a");
     (0..20).for_each(|_| drop(recovered.handle().propose(b"b").wait().unwrap()));

@@ -1,9 +1,10 @@
 //! Replicas share the HTTP port of an application on tokio.
 
 use super::SECRET;
+use quorate::options::MediumKind;
 use quorate::streams::{AsyncStream, ByteStream, Connector, Readiness, Target};
 use quorate::transport::{Channel, conformance};
-use quorate::{Builder, MediumKind, NodeId, Replica};
+use quorate::{Builder, NodeId, Replica};
 use quorate_rig::machines::Counter;
 use std::collections::HashMap;
 use std::io::{self, Read, Write};

@@ -7,10 +7,13 @@ mod http_upgrade;
 mod one_sided;
 
 use example::connector::UnixSockets;
+use quorate::members::{Address, Change};
+use quorate::options::MediumKind;
 use quorate::streams::{ByteStream, Connector, Readiness, Target, UnixStream};
 use quorate::transport::conformance;
-use quorate::{Address, Builder, Change, MediumKind, NodeId, Replica, StartError};
+use quorate::{Builder, NodeId, Replica, StartError};
 use quorate_rig::{loopback_addresses, machines::Counter};
+use quorate_shards::Host;
 use quorate_support_network::MemoryNetwork;
 use std::any::Any;
 use std::io;
@@ -39,7 +42,7 @@ fn until(what: &str, mut done: impl FnMut() -> bool) {
 
 fn start_error(builder: Builder) -> String {
     match builder.start(Counter::default()) {
-        Err(StartError::Options(text)) => text,
+        Err(StartError::Options(error)) => error.message,
         other => panic!("{other:?}"),
     }
 }
@@ -192,7 +195,7 @@ fn options_without_an_effect_fail_the_start() {
         assert!(start_error(builder).contains("fewer than 16 bytes"));
     }
     assert!(start_error(unix().secret(SECRET).listen("127.0.0.1:0")).contains("omit `listen`"));
-    let error = custom().secret(SECRET).host().unwrap_err().to_string();
+    let error = Host::start(custom().secret(SECRET)).unwrap_err().to_string();
     assert!(error.contains("no effect on the transport"), "{error}");
     #[cfg(feature = "tls")]
     {

@@ -1,9 +1,11 @@
 //! The required methods of [`Transport`] are enough.
 
+use quorate::members::Incarnation;
+use quorate::options::MediumKind;
 use quorate::transport::{
     Event, LinkStatus, OpNumber, PostError, RegionError, RegionId, Transport, Wake, conformance,
 };
-use quorate::{Bytes, Incarnation, MediumKind, NodeId, Replica};
+use quorate::{Bytes, NodeId, Replica};
 use quorate_rig::machines::Counter;
 use quorate_support_network::MemoryNetwork;
 use std::sync::Arc;

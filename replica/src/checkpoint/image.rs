@@ -1,10 +1,11 @@
 //! The format of a checkpoint: head, sessions, then the state machine.
 //! `pmem-log/checkpoint-format.md` specifies it.
 
-use crate::state::durable::{Durable, empty_view};
+use crate::checkpoint::view::{CheckpointView, Pieces};
+use crate::state::durable::Durable;
+use crate::state::dynamic::DynStateMachine;
 use crate::state::omissions::Omissions;
 use crate::state::parts::Parts;
-use crate::state::state_machine::{CheckpointView, StateMachine};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quorate_consensus::batch::CommandLimit;
 use quorate_consensus::session::SessionTable;
@@ -88,7 +89,7 @@ impl Preamble {
     /// Restores `machine` from the rest of the image.
     pub(crate) fn restore(
         &self,
-        machine: &mut dyn StateMachine,
+        machine: &mut dyn DynStateMachine,
         image: &mut dyn Read,
     ) -> io::Result<()> {
         self.head.contents.check(machine.as_durable().is_some())?;
@@ -102,9 +103,9 @@ impl Preamble {
 
     /// An image with nothing behind this preamble.
     pub(crate) fn into_bytes(self) -> BytesMut {
-        let mut source = Source::new(self, empty_view());
+        let mut source = Source::new(self, CheckpointView::EMPTY);
         let mut out = BytesMut::new();
-        while source.next(&mut out) {}
+        while source.next_of_preamble(&mut out) {}
         out
     }
 }
@@ -119,7 +120,7 @@ pub(crate) struct StoredPosition {
 impl StoredPosition {
     /// The position that `durable` has committed.
     pub(crate) fn stored_in(durable: &mut Durable) -> io::Result<Option<Self>> {
-        durable.machine.position()?.as_deref().map(Self::decode).transpose()
+        durable.position()?.as_deref().map(Self::decode).transpose()
     }
 
     /// The ballot, the image of the preamble, and the CRC-32C of both.
@@ -229,17 +230,28 @@ pub(crate) struct Source {
     sessions: SessionTable,
     /// The last serialized session; `None` after all of them.
     after: Option<u64>,
-    view: Box<dyn CheckpointView>,
+    view: Pieces,
 }
 
 impl Source {
-    pub(crate) fn new(preamble: Preamble, view: Box<dyn CheckpointView>) -> Self {
+    pub(crate) fn new(preamble: Preamble, view: CheckpointView) -> Self {
         let Preamble { head, sessions, omissions, parts } = preamble;
-        Self { head: Some(head), omissions, parts, sessions, after: Some(0), view }
+        Self {
+            head: Some(head),
+            omissions,
+            parts,
+            sessions,
+            after: Some(0),
+            view: Pieces::new(view),
+        }
     }
 
-    /// Appends the next piece; returns whether there is more.
-    pub(crate) fn next(&mut self, out: &mut BytesMut) -> bool {
+    /// Appends the next piece to less than one; returns whether there is more.
+    pub(crate) fn next(&mut self, out: &mut BytesMut) -> io::Result<bool> {
+        if self.next_of_preamble(out) { Ok(true) } else { self.view.next(out) }
+    }
+
+    fn next_of_preamble(&mut self, out: &mut BytesMut) -> bool {
         if let Some(head) = self.head.take() {
             head.put(out);
             if !self.omissions.is_empty() {
@@ -265,7 +277,7 @@ impl Source {
                 return true;
             }
         }
-        self.view.next_piece(out)
+        false
     }
 }
 
@@ -344,15 +356,6 @@ mod tests {
     use quorate_consensus::batch::SessionCommand;
     use quorate_consensus::{Configuration, Incarnation, Member, NodeId};
 
-    struct Text(Vec<&'static str>);
-
-    impl CheckpointView for Text {
-        fn next_piece(&mut self, out: &mut BytesMut) -> bool {
-            out.put_slice(self.0.remove(0).as_bytes());
-            !self.0.is_empty()
-        }
-    }
-
     fn head() -> Head {
         Head {
             id: CheckpointId { slot: Slot(12), digest: 34, cluster: 56 },
@@ -376,7 +379,7 @@ mod tests {
             let open = SessionCommand::Open { session, owner: 0, idle_ms: 0 };
             sessions.control(Slot(1), open);
         }
-        let view = Box::new(Text(vec!["the ", "machine"]));
+        let view = CheckpointView::new(|out| out.write_all(b"the machine"));
         let mut omissions = Omissions::default();
         omissions.note((Slot(3), 4), false);
         let mut parts = Parts::default();
@@ -384,7 +387,7 @@ mod tests {
         parts.add(&part.to_batch().into());
         let mut source = Source::new(Preamble { head: head(), sessions, omissions, parts }, view);
         let mut out = BytesMut::new();
-        while source.next(&mut out) {}
+        while source.next(&mut out).unwrap() {}
         out.to_vec()
     }
 

@@ -26,13 +26,15 @@
 
 mod image;
 mod snapshot;
+pub(crate) mod view;
 mod worker;
 
+use crate::checkpoint::view::CheckpointView;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
 use crate::state::digests::Sample;
 use crate::state::durable::Snapshot;
-use crate::state::state_machine::{CheckpointView, StateMachine};
+use crate::state::dynamic::DynStateMachine;
 use crate::status::CheckpointTaken;
 use bytes::Bytes;
 use quorate_consensus::{Message, Nanos, NodeId, Slot};
@@ -75,7 +77,7 @@ pub(crate) enum Job {
     Take { id: CheckpointId, source: Source, replaces_log: bool, now: Nanos },
     /// Compute the digest of the state after `slot`. This ends the previous such job: the replicas
     /// compare their newest digests only, and each view keeps an old state in memory.
-    Digest { slot: Slot, format: u32, view: Box<dyn CheckpointView> },
+    Digest { slot: Slot, format: u32, view: CheckpointView },
     /// Write blocks that a peer sent. When the checkpoint is complete, the log up to its slot
     /// becomes unusable. With `replaces_own` the other checkpoints are not used again either.
     /// `count` is the number of blocks in the whole image at that peer.
@@ -103,7 +105,7 @@ pub(crate) enum Job {
     /// Read blocks of the checkpoint at `slot` for a backup, from block number `first` on.
     Export { slot: Slot, first: u64, reply: ReplySender, now: Nanos },
     /// Restore the state machine from the newest valid checkpoint at or above `at_least`.
-    Restore { machine: Box<dyn StateMachine>, at_least: Slot },
+    Restore { machine: Box<dyn DynStateMachine>, at_least: Slot },
 }
 
 /// Result of a [`Job`].
@@ -126,7 +128,7 @@ pub(crate) enum Done {
     /// The reply to a peer.
     Blocks { to: NodeId, message: Message },
     /// The state machine, restored or unchanged.
-    Restored { machine: Box<dyn StateMachine>, result: Result<Option<Preamble>, String> },
+    Restored { machine: Box<dyn DynStateMachine>, result: Result<Option<Preamble>, String> },
 }
 
 /// What the stored checkpoints of a replica are for.

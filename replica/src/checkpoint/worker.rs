@@ -3,11 +3,13 @@
 use super::image::{IMAGE_PIECE_BYTES, read_head, read_preamble};
 use super::snapshot::OpenSnapshot;
 use super::{Contents, Done, Job, Preamble, Purpose, READER_TIMEOUT, Shared, Source};
+use crate::checkpoint::view::Pieces;
 use crate::client::outcome::{Failure, Reason};
 use crate::state::digests::Sample;
 use crate::state::durable::Snapshot;
+use crate::state::dynamic::DynStateMachine;
 use crate::state::state_digests::state_digest;
-use crate::state::state_machine::{CheckpointView, StateMachine};
+use crate::state::state_machine::catch_io;
 use crate::status::CheckpointTaken;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::{Ballot, Message, Nanos, NodeId, Slot};
@@ -37,7 +39,7 @@ struct Taking {
 struct Digesting {
     slot: Slot,
     format: u32,
-    view: Box<dyn CheckpointView>,
+    view: Pieces,
     /// Of the pieces so far.
     checksum: u32,
 }
@@ -65,12 +67,6 @@ pub(super) struct Worker {
     piece: BytesMut,
     /// Jobs and pieces of a view alternate.
     job_was_last: bool,
-}
-
-/// Calls code of the application, and turns a panic into an error.
-fn catch<T>(call: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    let panicked = |panic| Err(io::Error::other(format!("the state machine panicked: {panic}")));
-    crate::state::state_machine::catch(call).unwrap_or_else(panicked)
 }
 
 impl Worker {
@@ -118,7 +114,7 @@ impl Worker {
     fn digest_piece(&mut self) {
         let Some(mut digesting) = self.digesting.take() else { return };
         self.piece.clear();
-        let more = match catch(|| Ok(digesting.view.next_piece(&mut self.piece))) {
+        let more = match digesting.view.next(&mut self.piece) {
             Ok(more) => more,
             Err(error) => return tracing::error!(%error, "the state cannot be compared"),
         };
@@ -154,7 +150,8 @@ impl Worker {
                 0
             }
             Job::Digest { slot, format, view } => {
-                self.digesting = Some(Digesting { slot, format, view, checksum: 0 });
+                self.digesting =
+                    Some(Digesting { slot, format, view: Pieces::new(view), checksum: 0 });
                 0
             }
             Job::ScrubLog(piece) => {
@@ -211,13 +208,10 @@ impl Worker {
     fn write_piece(&mut self) -> u64 {
         let Some(mut taking) = self.taking.take() else { return 0 };
         self.piece.clear();
-        let made = catch(|| {
-            let mut more = true;
-            while more && self.piece.len() < IMAGE_PIECE_BYTES {
-                more = taking.source.next(&mut self.piece);
-            }
-            Ok(more)
-        });
+        let mut made = Ok(true);
+        while matches!(made, Ok(true)) && self.piece.len() < IMAGE_PIECE_BYTES {
+            made = taking.source.next(&mut self.piece);
+        }
         let more = match made {
             Ok(more) => more,
             Err(error) => {
@@ -438,7 +432,7 @@ impl Worker {
         preamble: Preamble,
         snapshot: Box<dyn Snapshot>,
     ) -> io::Result<(CheckpointTaken, u64)> {
-        let open = catch(|| OpenSnapshot::open(preamble, snapshot))?;
+        let open = catch_io(|| OpenSnapshot::open(preamble, snapshot))?;
         let encoder = &self.snapshot.insert(open).encoder;
         Ok((CheckpointTaken { slot: encoder.id().slot, bytes: encoder.bytes() }, encoder.count()))
     }
@@ -449,7 +443,7 @@ impl Worker {
         else {
             return Err(io::Error::other("it was not read for too long, and is gone"));
         };
-        let blocks = catch(|| open.blocks(first, bytes_max));
+        let blocks = catch_io(|| open.blocks(first, bytes_max));
         if let Err(error) = &blocks {
             tracing::error!(%error, "the snapshot of the state machine cannot be read");
             self.close_snapshot();
@@ -559,7 +553,7 @@ impl Worker {
     }
 
     /// Restores the state machine from the newest checkpoint that is valid and that it accepts.
-    fn restore(&mut self, mut machine: Box<dyn StateMachine>, at_least: Slot) {
+    fn restore(&mut self, mut machine: Box<dyn DynStateMachine>, at_least: Slot) {
         if self.snapshot.is_some() {
             self.close_snapshot();
         }
@@ -584,7 +578,7 @@ impl Worker {
                     continue;
                 }
             }
-            match catch(|| self.load(machine.as_mut(), &checkpoint)) {
+            match catch_io(|| self.load(machine.as_mut(), &checkpoint)) {
                 Ok(restored) => {
                     result = Ok(Some(restored));
                     break;
@@ -606,7 +600,7 @@ impl Worker {
 
     fn load(
         &self,
-        machine: &mut dyn StateMachine,
+        machine: &mut dyn DynStateMachine,
         checkpoint: &Checkpoint,
     ) -> io::Result<Preamble> {
         let reader = self.store.reader(checkpoint).map_err(io::Error::other)?;
@@ -644,7 +638,6 @@ impl Worker {
 mod tests {
     use super::*;
     use crate::checkpoint::CheckpointSteps;
-    use crate::state::durable::empty_view;
     use quorate_consensus::{Configuration, Configurations, Incarnation, Member};
     use quorate_pmem_log::MappedMedium;
     use quorate_transport::Wake;
@@ -662,7 +655,10 @@ mod tests {
     fn source(slot: u64) -> Source {
         let voter = |node| Member { node: NodeId(node), incarnation: Incarnation(9) };
         let voters = Configuration::of_voters(1, (1..=3).map(voter).collect());
-        Source::new(Preamble::empty(id(slot), Configurations::new(voters)), empty_view())
+        Source::new(
+            Preamble::empty(id(slot), Configurations::new(voters)),
+            crate::CheckpointView::EMPTY,
+        )
     }
 
     /// A worker whose jobs return the slots of the installed checkpoints.

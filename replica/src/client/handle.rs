@@ -4,9 +4,10 @@ use crate::client::commands::{Commands, LENGTH_BYTES_MAX};
 use crate::client::local_client::Caller;
 use crate::client::operations::Operation;
 use crate::client::outcome::{Committed, Failure, GroupOutcome, Reason};
-use crate::client::pending::{Pending, ReplySender};
+use crate::client::pending::{Pending, PendingReplies, ReplySender};
 use crate::client::request::{Body, Consistency, Proposal, Queries, Request, Shared, Terms};
 use crate::client::subscription::Subscription;
+use crate::client::view::Reader;
 use crate::options::nanos;
 use crate::status::metrics::Page;
 use crate::status::{Availability, CheckpointTaken, Status};
@@ -55,7 +56,7 @@ impl Handle {
 
     /// Every request of a handle takes this way.
     #[inline]
-    fn submit<T>(&self, body: impl FnOnce(ReplySender<T>) -> Body) -> Pending<T> {
+    pub(super) fn submit<T>(&self, body: impl FnOnce(ReplySender<T>) -> Body) -> Pending<T> {
         let (reply, receiver) = oneshot::channel();
         self.shared.submit(Request { terms: self.terms, body: body(reply) });
         Pending::receiving(receiver)
@@ -118,6 +119,30 @@ impl Handle {
         self.propose_items(1, commands).single()
     }
 
+    /// Proposes several commands as one request, which costs much less than one request each. They
+    /// are applied in this order, in one slot, with no other command between them.
+    /// [`Handle::command_bytes_max`] limits them together, and there must be at least one.
+    ///
+    /// Resolves to their replies. Once these exceed 16 MiB, or the [work](crate::Tuning::last_work)
+    /// of a batch is spent, the remaining commands are not executed and have no reply: propose them
+    /// again.
+    #[must_use]
+    pub fn propose_all(
+        &self,
+        commands: impl IntoIterator<Item = impl AsRef<[u8]>>,
+    ) -> PendingReplies {
+        let mut count = 0;
+        let items = Commands::encode(0, |out| {
+            for command in commands {
+                batch::put_item(out, command.as_ref());
+                count += 1;
+            }
+        });
+        PendingReplies(self.propose_items(count, items))
+    }
+
+    /// [`Handle::propose_all`] for a front end that frames its commands itself, without a copy.
+    ///
     /// Proposes `count` commands, each an *item*: its length as LEB128, and its bytes. They are
     /// applied in this order, after everything that this handle and its clones proposed before.
     /// Resolves to one reply per command, again as items. Once these exceed 16 MiB, the remaining
@@ -148,7 +173,7 @@ impl Handle {
     #[must_use]
     pub fn query_items(&self, count: u32, queries: Bytes, consistency: Consistency) -> Pending {
         self.submit(|reply| Body::Read {
-            queries: Queries { count, items: queries, reply },
+            queries: Queries { count, items: queries, reply: Reader::Replies(reply) },
             consistency,
         })
     }
@@ -160,7 +185,7 @@ impl Handle {
         self.query_items(0, Bytes::new(), Consistency::Linearizable)
     }
 
-    /// Reads the commands that took effect from slot `first` on, from about 1 MiB of this replica's
+    /// Reads the commands and time stamps from slot `first` on, from about 1 MiB of this replica's
     /// log. If that slot is not applied yet, it waits for it; after the request timeout it resolves
     /// without commands. To follow the log, call it again with [`Committed::next`].
     ///
@@ -207,7 +232,7 @@ impl Handle {
 
     /// Sets replicated time back to the clocks of a majority, which ends
     /// [`crate::Problem::TimeAhead`]. Check first that those clocks are right. This replica must be
-    /// leader. [`crate::StateMachine::set_time_back`] decides what happens to deadlines.
+    /// leader. [`crate::Timers::set_time_back`] decides what happens to deadlines.
     ///
     /// Resolves when the leader has taken the request; [`Status::time_skew_ms`] shows the outcome.
     /// A change of the leader may lose it, and repeating it is harmless.

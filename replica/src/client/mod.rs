@@ -12,3 +12,4 @@ pub(crate) mod outcome;
 pub(crate) mod pending;
 pub(crate) mod request;
 pub(crate) mod subscription;
+pub(crate) mod view;

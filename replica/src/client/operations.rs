@@ -111,6 +111,7 @@ impl Handle {
 
     /// Makes replica `node`, which runs with an empty directory at `address`, a voter. It catches
     /// up as a learner first. Resolves to the new configuration when that is the only one in force.
+    /// The member gets no data of the application: [`Handle::change_member`] takes that, too.
     ///
     /// It waits for as long as that replica is connected, has not failed, and has not caught up.
     /// Any other obstacle fails it after twice the timeout of this handle, as
@@ -119,7 +120,11 @@ impl Handle {
     /// [`Handle::remove_member`] of that replica, at any member. Any other call at this replica
     /// meanwhile fails with [`Reason::Busy`].
     #[must_use]
-    pub fn add_member(&self, node: u16, address: impl Into<String>) -> Pending<Configuration> {
+    pub fn add_member(
+        &self,
+        node: impl Into<NodeId>,
+        address: impl Into<String>,
+    ) -> Pending<Configuration> {
         self.change_member(MemberChange::Voter(peer_address(node, address)))
     }
 
@@ -129,18 +134,18 @@ impl Handle {
     #[must_use]
     pub fn replace_member(
         &self,
-        old: u16,
-        new: u16,
+        old: impl Into<NodeId>,
+        new: impl Into<NodeId>,
         address: impl Into<String>,
     ) -> Pending<Configuration> {
         let new = peer_address(new, address);
-        self.change_member(MemberChange::Replace { old: NodeId(old), new })
+        self.change_member(MemberChange::Replace { old: old.into(), new })
     }
 
     /// Removes a member, as [`Handle::add_member`] adds one. It can be shut down afterwards.
     #[must_use]
-    pub fn remove_member(&self, node: u16) -> Pending<Configuration> {
-        self.change_member(MemberChange::Remove(NodeId(node)))
+    pub fn remove_member(&self, node: impl Into<NodeId>) -> Pending<Configuration> {
+        self.change_member(MemberChange::Remove(node.into()))
     }
 
     /// The general form of [`Handle::add_member`], which also adds a learner, moves a member, and
@@ -197,8 +202,8 @@ impl Handle {
     }
 }
 
-fn peer_address(node: u16, peer: impl Into<String>) -> Address {
-    Address { node: NodeId(node), peer: peer.into(), client: String::new() }
+fn peer_address(node: impl Into<NodeId>, peer: impl Into<String>) -> Address {
+    Address { node: node.into(), peer: peer.into(), client: String::new() }
 }
 
 /// Reads the blocks of a checkpoint, and copies them to `out`. Errors contain a [`BackupError`].

@@ -157,11 +157,40 @@ pub enum Reason {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Committed {
-    /// The commands that took effect, in that order, with their slots. A slot has any number of
-    /// them, and is never split between two reads.
-    pub commands: Vec<(Slot, Bytes)>,
+    /// What reached the state machine, in that order, with the slots. A slot has any number of
+    /// events, and is never split between two reads.
+    pub events: Vec<(Slot, LogEvent)>,
     /// The slot at which the next read continues.
     pub next: Slot,
+}
+
+impl Committed {
+    /// The commands among the events.
+    pub fn commands(&self) -> impl Iterator<Item = (Slot, &Bytes)> {
+        self.events.iter().filter_map(|(slot, event)| match event {
+            LogEvent::Command(command) => Some((*slot, command)),
+            _ => None,
+        })
+    }
+}
+
+/// Something in the log that can change a state machine.
+///
+/// Replicated time is the highest [`LogEvent::TimeStamp`] so far, less the highest
+/// [`LogEvent::TimeSetBack`]. So a reader can repeat each expiry, from the first slot or from a
+/// [`crate::View`] on.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum LogEvent {
+    /// A batch begins, with this stamp of its leader in milliseconds since 1970. A batch without
+    /// commands is a tick. [`crate::Timers::advance`] is called if no earlier stamp was as high.
+    TimeStamp(u64),
+    /// A command that took effect.
+    Command(Bytes),
+    /// The milliseconds by which [`crate::Handle::reset_time`] has set the time back in total.
+    TimeSetBack(u64),
+    /// See [`crate::Boundaries::enter_new_cluster`]. A repetition of this cluster ID has no effect.
+    NewCluster(u64),
 }
 
 /// Outcome of a command group in a session that the client numbers itself.

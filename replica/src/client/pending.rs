@@ -167,3 +167,27 @@ impl<T: Unpin> Future for Pending<T> {
         Poll::Ready(outcome.and_then(self.finish))
     }
 }
+
+/// The replies to [`crate::Handle::propose_all`]: a future, like [`Pending`].
+#[derive(Debug)]
+pub struct PendingReplies(pub(crate) Pending);
+
+impl PendingReplies {
+    /// As [`Pending::wait`], with its errors and panics.
+    pub fn wait(self) -> Result<Vec<Bytes>, Failure> {
+        self.0.wait().map(split_items)
+    }
+}
+
+impl Future for PendingReplies {
+    type Output = Result<Vec<Bytes>, Failure>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.0).poll(context).map_ok(split_items)
+    }
+}
+
+fn split_items(items: Bytes) -> Vec<Bytes> {
+    let mut rest = &items[..];
+    std::iter::from_fn(|| batch::take_item(&mut rest)).map(|item| items.slice_ref(item)).collect()
+}

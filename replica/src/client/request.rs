@@ -6,6 +6,7 @@ use crate::client::local_client::Caller;
 use crate::client::operations::Operation;
 use crate::client::outcome::{Failure, GroupOutcome, Reason};
 use crate::client::pending::ReplySender;
+use crate::client::view::Reader;
 use crate::options::{NodeOptions, nanos};
 use crate::status::{Availability, Problem, SharedStatus, Status};
 use crate::threads::Parking;
@@ -131,12 +132,19 @@ pub(crate) struct Proposal {
     pub(crate) caller: Caller,
 }
 
-/// Queries that are run on one state. None at all are a barrier.
+/// Queries that are run on one state. None at all are a barrier, or a view.
 #[derive(Debug)]
 pub(crate) struct Queries {
     pub(crate) count: u32,
     pub(crate) items: Bytes,
-    pub(crate) reply: ReplySender,
+    pub(crate) reply: Reader,
+}
+
+impl Queries {
+    /// The number of looks at the state: 1 for a view, and 0 for a barrier.
+    pub(crate) fn reads(&self) -> u64 {
+        u64::from(self.count) + u64::from(self.reply.is_view())
+    }
 }
 
 impl Terms {
@@ -181,8 +189,10 @@ impl Body {
     pub(crate) fn fail(self, failure: Failure) {
         match self {
             Self::Proposal(Proposal { caller: Caller::Local { .. }, .. }) => {}
-            Self::Proposal(Proposal { caller: Caller::Handle(reply), .. })
-            | Self::Read { queries: Queries { reply, .. }, .. } => drop(reply.send(Err(failure))),
+            Self::Proposal(Proposal { caller: Caller::Handle(reply), .. }) => {
+                drop(reply.send(Err(failure)))
+            }
+            Self::Read { queries, .. } => queries.reply.fail(failure),
             Self::Group { reply, .. } => drop(reply.send(Err(failure))),
             Self::Operation(operation) => operation.fail(failure),
         }
@@ -251,6 +261,12 @@ pub(crate) struct Shared {
     pub(crate) on_stop: Notify,
     /// Newest slot whose replies clients may have seen.
     pub(crate) applied: AtomicU64,
+    /// Notifies the callers of [`crate::Handle::applied_after`]. That takes a lock, which the flag
+    /// saves while there are none.
+    pub(crate) on_applied: Notify,
+    pub(crate) is_applied_awaited: AtomicBool,
+    /// The time of the state machine, less the time since `clock_start`; 0 if it is unknown.
+    pub(crate) time_at_start_ms: AtomicU64,
     /// The time stamp that a batch would have got in the last turn.
     pub(crate) stamp_ms: AtomicU64,
     /// Whether the state machine is running queries.
@@ -303,6 +319,9 @@ impl Shared {
             stopped: AtomicBool::new(false),
             on_stop: Notify::new(),
             applied: AtomicU64::new(0),
+            on_applied: Notify::new(),
+            is_applied_awaited: AtomicBool::new(false),
+            time_at_start_ms: AtomicU64::new(0),
             stamp_ms: AtomicU64::new(0),
             is_querying: AtomicBool::new(false),
             availability: AtomicU8::new(Availability::Starting as u8),
@@ -317,6 +336,16 @@ impl Shared {
             waker,
             buffer_pool,
         })
+    }
+
+    /// Makes the applied slot known to the clients.
+    #[inline]
+    pub(crate) fn publish_applied(&self, slot: Slot) {
+        self.applied.store(slot.0, Ordering::SeqCst);
+        if self.is_applied_awaited.load(Ordering::SeqCst) {
+            self.is_applied_awaited.store(false, Ordering::SeqCst);
+            self.on_applied.notify_waiters();
+        }
     }
 
     /// Makes the limit in the replicated state that of the clients.
@@ -382,6 +411,7 @@ impl Shared {
         self.stopped.store(true, Ordering::Release);
         self.epoch.send_replace(EpochState::Stopped);
         self.on_stop.notify_waiters();
+        self.on_applied.notify_waiters();
         self.reject_queued();
     }
 

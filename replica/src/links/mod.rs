@@ -54,7 +54,7 @@ impl LinkOptions {
             passive: options.passive,
             ring_bytes: options.ring_bytes,
             record_bytes_max: options.batch_bytes_max,
-            buggify: options.consensus.buggify.clone(),
+            buggify: options.internal.buggify.clone(),
         }
     }
 }

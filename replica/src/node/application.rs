@@ -13,16 +13,18 @@ use super::log::ReplicaLog;
 use super::reads::ReadTask;
 use super::sessions::Outcome;
 use crate::checkpoint::StoredPosition;
+use crate::checkpoint::view::CheckpointView;
 use crate::client::outcome::{Failure, Reason};
 use crate::clock;
-use crate::options::nanos;
+use crate::options::{NodeOptions, nanos};
 use crate::state::durable::{Durable, Snapshot};
+use crate::state::dynamic::DynStateMachine;
 use crate::state::replicated_state::{Position, ReplicatedState};
-use crate::state::state_machine::{self, CheckpointView, StateMachine, catch};
+use crate::state::state_machine::{self, catch};
 use crate::status::Problem;
 use quorate_consensus::batch::{CommandLimit, take_item};
 use quorate_consensus::buggify::Buggify;
-use quorate_consensus::{Entry, Nanos, Paxos, Settings, Slot, Value};
+use quorate_consensus::{Entry, Nanos, Paxos, Slot, Value};
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -54,7 +56,7 @@ pub(crate) struct Application {
     describe: fn(&[u8]) -> String,
     /// Recognizes commands that remote clients may not send.
     pub(super) is_privileged: fn(&[u8]) -> bool,
-    /// See [`StateMachine::checkpoint_format`].
+    /// See [`crate::Inspection::checkpoint_format`].
     pub(super) checkpoint_format: Option<u32>,
     /// Committed entries of the log that are applied next.
     pub(super) replay: VecDeque<Entry>,
@@ -73,7 +75,7 @@ pub(crate) struct Application {
 
 /// The replicated state with the buffers of its tasks.
 pub(super) struct Machine {
-    pub(super) state: ReplicatedState<dyn StateMachine>,
+    pub(super) state: ReplicatedState<dyn DynStateMachine>,
     /// The value to apply. The window cannot lend it, since turns may continue during the task.
     pub(super) value: Value,
     pub(super) outcomes: Vec<Outcome>,
@@ -81,7 +83,7 @@ pub(super) struct Machine {
     /// See [`crate::client::request::Shared::clock_start`].
     pub(super) clock_start: Option<Instant>,
     /// The state after the applied value, if that starts a comparison (rule D4).
-    pub(super) compared: Option<Box<dyn CheckpointView>>,
+    pub(super) compared: Option<CheckpointView>,
     is_durable: bool,
 }
 
@@ -99,7 +101,7 @@ pub(super) struct Summary {
     pub(super) limit: CommandLimit,
     /// Whether the last applied value was a part of a longer batch.
     pub(super) has_parts: bool,
-    /// The time stamp that reaches [`StateMachine::next_deadline_ms`].
+    /// The time stamp that reaches [`crate::Timers::next_deadline_ms`].
     pub(super) deadline_ms: Option<u64>,
 }
 
@@ -108,7 +110,7 @@ pub(super) struct Summary {
 const DEADLINE_LAG_MS_MAX: u64 = 50;
 
 /// A deadline that the state has already passed is due this long after its time: only a later stamp
-/// calls [`StateMachine::advance`] again. The pause leaves the thread to clients while a state
+/// calls [`crate::Timers::advance`] again. The pause leaves the thread to clients while a state
 /// machine works off many deadlines in steps.
 const OVERDUE_PAUSE_MS: u64 = 4;
 
@@ -119,7 +121,7 @@ impl Summary {
         Some(self.deadline_ms?.saturating_add(DEADLINE_LAG_MS_MAX))
     }
 
-    pub(super) fn of(state: &ReplicatedState<dyn StateMachine>) -> Self {
+    pub(super) fn of(state: &ReplicatedState<dyn DynStateMachine>) -> Self {
         let ReplicatedState { time_ms, set_back_ms, digest, entered, limit, .. } = *state;
         let deadline_ms = state.machine.next_deadline_ms().map(|ms| {
             let stamp_ms = ms.saturating_add(set_back_ms);
@@ -175,8 +177,8 @@ pub(super) enum Frozen {
     Snapshot(Result<Box<dyn Snapshot>, String>),
 }
 
-/// What [`StateMachine::checkpoint`] returned, or the message of its panic.
-pub(super) type View = Result<Option<Box<dyn CheckpointView>>, String>;
+/// What [`crate::StateMachine::checkpoint`] returned, or the message of its panic.
+pub(super) type View = Result<Option<CheckpointView>, String>;
 
 impl std::fmt::Debug for Task {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -195,7 +197,7 @@ impl Task {
     pub fn run(&mut self) {
         let Machine { state, value, outcomes, reads, clock_start, compared, is_durable } =
             &mut *self.machine;
-        let storage_error = |state: &mut ReplicatedState<dyn StateMachine>| match is_durable {
+        let storage_error = |state: &mut ReplicatedState<dyn DynStateMachine>| match is_durable {
             true => state.machine.as_durable()?.error().map(ToString::to_string),
             false => None,
         };
@@ -211,7 +213,9 @@ impl Task {
                 Work::Resolve(slot) => *value = state.resolve(*slot, value),
                 Work::Read { slot, time_ms } => reads.run(
                     || clock_start.map(clock::elapsed),
-                    |queries| state.query(*slot, *time_ms, queries).map_err(Reason::QueryFailed),
+                    state,
+                    |state, queries| state.query(*slot, *time_ms, queries),
+                    |state| state.view(*slot, *time_ms),
                 ),
                 Work::Commit { position, bytes } => {
                     if let Some((durable, position)) =
@@ -251,7 +255,7 @@ impl Machine {
 }
 
 impl Application {
-    pub(crate) fn new(mut machine: Box<dyn StateMachine>, buggify: &Buggify) -> Self {
+    pub(crate) fn new(mut machine: Box<dyn DynStateMachine>, buggify: &Buggify) -> Self {
         let is_durable = machine.as_durable().is_some();
         let describe = machine.describe();
         let is_privileged = machine.privileged();
@@ -286,14 +290,14 @@ impl Application {
     }
 
     /// The replicated state, unless a task has it.
-    pub(super) fn state(&self) -> Option<&ReplicatedState<dyn StateMachine>> {
+    pub(super) fn state(&self) -> Option<&ReplicatedState<dyn DynStateMachine>> {
         self.machine.as_ref().map(|machine| &machine.state)
     }
 
     /// Changes the replicated state, unless a task has it.
     pub(super) fn change<R>(
         &mut self,
-        change: impl FnOnce(&mut ReplicatedState<dyn StateMachine>) -> R,
+        change: impl FnOnce(&mut ReplicatedState<dyn DynStateMachine>) -> R,
     ) -> Option<R> {
         let machine = self.machine.as_mut()?;
         let changed = change(&mut machine.state);
@@ -397,7 +401,7 @@ impl Application {
         env: &Environment,
         divergence: &Divergence,
     ) -> bool {
-        let Settings { cache_bytes_max, window_bytes_max, .. } = env.options.consensus;
+        let NodeOptions { cache_bytes_max, window_bytes_max, .. } = env.options;
         let is_applying = || core.next_to_apply().is_some() && !self.has_failed();
         core.window_bytes() > cache_bytes_max + window_bytes_max.saturating_mul(2)
             && (!self.is_idle() || divergence.agreement == Agreement::Rebuilding || is_applying())
@@ -425,7 +429,8 @@ impl Application {
     }
 
     pub(super) fn check_eligibility(&mut self, env: &Environment, divergence: &Divergence) {
-        self.leader_eligible =
-            env.options.leader_eligible.get() && !self.has_failed() && divergence.is_trusted();
+        self.leader_eligible = env.options.internal.leader_eligible.get()
+            && !self.has_failed()
+            && divergence.is_trusted();
     }
 }

@@ -9,8 +9,9 @@ use crate::checkpoint::{CheckpointSteps, Head, Job, READER_TIMEOUT, Source};
 use crate::client::outcome::Failure;
 use crate::client::pending::ReplySender;
 use crate::options::CheckpointPolicy;
+use crate::state::dynamic::DynStateMachine;
 use crate::state::replicated_state::ReplicatedState;
-use crate::state::state_machine::{Absent, StateMachine};
+use crate::state::state_machine::Absent;
 use crate::status::{CheckpointStatus, CheckpointTaken};
 use quorate_consensus::{Nanos, NodeId, Paxos, PersistNumber, RowFlags, Slot};
 use quorate_pmem_log::{Checkpoint, CheckpointId, Log};
@@ -18,6 +19,9 @@ use std::sync::Arc;
 
 /// Delay after a checkpoint could not be written.
 pub(super) const RETRY_DELAY: Nanos = Nanos::from_millis(10_000);
+
+/// A checkpoint that has not grown for so long is reported.
+const STALL_TIME: Nanos = Nanos::from_millis(60_000);
 
 /// The checkpoints of a replica, and the work in progress on them.
 pub(crate) struct Checkpoints {
@@ -69,6 +73,8 @@ pub(super) struct Taking {
     pub(super) membership: Option<MembershipSnapshot>,
     /// The job, until the log is durable up to the slot of the checkpoint.
     pub(super) waiting: Option<Waiting>,
+    /// The bytes that it had at the last check, and since when.
+    pub(super) progress: Option<(u64, Nanos)>,
 }
 
 /// A checkpoint that waits for the log (rule K9).
@@ -146,6 +152,19 @@ impl Checkpoints {
         self.taking.is_some()
     }
 
+    /// Reports a checkpoint that hangs: in its view, in the sync of a storage, or on the disk. That
+    /// causes no error and delays no command, but the log grows. Its end replaces the report.
+    pub(super) fn check_progress(&mut self, now: Nanos) {
+        let Some(Taking { progress, .. }) = &mut self.taking else { return };
+        let bytes = self.steps.summary().taken_bytes;
+        progress.take_if(|(before, _)| *before != bytes);
+        let (_, since) = *progress.get_or_insert((bytes, now));
+        if now.since(since) >= STALL_TIME && self.error.is_empty() {
+            self.error = "the state machine or the disk has written nothing for a minute".into();
+            tracing::warn!("the checkpoint hangs: {}", self.error);
+        }
+    }
+
     pub(super) fn is_restoring(&self) -> bool {
         self.restoring
     }
@@ -158,7 +177,7 @@ impl Checkpoints {
     /// Moves the state machine to the worker, which restores the newest valid checkpoint at or
     /// above `at_least`. While a task runs, that waits for its end.
     pub(super) fn restore(&mut self, application: &mut Application, at_least: Slot) {
-        let take = |state: &mut ReplicatedState<dyn StateMachine>| {
+        let take = |state: &mut ReplicatedState<dyn DynStateMachine>| {
             std::mem::replace(&mut state.machine, Box::new(Absent))
         };
         let Some(machine) = application.change(take) else {
@@ -225,8 +244,7 @@ impl Checkpoints {
         source: Source,
         now: Nanos,
     ) {
-        self.taking =
-            Some(Taking { requests: Vec::new(), membership: Some(membership), waiting: None });
+        self.taking = Some(Taking { membership: Some(membership), ..Taking::default() });
         self.steps.submit(Job::Take { id, source, replaces_log: true, now });
     }
 

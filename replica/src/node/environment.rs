@@ -37,6 +37,6 @@ impl Environment {
 
     /// Whether the simulator injects a fault here.
     pub(super) fn buggify(&self, point: Point) -> bool {
-        self.options.consensus.buggify.has(point)
+        self.options.internal.buggify.has(point)
     }
 }

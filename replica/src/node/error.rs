@@ -1,5 +1,6 @@
 //! Why a replica did not start.
 
+use crate::options::OptionError;
 use quorate_consensus::Slot;
 use quorate_pmem_log::LogError;
 use quorate_transport::RegionError;
@@ -9,8 +10,8 @@ use quorate_transport::RegionError;
 #[non_exhaustive]
 pub enum NodeError {
     /// The options are invalid or inconsistent.
-    #[error("{0}")]
-    Options(String),
+    #[error(transparent)]
+    Options(#[from] OptionError),
     /// The transport could not allocate memory.
     #[error("the transport could not allocate memory for its channels")]
     Region(#[from] RegionError),
@@ -46,7 +47,7 @@ pub enum NodeError {
         "the state machine cannot read its position: {0}. Repair its storage. If a peer has the \
          state, the replica may also start with empty storage"
     )]
-    Storage(std::io::Error),
+    Storage(#[source] std::io::Error),
     /// The storage of a durable state machine does not belong to the data directory.
     #[error(
         "the storage of the state machine has the state of cluster {cluster:016x} at slot {slot}, \

@@ -147,7 +147,7 @@ impl Parts {
 
     fn membership_problem(&self, core: &Paxos) -> Option<Problem> {
         let latest = core.configurations().latest();
-        let supported = self.env.options.consensus.protocol;
+        let supported = self.env.options.protocol;
         if latest.protocol > supported {
             return Some(Problem::ProtocolTooOld { active: latest.protocol, supported });
         }

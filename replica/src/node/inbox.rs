@@ -295,7 +295,11 @@ mod tests {
         let mut replica = Replica::new();
         let _waiting = [(); 2].map(|()| replica.propose(100, false).unwrap());
         let reply = tokio::sync::oneshot::channel().0;
-        let queries = Queries { count: 0, items: bytes::Bytes::new(), reply };
+        let queries = Queries {
+            count: 0,
+            items: bytes::Bytes::new(),
+            reply: crate::client::view::Reader::Replies(reply),
+        };
         let read = Body::Read { queries, consistency: Consistency::Stale };
         replica.push(read, Terms::new(Nanos(0))).unwrap();
         assert_eq!(replica.propose(100, false).err(), Some(Reason::Busy));

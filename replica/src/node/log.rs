@@ -4,10 +4,10 @@ use super::clients::Clients;
 use super::environment::Environment;
 use super::peer_reads::PeerReads;
 use crate::client::outcome::Reason;
-use crate::options::NodeOptions;
+use crate::options::{NodeOptions, nanos};
 use quorate_consensus::buggify::Point;
 use quorate_consensus::flow::FlowWindow;
-use quorate_consensus::{Entry, Nanos, Paxos, Persist, Repair, Run, Settings, Slot};
+use quorate_consensus::{Entry, Nanos, Paxos, Persist, Repair, Run, Slot};
 use quorate_pmem_log::{Damage, Log, LogError, Lsn, Recovered};
 use std::sync::Arc;
 
@@ -17,9 +17,9 @@ pub(super) const RESTORE_READ_BYTES: usize = 1 << 20;
 /// Bytes that may wait for the disk: as many as it writes in an election timeout, and by default
 /// between 1 and 16 MiB. A promise waits behind them, and a longer sync would look like a disk that
 /// hangs.
-fn disk_window(settings: &Settings) -> FlowWindow {
-    let bytes_max = (settings.window_bytes_max / 4).clamp(16, 16 << 20);
-    FlowWindow::new(0, bytes_max / 16..=bytes_max, settings.election_timeout_min)
+fn disk_window(options: &NodeOptions) -> FlowWindow {
+    let bytes_max = (options.window_bytes_max / 4).clamp(16, 16 << 20);
+    FlowWindow::new(0, bytes_max / 16..=bytes_max, nanos(options.election_timeout_min))
 }
 
 /// The log and its condition.
@@ -46,7 +46,7 @@ impl ReplicaLog {
     pub(crate) fn new(log: Log, recovered: Recovered, options: &NodeOptions) -> Self {
         Self {
             unsynced: log.unsynced_bytes(),
-            window: disk_window(&options.consensus),
+            window: disk_window(options),
             log,
             recovered,
             unappended: None,

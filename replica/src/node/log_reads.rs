@@ -3,10 +3,12 @@
 //! They use the page cache only, for the reason that `peer_reads.rs` gives.
 
 use super::peer_reads::MISS_TIMEOUT;
-use crate::client::outcome::{Committed, Failure, Reason};
+use crate::client::outcome::{Committed, Failure, LogEvent, Reason};
 use crate::client::pending::ReplySender;
 use crate::state::omissions::Omissions;
-use quorate_consensus::batch::{BATCH_HEADER_BYTES, CONTROL_SESSION, take_group, take_item};
+use quorate_consensus::batch::{
+    CONTROL_SESSION, NewCluster, Part, ResetTime, take_group, take_item,
+};
 use quorate_consensus::{Entry, Nanos, Paxos, PersistNumber, Slot, ValueKind};
 use quorate_pmem_log::{Log, LogError};
 
@@ -77,7 +79,7 @@ impl LogReads {
     pub(super) fn expire(&mut self, now: Nanos) {
         for read in self.waiting.extract_if(.., |read| now >= read.deadline) {
             let _ = read.reply.send(match read.ready {
-                None => Ok(Committed { commands: Vec::new(), next: read.first }),
+                None => Ok(Committed { events: Vec::new(), next: read.first }),
                 Some(_) => Err(Failure::Rejected(Reason::TimedOut)),
             });
         }
@@ -118,7 +120,7 @@ impl LogRead {
             Err(error) => return Some(Err(Reason::LogUnreadable(error.to_string()))),
         }
 
-        let mut committed = Committed { commands: Vec::new(), next: self.first };
+        let mut committed = Committed { events: Vec::new(), next: self.first };
         for entry in &entries {
             if entry.slot != committed.next || entry.slot > ready.through {
                 break;
@@ -131,26 +133,30 @@ impl LogRead {
     }
 }
 
-/// Appends the commands of `entry` that took effect.
+/// Appends the events of `entry`, without the commands that had no effect.
 fn add_executed(committed: &mut Committed, entry: &Entry, omissions: &Omissions) {
     committed.next = entry.slot.next();
+    let mut add = |event| committed.events.push((entry.slot, event));
     let value = &entry.value;
-    let (ValueKind::Commands, Some(mut groups)) =
-        (value.kind, value.bytes.get(BATCH_HEADER_BYTES..))
-    else {
-        return;
+    let (stamp, mut groups) = match (value.kind, value.bytes.split_first_chunk()) {
+        (ValueKind::Commands, Some(batch)) if Part::of_batch(&value.bytes).is_none() => batch,
+        _ => return,
     };
+    add(LogEvent::TimeStamp(u64::from_le_bytes(*stamp)));
 
     let mut number = 0;
     while let Some(mut group) = take_group(&mut groups) {
-        if group.header.session == CONTROL_SESSION {
-            continue;
-        }
-        while let Some(command) = take_item(&mut group.commands) {
-            if omissions.is_executed((entry.slot, number)) {
-                committed.commands.push((entry.slot, value.bytes.slice_ref(command).into()));
+        while let Some(item) = take_item(&mut group.commands) {
+            if group.header.session != CONTROL_SESSION {
+                if omissions.is_executed((entry.slot, number)) {
+                    add(LogEvent::Command(value.bytes.slice_ref(item).into()));
+                }
+                number += 1;
+            } else if let Some(NewCluster { cluster }) = NewCluster::decode(item) {
+                add(LogEvent::NewCluster(cluster));
+            } else if let Some(ResetTime { set_back_ms }) = ResetTime::decode(item) {
+                add(LogEvent::TimeSetBack(set_back_ms));
             }
-            number += 1;
         }
     }
 }

@@ -34,9 +34,9 @@ fn promoted(goal: &MemberChange) -> Option<NodeId> {
     }
 }
 
-/// `given`, with what `latest` knows in the place of its empty parts.
-fn completed(given: &Address, latest: &Configuration) -> Address {
-    let Some(known) = latest.address(given.node) else { return given.clone() };
+/// `given`, with the known parts in the place of its empty ones.
+pub(super) fn completed(given: &Address, known: Option<&Address>) -> Address {
+    let Some(known) = known else { return given.clone() };
     let or = |given: &String, known| if given.is_empty() { known } else { given }.clone();
     let (peer, client) = (or(&given.peer, &known.peer), or(&given.client, &known.client));
     Address { node: given.node, peer, client }
@@ -65,7 +65,7 @@ fn check_goal(
     }
 
     // The repetition of a call that has succeeded finds the new voter, and not the old one.
-    let peer = completed(address, latest).peer;
+    let peer = completed(address, latest.address(node)).peer;
     let is_elsewhere = latest.address(node).is_some_and(|known| known.peer != peer);
     let has_old = goal.leaving().is_some_and(|old| latest.names(old));
     match (latest.voters.iter().find(|voter| voter.node == node), goal.leaving()) {
@@ -81,7 +81,8 @@ fn check_goal(
 /// The first configuration has no addresses, since each replica uses its own list then. That is no
 /// difference, except for a caller who asks for nothing else.
 fn due_address(goal: &MemberChange, latest: &Configuration) -> Option<Address> {
-    let address = completed(goal.staying()?, latest);
+    let given = goal.staying()?;
+    let address = completed(given, latest.address(given.node));
     let is_due = match latest.address(address.node) {
         Some(known) if latest.names(address.node) => *known != address,
         _ => !latest.names(address.node) || matches!(goal, MemberChange::Move(_)),

@@ -55,7 +55,7 @@ use crate::client::outcome::Reason;
 use crate::client::request::{Body, Request, Shared, Terms};
 use crate::clock::Clock;
 use crate::options::NodeOptions;
-use crate::state::state_machine::StateMachine;
+use crate::state::dynamic::DynStateMachine;
 use crate::status::stages::Stage;
 use application::Frozen;
 use bootstrap::Bootstrap;
@@ -102,7 +102,7 @@ impl Phase {
 
 impl std::fmt::Debug for Node {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let node = self.parts.env.options.consensus.node;
+        let node = self.parts.env.options.internal.node;
         f.debug_struct("Node").field("node", &node).finish_non_exhaustive()
     }
 }
@@ -117,7 +117,7 @@ impl Node {
         transport: Box<dyn Transport>,
         log: Log,
         recovered: Recovered,
-        machine: Box<dyn StateMachine>,
+        machine: Box<dyn DynStateMachine>,
     ) -> Result<Self, NodeError> {
         let mut parts = Parts::open(options, transport, log, recovered, machine)?;
         let phase = parts.start()?;

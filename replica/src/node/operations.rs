@@ -11,6 +11,7 @@ use crate::client::operations::{Initialized, Operation};
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
 use crate::client::request::{Body, Consistency, Queries, Request, Terms};
+use crate::client::view::Reader;
 use crate::status::Availability;
 use bytes::Bytes;
 use quorate_consensus::{
@@ -164,7 +165,7 @@ impl Running<'_> {
         // The configuration publishes the addresses of all members, not only of new ones.
         let has = |addresses: &[Address], node| addresses.iter().any(|at| at.node == node);
         let latest = self.core.configurations().latest();
-        for address in &self.parts.env.options.addresses {
+        for address in &self.parts.env.options.internal.addresses {
             if !has(&change.addresses, address.node) && !has(&latest.addresses, address.node) {
                 change.addresses.push(address.clone());
             }
@@ -197,8 +198,10 @@ impl Running<'_> {
 
     fn begin_barrier(&mut self, terms: Terms) -> Barrier {
         let (passed, barrier) = oneshot::channel();
-        let read =
-            Read { queries: Queries { count: 0, items: Bytes::new(), reply: passed }, terms };
+        let read = Read {
+            queries: Queries { count: 0, items: Bytes::new(), reply: Reader::Replies(passed) },
+            terms,
+        };
         self.read(Consistency::Linearizable, read);
         barrier
     }

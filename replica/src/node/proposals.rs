@@ -20,14 +20,18 @@ impl Running<'_> {
         let Parts { links, env, application, time, .. } = self.parts;
         links.compare_clocks(env.now());
         let offset = |node| {
-            let is_own = node == env.options.consensus.node;
+            let is_own = node == env.options.internal.node;
             if is_own { Some(env.clock.offset()) } else { links.clock_offset(node) }
         };
         let voters = self.core.configurations().latest().voters.iter();
         let clocks = voters.map(|member| offset(member.node));
         time.follow_reset(application.summary.set_back_ms);
         time.adjust(env.now(), application.summary.time_ms, clocks);
-        env.shared.stamp_ms.store(time.at(env.now()), Ordering::Relaxed);
+
+        let stamp_ms = time.at(env.now());
+        env.shared.stamp_ms.store(stamp_ms, Ordering::Relaxed);
+        let earlier_ms = application.summary.set_back_ms + env.now().0 / 1_000_000;
+        env.shared.time_at_start_ms.store(stamp_ms.saturating_sub(earlier_ms), Ordering::Relaxed);
     }
 
     /// Proposes waiting commands, or forwards them to the leader.
@@ -130,7 +134,7 @@ impl Running<'_> {
         throttle.on_proposed(batch.bytes.len());
         let Some(slot) = self.core.propose(batch) else { return };
         metrics.stages.on_proposed(slot, received_at, now);
-        if metrics.proposed.len() < env.options.consensus.window_slots_max as usize {
+        if metrics.proposed.len() < env.options.window_slots_max as usize {
             metrics.proposed.push_back((slot, env.now()));
         }
     }

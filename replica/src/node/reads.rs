@@ -9,6 +9,8 @@
 use super::sessions::Expiry;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::request::{Queries, Terms};
+use crate::client::view::{Reader, View};
+use crate::state::extensions::AnyView;
 use bytes::Bytes;
 use quorate_consensus::{Nanos, ReadReady, Slot};
 use std::collections::{BTreeMap, VecDeque};
@@ -47,6 +49,8 @@ pub(crate) struct Reads {
     ready: VecDeque<Read>,
     /// Until when commands go first, in return for the time of the last task.
     commands_first_until: Nanos,
+    /// When the commit for the views of the next task began. Its time counts as that task's.
+    commit_began: Option<Nanos>,
     /// Bytes of replies in this turn.
     reply_bytes: usize,
     /// Number of bounded reads so far.
@@ -69,12 +73,14 @@ pub(crate) struct ReadTask {
 }
 
 impl ReadTask {
-    /// Answers reads with `query`, until the slice or the bytes of this turn are spent. `clock`
+    /// Answers reads from `state`, until the slice or the bytes of this turn are spent. `clock`
     /// returns the current time, or `None` in a simulation.
-    pub(crate) fn run(
+    pub(crate) fn run<S>(
         &mut self,
         clock: impl Fn() -> Option<Nanos>,
-        mut query: impl FnMut(&[u8]) -> Result<Bytes, Reason>,
+        state: &mut S,
+        mut query: impl FnMut(&mut S, &[u8]) -> Result<Bytes, String>,
+        view: impl Fn(&S) -> Result<View<AnyView>, String>,
     ) {
         while self.has_budget()
             && let Some(read) = self.reads.pop_front()
@@ -83,14 +89,21 @@ impl ReadTask {
             if read.queries.reply.is_closed() {
                 continue;
             }
-            let is_late = self.now >= read.terms.deadline();
-            let outcome = if is_late { Err(Reason::TimedOut) } else { query(&read.queries.items) };
-
-            match &outcome {
-                Ok(replies) => self.reply_bytes += replies.len(),
-                Err(_) => self.failed += 1,
+            let mut fail = |reason| {
+                self.failed += 1;
+                Failure::Rejected(reason)
+            };
+            match read.queries.reply {
+                reader if self.now >= read.terms.deadline() => reader.fail(fail(Reason::TimedOut)),
+                Reader::Replies(sender) => {
+                    let outcome = query(state, &read.queries.items);
+                    self.reply_bytes += outcome.as_ref().map_or(0, Bytes::len);
+                    let _ = sender.send(outcome.map_err(Reason::QueryFailed).map_err(fail));
+                }
+                Reader::View(sender) => {
+                    sender.deliver(view(state).map_err(Reason::QueryFailed).map_err(fail))
+                }
             }
-            let _ = read.queries.reply.send(outcome.map_err(Failure::Rejected));
             self.now = clock().unwrap_or(self.now);
         }
     }
@@ -102,7 +115,7 @@ impl ReadTask {
     /// Fails the reads that are not answered.
     pub(crate) fn fail_all(&mut self, reason: &Reason) {
         for read in self.reads.drain(..) {
-            let _ = read.queries.reply.send(Err(Failure::Rejected(reason.clone())));
+            read.queries.reply.fail(Failure::Rejected(reason.clone()));
         }
     }
 }
@@ -153,7 +166,7 @@ impl Reads {
         let mut queries = 0;
         let is_ready = |(ticket, read): &mut (u64, Read)| *ticket <= through && is_current(read);
         while let Some((_, read)) = self.linearizable.pop_front_if(is_ready) {
-            queries += u64::from(read.queries.count);
+            queries += read.queries.reads();
             self.ready.push_back(read);
         }
         queries
@@ -163,7 +176,7 @@ impl Reads {
     pub(crate) fn release_bounded(&mut self, applied: Slot) -> u64 {
         let mut queries = 0;
         while let Some(first) = self.bounded.first_entry().filter(|it| it.key().0 <= applied) {
-            queries += u64::from(first.get().queries.count);
+            queries += first.get().queries.reads();
             self.ready.push_back(first.remove());
         }
         queries
@@ -184,6 +197,16 @@ impl Reads {
         now < self.commands_first_until
     }
 
+    /// Whether the next task would take a view.
+    pub(crate) fn has_view(&self) -> bool {
+        self.ready.iter().take(TASK_READS_MAX).any(|read| read.queries.reply.is_view())
+    }
+
+    /// A durable state machine commits, so that a view can follow.
+    pub(crate) fn on_commit(&mut self, now: Nanos) {
+        self.commit_began = Some(now);
+    }
+
     /// Moves the oldest ready reads into `task`, which is empty. Those that have timed out
     /// will fail there.
     pub(crate) fn begin_task(&mut self, task: &mut ReadTask, now: Nanos) {
@@ -200,7 +223,8 @@ impl Reads {
     pub(crate) fn end_task(&mut self, task: &mut ReadTask, turn: Nanos) -> u64 {
         // A simulation has no clock within a task, but runs turns during a long one.
         let ended = task.now.max(turn);
-        self.commands_first_until = ended + ended.since(task.began);
+        self.commands_first_until =
+            ended + ended.since(self.commit_began.take().unwrap_or(task.began));
         self.reply_bytes = task.reply_bytes;
 
         self.bytes += query_bytes(&task.reads);
@@ -232,13 +256,16 @@ impl Reads {
             // A stale read waits for slot 0, and so only for a state machine that was busy.
             let reason = if awaited == Slot::ZERO { reason } else { Reason::NotApplied(awaited) };
             self.bytes -= read.queries.items.len();
-            let reply = std::mem::replace(&mut read.queries.reply, oneshot::channel().0);
-            let _ = reply.send(Err(Failure::Rejected(reason)));
+            let reply =
+                std::mem::replace(&mut read.queries.reply, Reader::Replies(oneshot::channel().0));
+            reply.fail(Failure::Rejected(reason));
             false
         };
         self.linearizable.retain_mut(|(_, read)| is_kept(read, Slot::ZERO));
         self.ready.retain_mut(|read| is_kept(read, Slot::ZERO));
         self.bounded.retain(|(slot, _), read| is_kept(read, *slot));
+        // No task follows that commit, and a later one must not pay for the time since.
+        self.commit_began.take_if(|_| self.ready.is_empty());
         (before - self.len()) as u64
     }
 
@@ -247,7 +274,7 @@ impl Reads {
         let linearizable = self.linearizable.drain(..).map(|(_, read)| read);
         let bounded = std::mem::take(&mut self.bounded).into_values();
         for read in linearizable.chain(bounded).chain(self.ready.drain(..)) {
-            let _ = read.queries.reply.send(Err(Failure::Rejected(reason.clone())));
+            read.queries.reply.fail(Failure::Rejected(reason.clone()));
         }
         self.bytes = 0;
     }
@@ -274,7 +301,13 @@ mod tests {
 
     fn request(count: u32, items: Bytes) -> (Read, Caller) {
         let (reply, caller) = oneshot::channel();
-        (Read { queries: Queries { count, items, reply }, terms: Terms::new(TIMEOUT) }, caller)
+        (
+            Read {
+                queries: Queries { count, items, reply: Reader::Replies(reply) },
+                terms: Terms::new(TIMEOUT),
+            },
+            caller,
+        )
     }
 
     /// A ready read for each element. Its query takes this many milliseconds; 0 fails.
@@ -295,15 +328,15 @@ mod tests {
         let start = Nanos::from_millis(start_ms);
         let now = Cell::new(start);
         let mut ran = Vec::new();
-        let query = |query: &[u8]| {
+        let query = |(): &mut (), query: &[u8]| {
             ran.push(query[0]);
             now.set(now.get() + Nanos::from_millis(query[0].into()));
-            if query[0] == 0 { Err(Reason::QueryFailed("0".into())) } else { Ok(Bytes::new()) }
+            if query[0] == 0 { Err("0".into()) } else { Ok(Bytes::new()) }
         };
 
         let mut task = ReadTask::default();
         reads.begin_task(&mut task, start);
-        task.run(|| Some(now.get()), query);
+        task.run(|| Some(now.get()), &mut (), query, |()| unreachable!());
         reads.end_task(&mut task, start);
         ran
     }

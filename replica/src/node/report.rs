@@ -2,12 +2,14 @@
 
 use super::environment::Environment;
 use super::health::carrier_problem;
+use super::members::completed;
 use super::{Node, Phase};
 use crate::options::NodeOptions;
 use crate::status::stages::{Stage, Stages};
 use crate::status::{
     Availability, CheckpointStatus, Counters, Histograms, PeerStatus, Problem, Status,
 };
+use quorate_consensus::Address;
 use quorate_consensus::{
     Ballot, Configuration, Nanos, NodeId, Paxos, RoleName, Row, RowFlags, Slot,
 };
@@ -110,12 +112,12 @@ impl Metrics {
 /// The status before the first turn.
 pub(super) fn initial_status(options: &NodeOptions, log: &Log, metrics: &Metrics) -> Status {
     Status {
-        node: options.consensus.node,
+        node: options.internal.node,
         process: std::process::id(),
         cluster: None,
         recovered_from: None,
         protocol: 0,
-        supported_protocol: options.consensus.protocol,
+        supported_protocol: options.protocol,
         role: RoleName::Follower,
         leader: None,
         ballot: Ballot::ZERO,
@@ -131,7 +133,7 @@ pub(super) fn initial_status(options: &NodeOptions, log: &Log, metrics: &Metrics
         diverged: false,
         votes: false,
         configuration: None,
-        clients: BTreeMap::new(),
+        addresses: Vec::new(),
         holds_lease: false,
         medium: log.medium(),
         durability: log.durability(),
@@ -218,7 +220,7 @@ impl Node {
             status.protocol = core.protocol();
             status.votes = core.votes();
             let latest = core.configurations().latest();
-            status.clients = self.client_addresses(latest);
+            status.addresses = self.addresses(latest);
             status.configuration = Some(latest.clone());
             status.holds_lease = core.holds_lease();
             status.window_bytes = core.window_bytes();
@@ -229,11 +231,14 @@ impl Node {
         status
     }
 
-    fn client_addresses(&self, members: &Configuration) -> BTreeMap<u16, String> {
+    fn addresses(&self, members: &Configuration) -> Vec<Address> {
+        let mut addresses = BTreeMap::new();
         // The configuration is newer than the settings.
-        let known = self.parts.env.options.addresses.iter().chain(&members.addresses);
-        let known = known.filter(|at| members.names(at.node) && !at.client.is_empty());
-        known.map(|at| (at.node.0, at.client.clone())).collect()
+        let known = self.parts.env.options.internal.addresses.iter().chain(&members.addresses);
+        for address in known.filter(|at| members.names(at.node)) {
+            addresses.insert(address.node, completed(address, addresses.get(&address.node)));
+        }
+        addresses.into_values().collect()
     }
 
     /// The slot that a durable state machine has committed; 0 for any other. After a restart the

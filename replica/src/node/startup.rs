@@ -25,16 +25,16 @@ use crate::clock::Clock;
 use crate::links::{LinkOptions, Links};
 use crate::offline::recovery::interrupted_recovery;
 use crate::offline::restore::NO_CLUSTER;
-use crate::options::NodeOptions;
+use crate::options::{Internals, NodeOptions, OptionError, nanos};
 use crate::state::digests::Sample;
+use crate::state::dynamic::DynStateMachine;
 use crate::state::replicated_time::ReplicatedTime;
-use crate::state::state_machine::StateMachine;
 use crate::state::state_machine::catch;
 use crate::status::Problem;
 use bytes::Bytes;
 use quorate_consensus::{
     BootstrapRecord, Configuration, Configurations, Member, Message, Nanos, NodeId, Origin, Paxos,
-    Restored, Settings, Slot, ValueKind,
+    Restored, Slot, ValueKind,
 };
 use quorate_pmem_log::{CheckpointId, CheckpointStore, Damage, Log, LogError, Recovered};
 use quorate_transport::Transport;
@@ -55,10 +55,11 @@ impl Parts {
         transport: Box<dyn Transport>,
         log: Log,
         recovered: Recovered,
-        mut machine: Box<dyn StateMachine>,
+        mut machine: Box<dyn DynStateMachine>,
     ) -> Result<Self, NodeError> {
-        options.check().map_err(NodeError::Options)?;
-        options.check_log(log.durability()).map_err(NodeError::Options)?;
+        options.check_identity()?;
+        options.check()?;
+        options.check_log(log.durability())?;
         if options.dedicated_core.is_some() {
             log.prefault();
         }
@@ -80,17 +81,17 @@ impl Parts {
         let status = report::initial_status(&options, &log, &metrics);
         let shared = Shared::new(waker, links.transport.buffer_pool(), status, &options);
 
-        let session = options.consensus.seed | 1;
+        let session = options.internal.seed | 1;
         let request_timeout = shared.request_timeout;
-        let owner = options.consensus.node.0;
-        let limits = (request_timeout, options.consensus.window_bytes_max);
+        let owner = options.internal.node.0;
+        let limits = (request_timeout, options.window_bytes_max);
         let sessions = Sessions::new(session, owner, limits, shared.epoch.clone());
         Ok(Self {
             log: ReplicaLog::new(log, recovered, &options),
-            monitor: Monitor::new(request_timeout, options.consensus.election_timeout_max),
+            monitor: Monitor::new(request_timeout, nanos(options.election_timeout_max)),
             occupation: Occupation::default(),
             batcher: Batcher::new(machine.unresolved()),
-            application: Application::new(machine, &options.consensus.buggify),
+            application: Application::new(machine, &options.internal.buggify),
             env: Environment { options, shared, clock: Clock::default(), clock_offset: None },
             links,
             time: ReplicatedTime::default(),
@@ -115,7 +116,7 @@ impl Parts {
             return self.start_core(record);
         }
 
-        let Settings { node, contacts, .. } = &self.env.options.consensus;
+        let Internals { node, contacts, .. } = &self.env.options.internal;
         let origin = self.checkpoints.head.as_ref().map(|head| Origin {
             slot: head.id.slot,
             digest: head.id.digest,
@@ -130,8 +131,7 @@ impl Parts {
     }
 
     fn start_core(&mut self, record: BootstrapRecord) -> Result<Phase, NodeError> {
-        let mut settings = self.env.options.consensus.clone();
-        settings.incarnation = self.log.recovered.identity.incarnation;
+        let settings = self.env.options.settings(self.log.recovered.identity.incarnation);
 
         let (restored, members_from) = self.restored(&record)?;
         // Rule N7: the log may still lack what other survivors had acknowledged.
@@ -182,7 +182,7 @@ impl Parts {
         }
 
         self.links.transport.set_cluster(record.cluster, record.lost_cluster());
-        let own = self.env.options.addresses.iter().find(|at| at.node == core.node());
+        let own = self.env.options.internal.addresses.iter().find(|at| at.node == core.node());
         if let Some(own) = own.filter(|own| !own.peer.is_empty()) {
             self.links.transport.advertise(&own.peer);
         }
@@ -396,7 +396,7 @@ impl Node {
         let writer = bootstrap.writer();
         if let Some(message) = bootstrap.announcement(now) {
             parts.post_to_all(&message);
-            if let Some(cluster) = proposed.filter(|_| writer != parts.env.options.consensus.node) {
+            if let Some(cluster) = proposed.filter(|_| writer != parts.env.options.internal.node) {
                 parts.links.post(writer, &Message::Init { cluster });
             }
         }
@@ -456,7 +456,7 @@ impl Node {
             return parts.log.stop_serving(&error.to_string(), &mut parts.clients);
         }
         parts.log.recovered.identity.bootstrap_record = Some(document.clone());
-        parts.env.options.consensus.contacts.append(&mut bootstrap.strangers);
+        parts.env.options.internal.contacts.append(&mut bootstrap.strangers);
         let cluster = record.cluster;
         match parts.start_core(record) {
             Ok(phase) => {
@@ -535,10 +535,9 @@ fn open_checkpoints(
 ) -> Result<Checkpoints, NodeError> {
     let policy = options.checkpoint_policy(log.durability());
     if is_durable && policy.on_demand {
-        return Err(NodeError::Options(
-            "a durable state machine needs a log that survives a restart: give it a directory"
-                .into(),
-        ));
+        let message =
+            "a durable state machine needs a log that survives a restart: give it a directory";
+        return Err(OptionError::new("medium", message).into());
     }
     let kept = if policy.on_demand { 1 } else { policy.kept };
     let store = CheckpointStore::open(log.shared_medium(), kept).map_err(NodeError::Checkpoints)?;

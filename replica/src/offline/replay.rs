@@ -189,7 +189,7 @@ impl<M: StateMachine> Replay<M> {
     /// # Errors
     /// [`ReplayError`].
     pub fn open(directory: &Path, mut machine: M, to: Option<Slot>) -> Result<Self, ReplayError> {
-        if machine.as_durable().is_some() {
+        if (M::EXTENSIONS.calls.as_durable)(&mut machine).is_some() {
             return Err(ReplayError::Durable);
         }
         let log = LogReader::open(directory)?;

@@ -22,8 +22,9 @@
 //! The image becomes the first checkpoint of a new log, and a log with a checkpoint does not open
 //! without its superblock. A replica therefore never starts from an interrupted restore.
 
+use crate::checkpoint::view::CheckpointView;
 use crate::checkpoint::{Head, Preamble, Source, read_head, read_preamble};
-use crate::state::state_machine::{CheckpointView, StateMachine};
+use crate::state::dynamic::DynStateMachine;
 use bytes::{Buf, BytesMut};
 use quorate_consensus::{Configuration, Configurations, Incarnation, Member, NodeId, Slot};
 use quorate_pmem_log::{
@@ -98,7 +99,7 @@ pub fn restore_into(
 /// # Errors
 /// [`RestoreError`].
 pub fn import(
-    view: Box<dyn CheckpointView>,
+    view: CheckpointView,
     digest: u64,
     members: &[LogOptions],
     random: impl Fn() -> u64,
@@ -122,7 +123,7 @@ struct Pieces {
 impl Read for Pieces {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         while self.piece.is_empty() && self.has_more {
-            self.has_more = self.source.next(&mut self.piece);
+            self.has_more = self.source.next(&mut self.piece)?;
         }
         (&mut self.piece).reader().read(into)
     }
@@ -148,7 +149,7 @@ fn restore_image(
 /// [`RestoreError::Backup`].
 pub fn check_backup(
     backup: impl Read,
-    machine: &mut dyn StateMachine,
+    machine: &mut dyn DynStateMachine,
 ) -> Result<CheckpointId, RestoreError> {
     let mut image = BlockStream::new(backup).map_err(RestoreError::Backup)?;
     let preamble = read_preamble(&mut image).map_err(RestoreError::Backup)?;

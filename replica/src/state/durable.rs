@@ -2,24 +2,35 @@
 //!
 //! `docs/decisions/0044-a-state-on-disk-commits-its-position.md` has the argument.
 
-use crate::state::state_machine::{CheckpointView, Context, StateMachine, describe_bytes};
+use crate::checkpoint::view::CheckpointView;
+use crate::state::dynamic;
+use crate::state::extensions::{Calls, Extensions, Syncer};
+use crate::state::state_machine::{Context, StateMachine, catch_io};
 use bytes::BytesMut;
 use std::cell::OnceCell;
 use std::io::{self, Read, Seek};
+use std::sync::{Arc, OnceLock};
 
 /// A replicated state machine in storage of its own, such as a database. Start it in a [`Durable`].
 ///
 /// It is deterministic like a [`StateMachine`]. Commands change the state within an open
-/// transaction, and [`commit`](Self::commit) ends that about five times a second. Replies do not
-/// wait for it, because the log has made their commands durable. After a crash the replica applies
-/// what followed the last commit, so that each command takes effect in the storage exactly once.
+/// transaction, and [`commit`](Self::commit) ends that about five times a second, and before a
+/// [view](crate::Views). A reply does not wait for the commit of its command, which the log has
+/// made durable. After a crash the replica applies what followed the last commit, so that each
+/// command takes effect in the storage exactly once.
+///
+/// Commands that arrive during a commit wait until it returns. [`crate::BackgroundSync`] takes the
+/// disk out of that wait.
 ///
 /// An error of any method but [`query`](Self::query) and [`snapshot`](Self::snapshot) takes this
 /// replica out of service: it drops the state machine, sends no reply that the failed call wrote,
 /// and reports [`crate::Problem::StorageFailed`]. It votes for as long as the logs of its peers
 /// reach it. An invalid command is no such error: it gets an error reply, the same on every
 /// replica.
-pub trait DurableStateMachine: Send + 'static {
+pub trait DurableStateMachine: Sized + Send + 'static {
+    /// The further traits that the replica calls. Their changes belong to the open transaction.
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE;
+
     /// The bytes of the last [`commit`](Self::commit), or `None` if the storage is new. Called at
     /// the start, and after [`install`](Self::install).
     ///
@@ -42,6 +53,7 @@ pub trait DurableStateMachine: Send + 'static {
 
     /// Stores `position` and all changes since the last commit, atomically and durably: the log is
     /// trimmed up to it. Nothing of the open transaction may survive a crash before this call.
+    /// With [`crate::BackgroundSync`] it need not be durable yet.
     ///
     /// The position is opaque. It contains the applied slot, the sessions and the replies that
     /// their clients have not acknowledged: usually some hundred bytes, and at most 128 MiB.
@@ -66,40 +78,6 @@ pub trait DurableStateMachine: Send + 'static {
     /// # Errors
     /// If the storage fails. The next start of the replica calls this again.
     fn install(&mut self, files: &mut ReceivedFiles<'_>) -> io::Result<()>;
-
-    /// See [`StateMachine::describe`].
-    fn describe(&self) -> fn(&[u8]) -> String {
-        describe_bytes
-    }
-
-    /// See [`StateMachine::next_deadline_ms`].
-    fn next_deadline_ms(&self) -> Option<u64> {
-        None
-    }
-
-    /// See [`StateMachine::advance`]. Its changes belong to the open transaction.
-    ///
-    /// # Errors
-    /// If the storage fails.
-    fn advance(&mut self, _time_ms: u64) -> io::Result<()> {
-        Ok(())
-    }
-
-    /// See [`StateMachine::set_time_back`]. Its changes belong to the open transaction.
-    ///
-    /// # Errors
-    /// If the storage fails.
-    fn set_time_back(&mut self, _by_ms: u64) -> io::Result<()> {
-        Ok(())
-    }
-
-    /// See [`StateMachine::enter_new_cluster`]. Its changes belong to the open transaction.
-    ///
-    /// # Errors
-    /// If the storage fails.
-    fn enter_new_cluster(&mut self, _time_ms: u64) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 /// A frozen state: see [`DurableStateMachine::snapshot`]. It is dropped some seconds after its last
@@ -216,19 +194,47 @@ pub fn unpack_files(image: &mut dyn Read) -> ReceivedFiles<'_> {
 
 /// Runs a [`DurableStateMachine`] in a replica. That needs a log that survives a restart.
 pub struct Durable {
-    pub(crate) machine: Box<dyn DurableStateMachine>,
+    pub(crate) machine: Box<dyn dynamic::DynDurable>,
     /// The first error. No method is called after it, and the task that met it has no result.
     error: OnceCell<io::Error>,
+    syncer: Option<Syncer>,
+    /// The error of a sync on another thread. It counts as one of the next task.
+    sync_error: Arc<OnceLock<io::Error>>,
 }
 
 impl Durable {
     /// Wraps `machine`, whose storage must be new, or have been used with this replica's directory.
     pub fn new(machine: impl DurableStateMachine) -> Self {
-        Self { machine: Box::new(machine), error: OnceCell::new() }
+        let syncer = dynamic::DynDurable::syncer(&machine);
+        Self {
+            machine: Box::new(machine),
+            error: OnceCell::new(),
+            syncer,
+            sync_error: Arc::default(),
+        }
     }
 
     pub(crate) fn error(&self) -> Option<&io::Error> {
-        self.error.get()
+        self.error.get().or(self.sync_error.get())
+    }
+
+    /// The stored position, made durable. The last process may not have synced it, and it can
+    /// replace the log (rule K14).
+    pub(crate) fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
+        let position = self.machine.position()?;
+        if let Some(sync) = self.syncer.as_ref().filter(|_| position.is_some()) {
+            sync()?;
+        }
+        Ok(position)
+    }
+
+    /// [`Durable::call`] for an extension. Its error is kept here, and so is not returned.
+    fn forward(
+        &mut self,
+        method: impl FnOnce(&mut dyn dynamic::DynDurable) -> io::Result<()>,
+    ) -> io::Result<()> {
+        self.call(method);
+        Ok(())
     }
 
     /// Removes the error of a query, which concerns only its caller.
@@ -239,9 +245,9 @@ impl Durable {
     /// Calls a method, unless an earlier one has failed.
     pub(crate) fn call(
         &mut self,
-        method: impl FnOnce(&mut dyn DurableStateMachine) -> io::Result<()>,
+        method: impl FnOnce(&mut dyn dynamic::DynDurable) -> io::Result<()>,
     ) {
-        if self.error().is_none()
+        if self.error.get().is_none()
             && let Err(error) = method(self.machine.as_mut())
         {
             self.error = error.into();
@@ -255,62 +261,50 @@ impl std::fmt::Debug for Durable {
     }
 }
 
-/// The part of a marker that belongs to the state machine: nothing.
-struct Marker;
-
-impl CheckpointView for Marker {
-    fn next_piece(&mut self, _: &mut BytesMut) -> bool {
-        false
-    }
-}
-
-/// A view without contents.
-pub(crate) fn empty_view() -> Box<dyn CheckpointView> {
-    Box::new(Marker)
-}
-
 impl StateMachine for Durable {
+    const EXTENSIONS: Extensions<Self> = Extensions {
+        calls: Calls {
+            next_deadline_ms: |it| {
+                if it.error().is_some() { None } else { it.machine.next_deadline_ms() }
+            },
+            advance: |it, time_ms| it.forward(|machine| machine.advance(time_ms)),
+            set_time_back: |it, by_ms| it.forward(|machine| machine.set_time_back(by_ms)),
+            end_batch: |it, context| it.forward(|machine| machine.end_batch(context)),
+            enter_new_cluster: |it, time_ms| {
+                it.forward(|machine| machine.enter_new_cluster(time_ms))
+            },
+            view: |it| it.machine.view(),
+            describe: |it| it.machine.describe(),
+            privileged: |it| it.machine.privileged(),
+            as_durable: |it| Some(it),
+            ..Extensions::<Self>::NONE.calls
+        },
+    };
+
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         self.call(|machine| machine.apply(context, command, reply));
     }
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
-        if self.error().is_none()
+        if self.error.get().is_none()
             && let Err(error) = self.machine.query(context, query, reply)
         {
             self.error.get_or_init(|| error);
         }
     }
 
-    fn describe(&self) -> fn(&[u8]) -> String {
-        self.machine.describe()
-    }
-
-    fn next_deadline_ms(&self) -> Option<u64> {
-        if self.error().is_some() { None } else { self.machine.next_deadline_ms() }
-    }
-
-    fn advance(&mut self, time_ms: u64) {
-        self.call(|machine| machine.advance(time_ms));
-    }
-
-    fn set_time_back(&mut self, by_ms: u64) {
-        self.call(|machine| machine.set_time_back(by_ms));
-    }
-
-    fn enter_new_cluster(&mut self, time_ms: u64) {
-        self.call(|machine| machine.enter_new_cluster(time_ms));
-    }
-
-    fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
-        Some(empty_view())
+    /// The view of a marker, which has no bytes of the state. The log is trimmed behind a marker,
+    /// so the commit before it must be durable first (rule K12).
+    fn checkpoint(&self) -> Option<CheckpointView> {
+        let Some(sync) = self.syncer.clone() else { return Some(CheckpointView::EMPTY) };
+        let failed = Arc::clone(&self.sync_error);
+        Some(CheckpointView::new(move |_| {
+            catch_io(|| sync())
+                .map_err(|error| io::Error::other(failed.get_or_init(|| error).to_string()))
+        }))
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
         self.machine.install(&mut unpack_files(image))
-    }
-
-    fn as_durable(&mut self) -> Option<&mut Durable> {
-        Some(self)
     }
 }

@@ -2,6 +2,8 @@
 
 pub(crate) mod digests;
 pub(crate) mod durable;
+pub(crate) mod dynamic;
+pub(crate) mod extensions;
 pub(crate) mod omissions;
 pub(crate) mod parts;
 pub(crate) mod replicated_state;

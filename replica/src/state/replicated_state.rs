@@ -3,13 +3,16 @@
 //! A running replica and an offline replay apply committed values with the same code.
 
 use crate::checkpoint::{Contents, Head, Preamble};
+use crate::client::view::View;
 use crate::state::durable::Durable;
+use crate::state::dynamic::DynStateMachine;
+use crate::state::extensions::AnyView;
 use crate::state::omissions::Omissions;
 use crate::state::parts::Parts;
 use crate::state::replies::{
     Applied, DueCommands, PREPARED, REPLY_BUDGET_BYTES, Replies, WORK_BUDGET, next_items,
 };
-use crate::state::state_machine::{Context, REPLY_BYTES_MAX, StateMachine, catch};
+use crate::state::state_machine::{Context, REPLY_BYTES_MAX, catch, catch_io};
 use bytes::Bytes;
 use quorate_consensus::batch::{
     CONTROL_SESSION, CommandLimit, CompareStates, Group, GroupHeader, NewCluster, ResetTime,
@@ -27,7 +30,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 /// Everything that is equal on all replicas that have applied the same slots.
-pub(crate) struct ReplicatedState<M: StateMachine + ?Sized> {
+pub(crate) struct ReplicatedState<M: DynStateMachine + ?Sized> {
     pub(crate) machine: Box<M>,
     pub(crate) sessions: SessionTable,
     pub(crate) omissions: Omissions,
@@ -132,7 +135,7 @@ pub(crate) struct AppliedCommands<'a> {
     pub(crate) replies: &'a ReplyPayload,
 }
 
-impl<M: StateMachine + ?Sized> ReplicatedState<M> {
+impl<M: DynStateMachine + ?Sized> ReplicatedState<M> {
     /// The state before the first slot.
     pub(crate) fn new(machine: Box<M>) -> Self {
         Self {
@@ -254,6 +257,14 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
             self.apply_group(place, &group, outcomes);
             commands_before = commands_before.wrapping_add(group.header.count);
         }
+
+        // A part must leave the state as it was when its batch was resolved (rule S13).
+        if self.parts.is_empty() {
+            // A panic here is not that of the last command.
+            self.position.set(0);
+            let time_ms = self.machine_time_ms(self.time_ms);
+            self.machine.end_batch(&Context { slot, time_ms, reply_bytes_max: REPLY_BYTES_MAX });
+        }
     }
 
     fn apply_group(&mut self, place: Place, group: &Group, outcomes: &mut impl Outcomes) {
@@ -372,6 +383,13 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         error.map_or(Ok(replies), |error| Err(error.to_string()))
     }
 
+    /// Takes a view. The arguments and the errors are those of [`ReplicatedState::query`].
+    pub(crate) fn view(&self, applied: Slot, now_ms: u64) -> Result<View<AnyView>, String> {
+        let state = catch_io(|| self.machine.view()).map_err(|error| error.to_string())?;
+        let time_ms = self.machine_time_ms(now_ms);
+        Ok(View { state, slot: applied, time_ms, set_back_ms: self.set_back_ms })
+    }
+
     fn run_queries(&mut self, context: &Context, queries: &[u8]) {
         let mut rest = queries;
         let mut work = Duration::ZERO;
@@ -406,7 +424,7 @@ mod tests {
     #[derive(Default)]
     struct Counter(u8);
 
-    impl StateMachine for Counter {
+    impl crate::StateMachine for Counter {
         fn apply(&mut self, _: &Context, _: &[u8], reply: &mut BytesMut) {
             self.0 += 1;
             reply.put_u8(self.0);

@@ -12,7 +12,7 @@
 //! * If other requests have, it is *deferred*: it keeps its sequence number, and its session sends
 //!   it again. The caller notices only the delay.
 //!
-//! Work ([`StateMachine::last_work`]) is unknown in advance in the same way, and is taken from the
+//! Work ([`crate::Tuning::last_work`]) is unknown in advance in the same way, and is taken from the
 //! same budget.
 //!
 //! # Why a request has the budget of a batch
@@ -22,7 +22,8 @@
 //! executes the batch ahead, without knowing the replies, relies on that (rule S13).
 
 use crate::arena;
-use crate::state::state_machine::{Context, StateMachine};
+use crate::state::dynamic::DynStateMachine;
+use crate::state::state_machine::Context;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::batch::{Group, put_item, take_item};
 use quorate_consensus::{Payload, ReplyPayload, Value};
@@ -109,7 +110,7 @@ impl Replies {
 
     /// Applies commands. Calls `position` before each one, with the distance of its item from the
     /// end of the group.
-    pub(crate) fn apply<M: StateMachine + ?Sized>(
+    pub(crate) fn apply<M: DynStateMachine + ?Sized>(
         &mut self,
         machine: &mut M,
         context: &Context,

@@ -18,7 +18,9 @@
 
 use super::parts::RESOLVED_BYTES_MAX;
 use super::replicated_state::{Position, ReplicatedState};
-use super::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};
+use crate::state::dynamic::DynStateMachine;
+use crate::state::extensions::{Boundaries, Extensions, Timers};
+use crate::state::state_machine::{Context, REPLY_BYTES_MAX, StateMachine};
 use bytes::{BufMut, BytesMut};
 use quorate_consensus::batch::{
     BATCH_HEADER_BYTES, CONTROL_SESSION, GROUP_HEADER_BYTES, Group, GroupHeader, put_item,
@@ -26,6 +28,7 @@ use quorate_consensus::batch::{
 };
 use quorate_consensus::{Slot, Value, ValueKind};
 use quorate_transport::integrity::crc32c;
+use std::io;
 use std::iter::from_fn;
 
 /// By how much the length prefix of a replaced command can grow.
@@ -52,30 +55,46 @@ struct Recorder {
     position: Position,
     /// The [`Position`] of each command that it has got.
     due: Vec<usize>,
-    /// Something else than a command has changed the state. [`StateMachine::resolve`] could not
-    /// know that, so it does not get the commands that follow.
+    /// Something else than a command has changed the state. [`crate::Resolution::resolve`] could
+    /// not know that, so it does not get the commands that follow.
     is_interrupted: bool,
 }
 
 impl StateMachine for Recorder {
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.boundaries().timers();
+
     fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {
         if !self.is_interrupted {
             self.due.push(self.position.get());
         }
     }
 
-    fn enter_new_cluster(&mut self, _: u64) {
-        self.is_interrupted = true;
-    }
-
-    fn set_time_back(&mut self, _: u64) {
-        self.is_interrupted = true;
-    }
-
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 }
 
-impl<M: StateMachine + ?Sized> ReplicatedState<M> {
+impl Boundaries for Recorder {
+    fn enter_new_cluster(&mut self, _: u64) -> io::Result<()> {
+        self.is_interrupted = true;
+        Ok(())
+    }
+}
+
+impl Timers for Recorder {
+    fn next_deadline_ms(&self) -> Option<u64> {
+        None
+    }
+
+    fn advance(&mut self, _: u64) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn set_time_back(&mut self, _: u64) -> io::Result<()> {
+        self.is_interrupted = true;
+        Ok(())
+    }
+}
+
+impl<M: DynStateMachine + ?Sized> ReplicatedState<M> {
     /// The batch for `slot` with the replacements of the state machine. It grows to at most
     /// [`RESOLVED_BYTES_MAX`]. All earlier slots must be applied.
     pub(crate) fn resolve(&mut self, slot: Slot, batch: &Value) -> Value {
@@ -118,7 +137,8 @@ impl<M: StateMachine + ?Sized> ReplicatedState<M> {
         }
         if bytes.len() > RESOLVED_BYTES_MAX {
             // It is too long to hold. The commands are applied as they are, which
-            // `StateMachine::resolve` obliges a state machine to handle, equally at each replica.
+            // `crate::Resolution::resolve` obliges a state machine to handle, equally at each
+            // replica.
             return batch.clone();
         }
         Value { kind: ValueKind::Commands, checksum: crc32c(&bytes), bytes: bytes.freeze().into() }
@@ -170,15 +190,19 @@ mod tests {
     }
 
     impl StateMachine for Lists {
+        const EXTENSIONS: Extensions<Self> = Extensions::NONE.resolution();
+
         fn apply(&mut self, _: &Context, command: &[u8], reply: &mut BytesMut) {
             self.applied.push(command.to_vec());
             reply.put_bytes(0, command[1].into());
         }
 
         fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
+    }
 
-        fn unresolved(&self) -> Option<fn(&[u8]) -> bool> {
-            Some(|_| true)
+    impl crate::Resolution for Lists {
+        fn is_unresolved(_: &[u8]) -> bool {
+            true
         }
 
         fn resolve(&mut self, _: &Context, commands: &[&[u8]], _: usize) -> Vec<Option<Bytes>> {

@@ -25,7 +25,7 @@ const REQUEST_DELAY: Nanos = Nanos::from_millis(250);
 /// Time after which a replica that waits for a verdict on its state requests another comparison.
 const RETRY_DELAY: Nanos = Nanos::from_millis(10_000);
 
-/// The digest of a state: its [`crate::StateMachine::checkpoint_format`], and the checksum of its
+/// The digest of a state: its [`crate::Inspection::checkpoint_format`], and the checksum of its
 /// view.
 pub(crate) fn state_digest(format: u32, checksum: u32) -> u64 {
     u64::from(format) << 32 | u64::from(checksum)

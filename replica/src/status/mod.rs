@@ -11,7 +11,7 @@ pub use problem::Problem;
 
 use crate::status::distribution::{Distribution, Quantiles};
 use crate::status::stages::{Stage, StageLatency};
-use quorate_consensus::{Ballot, Configuration, NodeId, RoleName, Slot};
+use quorate_consensus::{Address, Ballot, Configuration, NodeId, RoleName, Slot};
 use quorate_pmem_log::{Durability, LogStatistics, MediumKind};
 use quorate_transport::LinkStatus;
 use serde::{Deserialize, Serialize};
@@ -88,10 +88,10 @@ pub struct Status {
     /// Newest known configuration; none before the bootstrap.
     #[serde(with = "json")]
     pub configuration: Option<Configuration>,
-    /// Client address of each member, by replica ID: from the configuration, else from the settings
-    /// of this replica.
-    #[serde(default)]
-    pub clients: BTreeMap<u16, String>,
+    /// The addresses of the members, in the order of their IDs: from the configuration, else from
+    /// the builder of this replica. The first change of members replicates the latter.
+    #[serde(default, with = "json")]
+    pub addresses: Vec<Address>,
     /// Log medium.
     #[serde(with = "json")]
     pub medium: MediumKind,
@@ -137,6 +137,11 @@ pub struct Status {
 }
 
 impl Status {
+    /// The members that have an address for clients, each with that address.
+    pub fn client_addresses(&self) -> impl Iterator<Item = (NodeId, &String)> {
+        self.addresses.iter().filter(|at| !at.client.is_empty()).map(|at| (at.node, &at.client))
+    }
+
     /// Whether the state is thousands of slots behind the log, as after a restart. A command would
     /// wait until all those are applied.
     #[must_use]

@@ -3,9 +3,8 @@
 use crate::commands::transaction::Queued;
 use crate::wire::writer::Protocol;
 use bytes::BytesMut;
-use quorate::Commands;
-use quorate_store::OwnedArgs;
-use quorate_store::{Address, Command, Payer, SubscriptionKind};
+use quorate::front_end::Commands;
+use quorate_store::{Address, Command, OwnedArgs, Payer, SubscriptionKind};
 
 /// Batches of store commands in a row after which a connection moves to the replica's thread. A
 /// move costs about as much as one batch gains.

@@ -45,7 +45,7 @@ pub use connection::event_loop::EventLoop;
 pub use connection::handshake::TLS_REQUIRED;
 pub use connection::listener::{Duplex, StreamListener, serve};
 pub use memory::BufferScale;
-pub use quorate::Commands;
+pub use quorate::front_end::Commands;
 pub use session::Session;
 pub use settings::{Settings, SizeLimits, Tls};
 pub use shares::{Shares, Stopwatch};

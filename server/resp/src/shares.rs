@@ -68,7 +68,7 @@ const TRANSFER_BYTES_MIN: usize = 16 << 10;
 /// has probably waited for an election, or for the large command of another payer.
 const TRANSFER_NS_PER_BYTE_MAX: u64 = 50;
 /// The clock is read for every so many short commands. Reads restart it after as many
-/// (`StateMachine::prepare_queries`), so with a higher number no short read would ever be timed.
+/// (`Tuning::prepare_queries`), so with a higher number no short read would ever be timed.
 const UNTIMED_MAX: u8 = 32;
 /// In place of a recent payer: one whose time has passed already.
 const NOBODY: u64 = COMPETITION_MS.wrapping_neg() as u64;

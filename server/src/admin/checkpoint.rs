@@ -3,7 +3,7 @@
 use crate::admin::{self, AdminError};
 use crate::cli::CheckpointArgs;
 use anyhow::{Context, Result, bail};
-use quorate::Status;
+use quorate::status::Status;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 

@@ -3,7 +3,7 @@
 use crate::admin::{self, AdminError, Poll, code};
 use crate::cli::InitArgs;
 use anyhow::{Result, bail};
-use quorate::{Problem, Status};
+use quorate::status::{Problem, Status};
 pub use quorate_resp::Grace;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};

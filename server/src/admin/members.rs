@@ -11,7 +11,9 @@ use crate::advice;
 use crate::cli::{MemberArgs, MemberCommand};
 use crate::config::{Config, MemberConfig};
 use anyhow::{Result, bail};
-use quorate::{Address, Configuration, Member, MemberChange, NodeId, PeerStatus, Status};
+use quorate::NodeId;
+use quorate::members::{Address, Configuration, Member, MemberChange};
+use quorate::status::{PeerStatus, Status};
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -200,7 +202,7 @@ impl Client {
     }
 
     fn learn_addresses(&mut self, status: &Status) {
-        for client in status.clients.values() {
+        for (_, client) in status.client_addresses() {
             if !self.addresses.contains(client) {
                 self.addresses.push(client.clone());
             }

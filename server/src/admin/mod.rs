@@ -12,7 +12,8 @@ pub mod top;
 pub mod transfer;
 
 use anyhow::{Result, bail};
-use quorate::{MemberChange, RoleName, Status};
+use quorate::members::MemberChange;
+use quorate::status::{RoleName, Status};
 use quorate_resp::TLS_REQUIRED;
 use quorate_resp::tls::client::{
     self, CA_VARIABLE, CERTIFICATE_VARIABLE, KEY_VARIABLE, LOGIN_VARIABLE, Stream,
@@ -353,8 +354,8 @@ pub fn poll_members(addresses: &[String]) -> Vec<Poll> {
 /// The addresses of the members in `status` that did not reply.
 fn unreached<'a>(polls: &'a [Poll], status: &'a Status) -> impl Iterator<Item = &'a String> {
     let has_replied =
-        move |node: u16| polls.iter().filter_map(Poll::reachable).any(|reply| reply.node.0 == node);
-    let members = status.clients.iter().filter(move |(node, _)| !has_replied(**node));
+        move |node| polls.iter().filter_map(Poll::reachable).any(|reply| reply.node == node);
+    let members = status.client_addresses().filter(move |(node, _)| !has_replied(*node));
     members.map(|(_, address)| address)
 }
 

@@ -5,7 +5,9 @@ use crate::advice;
 use crate::cli::StatusArgs;
 use crate::node::health;
 use anyhow::Result;
-use quorate::{Durability, NodeId, PeerStatus, Problem, Status};
+use quorate::NodeId;
+use quorate::options::Durability;
+use quorate::status::{PeerStatus, Problem, Status};
 use std::fmt::Write as _;
 use std::process::ExitCode;
 use std::time::Instant;
@@ -325,8 +327,10 @@ fn is_member(poll: &Poll, newest: Option<&Status>) -> bool {
         Err(_) => {
             // It may be a member whose address is unknown.
             let members = newest.configuration.iter().flat_map(|members| members.members());
-            let are_known = members.into_iter().all(|at| newest.clients.contains_key(&at.node.0));
-            !are_known || newest.clients.values().any(|client| *client == poll.address)
+            let are_known = members
+                .into_iter()
+                .all(|at| newest.client_addresses().any(|(node, _)| node == at.node));
+            !are_known || newest.client_addresses().any(|(_, client)| *client == poll.address)
         }
     }
 }
@@ -448,7 +452,7 @@ fn lagging(polls: &[Poll], leader: &Status, peer: &PeerStatus) -> Option<String>
             peer.node
         ));
     }
-    if !peer.link.data_up && !leader.clients.contains_key(&peer.node.0) {
+    if !peer.link.data_up && !leader.client_addresses().any(|(node, _)| node == peer.node) {
         return Some(format!(
             "replica {} has no client address, and the leader has no connection to it: start it, \
              or check the network",

@@ -109,7 +109,7 @@ fn poll_repeatedly(initial: &[String], samples: &SyncSender<Sample>) {
 fn next_addresses(initial: &[String], polls: &[Poll]) -> Vec<String> {
     let newest = admin::newest(polls);
     let is_member = |address: &String| {
-        newest.is_none_or(|status| status.clients.values().any(|client| client == address))
+        newest.is_none_or(|status| status.client_addresses().any(|(_, client)| client == address))
     };
     let addresses = polls.iter().map(|poll| &poll.address);
     addresses.filter(|address| initial.contains(address) || is_member(address)).cloned().collect()
@@ -124,7 +124,12 @@ mod tests {
         let address = |name: &str| name.to_owned();
         let mut known = view::tests::status(1, 1);
         let Ok(status) = &mut known.status else { panic!("a running replica") };
-        status.clients = [(2, address("b")), (3, address("c"))].into();
+        let member = |node: u16, name| quorate::members::Address {
+            node: node.into(),
+            peer: String::new(),
+            client: address(name),
+        };
+        status.addresses = vec![member(2, "b"), member(3, "c")];
 
         let down = |name: &str| Poll {
             address: address(name),

@@ -46,8 +46,8 @@ fn removed_key_is_rejected_with_what_to_do() {
 fn timers_take_fractions_of_a_millisecond() {
     let parse = |keys: &str| Config::parse(&format!("{MINIMAL}\n[timers]\n{keys}"));
     let config = parse("heartbeat_ms = 0.25\nelection_timeout_min_ms = 1").unwrap();
-    assert_eq!(config.timers.heartbeat_ms, Some(Millis(Nanos(250_000))));
-    assert_eq!(config.timers.election_timeout_min_ms, Some(Millis(Nanos::MILLISECOND)));
+    assert_eq!(config.timers.heartbeat_ms, Some(Millis(Duration::from_nanos(250_000))));
+    assert_eq!(config.timers.election_timeout_min_ms, Some(Millis(Duration::from_millis(1))));
     assert_eq!(Config::parse(&toml::to_string(&config).unwrap()).unwrap(), config);
 
     for wrong in ["-1", "nan", "inf", "1e9"] {

@@ -9,7 +9,7 @@ use crate::doctor::connection_check::Connection;
 #[cfg(feature = "rdma")]
 use crate::node::serve;
 use anyhow::{Context, Result};
-use quorate::MediumKind;
+use quorate::options::MediumKind;
 use quorate_pmem_log::{FileMedium, MappedMedium, OpenError};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

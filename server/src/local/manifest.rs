@@ -6,8 +6,7 @@ use crate::config::{
 };
 use crate::node::memory::available_bytes;
 use anyhow::{Context, Result};
-use quorate_resp::files;
-use quorate_resp::hex;
+use quorate_resp::{files, hex};
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io::{Read, Write};
@@ -23,7 +22,7 @@ pub struct Manifest {
     pub base_port: u16,
     /// `file`, `dax`, `emulated` or `memory`.
     #[serde(with = "crate::config::medium_name")]
-    pub durability: quorate::MediumKind,
+    pub durability: quorate::options::MediumKind,
     /// Transport between replicas.
     pub transport: TransportKind,
     /// How followers vote.
@@ -40,7 +39,7 @@ impl Default for Manifest {
         Self {
             replicas: Self::REPLICAS,
             base_port: Self::BASE_PORT,
-            durability: quorate::MediumKind::File,
+            durability: quorate::options::MediumKind::File,
             transport: TransportKind::default(),
             followers: Followers::default(),
             timers: TimerConfig::default(),
@@ -152,7 +151,7 @@ impl Manifest {
                 tls_ca: None,
                 spin_us: crate::config::default_spin_us(),
                 dedicated_core: None,
-                segment_bytes: quorate::SEGMENT_BYTES,
+                segment_bytes: quorate::options::SEGMENT_BYTES,
                 priority: None,
                 protocol_max: None,
             },

@@ -5,10 +5,10 @@ use crate::advice;
 use crate::config::{COMMAND_OVERHEAD_BYTES, OnFollower, VALUE_BYTES_RANGE};
 use crate::node::disk::{is_too_long, only_add_data};
 use crate::node::health::Health;
-use quorate::{
-    Availability, Bytes, Commands, Consistency, Failure, Handle, INIT_GRACE, NodeId, Reason,
-    ReconfigurationError, RoleName, Slot, Status,
-};
+use quorate::front_end::Commands;
+use quorate::members::{INIT_GRACE, ReconfigurationError};
+use quorate::status::{Availability, RoleName, Status};
+use quorate::{Bytes, Consistency, Failure, Handle, NodeId, Reason, Slot};
 use quorate_resp::pubsub::{Broker, POSITION_QUERY};
 use quorate_resp::{
     Backend, ClusterProtocol, Freshness, Grace, Memory, SizeLimits, SubmitError, Topology,

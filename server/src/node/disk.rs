@@ -8,7 +8,9 @@
 
 use super::health::Health;
 use bytes::BytesMut;
-use quorate::{MediumKind, RoleName, Slot, Status};
+use quorate::Slot;
+use quorate::options::MediumKind;
+use quorate::status::{RoleName, Status};
 use quorate_store::{Command, DISK_LIMIT_LIFETIME_MS, DiskLimit};
 use std::path::Path;
 use std::sync::Arc;

@@ -1,9 +1,10 @@
 //! The key-value store as a replicated state machine.
 
-use quorate::{Bytes, BytesMut, CheckpointView, Context, NodeId, Slot, StateMachine};
+use quorate::extensions::{Boundaries, Inspection, Resolution, Timers, Tuning};
+use quorate::{Bytes, BytesMut, CheckpointView, Context, Extensions, NodeId, Slot, StateMachine};
 use quorate_resp::pubsub::{Broker, Publisher};
 use quorate_resp::{Memory, Shares, Stopwatch};
-use quorate_store::{Address, Cost, DATABASES, FrozenView, Interpreter, Limits, Store, Token};
+use quorate_store::{Address, Cost, DATABASES, Interpreter, Limits, Store, Token};
 use std::cell::Cell;
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -174,51 +175,18 @@ impl KvMachine {
     }
 }
 
-/// A frozen store that is written to a checkpoint.
-pub(crate) struct KvView(pub(crate) FrozenView);
-
-impl CheckpointView for KvView {
-    fn next_piece(&mut self, out: &mut BytesMut) -> bool {
-        self.0.next_piece(out)
-    }
+/// Freezes a store for a checkpoint.
+pub(crate) fn checkpoint_view(store: &Store) -> CheckpointView {
+    let view = store.freeze().into_view();
+    CheckpointView::new(|out| view.write_to(out))
 }
 
 impl StateMachine for KvMachine {
+    const EXTENSIONS: Extensions<Self> =
+        Extensions::NONE.timers().boundaries().inspection().resolution().tuning();
+
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         self.execute(context.slot, command, |store| store.apply(context.time_ms, command, reply));
-    }
-
-    fn apply_shared(&mut self, context: &Context, command: Bytes, reply: &mut BytesMut) {
-        let Context { slot, time_ms, .. } = *context;
-        self.execute(slot, &command, |store| store.apply_shared(time_ms, &command, reply));
-    }
-
-    fn last_work(&self) -> Duration {
-        self.last_work.take()
-    }
-
-    fn unresolved(&self) -> Option<fn(&[u8]) -> bool> {
-        Some(quorate_store::is_unresolved)
-    }
-
-    fn resolve(
-        &mut self,
-        context: &Context,
-        commands: &[&[u8]],
-        room: usize,
-    ) -> Vec<Option<Bytes>> {
-        // The store is the same afterwards, so there is nothing to publish.
-        self.store.resolve(context.time_ms, commands, room, &mut *self.interpreter)
-    }
-
-    fn prepare(&self, commands: &[&[u8]]) {
-        self.store.prepare(commands);
-    }
-
-    fn prepare_queries(&self, queries: &[&[u8]]) {
-        // This precedes the queries of each read.
-        self.stopwatch.restart();
-        self.prepare(queries);
     }
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
@@ -235,29 +203,8 @@ impl StateMachine for KvMachine {
         self.charge(query, self.store.query(context.time_ms, query, reply));
     }
 
-    fn next_deadline_ms(&self) -> Option<u64> {
-        self.store.next_deadline_ms()
-    }
-
-    fn advance(&mut self, time_ms: u64) {
-        self.change(|store| store.advance(time_ms));
-    }
-
-    fn set_time_back(&mut self, by_ms: u64) {
-        self.change(|store| store.set_time_back(by_ms));
-    }
-
-    fn enter_new_cluster(&mut self, time_ms: u64) {
-        self.change(|store| store.skip_revisions(time_ms));
-    }
-
-    fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
-        let view = self.store.freeze().into_view();
-        Some(Box::new(KvView(view)))
-    }
-
-    fn checkpoint_format(&self) -> Option<u32> {
-        Some(quorate_store::IMAGE_FORMAT)
+    fn checkpoint(&self) -> Option<CheckpointView> {
+        Some(checkpoint_view(&self.store))
     }
 
     fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
@@ -273,5 +220,71 @@ impl StateMachine for KvMachine {
         // The events between both states are unknown.
         self.publisher.iter().for_each(Publisher::skip);
         Ok(())
+    }
+}
+
+impl Timers for KvMachine {
+    fn next_deadline_ms(&self) -> Option<u64> {
+        self.store.next_deadline_ms()
+    }
+
+    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
+        self.change(|store| store.advance(time_ms));
+        Ok(())
+    }
+
+    fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
+        self.change(|store| store.set_time_back(by_ms));
+        Ok(())
+    }
+}
+
+impl Boundaries for KvMachine {
+    fn enter_new_cluster(&mut self, time_ms: u64) -> io::Result<()> {
+        self.change(|store| store.skip_revisions(time_ms));
+        Ok(())
+    }
+}
+
+impl Inspection for KvMachine {
+    fn checkpoint_format(&self) -> Option<u32> {
+        Some(quorate_store::IMAGE_FORMAT)
+    }
+}
+
+impl Resolution for KvMachine {
+    fn is_unresolved(command: &[u8]) -> bool {
+        quorate_store::is_unresolved(command)
+    }
+
+    fn resolve(
+        &mut self,
+        context: &Context,
+        commands: &[&[u8]],
+        room: usize,
+    ) -> Vec<Option<Bytes>> {
+        // The store is the same afterwards, so there is nothing to publish.
+        self.store.resolve(context.time_ms, commands, room, &mut *self.interpreter)
+    }
+}
+
+impl Tuning for KvMachine {
+    fn apply_shared(&mut self, context: &Context, command: Bytes, reply: &mut BytesMut) {
+        let Context { slot, time_ms, .. } = *context;
+        self.execute(slot, &command, |store| store.apply_shared(time_ms, &command, reply));
+    }
+
+    fn prepare(&self, commands: &[&[u8]]) {
+        self.store.prepare(commands);
+    }
+
+    fn prepare_queries(&self, queries: &[&[u8]]) {
+        // This precedes the queries of each read.
+        self.stopwatch.restart();
+        self.prepare(queries);
+    }
+
+    fn last_work(&self) -> Duration {
+        self.last_work.take()
     }
 }

@@ -5,14 +5,12 @@ use crate::config::{
 };
 use crate::node::backend::ReplicaBackend;
 use crate::node::health::{Checked, Health};
-use crate::node::http;
 use crate::node::machine::KvMachine;
-use crate::node::memory;
 use crate::node::metrics::Monitored;
+use crate::node::{http, memory};
 use anyhow::{Context, Result, bail};
-use quorate::random;
 use quorate::sockets::descriptors_for_clients;
-use quorate::{Builder, BytesMut, NodeId, Replica, Secret};
+use quorate::{Builder, BytesMut, NodeId, Replica, Secret, random};
 use quorate_resp::pubsub::{self, Broker, Publisher};
 use quorate_resp::tls::{CertificateFiles, Certificates};
 use quorate_resp::users::Users;
@@ -191,7 +189,7 @@ async fn start(
         "serving; an acknowledged write survives: {}",
         status.durability
     );
-    if status.durability == quorate::Durability::Volatile {
+    if status.durability == quorate::options::Durability::Volatile {
         tracing::warn!("durability is `memory`: all data is lost when this process ends");
     }
     Ok((listener, replica, health))
@@ -251,7 +249,8 @@ pub fn network(config: &Config) -> Builder {
     let builder = Replica::builder(config.replica.node);
     let mut builder = replicate_over(builder, config.replica.transport, &config.rdma);
     for member in &config.members {
-        builder = builder.member(member.node, &member.peer);
+        builder =
+            builder.member(member.node, &member.peer).member_data(member.node, &member.client);
     }
     if let Some(listen) = &config.replica.listen_peer {
         builder = builder.listen(listen);
@@ -495,7 +494,8 @@ fn stop_request(stop_with_stdin: bool) -> io::Result<impl Future<Output = ()>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate::{BytesMut, Context, MediumKind, StateMachine};
+    use quorate::options::MediumKind;
+    use quorate::{BytesMut, Context, StateMachine};
 
     struct Nothing;
 

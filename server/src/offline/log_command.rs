@@ -2,7 +2,8 @@
 
 use crate::cli::{LogCommand, SkipArgs};
 use anyhow::{Context, Result};
-use quorate::{Skip, Slot};
+use quorate::Slot;
+use quorate::repair::Skip;
 use quorate_consensus::ValueKind;
 use quorate_pmem_log::{
     Damage, End, RecordSummary, Report, Truncation, export, inspect, truncation, verify,

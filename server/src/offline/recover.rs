@@ -5,7 +5,8 @@ use crate::cli::RecoverArgs;
 use crate::config::Config;
 use crate::shell::quoted;
 use anyhow::{Context, Result, bail};
-use quorate::{NodeId, Recovery};
+use quorate::NodeId;
+use quorate::repair::Recovery;
 use std::fmt::Write as _;
 use std::process::ExitCode;
 

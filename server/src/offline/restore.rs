@@ -4,12 +4,13 @@ use crate::cli::RestoreArgs;
 use crate::config::Config;
 use crate::local::cluster_directory::ClusterDirectory;
 use crate::local::manifest::{self, Manifest};
-use crate::node::machine::{KvMachine, KvView};
+use crate::node::machine::{KvMachine, checkpoint_view};
 use crate::node::memory;
 use crate::progress::{Counted, Progress, megabytes};
 use crate::shell::quoted;
 use anyhow::{Context, Result, bail};
-use quorate::{Builder, MediumKind, Replica, random};
+use quorate::options::MediumKind;
+use quorate::{Builder, Replica, random};
 use quorate_store::{Limits, Store, rdb};
 use sha2::{Digest, Sha256};
 use std::fs::File;
@@ -94,7 +95,7 @@ fn restore(args: &RestoreArgs, configs: &[Config]) -> Result<()> {
     if is_rdb {
         let [digest, hash_key @ ..] = identity;
         let store = read_rdb(input, hash_key, configs, args).with_context(failed)?;
-        let view = Box::new(KvView(store.freeze().into_view()));
+        let view = checkpoint_view(&store);
         quorate::backup::import(view, digest, &members).with_context(failed)?;
         let keys = store.len();
         let seconds = started.elapsed().as_secs_f64();

@@ -11,7 +11,9 @@ pub mod stream;
 pub use quorate_support_server::{PATIENCE, Process, client, history, wait};
 
 use network::Network;
-use quorate::{Configuration, NodeId, RoleName, Status};
+use quorate::NodeId;
+use quorate::members::Configuration;
+use quorate::status::{RoleName, Status};
 use quorate_server::admin;
 use quorate_server::admin::init::{self, Grace, InitReply};
 use quorate_server::config::{

@@ -2,7 +2,7 @@
 
 use crate::{REPLICAS, STEP_TIMEOUT, client_port};
 use anyhow::{Context, Result};
-use quorate::{RoleName, Status};
+use quorate::status::{RoleName, Status};
 use quorate_server::admin;
 use quorate_server::admin::init::{self, Grace, InitReply};
 use quorate_soft_roce::{Host, Lab, Program, Running};

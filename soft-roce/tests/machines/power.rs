@@ -3,8 +3,8 @@
 use crate::STEP_TIMEOUT;
 use crate::cluster::Cluster;
 use anyhow::{Result, ensure};
-use quorate::Problem;
-use quorate::{Durability, MediumKind};
+use quorate::options::{Durability, MediumKind};
+use quorate::status::Problem;
 use quorate_soft_roce::Lab;
 use quorate_support_server::client::{Client, Reply};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};

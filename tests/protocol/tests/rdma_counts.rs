@@ -165,7 +165,7 @@ impl Cluster {
         let set = |options: &mut NodeOptions| {
             options.ring_bytes = RING_BYTES;
             options.passive = passive;
-            options.consensus.heartbeat_interval = HEARTBEAT_INTERVAL;
+            options.heartbeat_interval = Duration::from_nanos(HEARTBEAT_INTERVAL.0);
         };
         let counting = |below| {
             let counts = Arc::new(Mutex::new(Seen::default()));

@@ -1,6 +1,6 @@
 //! One process of the server, put together as `quorate serve` does, but without sockets.
 
-use quorate::{BytesMut, Handle, NodeId, StateMachine};
+use quorate::{BytesMut, Handle, NodeId};
 use quorate_resp::pubsub::{self, Broker, Dispatcher};
 use quorate_resp::scripts::Runner;
 use quorate_resp::users::Users;
@@ -9,7 +9,7 @@ use quorate_server::config::OnFollower;
 use quorate_server::node::backend::ReplicaBackend;
 use quorate_server::node::health::{Checked, Health};
 use quorate_server::node::machine::{Keyspace, KvMachine};
-use quorate_sim::Cluster;
+use quorate_sim::{Cluster, DynStateMachine};
 use quorate_store::{Command, Limits};
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub(crate) struct Parts {
 }
 
 /// The state machine of a new process, and the other ends of it.
-pub(crate) fn machine() -> (Box<dyn StateMachine>, Parts) {
+pub(crate) fn machine() -> (Box<dyn DynStateMachine>, Parts) {
     let (publisher, dispatcher) = pubsub::new(Default::default());
     let broker = publisher.broker();
     let file = concat!(env!("CARGO_MANIFEST_DIR"), "/users.acl");

@@ -9,7 +9,7 @@
 use crate::machine::Ledger;
 use crate::transport::lock;
 use bytes::{Bytes, BytesMut};
-use quorate_replica::{CheckpointView, Context, StateMachine};
+use quorate_replica::{CheckpointView, Context, DynStateMachine};
 use std::hash::{DefaultHasher, Hasher};
 use std::io::Read;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex};
 /// An application under test. All methods must be deterministic.
 pub trait Application: Send + Sync {
     /// Creates the state machine of a new replica.
-    fn machine(&self) -> Box<dyn StateMachine>;
+    fn machine(&self) -> Box<dyn DynStateMachine>;
 }
 
 /// Draws the requests of an application's clients in one run. All methods must be deterministic.
@@ -43,7 +43,7 @@ pub(crate) struct Effect {
 
 /// The state machine of one replica.
 pub(crate) struct Instance {
-    machine: Box<dyn StateMachine>,
+    machine: Box<dyn DynStateMachine>,
     application: Arc<dyn Application>,
     /// The serialized state after the last change; `None` if the state machine has no checkpoints.
     image: Option<Vec<u8>>,
@@ -167,37 +167,23 @@ impl Instance {
         self.machine.next_deadline_ms()
     }
 
-    pub(crate) fn advance(&mut self, time_ms: u64, ledger: &Mutex<Ledger>) {
-        let advanced = attempt(|| {
-            self.machine.advance(time_ms);
+    /// Calls a method that may change the state without a command. `name` describes the call.
+    pub(crate) fn change(
+        &mut self,
+        name: std::fmt::Arguments<'_>,
+        ledger: &Mutex<Ledger>,
+        call: impl FnOnce(&mut dyn DynStateMachine),
+    ) {
+        let changed = attempt(|| {
+            call(&mut *self.machine);
             self.save_image();
         });
-        if let Err(panic) = advanced {
-            lock(ledger).fail(format!("`advance` to {time_ms} ms: panic: {panic}"));
+        if let Err(panic) = changed {
+            lock(ledger).fail(format!("{name}: panic: {panic}"));
         }
     }
 
-    pub(crate) fn set_time_back(&mut self, by_ms: u64, ledger: &Mutex<Ledger>) {
-        let set_back = attempt(|| {
-            self.machine.set_time_back(by_ms);
-            self.save_image();
-        });
-        if let Err(panic) = set_back {
-            lock(ledger).fail(format!("`set_time_back` by {by_ms} ms: panic: {panic}"));
-        }
-    }
-
-    pub(crate) fn enter_new_cluster(&mut self, time_ms: u64, ledger: &Mutex<Ledger>) {
-        let entered = attempt(|| {
-            self.machine.enter_new_cluster(time_ms);
-            self.save_image();
-        });
-        if let Err(panic) = entered {
-            lock(ledger).fail(format!("`enter_new_cluster`: panic: {panic}"));
-        }
-    }
-
-    pub(crate) fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
+    pub(crate) fn checkpoint(&self) -> Option<CheckpointView> {
         self.machine.checkpoint()
     }
 
@@ -222,12 +208,15 @@ impl Instance {
     }
 }
 
-/// All pieces of a checkpoint.
+/// The bytes of a checkpoint.
+///
+/// # Panics
+/// If the view fails, although its writer does not.
 #[must_use]
-pub fn serialize(mut view: Box<dyn CheckpointView>) -> Vec<u8> {
-    let mut image = BytesMut::new();
-    while view.next_piece(&mut image) {}
-    image.into()
+pub fn serialize(view: CheckpointView) -> Vec<u8> {
+    let mut image = Vec::new();
+    view.write_to(&mut image).expect("the checkpoint can be written");
+    image
 }
 
 /// Runs code that may panic.

@@ -3,7 +3,10 @@
 
 use crate::application::{Application, Requests};
 use crate::front_end::{Proposal, item};
-use crate::machine::{APPLICATION_KEY, Act, Command, LOCK_KEY, Ledger, decode_answer, key_name};
+use crate::machine::{
+    APPLICATION_KEY, Act, Command, LOCK_KEY, Ledger, SimMachine, answer_from, decode_answer,
+    key_name,
+};
 use crate::random::{Random, mix};
 use crate::service::Epochs;
 use crate::shape::Shape;
@@ -43,10 +46,19 @@ pub(crate) struct Client {
 
 #[derive(Debug)]
 struct InFlight {
-    pending: Pending,
+    pending: Awaited,
     call: u64,
     what: Request,
     at: ReplicaState,
+}
+
+/// The reply to a request, or an answer from a view in the same format.
+struct Awaited(Pin<Box<dyn Future<Output = Result<Bytes, Failure>>>>);
+
+impl std::fmt::Debug for Awaited {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Awaited")
+    }
 }
 
 /// State of a replica when a request is sent.
@@ -250,8 +262,14 @@ impl Clients {
             let key = self.draw_key(shape, random);
             let stale = random.chance(shape.stale_ppm);
             let consistency = if stale { Consistency::Stale } else { Consistency::Linearizable };
-            let pending = handle.query(&[key], consistency);
-            self.note(client, pending, Request::Read { key, stale });
+            let what = Request::Read { key, stale };
+            // Rule R16: the same checks apply to a read from a view.
+            if mix(self.tick).is_multiple_of(8) {
+                let view = handle.view::<SimMachine>(consistency);
+                self.note(client, async move { Ok(answer_from(&view.await?, key)) }, what);
+            } else {
+                self.note(client, handle.query(&[key], consistency), what);
+            }
             if let Some(in_flight) = self.all[client].in_flight.as_mut().filter(|_| !stale) {
                 in_flight.at = at;
                 self.deposed_reads.0 += u64::from(at.deposed);
@@ -304,7 +322,12 @@ impl Clients {
         self.note(client, pending, Request::Invalid);
     }
 
-    fn note(&mut self, client: usize, pending: Pending, what: Request) {
+    fn note(
+        &mut self,
+        client: usize,
+        pending: impl Future<Output = Result<Bytes, Failure>> + 'static,
+        what: Request,
+    ) {
         let call = self.tick();
         let name = self.all[client].name;
         self.log(|| match &what {
@@ -327,8 +350,12 @@ impl Clients {
             }
             Request::Invalid => format!("client {name} sends an invalid request"),
         });
-        self.all[client].in_flight =
-            Some(InFlight { pending, call, what, at: ReplicaState::default() });
+        self.all[client].in_flight = Some(InFlight {
+            pending: Awaited(Box::pin(pending)),
+            call,
+            what,
+            at: ReplicaState::default(),
+        });
     }
 
     fn write(&mut self, client: usize, handle: &Handle, commands: Vec<Command>) {
@@ -417,7 +444,7 @@ impl Clients {
                 continue;
             }
             let Some(in_flight) = &mut client.in_flight else { continue };
-            let Poll::Ready(outcome) = Pin::new(&mut in_flight.pending).poll(&mut context) else {
+            let Poll::Ready(outcome) = in_flight.pending.0.as_mut().poll(&mut context) else {
                 continue;
             };
             if let Some(in_flight) = client.in_flight.take() {

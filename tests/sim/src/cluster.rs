@@ -11,11 +11,11 @@ use crate::shape::{MS, Shape};
 use crate::transport::lock;
 use crate::world::{World, WorldEvent};
 use quorate_pmem_log::{MediumKind, Profile};
-use quorate_replica::{Handle, StateMachine};
+use quorate_replica::{DynStateMachine, Handle};
 use std::time::Duration;
 
 /// Creates the state machine of a process at the replica with this index.
-pub type Machines = Box<dyn FnMut(usize) -> Box<dyn StateMachine>>;
+pub type Machines = Box<dyn FnMut(usize) -> Box<dyn DynStateMachine>>;
 
 /// What happens to a replica for some time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -75,6 +75,7 @@ mod shards;
 mod shrink;
 mod spy;
 mod storage_faults;
+#[cfg(feature = "store")]
 mod store;
 mod successor;
 mod tasks;
@@ -88,6 +89,7 @@ pub use cluster::{Cluster, Machines, Outage};
 pub use coverage::{Coverage, CoveredBy, Row};
 pub use focus::Focus;
 pub use quorate_consensus::buggify::Point;
+pub use quorate_replica::DynStateMachine;
 pub use run::{Outcome, Remedy, RunKind, run, run_application, run_as, run_disaster, run_recorded};
 pub use seeds::parse_seeds;
 pub use shrink::shrink;

@@ -6,10 +6,10 @@
 
 use crate::random::Random;
 use crate::shape::{MS, Shape};
-use quorate_consensus::Nanos;
 use quorate_replica::{Failure, Handle, NodeOptions, Pending};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
+use std::time::Duration;
 
 /// The highest limit: more than two of the smallest segments.
 const COMMAND_BYTES_MAX: usize = 40 << 10;
@@ -28,24 +28,23 @@ pub(crate) fn vary_options(options: &mut NodeOptions, shape: &Shape, seed: u64) 
     options.checkpoints_kept = options.checkpoints_kept.max(random.pick(&[1, 2]));
     options.log_tail_bytes = random.pick(&[0, 64 << 10]);
 
-    let settings = &mut options.consensus;
-    settings.window_slots_max = random.pick(&[1, 16, 1024]);
-    settings.window_bytes_max = random.pick(&[512, 8 << 10, 1 << 20]);
-    settings.cache_bytes_max = random.pick(&[0, 16 << 10, 1 << 20]);
+    options.window_slots_max = random.pick(&[1, 16, 1024]);
+    options.window_bytes_max = random.pick(&[512, 8 << 10, 1 << 20]);
+    options.cache_bytes_max = random.pick(&[0, 16 << 10, 1 << 20]);
 
     // Leases may differ between replicas. But by `docs/guarantees.md` a restart must not shorten
     // one: the replica keeps its grants by waiting for its present duration.
     if shape.lease > 0 {
-        *random = Random::split(shape.slow_tasks_seed, settings.node.0.into());
+        *random = Random::split(shape.slow_tasks_seed, options.internal.node.0.into());
     }
 
     // The heartbeats of the others are then further apart than the election timeout of this one.
     // The bounds of the checks follow the shape, so no replica may be slower than that.
     if shape.has_fast_network && shape.heartbeat == 25 * MS && random.chance(300_000) {
-        settings.heartbeat_interval = Nanos(shape.heartbeat / 8);
-        settings.election_timeout_min = Nanos(shape.election_min / 8);
-        settings.election_timeout_max = Nanos(shape.election_max / 8);
-        settings.lease = Nanos(shape.lease / 8);
+        options.heartbeat_interval = Duration::from_nanos(shape.heartbeat / 8);
+        options.election_timeout_min = Duration::from_nanos(shape.election_min / 8);
+        options.election_timeout_max = Duration::from_nanos(shape.election_max / 8);
+        options.lease = Duration::from_nanos(shape.lease / 8);
     }
 }
 

@@ -3,7 +3,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_linearizability::{KvInput, KvOutput};
-use quorate_replica::{CheckpointView, Context, StateMachine};
+use quorate_replica::{AnyView, CheckpointView, Context, DynStateMachine};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 use std::ops::Range;
@@ -243,7 +243,7 @@ pub(crate) struct SimMachine {
     seen: Vec<u64>,
     slot: u64,
     index: usize,
-    ledger: Arc<Mutex<Ledger>>,
+    pub(crate) ledger: Arc<Mutex<Ledger>>,
     application: Option<Instance>,
 }
 
@@ -367,7 +367,7 @@ fn split_application(command: &[u8]) -> Option<(&[u8], &[u8])> {
     command.split_at_checked(6).filter(|(head, _)| head[5] == 6)
 }
 
-impl StateMachine for SimMachine {
+impl DynStateMachine for SimMachine {
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         let Some(command) = Command::decode(command) else {
             lock(&self.ledger).fail(format!("slot {} has an invalid command", context.slot));
@@ -420,7 +420,8 @@ impl StateMachine for SimMachine {
 
     fn advance(&mut self, time_ms: u64) {
         if let Some(application) = &mut self.application {
-            application.advance(time_ms, &self.ledger);
+            let name = format_args!("`advance` to {time_ms} ms");
+            application.change(name, &self.ledger, |machine| machine.advance(time_ms));
         }
         let has_expired = self.lock_deadline_ms().is_some_and(|deadline| deadline <= time_ms);
         let mut ledger = lock(&self.ledger);
@@ -433,17 +434,30 @@ impl StateMachine for SimMachine {
 
     fn set_time_back(&mut self, by_ms: u64) {
         if let Some(application) = &mut self.application {
-            application.set_time_back(by_ms, &self.ledger);
+            let name = format_args!("`set_time_back` by {by_ms} ms");
+            application.change(name, &self.ledger, |machine| machine.set_time_back(by_ms));
         }
         if let Some(deadline_ms) = self.lock_deadline_ms() {
             self.state.insert(LOCK_KEY, (deadline_ms - by_ms).to_le_bytes().to_vec());
         }
     }
 
+    fn end_batch(&mut self, context: &Context) {
+        if let Some(application) = &mut self.application {
+            let name = format_args!("`end_batch` of slot {}", context.slot);
+            application.change(name, &self.ledger, |machine| machine.end_batch(context));
+        }
+    }
+
+    fn view(&self) -> io::Result<AnyView> {
+        Ok(Box::new(quorate_replica::Views::view(self)?))
+    }
+
     /// Checks that the state includes all that `recover` or `restore` has promised to keep.
     fn enter_new_cluster(&mut self, time_ms: u64) {
         if let Some(application) = &mut self.application {
-            application.enter_new_cluster(time_ms, &self.ledger);
+            let name = format_args!("`enter_new_cluster`");
+            application.change(name, &self.ledger, |machine| machine.enter_new_cluster(time_ms));
         }
         let state = &self.state;
         let mut ledger = lock(&self.ledger);
@@ -462,16 +476,17 @@ impl StateMachine for SimMachine {
         }
     }
 
-    fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
+    fn checkpoint(&self) -> Option<CheckpointView> {
         let own = self.image();
         let Some(application) = &self.application else {
-            return Some(Box::new(SimView { own, application: None }));
+            return Some(CheckpointView::new(move |out| out.write_all(&own)));
         };
-        let mut prefixed = Vec::new();
-        prefixed.put_u64_le(own.len() as u64);
-        prefixed.extend(own);
-        let application = Some(application.checkpoint()?);
-        Some(Box::new(SimView { own: prefixed, application }))
+        let application = application.checkpoint()?;
+        Some(CheckpointView::new(move |out| {
+            out.write_all(&(own.len() as u64).to_le_bytes())?;
+            out.write_all(&own)?;
+            application.write_to(out)
+        }))
     }
 
     fn checkpoint_format(&self) -> Option<u32> {
@@ -504,24 +519,20 @@ fn answer(state: &State, context: &Context, query: &[u8], reply: &mut BytesMut) 
     reply.put_slice(held.map_or(&[], Vec::as_slice));
 }
 
-/// A serialized state, returned in pieces, and then that of the application.
-struct SimView {
-    own: Vec<u8>,
-    application: Option<Box<dyn CheckpointView>>,
+impl quorate_replica::Views for SimMachine {
+    type View = State;
+
+    fn view(&self) -> io::Result<State> {
+        Ok(self.state.clone())
+    }
 }
 
-impl CheckpointView for SimView {
-    fn next_piece(&mut self, out: &mut BytesMut) -> bool {
-        if self.own.is_empty()
-            && let Some(application) = &mut self.application
-        {
-            return application.next_piece(out);
-        }
-        let rest = self.own.split_off(self.own.len().min(300));
-        out.put_slice(&self.own);
-        self.own = rest;
-        !self.own.is_empty() || self.application.is_some()
-    }
+/// What a query for `key` would have answered at the slot of `view`.
+pub(crate) fn answer_from(view: &quorate_replica::View<State>, key: u8) -> Bytes {
+    let context = Context { slot: view.slot, time_ms: view.time_ms, reply_bytes_max: usize::MAX };
+    let mut reply = BytesMut::new();
+    answer(&view.state, &context, &[key], &mut reply);
+    reply.freeze()
 }
 
 impl SimMachine {

@@ -241,13 +241,13 @@ pub(crate) fn options(
     let mut options = NodeOptions::new(NodeId(index as u16 + 1), members, seed);
     options.passive = shape.passive >> index & 1 == 1;
 
-    options.consensus.heartbeat_interval = Nanos(shape.heartbeat);
-    options.consensus.campaign_delay_max = Nanos(shape.campaign_delay);
-    options.consensus.election_timeout_min = Nanos(shape.election_min);
-    options.consensus.election_timeout_max = Nanos(shape.election_max);
-    options.consensus.quiesce_after_heartbeats = shape.quiesce_after_heartbeats;
-    options.consensus.lease = Nanos(shape.lease);
-    options.consensus.clock_drift_ppm = shape.clock_drift_ppm();
+    options.heartbeat_interval = Duration::from_nanos(shape.heartbeat);
+    options.campaign_delay_max = Duration::from_nanos(shape.campaign_delay);
+    options.election_timeout_min = Duration::from_nanos(shape.election_min);
+    options.election_timeout_max = Duration::from_nanos(shape.election_max);
+    options.quiesce_after_heartbeats = shape.quiesce_after_heartbeats;
+    options.lease = Duration::from_nanos(shape.lease);
+    options.clock_drift_ppm = shape.clock_drift_ppm();
 
     options.request_timeout = Duration::from_nanos(shape.request_timeout);
     // Rule S17. It follows from a drawn value, so that no seed draws anything else than before.
@@ -259,9 +259,9 @@ pub(crate) fn options(
     options.batch_bytes_max = shape.batch_bytes_max;
     options.ring_bytes = shape.ring_bytes;
 
-    options.consensus.window_slots_max = shape.window_slots_max;
-    options.consensus.window_bytes_max = shape.window_bytes_max;
-    options.consensus.cache_bytes_max = shape.cache_bytes_max;
+    options.window_slots_max = shape.window_slots_max;
+    options.window_bytes_max = shape.window_bytes_max;
+    options.cache_bytes_max = shape.cache_bytes_max;
 
     // Some volatile logs are trimmed without checkpoints (rule K8).
     let on_demand = shape.profile.kind == MediumKind::Memory && shape.checkpoints_kept == 1;
@@ -278,6 +278,6 @@ pub(crate) fn options(
     if shape.is_unequal {
         crate::limits::vary_options(&mut options, shape, seed);
     }
-    options.consensus.buggify = buggify.clone();
+    options.internal.buggify = buggify.clone();
     options
 }

@@ -16,10 +16,8 @@ use crate::tasks::Tasks;
 use crate::transport::SimTransport;
 use crate::world::{World, WorldEvent};
 use quorate_consensus::{Incarnation, Member, Slot};
-use quorate_pmem_log::MediumKind;
-use quorate_pmem_log::{End, Identity, Recovered, SyncSteps};
-use quorate_replica::Node;
-use quorate_replica::{Durable, StateMachine};
+use quorate_pmem_log::{End, Identity, MediumKind, Recovered, SyncSteps};
+use quorate_replica::{Durable, DynStateMachine, Node};
 use std::sync::{Arc, Mutex};
 
 impl World {
@@ -149,7 +147,12 @@ impl World {
         self.shape.is_service && !is_volatile && !has_foreign_machine
     }
 
-    fn with_storage(&self, node: usize, machine: SimMachine, epoch: u64) -> Box<dyn StateMachine> {
+    fn with_storage(
+        &self,
+        node: usize,
+        machine: SimMachine,
+        epoch: u64,
+    ) -> Box<dyn DynStateMachine> {
         if !self.has_durable_machines() {
             return Box::new(machine);
         }
@@ -185,7 +188,7 @@ impl World {
         };
         let mut options =
             options(&self.replicas[node], &self.shape, self.random.word(), &self.buggify);
-        options.consensus.trace = self.steps.clone();
+        options.internal.trace = self.steps.clone();
         self.record_disk(&log, &recovered);
 
         let restored = recovered.promised;

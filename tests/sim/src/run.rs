@@ -3,19 +3,17 @@
 use crate::application::{Application, Requests};
 use crate::budget::{index_of, node_id};
 use crate::coverage::{Coverage, Row, note_checkpoints};
-use crate::disaster;
-use crate::expiry;
 use crate::focus::Focus;
 use crate::medium::Survival;
-use crate::overload;
 use crate::plan::{self, Item};
 use crate::process::Replica;
 use crate::random::Random;
 use crate::shape::{MS, Shape};
-use crate::shards;
+#[cfg(feature = "store")]
 use crate::store::KeyValueStore;
 use crate::transport::lock;
 use crate::world::World;
+use crate::{disaster, expiry, overload, shards};
 use quorate_consensus::buggify::Point;
 use quorate_consensus::trace::Trace;
 use quorate_consensus::{Ballot, RowFlags};
@@ -220,6 +218,7 @@ pub fn run_application(
 }
 
 fn run_world(mut world: World) -> Outcome {
+    #[cfg(feature = "store")]
     if world.shape.with_store && world.clients.application.is_none() {
         world.clients.application = Some(Arc::new(KeyValueStore));
         world.clients.application_requests = Some(Box::new(KeyValueStore));

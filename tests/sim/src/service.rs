@@ -12,24 +12,35 @@ use crate::world::World;
 use bytes::BytesMut;
 use quorate_consensus::{Ballot, Slot};
 use quorate_replica::{
-    Committed, Context, DurableStateMachine, Failure, Leadership, Pending, Reason, ReceivedFiles,
-    Snapshot, SnapshotFile, StateMachine,
+    BackgroundSync, Committed, Context, DurableStateMachine, DynStateMachine, Failure, Leadership,
+    Pending, Reason, ReceivedFiles, Snapshot, SnapshotFile, Views,
 };
+use quorate_replica::{Boundaries, Extensions, Timers};
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Poll, Waker};
 
-/// The last commit of a state machine. It survives crashes.
+/// The last commit of a state machine.
 #[derive(Clone, Default)]
 pub(crate) struct Stored {
     position: Vec<u8>,
     image: Vec<u8>,
+    /// The last commit that was synced, if that is an earlier one.
+    synced: Option<Box<Stored>>,
 }
 
 /// The disk of a state machine.
 pub(crate) type Storage = Arc<Mutex<Option<Stored>>>;
+
+/// A power failure takes the commits that were not synced.
+pub(crate) fn lose_unsynced(storage: &Storage) {
+    let mut storage = lock(storage);
+    if let Some(synced) = storage.as_mut().and_then(|stored| stored.synced.take()) {
+        *storage = Some(*synced);
+    }
+}
 
 /// An error of a [`Storage`].
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -78,11 +89,7 @@ impl OnDisk {
     }
 
     fn image(&self) -> Vec<u8> {
-        let mut image = BytesMut::new();
-        if let Some(mut view) = self.machine.checkpoint() {
-            while view.next_piece(&mut image) {}
-        }
-        image.into()
+        self.machine.checkpoint().map(crate::serialize).unwrap_or_default()
     }
 }
 
@@ -94,7 +101,7 @@ struct Frozen {
 
 impl Snapshot for Frozen {
     fn files(&mut self) -> io::Result<Vec<SnapshotFile>> {
-        let Stored { position, image } = self.stored.clone();
+        let Stored { position, image, .. } = self.stored.clone();
         let padding = vec![self.epoch as u8; mix(self.epoch) as usize % 4 * 50_000];
         let files = [("padding", padding), ("position", position), ("image", image)];
         Ok(files.map(|(name, bytes)| SnapshotFile::new(name, Cursor::new(bytes))).into())
@@ -102,8 +109,13 @@ impl Snapshot for Frozen {
 }
 
 impl DurableStateMachine for OnDisk {
+    const EXTENSIONS: Extensions<Self> =
+        Extensions::NONE.timers().boundaries().views().background_sync();
+
     fn position(&mut self) -> io::Result<Option<Vec<u8>>> {
-        let Some(Stored { position, image }) = lock(&self.storage).clone() else { return Ok(None) };
+        let Some(Stored { position, image, .. }) = lock(&self.storage).clone() else {
+            return Ok(None);
+        };
         self.machine.restore(&mut &image[..])?;
         Ok(Some(position))
     }
@@ -129,7 +141,11 @@ impl DurableStateMachine for OnDisk {
 
     fn commit(&mut self, position: &[u8]) -> io::Result<()> {
         self.access()?;
-        *lock(&self.storage) = Some(Stored { position: position.to_vec(), image: self.image() });
+        // Half of the processes leave the sync to the replica (rule K12).
+        let before = lock(&self.storage).take().filter(|_| mix(self.epoch).is_multiple_of(2));
+        let synced = before.map(|mut it| it.synced.take().unwrap_or_else(|| Box::new(it)));
+        *lock(&self.storage) =
+            Some(Stored { position: position.to_vec(), image: self.image(), synced });
         self.access()
     }
 
@@ -154,7 +170,9 @@ impl DurableStateMachine for OnDisk {
         *lock(&self.storage) = Some(stored);
         self.access()
     }
+}
 
+impl Timers for OnDisk {
     fn next_deadline_ms(&self) -> Option<u64> {
         self.machine.next_deadline_ms()
     }
@@ -166,6 +184,36 @@ impl DurableStateMachine for OnDisk {
 
     fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
         self.machine.set_time_back(by_ms);
+        Ok(())
+    }
+}
+
+impl BackgroundSync for OnDisk {
+    fn syncer(&self) -> Box<dyn Fn() -> io::Result<()> + Send + Sync> {
+        let storage = Arc::clone(&self.storage);
+        Box::new(move || {
+            lock(&storage).iter_mut().for_each(|stored| stored.synced = None);
+            Ok(())
+        })
+    }
+}
+
+impl Views for OnDisk {
+    type View = <SimMachine as Views>::View;
+
+    fn view(&self) -> io::Result<Self::View> {
+        let is_committed = lock(&self.storage).as_ref().is_none_or(|it| it.image == self.image());
+        if !is_committed {
+            // A panic would only fail this read.
+            lock(&self.machine.ledger).fail("R16: a view with an open transaction".into());
+        }
+        Views::view(&self.machine)
+    }
+}
+
+impl Boundaries for OnDisk {
+    fn end_batch(&mut self, context: &Context) -> io::Result<()> {
+        self.machine.end_batch(context);
         Ok(())
     }
 
@@ -229,7 +277,7 @@ impl LogFollower {
             Err(_) => return Ok(0),
         };
         let number = |bytes: &[u8]| Command::decode(bytes).map_or(0, |command| command.number);
-        let commands = committed.commands.iter();
+        let commands = committed.commands();
         let read: Vec<_> = commands.map(|(slot, bytes)| (slot.0, number(bytes))).collect();
         let applied: Vec<_> = ledger.commands_in(self.next.0..committed.next.0).collect();
         if read != applied {

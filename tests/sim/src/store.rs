@@ -6,10 +6,11 @@
 use crate::application::{Application, Requests};
 use crate::random::Random;
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_replica::{CheckpointView, Context, StateMachine};
+use quorate_replica::{CheckpointView, Context, DynStateMachine, StateMachine};
+use quorate_replica::{Extensions, Inspection, Resolution, Timers, Tuning};
 use quorate_store::{
-    Aborted, Address, Command, DiskLimit, FrozenView, Interpreter, Items, Limits, OPERATIONS,
-    OwnedArgs, PackedItems, Payer, Script, Setting, Store, Workspace,
+    Aborted, Address, Command, DiskLimit, Interpreter, Items, Limits, OPERATIONS, OwnedArgs,
+    PackedItems, Payer, Script, Setting, Store, Workspace,
 };
 use std::cell::Cell;
 use std::io::{self, Read};
@@ -54,7 +55,7 @@ const READS: [&str; 21] = [
 pub(crate) struct KeyValueStore;
 
 impl Application for KeyValueStore {
-    fn machine(&self) -> Box<dyn StateMachine> {
+    fn machine(&self) -> Box<dyn DynStateMachine> {
         Box::new(Machine(Store::new(LIMITS), Cell::default()))
     }
 }
@@ -215,6 +216,9 @@ fn draw_keys(random: &mut Random) -> OwnedArgs {
 struct Machine(Store, Cell<Duration>);
 
 impl StateMachine for Machine {
+    const EXTENSIONS: Extensions<Self> =
+        Extensions::NONE.timers().inspection().resolution().tuning();
+
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         let mut versions = BytesMut::new();
         let mut query = BytesMut::new();
@@ -232,12 +236,46 @@ impl StateMachine for Machine {
         }
     }
 
-    fn last_work(&self) -> Duration {
-        self.1.take()
+    fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
+        self.0.query(context.time_ms, query, reply);
     }
 
-    fn unresolved(&self) -> Option<fn(&[u8]) -> bool> {
-        Some(quorate_store::is_unresolved)
+    fn checkpoint(&self) -> Option<CheckpointView> {
+        let view = self.0.freeze().into_view();
+        Some(CheckpointView::new(|out| view.write_to(out)))
+    }
+
+    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+        self.0 = Store::restore_from(LIMITS, image).map_err(io::Error::other)?;
+        Ok(())
+    }
+}
+
+impl Timers for Machine {
+    fn next_deadline_ms(&self) -> Option<u64> {
+        self.0.next_deadline_ms()
+    }
+
+    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
+        self.0.advance(time_ms);
+        Ok(())
+    }
+
+    fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
+        self.0.set_time_back(by_ms);
+        Ok(())
+    }
+}
+
+impl Inspection for Machine {
+    fn checkpoint_format(&self) -> Option<u32> {
+        Some(quorate_store::IMAGE_FORMAT)
+    }
+}
+
+impl Resolution for Machine {
+    fn is_unresolved(command: &[u8]) -> bool {
+        quorate_store::is_unresolved(command)
     }
 
     fn resolve(
@@ -248,41 +286,10 @@ impl StateMachine for Machine {
     ) -> Vec<Option<Bytes>> {
         self.0.resolve(context.time_ms, commands, room, &mut Commands)
     }
-
-    fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
-        self.0.query(context.time_ms, query, reply);
-    }
-
-    fn next_deadline_ms(&self) -> Option<u64> {
-        self.0.next_deadline_ms()
-    }
-
-    fn advance(&mut self, time_ms: u64) {
-        self.0.advance(time_ms);
-    }
-
-    fn set_time_back(&mut self, by_ms: u64) {
-        self.0.set_time_back(by_ms);
-    }
-
-    fn checkpoint(&self) -> Option<Box<dyn CheckpointView>> {
-        Some(Box::new(View(self.0.freeze().into_view())))
-    }
-
-    fn checkpoint_format(&self) -> Option<u32> {
-        Some(quorate_store::IMAGE_FORMAT)
-    }
-
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        self.0 = Store::restore_from(LIMITS, image).map_err(io::Error::other)?;
-        Ok(())
-    }
 }
 
-struct View(FrozenView);
-
-impl CheckpointView for View {
-    fn next_piece(&mut self, out: &mut BytesMut) -> bool {
-        self.0.next_piece(out)
+impl Tuning for Machine {
+    fn last_work(&self) -> Duration {
+        self.1.take()
     }
 }

@@ -704,6 +704,9 @@ impl World {
             medium.control().kill_after(self.random.below(6));
             process.checkpoints.step();
         }
+        if power {
+            crate::service::lose_unsynced(&self.replicas[node].storage);
+        }
 
         self.replicas[node].medium.control().kill();
         {

@@ -4,7 +4,6 @@
 mod baselines;
 #[cfg(feature = "peers")]
 mod cores;
-mod etcd;
 mod helper;
 mod large_state;
 mod one_sided;
@@ -84,7 +83,6 @@ const SECTIONS: &[(&str, &[Rows])] = &[
             (&[18], |run| servers::replicated_writes(run, 18, File)),
         ],
     ),
-    ("etcd", &[(&[11], etcd::few_connections), (&[12], etcd::many_connections)]),
     ("libraries", &[(&[13], libraries)]),
     (
         "redis",

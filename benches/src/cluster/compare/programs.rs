@@ -10,7 +10,6 @@ use std::process::Command;
 pub(super) enum Program {
     Valkey,
     Redis,
-    Etcd,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -22,9 +21,6 @@ pub(super) struct ProgramArgs {
     /// Run this program as the unreplicated Redis.
     #[arg(long, default_value = "redis-server", value_name = "PATH")]
     redis: PathBuf,
-    /// Run this program as etcd.
-    #[arg(long, default_value = "etcd", value_name = "PATH")]
-    etcd: PathBuf,
 }
 
 impl ProgramArgs {
@@ -35,7 +31,6 @@ impl ProgramArgs {
                 (&self.valkey, "valkey-server", "valkey", "conda-forge's `valkey-server`")
             }
             Program::Redis => (&self.redis, "redis-server", "redis", "Debian's `redis-server`"),
-            Program::Etcd => (&self.etcd, "etcd", "etcd", "Debian's `etcd-server`"),
         };
         // The peers start in other directories. A bare name is for the search in `PATH`.
         let is_bare = path.components().count() == 1;

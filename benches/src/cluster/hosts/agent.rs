@@ -2,8 +2,10 @@
 
 use super::load::{self, Load};
 use anyhow::{Context, Result, anyhow, ensure};
+use quorate::client::ClientNetwork;
 use quorate::rdma::AdapterOptions;
-use quorate::{Client, ClientNetwork, ClientOptions, Nanos, Replica, RoleName, Secret};
+use quorate::status::RoleName;
+use quorate::{Client, ClientOptions, Replica, Secret};
 use quorate_benches_commit::{COMMAND, Nothing};
 use quorate_server::cli::DoctorArgs;
 use quorate_server::doctor;
@@ -208,7 +210,7 @@ struct Running {
     setup: Setup,
     replica: Replica,
     /// The request to create the cluster, which ends when it is dropped.
-    _init: Option<quorate::Pending<quorate::Initialized>>,
+    _init: Option<quorate::Pending<quorate::members::Initialized>>,
     client: Option<Client>,
 }
 
@@ -235,10 +237,10 @@ impl Running {
             .medium(setup.durability.parse().map_err(|error| anyhow!("{error}"))?)
             .directory(if is_passive { "proof" } else { "log" })
             .adjust(move |options| {
-                let election = Nanos::from_millis(election_ms);
-                options.consensus.heartbeat_interval = Nanos(election.0 / 8);
-                options.consensus.election_timeout_min = election;
-                options.consensus.election_timeout_max = Nanos(election.0 * 2);
+                let election = Duration::from_millis(election_ms);
+                options.heartbeat_interval = election / 8;
+                options.election_timeout_min = election;
+                options.election_timeout_max = election * 2;
                 options.passive = is_passive;
                 if polls {
                     options.spin = SPIN;

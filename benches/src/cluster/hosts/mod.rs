@@ -14,7 +14,7 @@ use agent::{Machine, Mode, Origin, Request, Setup, State};
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, value_parser};
 use load::{Load, Sample};
-use quorate::MediumKind;
+use quorate::options::MediumKind;
 use remote::{Agent, Host};
 use report::{Check, Report};
 use std::collections::BTreeSet;

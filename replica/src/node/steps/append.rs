@@ -2,6 +2,7 @@
 
 use crate::node::log::RESTORE_READ_BYTES;
 use crate::node::parts::Running;
+use crate::options::nanos;
 use quorate_consensus::PersistNumber;
 use quorate_consensus::buggify::Point;
 use quorate_pmem_log::LogError;
@@ -100,7 +101,7 @@ impl Running<'_> {
                 now
             });
         self.parts.log.full = Some((full_since, Arc::clone(what)));
-        if now.since(full_since) >= self.parts.env.options.consensus.election_timeout_min {
+        if now.since(full_since) >= nanos(self.parts.env.options.election_timeout_min) {
             self.trim_for_space();
             // A leader without space transfers leadership to a replica that has some.
             self.core.set_leader_eligible(false);

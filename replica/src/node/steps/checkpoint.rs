@@ -1,5 +1,6 @@
 //! The step that takes checkpoints, and restores the state from them.
 
+use crate::checkpoint::view::CheckpointView;
 use crate::checkpoint::{Contents, Done, Job, Preamble, Source};
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
@@ -9,15 +10,15 @@ use crate::node::checkpoints::{Checkpoints, RETRY_DELAY, Taking, Waiting};
 use crate::node::divergence::Agreement;
 use crate::node::parts::Running;
 use crate::node::storage::{MembershipSnapshot, SnapshotState};
+use crate::options::nanos;
 use crate::state::digests::Sample;
-use crate::state::durable::{Snapshot, empty_view};
+use crate::state::durable::Snapshot;
+use crate::state::dynamic::DynStateMachine;
 use crate::state::replicated_state::ReplicatedState;
-use crate::state::state_machine::CheckpointView;
-use crate::state::state_machine::{StateMachine, catch};
+use crate::state::state_machine::catch;
 use crate::status::{CheckpointTaken, Problem};
 use quorate_consensus::{Message, Nanos, NodeId};
 use quorate_pmem_log::{BLOCK_BYTES, Checkpoint, CheckpointError};
-use std::sync::atomic::Ordering;
 
 /// A checkpoint waits this long for a log without space. It then replaces the log, which lets the
 /// log be trimmed.
@@ -38,6 +39,7 @@ impl Running<'_> {
     /// Takes a checkpoint if one is due.
     pub(crate) fn consider_checkpoint(&mut self) {
         self.consider_storage();
+        self.parts.checkpoints.check_progress(self.parts.env.now());
         let is_busy = self.parts.checkpoints.is_taking() || self.parts.checkpoints.is_restoring();
         if is_busy || self.parts.divergence.agreement == Agreement::Rebuilding {
             return;
@@ -104,7 +106,7 @@ impl Running<'_> {
         } else if slot > storage.committed {
             storage.consider_commit(now, self.parts.log.log.bytes_between(storage.committed, slot));
         }
-        let within = Nanos(2 * self.parts.env.options.consensus.election_timeout_max.0);
+        let within = Nanos(2 * nanos(self.parts.env.options.election_timeout_max).0);
         let is_reachable = |peer| self.core.is_peer_reachable(peer, within);
         if !is_behind && storage.consider_snapshot(now, slot, is_reachable) {
             steps.submit(Job::CloseSnapshot);
@@ -129,7 +131,7 @@ impl Running<'_> {
 
         // The log serves other peers more cheaply than snapshots do. So it is given up for a peer,
         // a campaign (C11) or a repair (A10) only after an election had time to commit the slot.
-        let patience = Nanos(4 * self.parts.env.options.consensus.election_timeout_max.0);
+        let patience = Nanos(4 * nanos(self.parts.env.options.election_timeout_max).0);
         let is_awaited = storage.is_snapshot_wanted
             || !self.core.is_membership_history_complete()
             || self.core.is_repairing();
@@ -152,7 +154,7 @@ impl Running<'_> {
         self.parts.checkpoints.take_membership(
             membership,
             id,
-            Source::new(preamble, empty_view()),
+            Source::new(preamble, CheckpointView::EMPTY),
             now,
         );
         true
@@ -221,7 +223,7 @@ impl Running<'_> {
     }
 
     /// Hands a view of the state to the worker, which writes the checkpoint.
-    fn take_checkpoint(&mut self, view: Box<dyn CheckpointView>) {
+    fn take_checkpoint(&mut self, view: CheckpointView) {
         let contents = if self.parts.checkpoints.storage.is_some() {
             Contents::Marker
         } else {
@@ -240,7 +242,7 @@ impl Running<'_> {
         if is_comparable && self.core.is_leader() && requests.is_empty() {
             self.parts.divergence.digests.states.on_checkpoint(slot);
         }
-        checkpoints.taking = Some(Taking { requests, membership: None, waiting });
+        checkpoints.taking = Some(Taking { requests, waiting, ..Taking::default() });
         checkpoints.started_at = self.parts.env.now();
         checkpoints.replay_time.on_checkpoint_begun();
         checkpoints.supported = true;
@@ -359,7 +361,7 @@ impl Running<'_> {
     /// The state machine is back from the worker.
     fn on_restored(
         &mut self,
-        machine: Box<dyn StateMachine>,
+        machine: Box<dyn DynStateMachine>,
         result: Result<Option<Preamble>, String>,
     ) {
         if self.parts.checkpoints.storage.is_some()
@@ -401,7 +403,7 @@ impl Running<'_> {
         self.parts.checkpoints.restoring = false;
         self.parts.application.change(|state| state.resume(restored));
         self.parts.env.shared.publish_limit(head.limit);
-        self.parts.env.shared.applied.store(slot.0, Ordering::Release);
+        self.parts.env.shared.publish_applied(slot);
         if let Some(storage) = &mut self.parts.checkpoints.storage {
             storage.ahead = None;
             storage.on_committed(slot, 0);
@@ -433,7 +435,7 @@ impl Running<'_> {
         if slot > self.core.applied_slot() {
             self.parts.application.change(|state| state.resume_configurations(&configurations));
             self.core.on_checkpoint(self.parts.env.now(), slot, configurations);
-            self.parts.env.shared.applied.store(slot.0, Ordering::Release);
+            self.parts.env.shared.publish_applied(slot);
         }
     }
 }

@@ -101,7 +101,7 @@ impl Running<'_> {
             "the data directory was rolled back: it lacks a vote that a peer has received; this \
              replica no longer votes"
         );
-        match self.parts.log.log.renew_incarnation(self.parts.env.options.consensus.seed as u32) {
+        match self.parts.log.log.renew_incarnation(self.parts.env.options.internal.seed as u32) {
             Ok(incarnation) => {
                 self.parts.log.recovered.identity.incarnation = incarnation;
                 self.core.on_incarnation_renewed(incarnation);

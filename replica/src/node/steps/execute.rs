@@ -4,8 +4,7 @@
 //! reads whose slot has been applied.
 
 use crate::checkpoint::{Contents, Job, StoredPosition};
-use crate::node::application::{ActiveTask, Task};
-use crate::node::application::{Fault, Frozen, Machine, Work};
+use crate::node::application::{ActiveTask, Fault, Frozen, Machine, Task, Work};
 use crate::node::divergence::Agreement;
 use crate::node::parts::Running;
 use crate::node::reads::Read;
@@ -86,6 +85,16 @@ impl Running<'_> {
             }
         }
 
+        // Other threads cannot see the open transaction. The reads still go first after the commit,
+        // so no command comes between them (rule R16).
+        if let Some(storage) = &self.parts.checkpoints.storage
+            && self.core.applied_slot() > storage.committed
+            && self.parts.clients.reads.has_view()
+        {
+            self.parts.clients.reads.on_commit(now);
+            return Some(self.commit_work(machine));
+        }
+
         self.parts.clients.reads.begin_task(&mut machine.reads, now);
         machine.clock_start = self.parts.env.shared.clock_start.get().copied();
         self.parts.env.shared.is_querying.store(true, Ordering::Relaxed);
@@ -129,12 +138,17 @@ impl Running<'_> {
         let storage = self.parts.checkpoints.storage.as_ref()?;
         let slot = self.core.applied_slot();
         if slot > storage.committed && (storage.has_task() || self.parts.checkpoints.needs_view) {
-            let preamble = machine.state.preamble(slot, self.record, Contents::Marker);
-            let position = StoredPosition { preamble, ballot: self.core.snapshot_ballot() };
-            return Some(Work::Commit { position: Some(Box::new(position)), bytes: 0 });
+            return Some(self.commit_work(machine));
         }
         let is_due = matches!(storage.snapshot, SnapshotState::Due);
         is_due.then(|| Work::Freeze(Frozen::Snapshot(Err(String::new()))))
+    }
+
+    fn commit_work(&self, machine: &Machine) -> Work {
+        let preamble =
+            machine.state.preamble(self.core.applied_slot(), self.record, Contents::Marker);
+        let position = StoredPosition { preamble, ballot: self.core.snapshot_ballot() };
+        Work::Commit { position: Some(Box::new(position)), bytes: 0 }
     }
 
     /// Takes the state machine back after [`Task::run`], and replies to clients. Returns the result
@@ -277,7 +291,7 @@ impl Running<'_> {
             self.load_from_log(slot)?;
         }
         *value = self.parts.application.committed_value(self.core, slot)?.clone();
-        if !is_supported(value, self.parts.env.options.consensus.protocol) {
+        if !is_supported(value, self.parts.env.options.protocol) {
             self.stop_applying(slot);
             return None;
         }
@@ -339,7 +353,7 @@ impl Running<'_> {
 
     /// All values up to `slot` are applied.
     pub(crate) fn note_applied(&mut self, slot: Slot) {
-        self.parts.env.shared.applied.store(slot.0, Ordering::Release);
+        self.parts.env.shared.publish_applied(slot);
         self.parts.env.shared.publish_limit(self.parts.application.summary.limit);
         self.core.on_applied(slot);
         self.parts.application.replay.pop_front_if(|entry| entry.slot <= slot);
@@ -361,7 +375,7 @@ impl Running<'_> {
         // Rule T5. A barrier reads nothing.
         let outdated_at_ms = self.parts.application.summary.outdated_at_ms();
         let is_current = |read: &Read| {
-            read.queries.count == 0
+            read.queries.reads() == 0
                 || outdated_at_ms.is_none_or(|at| self.parts.time.at(read.terms.arrived_at) < at)
         };
         self.parts.metrics.counters.reads +=

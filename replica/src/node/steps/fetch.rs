@@ -5,6 +5,7 @@ use crate::client::request::Notification;
 use crate::node::divergence::Agreement;
 use crate::node::fetch::Need;
 use crate::node::parts::{Parts, Running};
+use crate::options::nanos;
 use bytes::Bytes;
 use quorate_consensus::{Ballot, Nanos, NodeId, Slot};
 use quorate_pmem_log::{BLOCK_BYTES, Checkpoint, CheckpointError, CheckpointId};
@@ -60,7 +61,7 @@ impl Running<'_> {
         // The log of a peer suffices now, or the peers are gone.
         let Some(need) = need else { return checkpoints.fetch.end() };
 
-        let timeout_min = Nanos(2 * env.options.consensus.election_timeout_max.0);
+        let timeout_min = Nanos(2 * nanos(env.options.election_timeout_max).0);
         let is_reachable = |source| self.core.is_peer_reachable(source, timeout_min);
         let choose = |previous| self.core.snapshot_source(need.at_least, previous);
         let Some(source) = checkpoints.fetch.next_source(env.now(), is_reachable, choose) else {

@@ -2,7 +2,7 @@
 
 use crate::wire::errors::{ErrorText, NOT_AN_INTEGER};
 use crate::wire::keyword::is;
-use quorate::Commands;
+use quorate::front_end::Commands;
 use quorate_store::{Args, Command, DATABASES, Setting, TIME_LIMIT_RANGE_MS, parse_integer};
 
 type Parsed<'a> = Result<Command<'a>, ErrorText>;

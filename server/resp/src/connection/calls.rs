@@ -7,7 +7,7 @@
 use super::Connection;
 use crate::backend::{Backend, SubmitError};
 use bytes::{Bytes, BytesMut};
-use quorate::Commands;
+use quorate::front_end::Commands;
 use quorate_store::frame::take_bytes;
 use quorate_store::{Address, Payer, Token};
 use std::io;

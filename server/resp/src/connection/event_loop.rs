@@ -6,7 +6,7 @@
 
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Registry, Token};
-use quorate::{Executor, FrontEnd, LocalClient};
+use quorate::front_end::{Executor, FrontEnd, LocalClient};
 use std::cell::Cell;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};

@@ -18,7 +18,8 @@ use crate::wire::keyword::is;
 use crate::wire::writer::{Protocol, Writer};
 use bytes::BytesMut;
 use login::Login;
-use quorate::{Commands, PROTOCOL_FIRST};
+use quorate::front_end::Commands;
+use quorate::options::PROTOCOL_FIRST;
 use quorate_store::OwnedArgs;
 use quorate_store::{
     Address, Args, Command, Items, Operation, PackedItems, TRANSACTION_OVERHEAD_BYTES, category,

@@ -306,3 +306,18 @@ async fn one_user_cannot_take_all_connections() {
     only(&mut connect(34), "AUTH ops b", "+OK\r\n").await;
     only(&mut admitted[0], "AUTH app a", "+OK\r\n").await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_first_subscription_of_a_connection_waits_for_the_debt_of_its_user() {
+    let server = Server::new("user default off\nuser a on nopass &* +@all\nuser b on nopass +@all");
+    let statistics = Arc::<Statistics>::default();
+    let session = Session::new(1, None, Arc::clone(&statistics), server.settings.clone().into());
+    let mut c = Client::connect_as(&server.backend, session, 1 << 20);
+    c.check("AUTH a x", "+OK\r\n").await;
+
+    let payer = statistics.shares.payer(crate::shares::payer_id(b"a"));
+    statistics.shares.charge(payer, Duration::from_secs(2), Duration::from_secs(2));
+    let started = tokio::time::Instant::now();
+    only(&mut c, "SUBSCRIBE c", "*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n").await;
+    assert!(started.elapsed() > Duration::from_millis(1_900));
+}

@@ -3,7 +3,8 @@
 //! It is `learner AT`, `voter AT`, `replace OLD AT`, `move AT` or `remove NODE`, where `AT` is
 //! `NODE@PEER@CLIENT`. An empty address keeps the known one.
 
-use quorate::{Address, MemberChange, NodeId};
+use quorate::NodeId;
+use quorate::members::{Address, MemberChange};
 
 /// Reads a change.
 ///

@@ -1,9 +1,8 @@
 //! The screen of `quorate top`.
 
 use super::Sample;
-use crate::admin::status;
-use crate::admin::{self, Poll};
-use quorate::{Latencies, Quantiles, Status};
+use crate::admin::{self, Poll, status};
+use quorate::status::{Latencies, Quantiles, Status};
 use ratatui::Frame;
 use ratatui::style::Stylize;
 use ratatui::text::{Line, Text};
@@ -73,7 +72,8 @@ impl View {
 
     fn replica(&self, polls: &[Poll], poll: &Poll) -> Line<'static> {
         let Some(status) = poll.reachable() else {
-            let mut clients = admin::newest(polls).into_iter().flat_map(|status| &status.clients);
+            let mut clients =
+                admin::newest(polls).into_iter().flat_map(|status| status.client_addresses());
             let node = clients.find(|(_, client)| **client == poll.address).map(|(node, _)| node);
             return Line::from(format!("{:>4} {:<21.21} down", or_dash(node), poll.address)).red();
         };
@@ -150,6 +150,8 @@ pub(super) mod tests {
 
     /// A replica of three. Replica 1 leads, and replica 3 is down.
     pub(crate) fn status(node: u16, slot: u64) -> Poll {
+        let addresses =
+            [1, 2, 3].map(|node| json!({ "node": node, "peer": "", "client": address(node) }));
         let peer = |node: u16, is_up: bool| {
             json!({
                 "node": node, "last_contact_ms": 1, "outdated": false, "commit_slot": slot - 1,
@@ -172,7 +174,7 @@ pub(super) mod tests {
             "holds_lease": true, "configuration": null, "medium": "file",
             "durability": "power failure", "unhealthy_reason": "", "waiting_requests": 0,
             "commands_in_flight": 0, "window_bytes": 0, "checkpoints": {}, "batch_commands": {},
-            "clients": { "1": address(1), "2": address(2), "3": address(3) },
+            "addresses": addresses,
             "peers": if node == 1 { vec![peer(2, true), peer(3, false)] } else { vec![] },
             "counters": { "commands_applied": slot * 10, "reads": slot },
             "log": {

@@ -170,6 +170,19 @@ impl Unwritten {
 }
 
 impl FrozenView {
+    /// Writes the whole image. Each page is released as soon as it is written.
+    ///
+    /// # Errors
+    /// Those of `out`.
+    pub fn write_to(mut self, out: &mut dyn std::io::Write) -> std::io::Result<()> {
+        let mut piece = BytesMut::new();
+        while self.next_piece(&mut piece) {
+            out.write_all(&piece)?;
+            piece.clear();
+        }
+        out.write_all(&piece)
+    }
+
     /// Appends the next piece. Returns `false` at the end of the image.
     pub fn next_piece(&mut self, out: &mut BytesMut) -> bool {
         let Some(next) = &mut self.next else {

@@ -71,7 +71,7 @@ impl Start {
     #[must_use]
     pub fn at_random(node: NodeId) -> Self {
         let mut start = Self::of(node);
-        start.options.consensus.seed = random();
+        start.options.internal.seed = random();
         start.incarnation = Incarnation(random());
         start
     }
@@ -88,7 +88,7 @@ impl Start {
         let log = LogOptions {
             directory: PathBuf::new(),
             medium: self.medium.profile().kind,
-            node: self.options.consensus.node,
+            node: self.options.internal.node,
             segment_bytes: self.segment_bytes,
         };
 
@@ -115,7 +115,7 @@ impl Start {
     /// The same, connected to `network`.
     #[must_use]
     pub fn node_in(self, network: &MemoryNetwork, machine: impl StateMachine + 'static) -> Node {
-        let node = self.options.consensus.node;
+        let node = self.options.internal.node;
         self.node(network.endpoint(node, &peers_of(node)), machine)
     }
 }

@@ -1,0 +1,90 @@
+//! The file `shard-ID.members` keeps what a [`super::ShardBuilder`] was given.
+//!
+//! An application opens its shards after a restart by their IDs alone. Without this file, a replica
+//! with members of its own would not find them. Each line has the ID and the address of a member.
+
+use quorate::StartError;
+use quorate_consensus::NodeId;
+use quorate_pmem_log::{LogOptions, MediumKind};
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+/// The members of a shard. Without any, they are those of the host's builder.
+type Members = Vec<(NodeId, String)>;
+
+fn parse(text: &str) -> Option<Members> {
+    let member = |line: &str| {
+        let (node, address) = line.strip_suffix('\n')?.split_once(' ')?;
+        Some((NodeId(node.parse().ok()?), address.to_owned()))
+    };
+    text.split_inclusive('\n').map(member).collect()
+}
+
+fn write_to(members: &Members, out: &mut impl Write) -> io::Result<()> {
+    for (node, address) in members {
+        if address.contains('\n') {
+            return Err(io::Error::other("the address of a member contains a line break"));
+        }
+        writeln!(out, "{} {address}", node.0)?;
+    }
+    Ok(())
+}
+
+/// The file of one shard, as it was found.
+pub(super) struct MembersFile {
+    /// `None` for a log in memory.
+    path: Option<PathBuf>,
+    found: Members,
+    /// The file of a deleted log does not apply to the next one.
+    has_log: bool,
+}
+
+impl MembersFile {
+    pub(super) fn read(log: &LogOptions) -> Result<Self, StartError> {
+        if log.medium == MediumKind::Memory {
+            return Ok(Self { path: None, found: Members::default(), has_log: false });
+        }
+        let path = log.directory.with_extension("members");
+        let found = match fs::read_to_string(&path) {
+            Ok(text) => parse(&text).ok_or_else(|| {
+                let advice = "it is damaged: delete it, and open the shard with its members";
+                failure(&path, io::Error::other(advice))
+            })?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Members::default(),
+            Err(error) => return Err(failure(&path, error)),
+        };
+        Ok(Self { path: Some(path), found, has_log: log.directory.exists() })
+    }
+
+    /// `given`, or without any, the members at the last opening of the same log.
+    pub(super) fn complete(&self, given: Members) -> Members {
+        if self.has_log && given.is_empty() { self.found.clone() } else { given }
+    }
+
+    /// Durable when this returns. It must precede the creation of the log.
+    pub(super) fn write(&self, members: &Members) -> Result<(), StartError> {
+        match &self.path {
+            Some(path) if *members != self.found => {
+                replace(path, members).map_err(|error| failure(path, error))
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+fn replace(path: &Path, members: &Members) -> io::Result<()> {
+    let path = std::path::absolute(path)?;
+    let directory = path.parent().ok_or(io::ErrorKind::NotFound)?;
+    fs::create_dir_all(directory)?;
+    let unfinished = path.with_extension("unfinished");
+    let mut file = File::create(&unfinished)?;
+    write_to(members, &mut file)?;
+    file.sync_all()?;
+    fs::rename(&unfinished, &path)?;
+    File::open(directory)?.sync_all()
+}
+
+fn failure(path: &Path, source: io::Error) -> StartError {
+    StartError::File { path: path.into(), source }
+}

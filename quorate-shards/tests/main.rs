@@ -1,0 +1,11 @@
+//! Many replicas in one process.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod builder;
+mod clients;
+mod hosts;
+mod members;
+mod runner;
+mod scheduling;
+mod tcp;

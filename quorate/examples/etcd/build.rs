@@ -1,0 +1,7 @@
+//! Generates the messages and services, without `protoc`.
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    println!("cargo::rerun-if-changed=proto");
+    let descriptors = protox::compile(["etcd.proto", "machine.proto"], ["proto"])?;
+    Ok(tonic_prost_build::configure().bytes(".").compile_fds(descriptors)?)
+}

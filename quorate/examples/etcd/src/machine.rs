@@ -1,0 +1,174 @@
+//! The [`Store`] as a state machine. `proto/machine.proto` describes its formats.
+
+use crate::Result;
+use crate::leases::Leases;
+use crate::proto::command::Kind;
+use crate::proto::*;
+use crate::store::Store;
+use prost::Message;
+use quorate::extensions::{Boundaries, Timers, Views};
+use quorate::{Bytes, BytesMut, CheckpointView, Context, Extensions, StateMachine};
+use std::io::{self, Read, Write};
+use tonic::{Code, Status};
+
+/// Number of leases that one time stamp expires, and of changes that it frees. The library calls
+/// again for the rest, and applies commands in between.
+const STEPS_MAX: usize = 1_000;
+/// More revisions than a lost cluster is likely to have made since its backup.
+const LOST_REVISIONS: i64 = 1_000_000_000;
+
+impl StateMachine for Store {
+    const EXTENSIONS: Extensions<Self> = Extensions::NONE.views().timers().boundaries();
+
+    fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
+        encode_reply(self.execute(command, context.time_ms), reply);
+        self.end_revision();
+    }
+
+    /// The service reads from views. This lets `quorate-test` ask for a range, too.
+    fn query(&self, _: &Context, query: &[u8], reply: &mut BytesMut) {
+        let response = decode(query).and_then(|request| self.range(&request));
+        encode_reply(response.map(|it| it.encode_to_vec()), reply);
+    }
+
+    fn checkpoint(&self) -> Option<CheckpointView> {
+        let store = self.clone();
+        Some(CheckpointView::new(move |out| store.write_to(out)))
+    }
+
+    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
+        let CheckpointHead { revision, compacted, keys, changes, leases } = read_message(image)?;
+        let leases = Leases::restored(leases.unwrap_or_default());
+        *self = Self { revision, compacted, leases, ..Self::default() };
+        for _ in 0..keys {
+            self.replace(read_message(image)?);
+        }
+        for _ in 0..changes {
+            let change = self.replace(read_message(image)?);
+            self.history.push_back(change);
+        }
+        Ok(())
+    }
+}
+
+impl Views for Store {
+    type View = Store;
+
+    fn view(&self) -> io::Result<Store> {
+        Ok(self.clone())
+    }
+}
+
+impl Timers for Store {
+    fn next_deadline_ms(&self) -> Option<u64> {
+        if self.has_garbage() { Some(0) } else { self.leases.next_deadline_ms() }
+    }
+
+    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
+        self.leases.advance(time_ms);
+        for id in self.leases.expired(STEPS_MAX) {
+            self.revoke(id);
+        }
+        std::iter::from_fn(|| self.drop_garbage()).take(STEPS_MAX).for_each(drop);
+        Ok(())
+    }
+
+    fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
+        self.leases.set_time_back(by_ms);
+        Ok(())
+    }
+}
+
+impl Boundaries for Store {
+    /// Clients may have seen revisions that the backup lacks. This ends their watches, so that they
+    /// list again, as `etcdutl snapshot restore --bump-revision --mark-compacted` does.
+    fn enter_new_cluster(&mut self, _: u64) -> io::Result<()> {
+        self.revision += LOST_REVISIONS;
+        self.compacted = self.revision;
+        Ok(())
+    }
+}
+
+impl Store {
+    /// Returns the encoded response.
+    fn execute(&mut self, command: &[u8], now_ms: u64) -> Result<Vec<u8>> {
+        let kind = decode::<Command>(command)?.kind;
+        Ok(match kind.ok_or_else(|| Status::unimplemented("unknown command"))? {
+            Kind::Put(request) => {
+                // Outside a transaction etcd reports a missing lease before a missing key.
+                self.check_lease(&request)?;
+                self.check_put(&request)?;
+                self.put(&request).encode_to_vec()
+            }
+            Kind::Delete(request) => self.delete(&request).encode_to_vec(),
+            Kind::Txn(request) => self.txn(&request)?.encode_to_vec(),
+            Kind::Compact(request) => {
+                self.compact(request.revision)?;
+                CompactionResponse { header: self.header() }.encode_to_vec()
+            }
+            Kind::Grant(request) => {
+                let StoredLease { id, seconds, .. } =
+                    self.leases.grant(request.id, request.ttl, now_ms)?;
+                LeaseGrantResponse { header: self.header(), id, ttl: seconds, error: String::new() }
+                    .encode_to_vec()
+            }
+            Kind::Revoke(request) => {
+                self.leases.get(request.id)?;
+                self.revoke(request.id);
+                LeaseRevokeResponse { header: self.header() }.encode_to_vec()
+            }
+            Kind::Renew(LeaseKeepAliveRequest { id }) => {
+                // An error would end the stream, which other leases share.
+                let ttl = self.leases.renew(id, now_ms).map_or(0, |lease| lease.seconds);
+                LeaseKeepAliveResponse { header: self.header(), id, ttl }.encode_to_vec()
+            }
+        })
+    }
+
+    fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
+        let oldest = self.keys_at(0, &..);
+        let head = CheckpointHead {
+            revision: self.revision,
+            compacted: self.compacted,
+            keys: oldest.len() as u64,
+            changes: self.history.len() as u64,
+            leases: Some(self.leases.stored()),
+        };
+        write_message(out, &head)?;
+        let changes = self.history.iter().map(|change| &change.new);
+        oldest.values().chain(changes).try_for_each(|pair| write_message(out, &**pair))
+    }
+}
+
+fn write_message(out: &mut dyn Write, message: &impl Message) -> io::Result<()> {
+    out.write_all(&(message.encoded_len() as u32).to_le_bytes())?;
+    out.write_all(&message.encode_to_vec())
+}
+
+fn read_message<M: Message + Default>(image: &mut dyn Read) -> io::Result<M> {
+    let mut length = [0; 4];
+    image.read_exact(&mut length)?;
+    let mut bytes = vec![0; u32::from_le_bytes(length) as usize];
+    image.read_exact(&mut bytes)?;
+    Ok(M::decode(&bytes[..])?)
+}
+
+fn decode<M: Message + Default>(bytes: &[u8]) -> Result<M> {
+    M::decode(bytes).map_err(|_| Status::invalid_argument("malformed message"))
+}
+
+fn encode_reply(response: Result<Vec<u8>>, reply: &mut BytesMut) {
+    let (code, body) = match &response {
+        Ok(message) => (Code::Ok, &message[..]),
+        Err(error) => (error.code(), error.message().as_bytes()),
+    };
+    reply.extend_from_slice(&[code as u8]);
+    reply.extend_from_slice(body);
+}
+
+pub(crate) fn decode_reply<M: Message + Default>(reply: &Bytes) -> Result<M> {
+    match Code::from_i32(reply[0].into()) {
+        Code::Ok => decode(&reply[1..]),
+        code => Err(Status::new(code, String::from_utf8_lossy(&reply[1..]))),
+    }
+}

@@ -1,0 +1,267 @@
+//! [`Store`]: the current keys, and the changes that have led to them.
+//!
+//! One history serves three purposes. A watch reads it forwards, a read of an old revision undoes
+//! it backwards, and a compaction drops its beginning. All collections are persistent, so a clone
+//! takes constant time, and is the view for a read or a checkpoint.
+
+use crate::Result;
+use crate::leases::Leases;
+use crate::proto::range_request::{SortOrder, SortTarget};
+use crate::proto::*;
+use imbl::{OrdMap, Vector};
+use quorate::Bytes;
+use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
+use tonic::Status;
+
+type Keys = OrdMap<Bytes, Arc<KeyValue>>;
+pub(crate) type KeyRange = (Bound<Bytes>, Bound<Bytes>);
+
+/// The replicated state.
+#[derive(Clone)]
+pub struct Store {
+    /// The revision of the last complete command. All changes of the next one get the next.
+    pub(crate) revision: i64,
+    /// Older revisions cannot be read. As in etcd, it is -1 before the first compaction.
+    pub(crate) compacted: i64,
+    pub(crate) keys: Keys,
+    pub(crate) history: Vector<Change>,
+    pub(crate) leases: Leases,
+    /// Size of all keys and values that are kept, old ones included.
+    pub(crate) bytes: usize,
+}
+
+/// One change of one key.
+#[derive(Clone)]
+pub(crate) struct Change {
+    /// For a deletion it has only the key and the revision.
+    pub(crate) new: Arc<KeyValue>,
+    pub(crate) old: Option<Arc<KeyValue>>,
+}
+
+impl Change {
+    pub(crate) fn is_deletion(&self) -> bool {
+        self.new.version == 0
+    }
+}
+
+/// The keys that a request names. An empty end means one key, and a zero byte means no end.
+pub(crate) fn key_range(key: &Bytes, end: &Bytes) -> KeyRange {
+    let end = match end[..] {
+        [] => Bound::Included(key.clone()),
+        [0] => Bound::Unbounded,
+        _ => Bound::Excluded(end.max(key).clone()),
+    };
+    (Bound::Included(key.clone()), end)
+}
+
+pub(crate) fn size(pair: &KeyValue) -> usize {
+    pair.key.len() + pair.value.len()
+}
+
+fn compacted() -> Status {
+    Status::out_of_range("etcdserver: mvcc: required revision has been compacted")
+}
+
+impl Default for Store {
+    fn default() -> Self {
+        Self {
+            revision: 1,
+            compacted: -1,
+            keys: Keys::new(),
+            history: Vector::new(),
+            leases: Leases::default(),
+            bytes: 0,
+        }
+    }
+}
+
+/// Reads.
+impl Store {
+    /// The revision including the changes of the command that is being applied.
+    fn newest_revision(&self) -> i64 {
+        self.history.back().map_or(0, |change| change.new.mod_revision).max(self.revision)
+    }
+
+    /// The part of a header that is the same on all replicas. The service adds the rest.
+    pub(crate) fn header(&self) -> Option<ResponseHeader> {
+        Some(ResponseHeader { revision: self.newest_revision(), ..Default::default() })
+    }
+
+    /// The changes from this revision on.
+    pub(crate) fn changes_from(&self, revision: i64) -> impl DoubleEndedIterator<Item = &Change> {
+        // No element compares as equal, so the search ends before the first one of the revision.
+        let order =
+            |it: &Change| it.new.mod_revision.cmp(&revision).then(std::cmp::Ordering::Greater);
+        let (Ok(first) | Err(first)) = self.history.binary_search_by(order);
+        (first..self.history.len()).map(|index| &self.history[index])
+    }
+
+    /// The keys, with those in `range` as they were at `revision`.
+    pub(crate) fn keys_at(&self, revision: i64, range: &impl RangeBounds<Bytes>) -> Keys {
+        let mut keys = self.keys.clone();
+        for change in self.changes_from(revision + 1).rev().filter(|it| range.contains(&it.new.key))
+        {
+            match &change.old {
+                Some(old) => keys.insert(old.key.clone(), Arc::clone(old)),
+                None => keys.remove(&change.new.key),
+            };
+        }
+        keys
+    }
+
+    /// Checks that a revision can be read. 0 stands for the newest.
+    pub(crate) fn check_revision(&self, revision: i64) -> Result<()> {
+        if revision > self.revision {
+            let text = "etcdserver: mvcc: required revision is a future revision";
+            return Err(Status::out_of_range(text));
+        }
+        if (1..self.compacted).contains(&revision) { Err(compacted()) } else { Ok(()) }
+    }
+
+    pub(crate) fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
+        self.check_revision(request.revision)?;
+        let range = key_range(&request.key, &request.range_end);
+        let keys = match request.revision {
+            ..=0 => &self.keys,
+            revision => &self.keys_at(revision, &range),
+        };
+        let mut found: Vec<&KeyValue> = keys.range(range).map(|(_, pair)| &**pair).collect();
+
+        // The count is that of the whole range, before the filters and the limit.
+        let count = found.len() as i64;
+        found.retain(|pair| !request.count_only && passes_filters(request, pair));
+        sort(request, &mut found);
+        let limit = if request.limit > 0 { request.limit as usize } else { usize::MAX };
+        let more = found.len() > limit;
+
+        let mut kvs: Vec<KeyValue> = found.into_iter().take(limit).cloned().collect();
+        if request.keys_only {
+            kvs.iter_mut().for_each(|pair| pair.value = Bytes::new());
+        }
+        Ok(RangeResponse { header: self.header(), kvs, more, count })
+    }
+}
+
+fn passes_filters(request: &RangeRequest, pair: &KeyValue) -> bool {
+    let is_within = |value, min, max| value >= min && (max == 0 || value <= max);
+    is_within(pair.mod_revision, request.min_mod_revision, request.max_mod_revision)
+        && is_within(pair.create_revision, request.min_create_revision, request.max_create_revision)
+}
+
+fn sort(request: &RangeRequest, pairs: &mut [&KeyValue]) {
+    pairs.sort_by(|one, other| {
+        let order = match request.sort_target() {
+            SortTarget::Key => one.key.cmp(&other.key),
+            SortTarget::Version => one.version.cmp(&other.version),
+            SortTarget::Create => one.create_revision.cmp(&other.create_revision),
+            SortTarget::Mod => one.mod_revision.cmp(&other.mod_revision),
+            SortTarget::Value => one.value.cmp(&other.value),
+        };
+        if request.sort_order() == SortOrder::Descend { order.reverse() } else { order }
+    });
+}
+
+/// Changes.
+impl Store {
+    /// Makes `new` the current state of its key. The caller adds the change to the history.
+    pub(crate) fn replace(&mut self, new: KeyValue) -> Change {
+        let mut change = Change { new: Arc::new(new), old: None };
+        let key = &change.new.key;
+        change.old = match change.is_deletion() {
+            true => self.keys.remove(key),
+            false => self.keys.insert(key.clone(), Arc::clone(&change.new)),
+        };
+        self.bytes += size(&change.new);
+
+        if let Some(old) = change.old.as_ref().filter(|old| old.lease != 0) {
+            self.leases.attached.remove(&(old.lease, key.clone()));
+        }
+        if change.new.lease != 0 {
+            self.leases.attached.insert((change.new.lease, key.clone()));
+        }
+        change
+    }
+
+    fn write(&mut self, pair: KeyValue) {
+        let change = self.replace(KeyValue { mod_revision: self.revision + 1, ..pair });
+        self.history.push_back(change);
+    }
+
+    /// Ends a command. One that has changed no key has no revision.
+    pub(crate) fn end_revision(&mut self) {
+        self.revision = self.newest_revision();
+    }
+
+    pub(crate) fn check_put(&self, request: &PutRequest) -> Result<()> {
+        if (request.ignore_value || request.ignore_lease) && !self.keys.contains_key(&request.key) {
+            return Err(Status::invalid_argument("etcdserver: key not found"));
+        }
+        self.check_lease(request)
+    }
+
+    pub(crate) fn check_lease(&self, request: &PutRequest) -> Result<()> {
+        if request.lease == 0 { Ok(()) } else { self.leases.get(request.lease).map(drop) }
+    }
+
+    /// Follows [`Store::check_put`].
+    pub(crate) fn put(&mut self, request: &PutRequest) -> PutResponse {
+        let old = self.keys.get(&request.key).cloned();
+        let old = old.as_deref();
+        self.write(KeyValue {
+            key: request.key.clone(),
+            create_revision: old.map_or(self.revision + 1, |old| old.create_revision),
+            version: old.map_or(1, |old| old.version + 1),
+            value: old
+                .filter(|_| request.ignore_value)
+                .map_or(&request.value, |it| &it.value)
+                .clone(),
+            lease: old.filter(|_| request.ignore_lease).map_or(request.lease, |it| it.lease),
+            ..Default::default()
+        });
+        PutResponse { header: self.header(), prev_kv: old.filter(|_| request.prev_kv).cloned() }
+    }
+
+    pub(crate) fn delete(&mut self, request: &DeleteRangeRequest) -> DeleteRangeResponse {
+        let mut response = DeleteRangeResponse::default();
+        for (key, pair) in self.keys.clone().range(key_range(&request.key, &request.range_end)) {
+            self.write(KeyValue { key: key.clone(), ..Default::default() });
+            response.deleted += 1;
+            response.prev_kvs.extend(request.prev_kv.then(|| KeyValue::clone(pair)));
+        }
+        DeleteRangeResponse { header: self.header(), ..response }
+    }
+
+    /// Ends a lease, and deletes its keys in one revision.
+    pub(crate) fn revoke(&mut self, id: i64) {
+        self.leases.remove(id);
+        for key in self.leases.keys_of(id) {
+            self.write(KeyValue { key, ..Default::default() });
+        }
+        self.end_revision();
+    }
+
+    /// Forbids reads before `revision`. [`Store::drop_garbage`] frees their memory later, in steps.
+    pub(crate) fn compact(&mut self, revision: i64) -> Result<()> {
+        if revision <= self.compacted {
+            return Err(compacted());
+        }
+        self.check_revision(revision)?;
+        self.compacted = revision;
+        Ok(())
+    }
+
+    pub(crate) fn has_garbage(&self) -> bool {
+        self.history.front().is_some_and(|change| change.new.mod_revision < self.compacted)
+    }
+
+    /// Drops the oldest change, if it is compacted.
+    pub(crate) fn drop_garbage(&mut self) -> Option<Change> {
+        let change = self.has_garbage().then(|| self.history.pop_front())??;
+        self.bytes -= change.old.as_deref().map_or(0, size);
+        if change.is_deletion() {
+            self.bytes -= size(&change.new);
+        }
+        Some(change)
+    }
+}

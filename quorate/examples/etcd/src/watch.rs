@@ -1,0 +1,237 @@
+//! Watches. Each stream takes a view, sends what is new in its history, and waits for a later slot.
+//!
+//! Nothing is queued for a watcher: it is only a revision. So a slow client delays no command and
+//! no other client. If there is no view, as while the replica restores a checkpoint, the stream
+//! ends, and its client continues from its last revision.
+
+use crate::Result;
+use crate::proto::event::EventType;
+use crate::proto::watch_create_request::FilterType;
+use crate::proto::watch_request::RequestUnion;
+use crate::proto::*;
+use crate::service::{Service, status_of};
+use crate::store::{Change, Store, key_range};
+use prost::Message;
+use quorate::status::Availability;
+use quorate::{Consistency, Failure, Reason};
+use std::collections::BTreeMap;
+use std::ops::RangeBounds;
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, MissedTickBehavior};
+use tokio_stream::StreamExt;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::codegen::BoxStream;
+use tonic::{Request, Status, Streaming};
+
+/// A response ends with the revision that reaches this size, or this number of examined changes.
+const RESPONSE_BYTES: usize = 1 << 20;
+const RESPONSE_CHANGES: usize = 1_000;
+/// A client that reads nothing for so long loses its stream, which keeps a view in memory.
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
+/// The interval of `progress_notify`, as kubeadm sets it.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The ID in a response to all watchers of a stream, or to one that was not created.
+const NO_ID: i64 = -1;
+
+struct Watcher {
+    request: WatchCreateRequest,
+    /// The first revision that it has not examined.
+    next: i64,
+    last_response: Instant,
+}
+
+/// The watchers of one gRPC stream.
+struct Stream {
+    service: Service,
+    out: mpsc::Sender<Result<WatchResponse>>,
+    watchers: BTreeMap<i64, Watcher>,
+    next_id: i64,
+    /// Whether the client prefers an error to a member that is cut off.
+    requires_leader: bool,
+    is_progress_requested: bool,
+}
+
+pub(crate) fn open(
+    service: Service,
+    request: Request<Streaming<WatchRequest>>,
+) -> BoxStream<WatchResponse> {
+    let (out, responses) = mpsc::channel(4);
+    let mut stream = Stream {
+        service,
+        out,
+        watchers: BTreeMap::new(),
+        next_id: 0,
+        requires_leader: request.metadata().get("hasleader").is_some_and(|it| it == "true"),
+        is_progress_requested: false,
+    };
+    tokio::spawn(async move {
+        if let Err(error) = stream.serve(request.into_inner()).await {
+            let _ = stream.out.send(Err(error)).await;
+        }
+    });
+    Box::pin(ReceiverStream::new(responses))
+}
+
+impl Stream {
+    async fn serve(&mut self, requests: Streaming<WatchRequest>) -> Result<()> {
+        // A client may close its direction, and continue to read.
+        let mut requests = requests.fuse();
+        let mut checks = tokio::time::interval(LEADER_CHECK_INTERVAL);
+        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let replica = self.service.replica.clone();
+
+        let mut request = None;
+        loop {
+            if self.requires_leader && replica.availability() == Availability::Unavailable {
+                return Err(status_of(Failure::Rejected(Reason::NoLeader)));
+            }
+            let view = self.service.view(Consistency::Stale).await?;
+            if let Some(request) = request.take() {
+                self.on_request(request, &view.state).await?;
+            }
+            self.send_news(&view.state).await?;
+            let is_behind = self.watchers.values().any(|it| it.next <= view.state.revision);
+            drop(view.state);
+
+            tokio::select! {
+                Some(next) = requests.next() => request = next?.request_union,
+                applied = replica.applied_after(view.slot) => applied.map(drop).map_err(status_of)?,
+                () = std::future::ready(()), if is_behind => {}
+                _ = checks.tick() => {}
+                () = self.out.closed() => return Ok(()),
+            }
+        }
+    }
+
+    async fn send(&self, response: WatchResponse, store: &Store) -> Result<()> {
+        let response = WatchResponse { header: self.service.header(store.revision), ..response };
+        let sent = self.out.send_timeout(Ok(response), SEND_TIMEOUT).await;
+        sent.map_err(|_| Status::unavailable("the client has stopped reading this watch"))
+    }
+
+    async fn on_request(&mut self, request: RequestUnion, store: &Store) -> Result<()> {
+        let mut response = WatchResponse::default();
+        match request {
+            RequestUnion::CreateRequest(request) => {
+                let created = self.create(request, store);
+                response.created = true;
+                response.watch_id = created.unwrap_or(NO_ID);
+                response.canceled = created.is_err();
+                response.cancel_reason = created.err().unwrap_or_default().into();
+            }
+            RequestUnion::CancelRequest(WatchCancelRequest { watch_id }) => {
+                if self.watchers.remove(&watch_id).is_none() {
+                    return Ok(());
+                }
+                response.watch_id = watch_id;
+                response.canceled = true;
+            }
+            RequestUnion::ProgressRequest(_) => {
+                self.is_progress_requested = !self.watchers.is_empty();
+                return Ok(());
+            }
+        }
+        self.send(response, store).await
+    }
+
+    /// Returns the ID of the new watcher, or why there is none.
+    fn create(
+        &mut self,
+        request: WatchCreateRequest,
+        store: &Store,
+    ) -> std::result::Result<i64, &'static str> {
+        if !key_range(&request.key, &request.range_end).contains(&request.key) {
+            return Err("mvcc: watcher range is empty");
+        }
+        let mut id = request.watch_id;
+        if id == 0 {
+            id = (self.next_id..).find(|id| !self.watchers.contains_key(id)).unwrap_or(NO_ID);
+            self.next_id = id + 1;
+        } else if self.watchers.contains_key(&id) {
+            return Err("mvcc: duplicate watch ID provided on the WatchStream");
+        }
+
+        let next =
+            if request.start_revision == 0 { store.revision + 1 } else { request.start_revision };
+        self.watchers.insert(id, Watcher { request, next, last_response: Instant::now() });
+        Ok(id)
+    }
+
+    /// Sends at most one response to each watcher, so that one which is behind delays no other.
+    async fn send_news(&mut self, store: &Store) -> Result<()> {
+        let mut watchers = std::mem::take(&mut self.watchers);
+        for (&watch_id, watcher) in &mut watchers {
+            if let Some(response) = watcher.next_response(store) {
+                watcher.last_response = Instant::now();
+                self.send(WatchResponse { watch_id, ..response }, store).await?;
+            }
+            tokio::task::coop::consume_budget().await;
+        }
+        watchers.retain(|_, watcher| watcher.next >= store.compacted);
+        self.watchers = watchers;
+
+        if self.is_progress_requested && self.watchers.values().all(|it| it.is_level_with(store)) {
+            self.is_progress_requested = false;
+            self.send(WatchResponse { watch_id: NO_ID, ..Default::default() }, store).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Watcher {
+    /// Whether a report of progress would be true. A client resumes behind the reported revision,
+    /// so it would miss events if the watcher were behind, and repeat some if this replica were.
+    fn is_level_with(&self, store: &Store) -> bool {
+        self.next == store.revision + 1
+    }
+
+    fn next_response(&mut self, store: &Store) -> Option<WatchResponse> {
+        if self.next < store.compacted {
+            let compact_revision = store.compacted;
+            return Some(WatchResponse { canceled: true, compact_revision, ..Default::default() });
+        }
+        let events = if self.next <= store.revision { self.take_events(store) } else { Vec::new() };
+        let is_progress_due = self.request.progress_notify
+            && self.is_level_with(store)
+            && self.last_response.elapsed() >= PROGRESS_INTERVAL;
+        (is_progress_due || !events.is_empty())
+            .then(|| WatchResponse { events, ..Default::default() })
+    }
+
+    fn take_events(&mut self, store: &Store) -> Vec<Event> {
+        let range = key_range(&self.request.key, &self.request.range_end);
+        let mut events = Vec::new();
+        let mut bytes = 0;
+        for (examined, change) in store.changes_from(self.next).enumerate() {
+            // A client resumes by revision, so no response may end within one.
+            let begins_revision = change.new.mod_revision >= self.next;
+            if begins_revision && (examined >= RESPONSE_CHANGES || bytes >= RESPONSE_BYTES) {
+                return events;
+            }
+            self.next = change.new.mod_revision + 1;
+            if range.contains(&change.new.key)
+                && let Some(event) = self.event(change, store)
+            {
+                bytes += event.encoded_len();
+                events.push(event);
+            }
+        }
+        self.next = store.revision + 1;
+        events
+    }
+
+    fn event(&self, change: &Change, store: &Store) -> Option<Event> {
+        let (kind, filter) = match change.is_deletion() {
+            true => (EventType::Delete, FilterType::Nodelete),
+            false => (EventType::Put, FilterType::Noput),
+        };
+        let has_previous = self.request.prev_kv && change.new.mod_revision > store.compacted;
+        self.request.filters().all(|it| it != filter).then(|| Event {
+            r#type: kind.into(),
+            kv: Some(KeyValue::clone(&change.new)),
+            prev_kv: change.old.as_deref().filter(|_| has_previous).cloned(),
+        })
+    }
+}
