@@ -135,7 +135,8 @@ class Cluster:
 
     def etcdctl(self, line, **options):
         """The output, or `None` after an error."""
-        endpoints = ",".join(self.url(it) for it in self.nodes if it in self.processes)
+        # For a status, etcdctl 3.4 would send a whole URL as the authority, which HTTP/2 forbids.
+        endpoints = ",".join(self.clients[it] for it in self.nodes if it in self.processes)
         command = ["etcdctl", "--endpoints", endpoints, *line.split()]
         done = subprocess.run(command, capture_output=True, text=True, timeout=60, **options)
         return done.stdout if done.returncode == 0 else None
@@ -147,7 +148,7 @@ class Cluster:
             rows = json.loads(self.etcdctl("endpoint status -w json") or "[]")
             named = {row["Status"].get("leader") for row in rows}
             urls = [it["Endpoint"] for it in rows if {it["Status"]["header"]["member_id"]} == named]
-            return next((node for node in self.nodes if self.url(node) in urls), None)
+            return next((node for node in self.nodes if self.clients[node] in urls), None)
 
         return until("a leader", agreed)
 

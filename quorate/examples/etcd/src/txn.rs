@@ -158,7 +158,7 @@ pub(crate) struct Writes {
 }
 
 impl Writes {
-    /// Fails if the transaction could put a key, and change it again in the same revision.
+    /// Fails if the transaction has a put that conflicts with another write.
     pub(crate) fn of(txn: &TxnRequest) -> Result<Self> {
         // Only one of the branches runs, so they may write the same keys.
         let mut writes = Self::of_branch(&txn.success)?;
@@ -167,8 +167,16 @@ impl Writes {
     }
 
     fn of_branch(branch: &[RequestOp]) -> Result<Self> {
+        // This is the order of etcd. It lets a nested transaction delete what an earlier one puts.
+        let mut ordered: Vec<_> = requests(branch).collect();
+        ordered.sort_by_key(|request| match request {
+            Request::RequestDeleteRange(_) => 0,
+            Request::RequestTxn(_) => 1,
+            Request::RequestPut(_) | Request::RequestRange(_) => 2,
+        });
+
         let mut all = Self::default();
-        for request in requests(branch) {
+        for request in ordered {
             let mut next = Self::default();
             match request {
                 Request::RequestRange(_) => {}
@@ -178,10 +186,7 @@ impl Writes {
                 }
                 Request::RequestTxn(nested) => next = Self::of(nested)?,
             }
-            if !all.puts.is_disjoint(&next.puts)
-                || all.deletes_put_of(&next)
-                || next.deletes_put_of(&all)
-            {
+            if !all.puts.is_disjoint(&next.puts) || all.deletes_put_of(&next) {
                 return invalid("duplicate key given in txn request");
             }
             all.extend(next);

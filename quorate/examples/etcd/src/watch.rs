@@ -231,7 +231,16 @@ impl Watcher {
         self.request.filters().all(|it| it != filter).then(|| Event {
             r#type: kind.into(),
             kv: Some(KeyValue::clone(&change.new)),
-            prev_kv: change.old.as_deref().filter(|_| has_previous).cloned(),
+            prev_kv: previous(change, store).filter(|_| has_previous).cloned(),
         })
     }
+}
+
+/// The key before the revision of `change`, in which nested transactions may have changed it twice.
+fn previous<'a>(change: &'a Change, store: &'a Store) -> Option<&'a KeyValue> {
+    let old = change.old.as_deref()?;
+    if old.mod_revision < change.new.mod_revision {
+        return Some(old);
+    }
+    store.changes_from(old.mod_revision).find(|it| it.new.key == old.key)?.old.as_deref()
 }
