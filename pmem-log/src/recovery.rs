@@ -24,7 +24,7 @@ pub(crate) struct Segment {
     pub(crate) number: u64,
     /// `None` until the sync thread has created it.
     pub(crate) area: Option<Arc<dyn Area>>,
-    /// The highest slot in the segment.
+    /// The highest slot in the segment, or among the lost records that follow its last intact one.
     pub(crate) last_slot: Slot,
 }
 
@@ -459,6 +459,8 @@ pub(crate) struct Gather<'a> {
     open_gaps: Vec<usize>,
     /// Whether one of them is not known to be repaired.
     is_open_gap_new: bool,
+    /// Index of the segment with the newest valid header. Open gaps begin behind that header.
+    header_segment: usize,
 }
 
 impl<'a> Gather<'a> {
@@ -476,7 +478,16 @@ impl<'a> Gather<'a> {
             tail,
         };
         let open_gaps = Vec::new();
-        Self { medium, superblock, found, epoch: 0, run: None, open_gaps, is_open_gap_new: false }
+        Self {
+            medium,
+            superblock,
+            found,
+            epoch: 0,
+            run: None,
+            open_gaps,
+            is_open_gap_new: false,
+            header_segment: 0,
+        }
     }
 
     /// The result, without the tail. Entries that were written again later are not missing, nor are
@@ -521,6 +532,7 @@ impl<'a> Gather<'a> {
             self.found.index.break_run();
         }
         self.close_gaps(header.highest_before(), header.promised);
+        self.header_segment = self.found.last_slots.len().saturating_sub(1);
 
         let Header { slot, ballot, .. } = *header;
         let found = &mut self.found;
@@ -580,6 +592,11 @@ impl<'a> Gather<'a> {
         }
 
         let slots = ranges.first().zip(ranges.last()).map(|(low, high)| (low.0, high.1));
+        // The gap is the only evidence that these slots were lost. If it were trimmed before a
+        // checkpoint covers them, the next opening would take them for trimmed as well.
+        if let Some(((_, lost), last)) = slots.zip(found.last_slots.get_mut(self.header_segment)) {
+            *last = lost.max(*last);
+        }
         for gap in self.open_gaps.drain(..) {
             found.damaged[gap].slots = slots;
             found.damaged[gap].ballot = promised;

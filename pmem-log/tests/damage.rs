@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use quorate_consensus::Slot;
-use quorate_pmem_log::{End, Log, Record};
+use quorate_pmem_log::{End, Log, Medium, Record};
 
 const FIRST_SEGMENT: &str = "segment-0000000000000001";
 
@@ -227,5 +227,34 @@ fn an_extended_segment_that_is_cut_short_is_damage_also_without_the_watermark() 
         log.flush().unwrap();
         let (log, _) = open(&crashed.copy()).unwrap();
         assert_eq!(read_all(&log, 1), [entry(1, 2, 2 * SEGMENT as usize)]);
+    }
+}
+
+#[test]
+fn lost_segments_are_trimmed_only_with_their_slots() {
+    for (position, is_deleted) in [(0, false), (1, false), (0, true), (1, true)] {
+        let medium = Disk::new(DIRECT);
+        let (mut log, _) = open(&medium).unwrap();
+        // Five entries in each segment.
+        for slot in 1..=20 {
+            append(&mut log, slot, 1, SEGMENT as usize / 5 - 100);
+            log.flush().unwrap();
+        }
+        let damaged = medium.copy();
+        let name = &damaged.segment_names()[position];
+        match is_deleted {
+            true => damaged.remove(name).unwrap(),
+            false => damaged.area(name).tamper(|bytes| bytes.fill(0xff)),
+        }
+
+        let last_lost = Slot(5 * position as u64 + 5);
+        let (mut log, _) = open(&damaged).unwrap();
+        log.trim(last_lost).unwrap();
+        let (reopened, _) = open(&damaged.copy()).unwrap();
+        assert_eq!(reopened.first_damaged_above(last_lost.previous()), Some(last_lost), "{name}");
+
+        log.trim(Slot(11)).unwrap();
+        let (_, recovered) = open(&damaged.copy()).unwrap();
+        assert_eq!((recovered.first_slot, recovered.damaged.len()), (Slot(11), 0), "{name}");
     }
 }
