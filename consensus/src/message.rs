@@ -37,7 +37,7 @@ impl Accept {
 /// The state that a replica publishes to one peer: phase 2b, commit slot, heartbeat and read-index
 /// ping. It has a fixed size, and each row overwrites the previous one.
 ///
-/// Durability: `accepted_slot` counts only durable entries. Within one channel epoch all fields
+/// Durability: `accepted_slot` counts only durable entries. Within one connection epoch all fields
 /// grow monotonically, except `flags`, `incarnation`, the clock and the lease fields. A late row
 /// therefore shows less than the truth, and never more.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

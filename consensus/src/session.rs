@@ -4,7 +4,7 @@
 //! retry of an applied command returns the first reply. A command behind a gap is rejected without
 //! effect. Only chosen batches change the table, so that it is the same on all replicas.
 //!
-//! # Why a session is a stream
+//! # Why the clients of a replica share one session
 //!
 //! The usual way to apply a retried command once is a table with the last request of each client.
 //! Here each replica opens one session when it starts, and numbers the commands of all its clients
@@ -41,7 +41,7 @@ pub const CLOSED_MAX: usize = 16_384;
 /// Size of all replies in the table between two slots. Beyond it the session with the most loses
 /// them: its retries find that the commands were applied, but not their replies.
 pub const TABLE_BYTES_MAX: usize = 64 << 20;
-/// The idle limit of the session of a leader's epoch. Time does not end it, but the next barrier.
+/// The idle limit of the session of a leadership, which only the next barrier closes.
 pub const EPOCH_IDLE_MS: u64 = u64::MAX;
 /// The highest sequence number to which a session can skip.
 const SEQUENCE_MAX: u64 = 1 << 62;
@@ -176,8 +176,8 @@ impl SessionTable {
         ending.len()
     }
 
-    /// A no-op was chosen, which only a new leader proposes: closes the sessions of earlier epochs
-    /// (rule S11).
+    /// A no-op was chosen, which only a new leader proposes: closes the sessions of earlier
+    /// leaderships (rule S11).
     pub fn end_epoch(&mut self) {
         self.close_where(|session| session.idle_ms == EPOCH_IDLE_MS);
     }

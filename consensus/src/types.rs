@@ -71,7 +71,7 @@ impl Slot {
     }
 }
 
-/// A random number that distinguishes one disk, or one channel epoch, from the next.
+/// A random number that distinguishes one disk, or one connection epoch, from the next.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Incarnation(pub u64);
 

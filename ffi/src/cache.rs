@@ -13,12 +13,12 @@
 //!
 //! # Why stores bypass the cache
 //!
-//! Both ways to durability need one fence at the end, and non-temporal stores are faster. On
+//! Both ways to durability need one store fence at the end, and non-temporal stores are faster. On
 //! x86-64, `store_through` therefore uses them, and a sync has nothing left to write. Write-back
 //! remains for data that another process may have left in the cache, and for AArch64.
 //!
-//! The table shows nanoseconds per commit including the fence, on two cores of an AMD EPYC with a
-//! memory-mapped tmpfs, as the best of nine interleaved rounds.
+//! The table shows nanoseconds per commit including the store fence, on two cores of an AMD EPYC
+//! with a memory-mapped tmpfs, as the best of nine interleaved rounds.
 //!
 //! | bytes | stores + `clwb` | `memcpy` + `clwb` | `movnti` | `movntdq` | AVX-512 |
 //! | --- | --- | --- | --- | --- | --- |
@@ -56,14 +56,14 @@ pub enum Instruction {
     DcCvap,
     /// `dc cvac`: clean to the point of coherency, which may not be persistent.
     DcCvac,
-    /// No write-back instruction on this architecture. With only a fence, stores survive a process
-    /// crash but not a power failure.
+    /// No write-back instruction on this architecture. With only a store fence, stores survive a
+    /// process crash but not a power failure.
     FenceOnly,
 }
 
 impl Instruction {
-    /// Whether lines that were written back and fenced are in the persistence domain, on machines
-    /// that have one.
+    /// Whether lines that were written back before a store fence are in the persistence domain, on
+    /// machines that have one.
     #[must_use]
     pub const fn reaches_persistence(self) -> bool {
         matches!(self, Self::Clwb | Self::ClflushOpt | Self::Clflush | Self::DcCvap)
@@ -245,7 +245,7 @@ mod machine {
         // SAFETY: `movnti` requires 8 writable bytes, which the borrowed atomic guarantees; the
         // aligned store is atomic. It is part of SSE2, which every x86-64 processor has, and
         // changes no register or flag. Later release stores do not order it, so `store_through`
-        // ends with a fence.
+        // ends with a store fence.
         unsafe {
             asm!("movnti [{}], {}", in(reg) at, in(reg) word, options(nostack, preserves_flags))
         }
@@ -363,7 +363,7 @@ mod machine {
     }
 
     pub(super) fn fence() {
-        // SAFETY: a barrier without operands.
+        // SAFETY: a memory fence without operands.
         unsafe { asm!("dsb sy", options(nostack, preserves_flags)) }
     }
 }

@@ -201,7 +201,7 @@ pub struct LogStatistics {
     pub bytes_written: u64,
     /// Payload bytes of the appended entries.
     pub payload_bytes: u64,
-    /// Flushes of the medium: `fdatasync`, or flush and fence.
+    /// Flushes of the medium: `fdatasync`, or write-back and store fence.
     pub flushes: u64,
     /// Duration of the last timed flush, in nanoseconds. With a sync thread every flush is timed,
     /// otherwise one in 16.

@@ -37,7 +37,7 @@ pub(crate) struct Index {
 }
 
 impl Index {
-    /// Starts a new run with the next record, which is in another segment or epoch.
+    /// Starts a new run with the next record, which belongs to another segment or opening.
     pub(crate) fn break_run(&mut self) {
         self.open = None;
     }

@@ -375,7 +375,7 @@ impl Found {
         }
     }
 
-    /// Begins a new epoch in the superblock. `last` is the newest segment that remains.
+    /// Records a new opening in the superblock. `last` is the newest segment that remains.
     fn begin_epoch(&self, store: &mut SuperblockStore, last: Option<&Present>) -> io::Result<()> {
         let current = &mut store.current;
         current.epoch = current.epoch.max(self.tail.epoch).saturating_add(1);
@@ -527,7 +527,7 @@ impl<'a> Gather<'a> {
     /// Adds the next valid header. Its record is at `position`, or has lost its value.
     fn header(&mut self, header: &Header, position: Option<u64>) {
         if header.epoch != self.epoch {
-            // Truncated records can lie between two epochs: readers must not step over them.
+            // Truncated records can lie between two openings: readers must not step over them.
             self.epoch = header.epoch;
             self.found.index.break_run();
         }

@@ -24,8 +24,8 @@
 //! that can be read, or to the end of the segment.
 //!
 //! Behind the end there can be valid records that an earlier recovery truncated. They are ignored:
-//! their epoch is lower than that of newer records, and the superblock contains the position where
-//! the last opening began to write.
+//! their opening number is lower than that of newer records, and the superblock contains the
+//! position where the last opening began to write.
 
 use crate::api::End;
 use crate::error::is_lost;
@@ -83,7 +83,7 @@ pub(crate) struct Tail {
     pub(crate) torn: (u64, u64),
     /// The last segment with valid contents.
     pub(crate) last_segment: Option<u64>,
-    /// The highest epoch of any record.
+    /// The highest opening number of any record.
     pub(crate) epoch: u32,
     /// Whether the log ends in a gap. Then no record bounds the slots that were lost.
     pub(crate) ends_damaged: bool,

@@ -57,7 +57,7 @@ pub(crate) struct Superblock {
     pub(crate) incarnation: Incarnation,
     /// The number of the last opening.
     pub(crate) epoch: u32,
-    /// The log's end when that opening began. Records of earlier epochs are invalid from here on.
+    /// The log's end when that opening began. Records of earlier openings are invalid from here on.
     pub(crate) opened_at: u64,
     /// The position below which everything was durable at the time of this write.
     pub(crate) durable: u64,

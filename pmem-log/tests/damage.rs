@@ -119,7 +119,7 @@ fn a_record_without_its_trailing_zeros_in_a_short_file_is_readable() {
     append(&mut log, 2, 1, 0);
     log.flush().unwrap();
     let crashed = medium.copy();
-    // The last bytes of the header are the upper half of the epoch.
+    // The last bytes of the header are the upper half of the opening number.
     crashed.area(FIRST_SEGMENT).shorten(offset_after(&[40, 0]) - 2);
     let (log, recovered) = open(&crashed).unwrap();
     assert_eq!((recovered.last_slot, recovered.end_lost), (Slot(2), true));

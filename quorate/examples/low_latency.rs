@@ -107,7 +107,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     leader.propose(b"waits for the election").wait()?;
 
     // Without a descriptor or a dedicated core, the service is polled only while the replica is
-    // awake. The barrier wakes it.
+    // awake. The read barrier wakes it.
     start_service.send(Instant::now() + MEASUREMENT)?;
     leader.barrier().wait()?;
     print_median("on the replica's thread", service_result.recv()?);

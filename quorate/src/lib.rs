@@ -80,7 +80,7 @@
 //! | [`Handle`] | proposes commands and executes queries in the replica's process |
 //! | [`Client`] | the same from another process, through the port of [`Builder::clients`] |
 //! | [`durable::DurableStateMachine`] | your service, with its state in a database or in files |
-//! | [`members::Leadership`] | work that only the leader may do, and commands that it fences |
+//! | [`members::Leadership`] | work that only the leader may do, and commands tied to its ballot |
 //! | [`front_end`] | your event loop on the replica's thread, for low latency |
 //! | [`status::Status`] | role, progress, peers, latencies, and what is wrong |
 //! | `streams::Connector` | your own network: Unix sockets, QUIC, a port of the application |

@@ -1,4 +1,4 @@
-//! A storage service: state on disk, snapshots, epochs, the log as data, and operations.
+//! A storage service: state on disk, snapshots, leaderships, the log as data, and operations.
 
 mod restarts;
 
@@ -749,7 +749,7 @@ fn counter(node: u16, addresses: &[String], is_eligible: &Arc<AtomicBool>) -> Re
     builder.start(Counter::default()).inspect(crate::init).unwrap()
 }
 
-/// Proposes under its first epoch for each line of input, and prints the outcome.
+/// Proposes under its first leadership for each line of input, and prints the outcome.
 fn lead_until_paused(addresses: &str) {
     let addresses: Vec<_> = addresses.split(',').map(String::from).collect();
     let replicas = [counter(1, &addresses, &Arc::new(true.into()))];

@@ -1,6 +1,6 @@
 //! Checkpoints: immutable images of the state machine, stored beside the log.
 //!
-//! An image is written as a stream of blocks of [`BLOCK_BYTES`], each with a header and two
+//! An image is written as a sequence of blocks of [`BLOCK_BYTES`], each with a header and two
 //! checksums. The size of an area is fixed, and the size of the image is not known at the
 //! beginning. So the blocks are stored in areas that grow from one block to 64 MiB.
 //!

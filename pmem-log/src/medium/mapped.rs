@@ -96,7 +96,7 @@ impl MappedMedium {
     }
 }
 
-/// Checks that a flushed and fenced store survives a power failure.
+/// Checks that a store survives a power failure after a write-back and a store fence.
 fn check_dax(path: &Path, directory: &Directory) -> Result<(), OpenError> {
     let not_dax = |why: String| {
         let (directory, filesystem) = (path.to_owned(), file_system(directory.handle()));
@@ -288,7 +288,7 @@ impl Area for MappedArea {
         Ok(())
     }
 
-    /// Issues a fence. All writes used non-temporal stores.
+    /// Issues a store fence. All writes used non-temporal stores.
     fn persist(&self, offset: u64, bytes: u64) -> io::Result<()> {
         let length = usize::try_from(bytes).map_err(|_| io::ErrorKind::UnexpectedEof)?;
         self.range(offset, length)?;

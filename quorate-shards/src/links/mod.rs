@@ -3,8 +3,8 @@
 //! A [`Multiplexer`] shares the links of a process among *shards*. Each shard uses a
 //! [`ShardTransport`], which implements [`Transport`](quorate_transport::Transport).
 //!
-//! Each end chooses a random *epoch* for each shard and peer, and sends it in a `hello`. The
-//! incarnation of a shard's channel is a hash of the link's incarnations and both epochs. So one
+//! Each end chooses a random *epoch ID* for each shard and peer, and sends it in a `hello`. The
+//! incarnation of a shard's channel is a hash of the link's incarnations and both epoch IDs. So one
 //! shard can reset its channels to a peer
 //! ([`Transport::reset`](quorate_transport::Transport::reset)) without an effect on the link and
 //! other shards. Contract TC5 holds, since ring records and rows contain the incarnation, and
@@ -13,7 +13,7 @@
 //! ```text
 //! control message = kind u8, body
 //!   0 message: shard u16, tag u32 (low half of the sender's incarnation of the channel), bytes
-//!   1 hello:   (shard u16, epoch u64)*         the shard exists; its regions can be written
+//!   1 hello:   (shard u16, epoch ID u64)*      the shard exists; its regions can be written
 //!   2 bye:     (shard u16)*                    the shard was closed or reset
 //! region          = shard << 18 | region       region IDs of a shard are below 2^18
 //! ```

@@ -67,7 +67,7 @@ pub(super) struct Link {
     pub(super) data: Option<Incarnation>,
     /// The peer's current address.
     pub(super) address: String,
-    /// Shards that are still to be announced: `hello` with an epoch, or `bye`.
+    /// Shards that are still to be announced: `hello` with an epoch ID, or `bye`.
     pub(super) announcements: BTreeMap<ShardId, Option<u64>>,
     /// Shards that the peer has announced and that were not open here.
     unopened: BTreeSet<ShardId>,
@@ -102,7 +102,7 @@ pub(super) struct Attachment {
     pub(super) remote_epoch: Option<u64>,
     /// The peer's address, according to this shard.
     pub(super) address: String,
-    /// Whether the local epoch was sent in this epoch of the link. If the shard did not exist at
+    /// Whether the local epoch ID was sent in this epoch of the link. If the shard did not exist at
     /// the peer then, the peer sends its own `hello` later, and ours is repeated.
     pub(super) announced: bool,
     /// Whether the shard was reset, and waits before it reconnects.
@@ -115,7 +115,7 @@ pub(super) struct Attachment {
 }
 
 impl Multiplexer {
-    /// Shares the links of `transport`. `seed` is a random number, for the epochs of the shards.
+    /// Shares the links of `transport`. `seed` is a random number, for the epoch IDs of the shards.
     #[must_use]
     pub fn new(transport: Box<dyn Transport>, seed: u64) -> Self {
         let waker = transport.waker();
@@ -447,9 +447,9 @@ impl Inner {
         Some(())
     }
 
-    /// Handles the epoch of a shard at the peer; `None` if the shard is not there.
+    /// Handles the epoch ID of a shard at the peer; `None` if the shard is not there.
     pub(super) fn on_epoch(&mut self, peer: NodeId, id: ShardId, epoch: Option<u64>) {
-        // If the shard is opened later, or adds the peer, both ends exchange their epochs again.
+        // If the shard is opened later, or adds the peer, both ends exchange their epoch IDs again.
         let Some(link) = self.links.get_mut(&peer) else { return };
         link.unopened.remove(&id);
         let Some(shard) = self.shards.get_mut(&id) else {
@@ -509,7 +509,7 @@ impl Inner {
     }
 
     /// Sends `hello` and `bye`, as far as the control channels accept them. `bye` goes first. A
-    /// peer that missed one detects the new epoch.
+    /// peer that missed one detects the new epoch ID.
     fn send_announcements(&mut self) {
         let mut announced = Vec::new();
         for (peer, link) in &mut self.links {
@@ -570,7 +570,7 @@ impl Inner {
         let Some(shard) = self.shards.get_mut(&id) else { return };
         let Some(attachment) = shard.attachments.get_mut(&peer) else { return };
 
-        // The peer must have our epoch before it receives anything else of this epoch.
+        // The peer must have our epoch ID before it receives anything else of this epoch.
         let can_be_up = shard.open && attachment.is_active() && attachment.announced;
         let remote = if can_be_up { attachment.remote_epoch } else { None };
         let link_epoch = |link: Option<Incarnation>| {

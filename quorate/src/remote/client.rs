@@ -40,7 +40,7 @@ pub struct Client {
     start: Instant,
     timeout: Duration,
     carrier: Arc<Mutex<Option<&'static str>>>,
-    /// Over a stream, a caller can do the work of the client's thread. Clones share the outer
+    /// Over an RDMA stream, a caller can do the work of the client's thread. Clones share the outer
     /// `Arc`, so that the inner one counts requests.
     work: Arc<Option<Arc<dyn WaitingWork>>>,
 }

@@ -62,7 +62,7 @@ impl Guard {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Destination {
     Socket(SocketAddr),
-    /// The port for streams with this token, which the client has learned over TCP.
+    /// The port for RDMA streams with this token, which the client has learned over TCP.
     #[cfg_attr(not(feature = "rdma"), expect(dead_code, reason = "there are no streams"))]
     Stream(u64),
     /// With TLS the client has checked a certificate, and no stranger sees its proof.

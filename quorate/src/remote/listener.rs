@@ -69,7 +69,7 @@ impl Router for Handle {
     }
 }
 
-/// This build has no port for streams.
+/// This build has no port for RDMA streams.
 #[cfg(not(feature = "rdma"))]
 #[derive(Debug)]
 pub(crate) enum StreamPort {}
@@ -85,7 +85,7 @@ impl StreamPort {
     }
 }
 
-/// Runs the tasks of a connection: the runtime, or for a stream the executor of its port.
+/// Runs the tasks of a connection: the runtime, or for an RDMA stream the executor of its port.
 #[derive(Clone, Debug, Default)]
 struct Spawner {
     #[cfg(feature = "rdma")]
@@ -183,7 +183,8 @@ impl Listener {
         })
     }
 
-    /// The front end with which a replica's thread serves the streams of this port, if it has any.
+    /// The front end with which a replica's thread serves the RDMA streams of this port, if it has
+    /// any.
     pub(crate) fn front_end(&self) -> Option<Box<dyn FrontEnd>> {
         #[cfg(feature = "rdma")]
         if let Some(tasks) = &self.spawner.tasks {

@@ -142,7 +142,8 @@ impl ClientSession {
             Phase::Open if self.flights.len() < self.groups_max => self.group(id, limit, now)?,
             Phase::Opening if !self.is_in_flight() => {
                 self.flights.insert(id, Flight::Open);
-                // The highest value marks the session of an epoch, which a new leader would end.
+                // The highest value marks the session of a leadership, which a new leader would
+                // end.
                 let idle_ms = (self.idle.0 / 1_000_000).min(EPOCH_IDLE_MS - 1);
                 SessionCommand::Open { session: self.id, owner: 0, idle_ms }.to_group()
             }

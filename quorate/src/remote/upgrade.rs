@@ -1,8 +1,8 @@
 //! Moves the connection of a client from TCP to RDMA or shared memory.
 //!
-//! The welcome over TCP names the replica's port for streams. The client keeps using TCP while it
-//! opens a stream and repeats the whole greeting on it, with TLS and the secret. Only then does it
-//! switch, as after a broken connection. A device that fails therefore delays no command until a
+//! The welcome over TCP names the replica's port for RDMA streams. The client keeps using TCP while
+//! it opens a stream and repeats the whole greeting on it, with TLS and the secret. Only then does
+//! it switch, as after a broken connection. A device that fails therefore delays no command until a
 //! stream exists, and nothing is less protected than over TCP.
 
 use super::guests::StreamTasks;
@@ -24,7 +24,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
 
-/// The replica's port for streams.
+/// The replica's port for RDMA streams.
 #[derive(Debug)]
 pub(crate) struct StreamPort {
     acceptor: Acceptor,
@@ -66,7 +66,7 @@ impl StreamPort {
     }
 }
 
-/// Opens the streams of a client.
+/// Opens the RDMA streams of a client.
 #[derive(Clone, Debug)]
 pub(super) struct Dialer {
     endpoint: Endpoint,

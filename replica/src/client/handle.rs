@@ -178,8 +178,8 @@ impl Handle {
         })
     }
 
-    /// Resolves to an empty reply when this replica has applied everything that was acknowledged
-    /// before the call.
+    /// A read barrier: resolves to an empty reply when this replica has applied everything that was
+    /// acknowledged before the call.
     #[must_use]
     pub fn barrier(&self) -> Pending {
         self.query_items(0, Bytes::new(), Consistency::Linearizable)

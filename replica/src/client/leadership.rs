@@ -7,7 +7,7 @@ use crate::client::pending::Pending;
 use quorate_consensus::Ballot;
 use std::sync::atomic::Ordering;
 
-/// The state of the epoch, as the replica publishes it to the application.
+/// The state of the leadership, as the replica publishes it to the application.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum EpochState {
     None,
@@ -15,10 +15,10 @@ pub(crate) enum EpochState {
     Stopped,
 }
 
-/// One leadership of the local replica, an *epoch*: see [`Handle::leadership`].
+/// One leadership of the local replica, under one ballot: see [`Handle::leadership`].
 ///
-/// A replica learns late that its epoch has ended, for example after a pause of its process. So an
-/// effect must be fenced: by [`Leadership::propose`], or in another system by the ballot.
+/// A replica learns late that its leadership has ended, for example after a pause of its process.
+/// So an effect must be guarded: by [`Leadership::propose`], or in another system by the ballot.
 #[derive(Clone, Debug)]
 pub struct Leadership {
     handle: Handle,
@@ -43,8 +43,8 @@ impl Handle {
         }
     }
 
-    /// As [`Handle::leadership`], but `None` instead of waiting. A replica begins epochs only after
-    /// the first call of either, so that one returns `None` at a leader, too.
+    /// As [`Handle::leadership`], but `None` instead of waiting. A replica publishes leaderships
+    /// only after the first call of either, so that one returns `None` at a leader, too.
     #[must_use]
     pub fn try_leadership(&self) -> Option<Leadership> {
         if !self.shared.wants_epochs.swap(true, Ordering::Relaxed) {
@@ -68,14 +68,14 @@ impl Leadership {
     /// leader, or never. It is not ordered with those of [`Handle::propose`]. Its timeout is that
     /// of the handle from which this leadership was obtained.
     ///
-    /// When the epoch ends it fails with [`Reason::EpochEnded`]: as [`Failure::Unknown`] if it was
-    /// on its way, and as [`Failure::Rejected`] if not.
+    /// When the leadership ends it fails with [`Reason::EpochEnded`]: as [`Failure::Unknown`] if it
+    /// was on its way, and as [`Failure::Rejected`] if not.
     #[must_use]
     pub fn propose(&self, command: &[u8]) -> Pending {
         self.handle.propose_under(Some(self.ballot), 1, Commands::single(command)).single()
     }
 
-    /// Whether this replica has reported the end of the epoch.
+    /// Whether this replica has reported the end of the leadership.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         *self.handle.shared.epoch.borrow() != EpochState::Leading(self.ballot)

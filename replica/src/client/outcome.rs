@@ -78,7 +78,7 @@ pub enum Reason {
     /// The log of this replica failed.
     #[error("the log of this replica failed: use another replica")]
     LogFailed,
-    /// The epoch of a [`crate::Leadership`] has ended.
+    /// The [`crate::Leadership`] has ended.
     #[error("the leadership under which the command was proposed has ended")]
     EpochEnded,
     /// The log of this replica no longer has the requested commands.

@@ -132,7 +132,7 @@ pub(crate) struct Proposal {
     pub(crate) caller: Caller,
 }
 
-/// Queries that are run on one state. None at all are a barrier, or a view.
+/// Queries that are run on one state. A read barrier and a view have none.
 #[derive(Debug)]
 pub(crate) struct Queries {
     pub(crate) count: u32,
@@ -141,7 +141,7 @@ pub(crate) struct Queries {
 }
 
 impl Queries {
-    /// The number of looks at the state: 1 for a view, and 0 for a barrier.
+    /// The number of looks at the state: 1 for a view, and 0 for a read barrier.
     pub(crate) fn reads(&self) -> u64 {
         u64::from(self.count) + u64::from(self.reply.is_view())
     }

@@ -109,7 +109,7 @@ impl Channels {
         for (region, length) in regions {
             match transport.register(region, length) {
                 // The region is left from an earlier membership of the peer. Its old contents are
-                // invalid in a new epoch (C5).
+                // invalid in a new epoch (contract TC5).
                 Ok(()) | Err(RegionError::Exists(_)) => {}
                 Err(error) => return Err(error),
             }

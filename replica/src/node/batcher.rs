@@ -35,7 +35,7 @@ pub(crate) struct Batcher {
     held: Option<Held>,
     /// Whether the last batch was held.
     was_held: bool,
-    /// Whether the last batch was one of the epoch.
+    /// Whether the last batch held commands of the `Leadership`.
     was_of_epoch: bool,
     /// Number of batches for which sources have competed.
     turns: usize,
@@ -120,7 +120,7 @@ impl Batcher {
         // Rule T1.
         self.stamp_ms = self.stamp_ms.max(allowed.at.stamp_ms);
         let at = Moment { stamp_ms: self.stamp_ms, ..allowed.at };
-        // The commands of the epoch have batches of their own, and take turns with the others.
+        // The commands of a `Leadership` have batches of their own, and take turns with the others.
         let has_others =
             || sessions.local.is_due() || sessions.proxy.is_due() || self.has_forwarded();
         self.was_of_epoch = sessions.epochs.is_due() && !(self.was_of_epoch && has_others());

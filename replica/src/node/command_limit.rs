@@ -1,6 +1,6 @@
 //! Changes of the cluster's limit on commands, from any replica (rule S14).
 //!
-//! The replica that has the request first passes a barrier, so that it knows the number of the
+//! The replica that has the request first passes a read barrier, so that it knows the number of the
 //! newest change. It then sends a [`CommandLimit`] with the next number to the leader, again and
 //! again, until its own state has that number. Copies have no effect, so the change needs no
 //! session, and a delayed one cannot undo a later change.
@@ -14,7 +14,7 @@ use tokio::sync::oneshot::error::TryRecvError;
 
 /// The request of a caller at this replica. There is at most one.
 pub(crate) struct LimitRequest {
-    /// Its number is 0 until the barrier has passed.
+    /// Its number is 0 until the read barrier has passed.
     command: CommandLimit,
     barrier: Barrier,
     reply: ReplySender<()>,

@@ -160,9 +160,9 @@ pub(crate) struct MembersRequest {
     reply: ReplySender<Configuration>,
     /// Until it has passed, the configuration of this replica may be outdated.
     barrier: Option<Barrier>,
-    /// The member to remove, with the disk that it had after the barrier.
+    /// The member to remove, with the disk that it had after the read barrier.
     leaving: Option<Member>,
-    /// Whether the replica that is to stay has been a member since the barrier.
+    /// Whether the replica that is to stay has been a member since the read barrier.
     has_joined: bool,
     /// The newest configuration so far.
     configuration: u64,
@@ -195,7 +195,7 @@ impl MembersRequest {
         }
     }
 
-    /// Whether the request has begun: its barrier has passed, and `latest` admits it.
+    /// Whether the request has begun: its read barrier has passed, and `latest` admits it.
     fn begin(
         &mut self,
         latest: &Configuration,

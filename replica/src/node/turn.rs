@@ -110,7 +110,7 @@ impl Running<'_> {
         self.parts.links.reset_unidentified(now);
     }
 
-    /// Begins an epoch if this replica leads, and ends one that has outlived its leadership.
+    /// Begins a `Leadership` if this replica leads, and ends one whose ballot no longer leads.
     fn follow_leadership(&mut self) {
         let leads = self.core.own_ballot();
         if self.parts.clients.sessions.epochs.ballot() != leads {

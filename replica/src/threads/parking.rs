@@ -6,8 +6,8 @@ use super::atomic::{AtomicBool, Ordering, fence};
 /// Whether a thread is blocked, or about to block, so that others wake it only then.
 ///
 /// The thread announces that it will block, and then looks for work a last time. Others publish
-/// their work, and then look at the announcement. The fence between the two steps on each side
-/// ensures that at least one of them sees the other (Dekker's protocol).
+/// their work, and then look at the announcement. The memory fence between the two steps on each
+/// side ensures that at least one of them sees the other (Dekker's protocol).
 #[derive(Debug, Default)]
 pub struct Parking {
     is_parked: AtomicBool,

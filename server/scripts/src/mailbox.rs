@@ -216,7 +216,8 @@ impl Mailbox {
         self.memory.copy_in(PART, part);
         self.memory.store(HEADER, header.encode());
 
-        // With the fence in `wait`: this side sees the flag, or the other one sees the header.
+        // With the memory fence in `wait`: this side sees the flag, or the other one sees the
+        // header.
         fence(Ordering::SeqCst);
         if self.memory.load(SLEEPS[1 - self.side as usize]) != 0 {
             self.memory.wake(HEADER);

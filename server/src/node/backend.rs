@@ -160,7 +160,7 @@ impl ReplicaBackend {
     }
 
     /// Anticipates the store's rejection of commands that add data. In the log they would take the
-    /// space that deletions need. The barrier lets an acknowledged deletion count.
+    /// space that deletions need. The read barrier lets an acknowledged deletion count.
     async fn check_disk(&self) -> Result<(), SubmitError> {
         self.relay.barrier().await.map_err(Self::submit_error)?;
         self.health.keyspace.low_disk().map_or(Ok(()), |_| Err(SubmitError::DiskLow))

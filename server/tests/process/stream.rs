@@ -37,7 +37,7 @@ struct Answers {
     latency_us: Histogram<u64>,
 }
 
-/// Results of a stream.
+/// Results of a continuous load.
 #[derive(Debug)]
 pub struct Ended {
     connections: Vec<(u64, Answers)>,

@@ -53,7 +53,7 @@ pub(crate) struct Checks {
     digests: BTreeMap<u64, u64>,
     /// Checksum of each chosen value, read from disks.
     chosen: BTreeMap<u64, u32>,
-    /// Process epoch that led under each ballot.
+    /// Process run that led under each ballot.
     leaders: BTreeMap<Ballot, u64>,
     /// Number of disk checks.
     pub(crate) probes: u64,
@@ -74,7 +74,7 @@ pub(crate) struct Subject<'a> {
     pub(crate) node: usize,
     /// Node ID and storage incarnation.
     pub(crate) member: Member,
-    /// Process epoch.
+    /// Process run.
     pub(crate) epoch: u64,
     /// Digest of the applied state.
     pub(crate) digest: u64,

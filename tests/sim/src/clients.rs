@@ -448,7 +448,7 @@ impl Clients {
                 continue;
             };
             if let Some(in_flight) = client.in_flight.take() {
-                // The reply to a fenced command is no item.
+                // The reply to a command of a `Leadership` is no item.
                 let is_fenced = matches!(&in_flight.what,
                     Request::Writes(commands) if self.epochs.fenced.contains_key(&commands[0].number));
                 let outcome = outcome.map(|reply| if is_fenced { item(&reply) } else { reply });

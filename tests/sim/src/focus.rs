@@ -37,8 +37,8 @@ pub struct Focus {
     pub(crate) partitions: bool,
     /// Scripts of the store in large batches, between commands that are repeated or deferred.
     pub(crate) scripts: bool,
-    /// An isolated leader has many fenced commands on its disk. It returns just after its successor
-    /// has committed a barrier and failed, so that a third leader adopts them.
+    /// An isolated leader has many commands of its `Leadership` on its disk. It returns just after
+    /// its successor has committed a barrier and failed, so that a third leader adopts them.
     epochs: bool,
     /// State machines on disks of their own, which crashes leave ahead of their logs.
     storage: bool,

@@ -158,7 +158,7 @@ type Version = (u64, Option<Vec<u8>>);
 /// Commands as the first replica applied them. All others must apply the same.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
-    /// By slot: the process epoch that applied it first, and its command numbers.
+    /// By slot: the process run that applied it first, and its command numbers.
     slots: BTreeMap<u64, (u64, Vec<u32>)>,
     /// By key: its versions in slot order.
     versions: BTreeMap<u8, Vec<Version>>,
@@ -170,13 +170,13 @@ pub(crate) struct Ledger {
     pub(crate) applied_at_ms: BTreeMap<u32, u64>,
     /// Newest replicated time, in milliseconds.
     pub(crate) time_ms: u64,
-    /// Process epochs at which the lock is held.
+    /// Process runs at which the lock is held.
     pub(crate) locked: BTreeSet<u64>,
     /// The first violation.
     pub(crate) violation: Option<String>,
     /// Number of applied commands, summed over all replicas.
     pub(crate) applications: u64,
-    /// The process epoch whose state the next command corrupts.
+    /// The process run whose state the next command corrupts.
     pub(crate) corrupts: Option<u64>,
     /// The last slot that the cluster has inherited from another one, or 0.
     inherited: u64,

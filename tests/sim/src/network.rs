@@ -1,4 +1,4 @@
-//! The simulated network: latency, bandwidth, loss, partitions, channel epochs, and one-sided
+//! The simulated network: latency, bandwidth, loss, partitions, connection epochs, and one-sided
 //! writes that become visible in pieces, late, or after their channel has failed.
 //!
 //! Replicas see exactly what the contract of `quorate_transport` allows (TC1 to TC5). The world
@@ -64,7 +64,7 @@ pub(crate) struct NetShape {
     pub(crate) back_off_mean: u64,
     /// Operation limit of the queue of one direction of a channel.
     pub(crate) queue_operations: usize,
-    /// Whether the transport supports grants for one channel epoch. Completions may then also be
+    /// Whether the transport supports grants for one connection epoch. Completions may then also be
     /// reported after a write is visible.
     pub(crate) for_epoch: bool,
     /// Requests for such a grant that the transport rejects, per million.
@@ -160,7 +160,7 @@ struct Endpoint {
     peers: Vec<bool>,
     /// How often each peer was removed.
     removals: Vec<u32>,
-    /// Grants for one channel epoch.
+    /// Grants for one connection epoch.
     for_epoch: Vec<granting::ForEpoch>,
     /// How often its card was reset.
     card_resets: u64,
@@ -772,7 +772,7 @@ impl Net {
         &self.endpoints[node].regions
     }
 
-    /// Whether the transport supports grants for one channel epoch.
+    /// Whether the transport supports grants for one connection epoch.
     #[must_use]
     pub(crate) fn has_for_epoch(&self) -> bool {
         self.shape.for_epoch

@@ -1,4 +1,4 @@
-//! The only source of randomness: a seed, split into independent streams.
+//! The only source of randomness: a seed, split into independent random streams.
 
 use quorate_consensus::prng;
 
@@ -10,14 +10,14 @@ pub(crate) struct Random(u64);
 pub(crate) const CERTAIN: u64 = 1_000_000;
 
 impl Random {
-    /// Creates the stream of `seed`.
+    /// Creates the random stream of `seed`.
     #[must_use]
     pub(crate) fn new(seed: u64) -> Self {
         Self(mix(seed ^ 0x7c15_a3f1_90e2_b54d))
     }
 
-    /// Creates an independent stream for one part of a run, so that the draws of one part do not
-    /// change those of another.
+    /// Creates an independent random stream for one part of a run, so that the draws of one part do
+    /// not change those of another.
     #[must_use]
     pub(crate) fn split(seed: u64, purpose: u64) -> Self {
         Self::new(mix(seed).wrapping_add(mix(purpose ^ 0x5151_dead_0000_beef)))

@@ -66,7 +66,7 @@ pub struct Outcome {
     pub probes: u64,
     /// Number of executed commands of the application.
     pub application_commands: u64,
-    /// Number of commands that took effect under the epoch of a leader.
+    /// Number of commands that took effect through a `Leadership`.
     pub fenced_commands: u64,
     /// Number of commands that processes have read from their logs.
     pub followed_commands: u64,

@@ -1,5 +1,5 @@
 //! Runs in which the replicas are used as a storage service uses them: the state machine keeps its
-//! state on a disk of its own, leaders fence commands by their epoch, and each process follows its
+//! state on a disk of its own, leaders propose through a `Leadership`, and each process follows its
 //! log.
 
 use crate::coverage::Row;
@@ -223,19 +223,19 @@ impl Boundaries for OnDisk {
     }
 }
 
-/// What the clients of a run know about epochs.
+/// What the clients of a run know about leaderships.
 #[derive(Default)]
 pub(crate) struct Epochs {
-    /// By replica: the newest epoch of its process, which may have ended.
+    /// By replica: the newest leadership of its process, which may have ended.
     pub(crate) held: BTreeMap<usize, Leadership>,
-    /// By number: the epoch of a fenced command.
+    /// By number: the leadership under which a command was proposed.
     pub(crate) fenced: BTreeMap<u32, Ballot>,
     /// By leadership: a slot at or above its barrier.
     barriers: BTreeMap<Ballot, Slot>,
 }
 
 impl Epochs {
-    /// Checks rule S11. Returns the number of fenced commands that took effect.
+    /// Checks rule S11. Returns the number of commands of leaderships that took effect.
     pub(crate) fn check(&self, ledger: &Ledger) -> Result<u64, String> {
         let mut count = 0;
         for (number, ballot) in &self.fenced {

@@ -11,7 +11,7 @@ use quorate_replica::{Clock, Node, Task, Turn};
 
 /// The slow tasks of one process.
 pub(crate) struct Tasks {
-    /// A stream of its own, so that a run without slow tasks does not depend on it.
+    /// A random stream of its own, so that a run without slow tasks does not depend on it.
     random: Random,
     /// The task that the state machine is working on, and the time of its end.
     running: Option<(Task, u64)>,

@@ -25,7 +25,7 @@ pub(crate) struct SimTransport {
     net: SharedNet,
     spy: Arc<Mutex<Spy>>,
     node: usize,
-    /// Whether the network supports grants for one channel epoch.
+    /// Whether the network supports grants for one connection epoch.
     for_epoch: bool,
 }
 

@@ -78,11 +78,11 @@ pub(crate) struct World {
     pub(crate) fail_on_commit: Option<usize>,
     /// The fault that resets a card at a commit.
     pub(crate) reset_on_commit: Option<usize>,
-    /// Ring records that may become votes, with the process epoch of the ring's owner.
+    /// Ring records that may become votes, with the process run of the ring's owner.
     pub(crate) written: Vec<(Written, u64)>,
     /// Votes that were in a ring before they were in a log.
     pub(crate) passive_votes: u64,
-    /// Commands that took effect under the epoch of a leader.
+    /// Commands that took effect through a `Leadership`.
     pub(crate) fenced_commands: u64,
     /// Commands that processes have read from their logs.
     pub(crate) followed_commands: u64,
@@ -264,7 +264,7 @@ impl World {
         }
     }
 
-    /// Returns a unique process epoch.
+    /// Returns a unique number for one run of a process.
     pub(crate) fn next_epoch(&mut self) -> u64 {
         self.epochs += 1;
         self.epochs

@@ -96,7 +96,7 @@ pub(super) fn ends_with_its_epoch(build: &mut Build<'_>) -> Outcome {
     Ok(())
 }
 
-/// Ends an epoch at the reader, during a stream of writes. Returns the contents of the region.
+/// Ends an epoch at the reader, during a series of writes. Returns the contents of the region.
 fn end_epoch(reader: &mut End) -> Result<Vec<u8>, String> {
     let downs = reader.downs(A, Channel::Data);
     reader.transport.reset(A, "the test starts a new epoch");

@@ -1,4 +1,4 @@
-//! Scenarios for fences during a stream of writes, and for rings and rows.
+//! Scenarios for fences during a series of writes, and for rings and rows.
 
 use super::Build;
 use super::rig::{
@@ -11,7 +11,7 @@ use quorate_consensus::{Accept, Ballot, Nanos, Row, Slot, Value, ValueKind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// The writes of a stream in the first epoch of its channel: (number, counter).
+/// The writes of a series in the first epoch of its channel: (number, counter).
 type Sent = Vec<(u64, u64)>;
 
 /// Writes counters and large blocks to the whole region from another thread. Polls the other end

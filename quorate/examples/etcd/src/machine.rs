@@ -118,7 +118,7 @@ impl Store {
                 LeaseRevokeResponse { header: self.header() }.encode_to_vec()
             }
             Kind::Renew(LeaseKeepAliveRequest { id }) => {
-                // An error would end the stream, which other leases share.
+                // An error would end the gRPC stream, which other leases share.
                 let ttl = self.leases.renew(id, now_ms).map_or(0, |lease| lease.seconds);
                 LeaseKeepAliveResponse { header: self.header(), id, ttl }.encode_to_vec()
             }

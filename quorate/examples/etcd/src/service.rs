@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status, Streaming};
 const REQUEST_BYTES_MAX: usize = 3 << 19;
 /// Kubernetes decides by this number whether it may request the progress of a watch.
 const ETCD_VERSION: &str = "3.5.16";
-/// Number of renewals in flight for one stream. A client sends those of all its leases on one.
+/// Number of renewals in flight for one gRPC stream. A client sends those of all its leases on one.
 const RENEWALS_MAX: usize = 256;
 
 /// All services of one replica.

@@ -1,8 +1,9 @@
-//! Watches. Each stream takes a view, sends what is new in its history, and waits for a later slot.
+//! Watches. Each gRPC stream takes a view, sends what is new in its history, and waits for a later
+//! slot.
 //!
 //! Nothing is queued for a watcher: it is only a revision. So a slow client delays no command and
-//! no other client. If there is no view, as while the replica restores a checkpoint, the stream
-//! ends, and its client continues from its last revision.
+//! no other client. If there is no view, as while the replica restores a checkpoint, the gRPC
+//! stream ends, and its client continues from its last revision.
 
 use crate::Result;
 use crate::proto::event::EventType;
@@ -27,12 +28,12 @@ use tonic::{Request, Status, Streaming};
 /// A response ends with the revision that reaches this size, or this number of examined changes.
 const RESPONSE_BYTES: usize = 1 << 20;
 const RESPONSE_CHANGES: usize = 1_000;
-/// A client that reads nothing for so long loses its stream, which keeps a view in memory.
+/// A client that reads nothing for so long loses its gRPC stream, which keeps a view in memory.
 const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// The interval of `progress_notify`, as kubeadm sets it.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The ID in a response to all watchers of a stream, or to one that was not created.
+/// The ID in a response to all watchers of a gRPC stream, or to one that was not created.
 const NO_ID: i64 = -1;
 
 struct Watcher {

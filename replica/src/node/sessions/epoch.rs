@@ -1,13 +1,13 @@
-//! Leader epochs: commands that take effect under one leadership, or never (rule S11).
+//! Leaderships: commands that take effect under one leadership, or never (rule S11).
 //!
-//! # Why an epoch is a session
+//! # Why a leadership is a session
 //!
 //! It is not enough that a former leader does not forward such a command. The command may be on its
 //! disk, and a later leader may adopt it, even after a leader in between has executed others
-//! (rule P3). So the replicated state must refuse it. The commands of an epoch belong to a session
-//! that the next barrier closes. No later leader proposes a command before its barrier is chosen
-//! (rule P6), so the log has a barrier before each of their commands. When the command that opens
-//! the session is applied, everything earlier is, too.
+//! (rule P3). So the replicated state must refuse it. The commands of a leadership belong to a
+//! session that the next barrier closes. No later leader proposes a command before its barrier is
+//! chosen (rule P6), so the log has a barrier before each of their commands. When the command that
+//! opens the session is applied, everything earlier is, too.
 
 use super::local::LocalSession;
 use crate::client::leadership::EpochState;
@@ -16,7 +16,7 @@ use crate::client::outcome::Reason;
 use quorate_consensus::{Ballot, Nanos, prng};
 use tokio::sync::watch;
 
-/// The epoch of this replica, while it leads and its application asks for epochs.
+/// The leadership of this replica, while it leads and its application asks for a `Leadership`.
 pub(crate) struct Epochs {
     current: Option<Box<Epoch>>,
     /// Source of session IDs.
@@ -39,19 +39,19 @@ impl Epochs {
         Self { current: None, seed, request_timeout, published }
     }
 
-    /// The ballot of the current epoch.
+    /// The ballot of the current leadership.
     pub(crate) fn ballot(&self) -> Option<Ballot> {
         self.current.as_ref().map(|epoch| epoch.ballot)
     }
 
-    /// Begins the epoch of the leadership under `ballot`.
+    /// Begins the leadership under `ballot`.
     pub(crate) fn begin(&mut self, ballot: Ballot) {
         self.seed = prng::mix(self.seed.wrapping_add(prng::INCREMENT));
         let session = LocalSession::of_epoch(self.seed | 1, self.request_timeout);
         self.current = Some(Box::new(Epoch { ballot, session }));
     }
 
-    /// Ends the epoch, and fails its commands in flight.
+    /// Ends the leadership, and fails its commands in flight.
     pub(crate) fn end(&mut self, reason: &Reason, callers: &mut Callers) {
         if let Some(mut epoch) = self.current.take() {
             self.published.send_replace(EpochState::None);
@@ -59,7 +59,7 @@ impl Epochs {
         }
     }
 
-    /// The session of the current epoch.
+    /// The session of the current leadership.
     pub(crate) fn session(&self) -> Option<&LocalSession> {
         self.current.as_ref().map(|epoch| &epoch.session)
     }
@@ -69,13 +69,14 @@ impl Epochs {
         self.current.as_mut().map(|epoch| &mut epoch.session)
     }
 
-    /// The session of the epoch, if this replica still `leads` under its ballot.
+    /// The session of the leadership, if this replica still `leads` under its ballot.
     pub(crate) fn leading(&mut self, leads: Option<Ballot>) -> Option<&mut LocalSession> {
         let Epoch { ballot, session } = &mut **self.current.as_mut()?;
         (leads == Some(*ballot)).then_some(session)
     }
 
-    /// The session `id` was opened. If it is that of the epoch, the application may use it now.
+    /// The session `id` was opened. If it is that of the leadership, the application may use it
+    /// now.
     pub(crate) fn on_opened(&mut self, id: u64, leads: Option<Ballot>, now: Nanos) {
         if let Some(ballot) = leads
             && let Some(session) = self.leading(leads)

@@ -63,7 +63,7 @@ pub(crate) struct Sessions {
 }
 
 impl Sessions {
-    /// `id` is that of the first local session. The application learns of epochs by `epoch`.
+    /// `id` is that of the first local session. The application learns of leaderships by `epoch`.
     pub(super) fn new(
         id: u64,
         owner: u16,
@@ -147,7 +147,7 @@ impl Sessions {
     }
 
     /// Passes the groups that are due to `send`, which returns whether they have left. The others
-    /// remain due. Those of an epoch are never forwarded (rule S11).
+    /// remain due. Those of a `Leadership` are never forwarded (rule S11).
     pub(super) fn forward(
         &mut self,
         bytes_max: usize,
@@ -183,7 +183,7 @@ impl Sessions {
         self.callers.failed += self.proxy.expire(expiry);
     }
 
-    /// Ends the epoch, if there is one, and fails its commands.
+    /// Ends the `Leadership`, if there is one, and fails its commands.
     pub(super) fn end_epoch(&mut self, reason: &Reason) {
         self.epochs.end(reason, &mut self.callers);
     }
@@ -199,7 +199,8 @@ impl Sessions {
     pub(super) fn on_restored(&mut self, table: &SessionTable, now: Nanos) {
         self.local.on_restored(table, now, &mut self.callers);
         self.proxy.on_restored(table);
-        // The checkpoint may cover commands of the epoch. The next check begins another session.
+        // The checkpoint may cover commands of the `Leadership`. The next check begins another
+        // session.
         self.end_epoch(&Reason::Restoring);
     }
 

@@ -372,7 +372,7 @@ impl Running<'_> {
         while let Some(confirmed) = self.core.poll_read() {
             self.parts.clients.reads.confirm(confirmed);
         }
-        // Rule T5. A barrier reads nothing.
+        // Rule T5. A read barrier runs no query.
         let outdated_at_ms = self.parts.application.summary.outdated_at_ms();
         let is_current = |read: &Read| {
             read.queries.reads() == 0

@@ -66,7 +66,7 @@ impl Net {
         }
     }
 
-    /// Whether the current grants admit a late write of channel epoch `epoch`.
+    /// Whether the current grants admit a late write of connection epoch `epoch`.
     pub(super) fn admits_late(&self, from: usize, to: usize, region: RegionId, epoch: u64) -> bool {
         match self.for_epoch(to, from, region) {
             Some(State::Granted(granted)) => granted == epoch,
