@@ -84,7 +84,7 @@ pub struct Recorded {
 #[error("too many events")]
 pub struct TooManyEvents;
 
-/// Events since the last call of [`Store::take_events`].
+/// Events since the last call of [`Store::take_events`], and the selection of what is recorded.
 #[derive(Debug, Default)]
 pub(crate) struct Events {
     pub(crate) recorded: Recorded,
@@ -101,7 +101,7 @@ pub(crate) struct Events {
 }
 
 impl Events {
-    /// A command of this length is applied.
+    /// Extends the allowance for copies of watched values, for a command of this length.
     pub(crate) fn earn(&mut self, length: usize) {
         self.copied_bytes = self.copied_bytes.saturating_sub(COPY_BYTES_PER_COMMAND + 4 * length);
     }
@@ -113,6 +113,8 @@ impl Events {
         is_affordable
     }
 
+    /// Records an event. Beyond the limit, all events of the command are dropped and recording
+    /// stops. `bytes` stays above the limit, by which `Store::take_events` detects the loss.
     pub(crate) fn push(&mut self, event: Event) {
         self.bytes += event.bytes();
         if self.bytes <= EVENT_BYTES_MAX {

@@ -1,4 +1,11 @@
 //! The way of a command through the store: its turn, its budget, its execution and its cost.
+//!
+//! The server's state machine (`server/src/node/machine.rs`) enters here. It calls `Store::apply`
+//! on every replica for each command of the log, and `Store::query` on one replica for a read that
+//! bypasses the log. Both append exactly one reply, also for malformed input.
+//!
+//! The reply and the cost of `apply` must depend only on the state, the command and its time stamp.
+//! Replicas compare their replies, and must end a log entry at the same command.
 
 use crate::atomic::scripts::is_script;
 use crate::commands::{Failure, Outcome, Run};
@@ -63,8 +70,9 @@ impl Store {
         self.selected = 0;
         self.free_discarded();
 
-        // The leader has charged a script while it ran the batch ahead, and the commands behind it
-        // must meet the same turns here. So its count is the one that counts.
+        // A script is charged the work that the leader has recorded in its effects, and not that of
+        // applying them. The leader charged that amount while it ran the batch ahead, and the
+        // commands behind the script must meet the same turns here.
         let ahead = if let Command::Effects { work, .. } = command { Some(work) } else { None };
         let work = ahead.unwrap_or_else(|| budget.spent());
         let cost = Cost::of(work, address.payer.map(|payer| self.turns.charge(payer, work)));
@@ -106,7 +114,8 @@ impl Store {
         Cost::of(budget.spent(), payer)
     }
 
-    /// The turn of the command's payer, if the command has another one.
+    /// The present turn of the command's payer, if the command carries another one and so must be
+    /// postponed (`limits/turns.rs`).
     #[inline]
     pub(crate) fn missed_turn(&self, address: Address) -> Option<u8> {
         self.turns.missed(address.payer?)
@@ -214,6 +223,7 @@ impl Store {
         budget: &mut Budget,
         reply: &mut BytesMut,
     ) -> Outcome {
+        // A database is created when it is first selected, which a read cannot do through `&self`.
         let unused;
         let keys = match self.databases.get(usize::from(database)) {
             Some(keys) => keys,

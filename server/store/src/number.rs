@@ -1,4 +1,7 @@
 //! Number formats of Redis: strict integers and decimal fractions.
+//!
+//! The results become stored values and replies, so they must be equal on every architecture.
+//! Nothing here depends on the C library or on the `long double` that Redis computes with.
 
 use std::fmt::Write as _;
 
@@ -40,6 +43,7 @@ pub fn parse_integer(text: &[u8]) -> Option<i64> {
 pub(crate) fn parse_double(text: &[u8]) -> Option<f64> {
     let text = std::str::from_utf8(text).ok().filter(|text| text.len() < MAX_FLOAT_TEXT_BYTES)?;
     let number: f64 = text.parse().ok()?;
+    // Rust parses an overflow such as `1e999` as infinity. Only `inf` and `infinity` have an `i`.
     (number.is_finite() || text.contains(['i', 'I'])).then_some(number)
 }
 

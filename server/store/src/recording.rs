@@ -1,4 +1,9 @@
 //! How the store records the events of `events.rs` while it applies commands.
+//!
+//! Commands call `notify` and its relatives after each change. Without subscribers that costs one
+//! test of a flag. The front end selects the events before each command and takes them after it
+//! (`Publisher::observe`). The selection differs between replicas, so nothing here may affect a
+//! reply, the state or the count of work.
 
 use crate::events::{Change, EVENT_BYTES_MAX, Event, Recorded, TooManyEvents};
 use crate::store::Store;
@@ -147,7 +152,8 @@ impl Store {
         }
     }
 
-    /// `QUORATE WATCH`: records the changes below a prefix from now on.
+    /// `QUORATE WATCH`: records the changes below a prefix from now on. No command ends a watch, so
+    /// beyond `PREFIXES_MAX` the prefix that was requested least recently is dropped.
     pub(crate) fn watch_prefix(&mut self, prefix: &[u8]) {
         if !self.events.recorded.changes {
             return;

@@ -1,6 +1,11 @@
 //! The state: keys, values, deadlines and versions, with the primitives that keep them consistent.
 //!
 //! `execution.rs` has the way of a command, and `commands` what each one does.
+//!
+//! Commands change keys only through the methods here, which end in `insert`, `remove_entry` or
+//! `change`. These three record the old entry for an open savepoint, and keep the index of
+//! deadlines and the count of memory in step with the table. A flush replaces all of a database at
+//! once (`atomic/journal.rs`).
 
 use crate::atomic::journal::Journal;
 use crate::commands::Outcome;
@@ -26,8 +31,9 @@ const EXPIRED_PER_STEP: usize = 1_000;
 const EXPIRED_BYTES_PER_STEP: usize = 1 << 20;
 /// Values of at least this length are freed after the command that removed them.
 const LARGE_VALUE_BYTES: usize = 64 << 10;
-/// The thread that applies commands frees less than this at once: of a table, and of large values,
-/// which are few allocations. Starting a thread costs more.
+/// From these sizes on, another thread frees a flushed table or the removed values. For less,
+/// starting a thread costs more than it saves. Values have the higher threshold, because they
+/// consist of few allocations.
 const FREED_TABLE_BYTES: usize = 1 << 20;
 const FREED_VALUE_BYTES: usize = 16 << 20;
 /// Number of keys from which on a store keeps its hash function.
@@ -55,7 +61,8 @@ pub(crate) struct Settings {
 #[derive(Debug)]
 pub struct Store {
     pub(crate) limits: Limits,
-    /// The databases up to the highest one that was selected. Their number is no state.
+    /// The databases up to the highest one that was selected. Their number may differ between
+    /// replicas, since a checkpoint omits empty ones, so no reply may depend on it.
     pub(crate) databases: Vec<Database>,
     /// The database of the current write; 0 between commands.
     pub(crate) selected: u8,
@@ -261,7 +268,8 @@ impl Store {
         }
         self.set_memory_max(memory_max);
 
-        // A store from before this command is large, and keeps its order of keys.
+        // Keys can precede this command, and must all be inserted again under the new hash
+        // function. A large store keeps the function that it has instead.
         if self.len() >= LARGE_TABLE {
             return;
         }
@@ -333,8 +341,13 @@ impl Store {
         }
     }
 
-    /// Changes a collection in place. `change` returns whether it did anything. An absent key
-    /// starts empty, and only a stream may end so. Fails if the key has another kind.
+    /// Changes a collection in place, and notifies subscribers of `event`. An absent key starts
+    /// empty, and a collection that ends empty is removed, unless it is a stream. Fails if the key
+    /// has another kind.
+    ///
+    /// `change` returns whether the key counts as modified. If not, the key keeps its version and
+    /// has no event. A change to a packed or absent collection is then lost, but one to a tree
+    /// remains. Consumer groups rely on that, since a stream is never packed.
     pub(crate) fn change(
         &mut self,
         key: &[u8],
@@ -361,7 +374,8 @@ impl Store {
         let is_changed = change(Arc::make_mut(collection));
         let len = collection.len();
         let bytes = collection.bytes();
-        // The table must learn of a collection that it does not share, or that it has to pack.
+        // A tree has changed inside the table. The collection must be stored again only if it was a
+        // temporary copy, or has become small enough to be packed.
         let moved = (!is_tree || collection.is_small()).then(|| Arc::clone(collection));
         if is_changed {
             *version = next_version;
@@ -385,6 +399,7 @@ impl Store {
             self.insert(key, NewValue::Moved(Value::Collection(moved)), deadline_ms, next_version);
         }
         self.notify(event, key);
+        // No command blocks on a hash or a set.
         if len > old_len && !matches!(kind, Kind::Hash | Kind::Set) {
             self.notify_ready(key);
         }
@@ -469,7 +484,8 @@ impl Store {
         !has_expired
     }
 
-    /// Removes a key, and returns its value and deadline.
+    /// Removes a key, and returns its value and deadline; `None` if it is absent or has expired.
+    /// Unlike `remove`, this counts no modification: that is left to the caller.
     pub(crate) fn take(&mut self, key: &[u8]) -> Option<(Value, u64)> {
         let (value, deadline_ms) = self.remove_entry(key, true);
         self.notify_replaced(key, deadline_ms.unwrap_or(0));
@@ -520,7 +536,8 @@ impl Store {
         self.discard(old);
     }
 
-    /// A reference to `value`, if it is most of the shared command.
+    /// A reference to `value`, if it is most of the shared command. The reference keeps the whole
+    /// command in memory, so a smaller part is copied instead.
     fn share(&self, value: &[u8]) -> Option<Bytes> {
         let command = self.shared_command.as_ref()?;
         let is_most = value.len() >= command.len() - command.len() / 8;
@@ -528,7 +545,8 @@ impl Store {
         (is_most && is_part).then(|| command.slice_ref(value))
     }
 
-    /// Keeps a value to free it after the command.
+    /// Frees a small value at once, and keeps a large one for `free_discarded`, which may pass it
+    /// to another thread.
     #[inline]
     pub(crate) fn discard(&mut self, value: Option<Value>) {
         // The journal shares all that is older than its savepoint, so little is freed here.

@@ -50,7 +50,8 @@ impl Subscriptions {
         });
     }
 
-    /// A number that differs from that of each other version which still exists.
+    /// A number by which a holder of a clone detects changes without comparing the contents. While
+    /// that clone exists, any update moves the subscriptions to another address.
     pub fn identity(&self) -> usize {
         Arc::as_ptr(&self.0).addr()
     }

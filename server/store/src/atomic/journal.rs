@@ -1,8 +1,13 @@
-//! Savepoints: changes that can be undone.
+//! Savepoints: changes that can be undone. Transactions and writes near a ceiling use one to fail
+//! without an effect, and the leader uses one to run scripts ahead of the commit.
 //!
 //! For each savepoint, the first change of a key records its old entry, and the first flush of a
 //! database its old keys. Values and collections are shared, not copied. So the journal keeps only
 //! data that existed at a savepoint or at such a flush, however often that is replaced afterwards.
+//!
+//! The rest of the state is cheap to clone, and `Savepoint` holds it as a whole. A new replicated
+//! field of `Store` must be added there. Otherwise what the leader runs ahead would remain in its
+//! state, and in no other replica's.
 
 use crate::commands::Outcome;
 use crate::data::collection::Collection;
@@ -60,7 +65,8 @@ impl Journal {
         !self.levels.is_empty()
     }
 
-    /// Where the changes of a database are recorded. `None` if they need no record.
+    /// Where the changes of a database are recorded. `None` without a savepoint, and after a flush
+    /// of this database: a rollback then replaces it as a whole, with all later changes.
     #[inline]
     fn records(&mut self, database: u8) -> Option<&mut Records> {
         let records = self.levels.last_mut()?.entry(database).or_default();
@@ -102,7 +108,8 @@ impl Store {
         changed
     }
 
-    /// Keeps the changes since a savepoint.
+    /// Keeps the changes since a savepoint. Its records pass to the enclosing savepoint, which may
+    /// still be rolled back. If both have a record of a key, the outer one is older, and stays.
     pub(crate) fn release(&mut self, _: Savepoint) {
         for (database, Records { entries, flushed }) in self.journal.pop() {
             for (key, old) in entries {
@@ -119,9 +126,12 @@ impl Store {
     /// Undoes the changes since a savepoint, and drops their events.
     pub(crate) fn roll_back(&mut self, savepoint: Savepoint) {
         self.free_discarded();
+        // The journal is taken out of the store, so that the writes which restore the old entries
+        // are not recorded themselves.
         let mut outer = std::mem::take(&mut self.journal);
         for (database, Records { entries, flushed }) in outer.pop() {
             self.selected = database;
+            // The flush is undone first, since the recorded entries have changed before it.
             if let Some(old) = flushed {
                 *self.selected_mut() = *old;
             }
@@ -134,8 +144,9 @@ impl Store {
                 }
             }
         }
-        // Only what was built since the savepoint is freed, however large the collections are. A
-        // thread for each batch of scripts would cost more.
+        // Resetting the count keeps the freeing on this thread. Only what was built since the
+        // savepoint is freed, however large the collections are, and starting a thread for each
+        // batch of scripts would cost more.
         self.discarded_bytes = 0;
         self.free_discarded();
 

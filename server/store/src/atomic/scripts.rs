@@ -141,7 +141,7 @@ pub struct Workspace<'a> {
     longest_bytes: usize,
     credit: Duration,
     writes: PackedItems,
-    /// Takes the replies to `writes`.
+    /// Computes the digest of the replies to `writes`.
     hasher: SipHasher13,
     /// Whether a full store rejects further data. As in Redis, only the first write checks that.
     checks_memory: bool,
@@ -195,7 +195,7 @@ impl Workspace<'_> {
         self.execute_counted(command, reply).map(drop).map_err(Failure::into_text)
     }
 
-    /// The same, and returns the work of the command.
+    /// As `execute`, and returns the work of the command.
     fn execute_counted(&mut self, command: &Command<'_>, reply: &mut BytesMut) -> Outcome<u64> {
         let start = reply.len();
         if self.checks_memory
@@ -208,7 +208,8 @@ impl Workspace<'_> {
 
         let work = self.store.run_effect(command, reply)?;
         if reply.len() - start > self.longest_bytes {
-            // A reply that repeats one value is longer than the data, and no backlog.
+            // `MGET` can repeat one value any number of times. That is no backlog, so a reply earns
+            // time only up to the size of the data.
             let length = (reply.len() - start).min(self.store.memory_bytes());
             let more = length.saturating_sub(self.longest_bytes);
             self.longest_bytes += more;
@@ -242,6 +243,7 @@ impl Workspace<'_> {
                 let database = self.store.selected;
                 let start = reply.len();
                 let ran = interpreter.run(&script, self, reply);
+                // A `SELECT` inside the script ends with the script.
                 self.store.select(database);
                 ran.map_err(Failure::aborted)?;
                 match Token::take(&mut &reply[start..]) {
@@ -287,7 +289,8 @@ struct Resolved {
     effects: Bytes,
     /// Nanoseconds that its payer is charged for.
     work: u64,
-    /// Whether it has failed after a write, so that the state is not that behind its effects.
+    /// Whether it has met a ceiling after a write. The store then holds writes that its effects
+    /// lack, so no further command of the batch may run ahead on this state.
     is_undone: bool,
 }
 
@@ -302,6 +305,8 @@ impl Store {
         room: usize,
         interpreter: &mut dyn Interpreter,
     ) -> Vec<Option<Bytes>> {
+        // Plain commands run here only so that later scripts see their writes. Those behind the
+        // last script are therefore left out.
         let end =
             commands.iter().rposition(|command| is_unresolved(command)).map_or(0, |at| at + 1);
         let events = std::mem::take(&mut self.events);
@@ -331,16 +336,17 @@ impl Store {
             };
 
             let resolved = self.run_ahead((address, &script), room + command.len(), interpreter);
-            // If it only exceeds the room that its neighbours have left, it is first in a later
-            // entry.
+            // The effects fit an entry, but not the room that earlier scripts have left in this
+            // one. The script stays unresolved, and its sender repeats it.
             let Some(left) = (room_left + command.len()).checked_sub(resolved.effects.len()) else {
                 break;
             };
             room_left = left;
             replacements.push(Some(resolved.effects));
-            // A savepoint for each script would let the batch go on, but would cost every script
-            // its own copies. Ceilings are rare, and the later scripts only move to the next entry.
-            // So they do behind long effects, or a batch would hold the working memory many times.
+            // To continue behind a failed script would take a savepoint for each script, and each
+            // would then make its own copies. Ceilings are rare, and the later scripts only move to
+            // the next entry. The batch also ends behind long effects, or it would hold the working
+            // memory many times over.
             if resolved.is_undone || room - room_left.min(room) >= BATCH_GROWTH_BYTES {
                 break;
             }
@@ -363,6 +369,8 @@ impl Store {
         bytes_max: usize,
         interpreter: &mut dyn Interpreter,
     ) -> Resolved {
+        // These are the steps of `Store::apply` before a command. The script must see the state in
+        // which its effects will be applied.
         self.sequence += 1;
         self.lower_memory_ceiling();
         self.select(address.database);
@@ -478,7 +486,8 @@ impl Store {
         Ok(budget.spent())
     }
 
-    /// `SCRIPT LOAD`.
+    /// Remembers a script, for `SCRIPT LOAD` and for the first `EVAL` of a source. If the scripts
+    /// then exceed their part of the memory or of a disk, others are evicted.
     pub(crate) fn load_script(&mut self, sha: &[u8], source: &[u8]) {
         if self.scripts.find(sha).is_some() {
             return;
@@ -491,7 +500,9 @@ impl Store {
             bytes > bytes_max || store.do_scripts_crowd_disks(bytes)
         };
         while self.scripts.len() > 0 && is_crowded(self) {
-            // No place in the order of hashes is always the next to go.
+            // Evict a script at a varying position. The position comes from the command counter, so
+            // every replica evicts the same one. Always taking the lowest hash could evict one busy
+            // script each time.
             self.scripts.remove_at((self.sequence % self.scripts.len() as u64) as usize);
         }
         self.scripts.put(sha, source);

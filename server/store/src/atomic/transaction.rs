@@ -126,8 +126,9 @@ impl Store {
                 }
                 self.read((database, now_ms), &command, budget, reply)
             });
-            // Integers are appended without a check, and `LPOS` returns any number of them. A reply
-            // that is about as short as the error stays.
+            // The length is checked again, because integers are appended without a check, and
+            // `LPOS` returns any number of them. A very short reply stays even beyond the limit:
+            // the error in its place would be no shorter.
             let fits = reply.len() <= end.max(start + SLACK_BYTES);
             let read = read.and(if fits { Ok(()) } else { Err(REPLY_TOO_LONG) });
             if let Err(failure) = read {

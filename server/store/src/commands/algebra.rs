@@ -1,4 +1,8 @@
 //! Unions, intersections and differences of sets and sorted sets.
+//!
+//! `SUNION`, `ZINTERSTORE`, `SINTERCARD` and all their relatives share one `Calculation`. It builds
+//! the whole result as a new collection before anything is stored. So the destination may be one of
+//! the operands, and a command that meets a ceiling halfway has changed nothing.
 
 use super::call::{Call, Outcome, SYNTAX, at_least, integer, is};
 use super::members;
@@ -51,6 +55,7 @@ struct Calculation<'a> {
     limit: usize,
 }
 
+/// As in Redis, an undefined score, such as infinity times a weight of 0, becomes 0.
 fn zero_for_nan(score: f64) -> f64 {
     if score.is_nan() { 0.0 } else { score }
 }
@@ -58,7 +63,8 @@ fn zero_for_nan(score: f64) -> f64 {
 impl<'a> Calculation<'a> {
     /// A calculation with a result of this kind. The operands of a sorted one may be sets.
     fn new(store: &'a Database, algebra: Algebra, kind: Kind, keys: &[&[u8]]) -> Outcome<Self> {
-        // Each operand that is packed takes some kilobytes while the command runs.
+        // A packed operand is unpacked for the whole command, which takes some kilobytes that the
+        // budget does not count. The number of operands bounds that memory instead.
         if keys.len() > OPERANDS_MAX {
             return Err(TOO_MUCH_SCRATCH);
         }
@@ -91,6 +97,7 @@ impl<'a> Calculation<'a> {
             return Err(format!("ERR at least 1 input key is needed for '{name}' command").into());
         };
         let (keys, mut options) = args[1..].split_at_checked(key_count).ok_or(SYNTAX)?;
+        // As in Redis, a key of the wrong type is reported before an invalid option.
         let mut parsed = Self::new(store, algebra, Kind::SortedSet, keys)?;
 
         while let [word, rest @ ..] = options {
@@ -127,6 +134,8 @@ impl<'a> Calculation<'a> {
         Ok(parsed)
     }
 
+    /// Computes the result. A union visits the members of all operands. An intersection or a
+    /// difference visits only those of the first one, and looks each up in the others.
     fn result(&mut self, call: &mut Call<'_>) -> Outcome<Collection> {
         // An intersection visits its smallest operand. Redis also adds scores in this order.
         if self.algebra != Algebra::Difference {

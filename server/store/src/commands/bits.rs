@@ -125,7 +125,8 @@ fn parse_accesses(mut args: &[&[u8]]) -> Outcome<Vec<(Field, Access)>> {
     }
 }
 
-/// A string with changes that are not stored yet, so that a read needs no other code.
+/// A string with changes that are not stored yet. Each subcommand of `BITFIELD` sees the changes of
+/// the earlier ones here. The commands that only read use a draft too, and never store it.
 struct Draft<'a> {
     stored: &'a [u8],
     changed: BTreeMap<usize, u8>,
@@ -159,9 +160,13 @@ impl<'a> Draft<'a> {
         let Some(new) = new else { return Token::Nil };
 
         if new != old {
+            // Flipping only the bits that differ preserves the neighbours of the field in its first
+            // and last byte.
             let flipped = ((new ^ old) & ((1 << field.bits) - 1)) << field.padding();
             self.changed.extend(field.bytes().rev().zip((word ^ flipped).to_le_bytes()));
         }
+
+        // `INCRBY` replies with the new value, but `SET` with the old one.
         Token::Int(if let Access::Add(..) = access { new } else { old } as i64)
     }
 }
@@ -231,6 +236,7 @@ pub(super) fn get(database: &Database, call: &mut Call<'_>) -> Outcome {
 
 /// `BITCOUNT`.
 pub(super) fn count(database: &Database, call: &mut Call<'_>) -> Outcome {
+    // As in Redis, an absent key gives 0 even if the options are invalid.
     if !database.contains(call.key()) {
         return call.count(0);
     }
@@ -240,6 +246,7 @@ pub(super) fn count(database: &Database, call: &mut Call<'_>) -> Outcome {
         return call.count(0);
     }
 
+    // Count whole bytes, then subtract the bits of the first and last one outside the range.
     let bytes = &stored[bits.start / 8..bits.end.div_ceil(8)];
     call.spend_visit(bytes.len())?;
     let before = bytes[0] & !(0xff >> (bits.start % 8));

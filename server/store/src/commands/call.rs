@@ -1,4 +1,11 @@
 //! [`Call`]: the arguments, the budget and the reply of one operation.
+//!
+//! The function of each command receives a `Call`. Its methods append the reply and count the work
+//! in one step, so a command that returns stored data through `bulk` keeps to the limits without
+//! checks of its own. A command may fail after a part of its reply: its caller then replaces that
+//! part by the `Failure`.
+//!
+//! The functions at the end parse the arguments that several families of commands share.
 
 use crate::formats::reply::Token;
 use crate::limits::budget::{Budget, CHANGE_WORK, REPLY_TOO_LONG};
@@ -90,6 +97,8 @@ pub(crate) struct Call<'a> {
     pub(crate) args: &'a [&'a [u8]],
     /// Milliseconds since the Unix epoch: the replicated time, or a later one for a read.
     pub(crate) now_ms: u64,
+    /// The only randomness that a command may use. Its seed is part of the encoded command, so all
+    /// replicas draw the same numbers.
     pub(crate) random: Prng,
     pub(crate) budget: &'a mut Budget,
     pub(crate) reply: &'a mut BytesMut,
@@ -117,6 +126,7 @@ impl<'a> Call<'a> {
     }
 
     /// Spends the work for searching, adding or removing elements that the request does not name.
+    /// `Operation::call` has counted one change for each argument already.
     pub(super) fn spend_changes(&mut self, count: usize) -> Outcome {
         self.spend((count as u64).saturating_mul(CHANGE_WORK))
     }
@@ -218,7 +228,8 @@ pub(super) fn is(text: &[u8], keyword: &str) -> bool {
     text.eq_ignore_ascii_case(keyword.as_bytes())
 }
 
-/// Whether `text` is the second of two keywords.
+/// Parses a choice of two keywords: `false` for the first, `true` for the second, and a syntax
+/// error for any other text.
 pub(super) fn choose(text: &[u8], [first, second]: [&str; 2]) -> Outcome<bool> {
     if is(text, first) || is(text, second) { Ok(is(text, second)) } else { Err(SYNTAX.into()) }
 }

@@ -1,4 +1,8 @@
 //! `XCLAIM` and `XAUTOCLAIM`: a consumer takes over the pending entries of others.
+//!
+//! An entry is pending from its delivery until `XACK`, so these commands recover the work of a
+//! consumer that has failed. Idle times come from the replicated time, which makes all replicas
+//! claim the same entries. Both commands change a clone of the stream, as `consumers.rs` explains.
 
 use super::call::{Call, Outcome, SYNTAX, is, quote};
 use super::consumers::{PENDING_CHANGES, check_consumer, open, put_pending, save};
@@ -37,7 +41,8 @@ impl<'a> Claim<'a> {
         Ok(Self { consumer: call.args[2], idle_min_ms, time_ms: call.now_ms, ..Self::default() })
     }
 
-    /// Takes an entry over, if it is idle for long enough.
+    /// Takes an entry over, if it is idle for long enough. If the stream no longer has the entry,
+    /// it stops being pending instead, however short its idle time is.
     fn attempt(
         &mut self,
         call: &mut Call<'_>,
@@ -51,6 +56,7 @@ impl<'a> Claim<'a> {
         }
         let before = match stream.pending(group, id) {
             Some(it) if call.now_ms.saturating_sub(it.time_ms) >= self.idle_min_ms => it.deliveries,
+            // As in Redis, an entry that `FORCE` makes pending counts as delivered once before.
             None if self.is_forced => 1,
             _ => return Ok(()),
         };
@@ -78,6 +84,7 @@ impl<'a> Claim<'a> {
 pub(super) fn claim(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let (mut stream, mut group) = open(store, call.key(), call.args[1])?;
     let mut claim = Claim::new(call)?;
+    // No keyword ends the IDs: the options begin at the first argument that is no ID.
     let ids: Vec<_> = call.args[4..].iter().map_while(|id| parse_id(id, 0).ok()).collect();
 
     let mut options = call.args[4 + ids.len()..].iter();
@@ -126,6 +133,7 @@ pub(super) fn claim_idle(store: &mut Store, call: &mut Call<'_>) -> Outcome {
             claim.has_only_ids = true;
         } else if is(word, "count") {
             let number = parse_integer(options.next().ok_or(SYNTAX)?);
+            // The upper bound is that of Redis, which reports it with this text too.
             count = number.filter(|it| (1..1 << 59).contains(it)).ok_or("ERR COUNT must be > 0")?;
         } else {
             return Err(SYNTAX.into());

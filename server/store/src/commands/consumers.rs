@@ -1,7 +1,10 @@
 //! `XGROUP`, `XREADGROUP` and `XACK`.
 //!
-//! A command with a long reply changes a clone of the stream, and stores that at its end: an error
-//! in between then has no effect.
+//! These are the commands on consumer groups; `data/groups.rs` stores the groups.
+//!
+//! `XREADGROUP` changes its group entry by entry while it writes a long reply, and may meet a
+//! ceiling at any of them. So it changes a clone of the stream (`open`), and stores that at its end
+//! (`save`): an error in between has no effect. The clone is cheap, since it shares all entries.
 
 use super::call::{Call, Outcome, integer, is, quote};
 use super::streams::{
@@ -83,6 +86,8 @@ fn parse_options(call: &Call<'_>, is_create: bool) -> Outcome<(bool, Option<u64>
 /// `XGROUP`.
 pub(super) fn administer(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let Some(subcommand) = call.subcommand(&SUBCOMMANDS)? else { return Ok(()) };
+    // The table has one row for all subcommands, which a full store admits. As in Redis, it must
+    // still reject `CREATE` and `CREATECONSUMER`.
     if subcommand.starts_with("create") {
         store.check_limits(0)?;
     }
@@ -100,6 +105,8 @@ pub(super) fn administer(store: &mut Store, call: &mut Call<'_>) -> Outcome {
         }
     };
 
+    // This is an ID only for `CREATE` and `SETID`, so only they report an invalid one. `CREATE`
+    // does so before `BUSYGROUP`, as in Redis.
     let argument = call.args.get(3).copied().unwrap_or_default();
     let id = match argument {
         b"$" => Ok(stream.last_id),
@@ -158,6 +165,7 @@ pub(super) fn acknowledge(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let mut count = 0;
     store.change(call.key(), Stream, "", |stream| {
         count = ids.into_iter().filter(|id| stream.remove_pending(group, *id)).count();
+        // The change is kept, but counts as no modification of the key, as in `save`.
         false
     })?;
     call.count(count)
@@ -169,9 +177,12 @@ pub(super) fn read(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let (name, consumer) = options.reader.ok_or("ERR Missing GROUP option for XREADGROUP")?;
     check_consumer(consumer)?;
 
+    // The reply begins with the number of its streams, so a first pass selects them. A key that is
+    // named twice has one clone, or the second copy would overwrite the deliveries of the first.
     let mut streams = BTreeMap::new();
     let mut requests = Vec::new();
     for (key, id) in options.keys.iter().zip(options.ids) {
+        // `open` would find a wrong type too, but that error must not get the suffix below.
         store.entry_of(key, Stream)?;
         call.spend_visit(name.len())?;
         let (stream, group) = open(store, key, name)

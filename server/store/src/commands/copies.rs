@@ -1,4 +1,7 @@
 //! `COPY`, `MOVE`, `DUMP` and `RESTORE`: whole values of any type.
+//!
+//! `COPY` and `MOVE` share the value instead of copying its elements. `DUMP` and `RESTORE` use
+//! Redis' own encoding (`formats/rdb`), so tools can move keys between Redis and this store.
 
 use super::call::{Call, Outcome, SYNTAX, integer, is};
 use crate::data::database::{DATABASES, Database};
@@ -59,7 +62,7 @@ pub(super) fn copy(store: &mut Store, call: &mut Call<'_>) -> Outcome {
             _ => return Err(SYNTAX.into()),
         }
     }
-    // The first change of a string copies it.
+    // Sharing a string is free, but its next change in place copies it. That work is counted now.
     call.spend_visit(store.value(call.key()).map_or(0, <[u8]>::len))?;
     // A copy of a collection costs no work and no memory yet, but a checkpoint and a restart need
     // its full size.

@@ -1,4 +1,9 @@
-//! Hashes.
+//! The commands on hashes. Those that hashes share with sets, such as `HDEL` and `HSCAN`, are in
+//! `members.rs`.
+//!
+//! A hash is either packed into one string or a tree (`data/collection.rs`). Other types unpack a
+//! small collection for each command. The functions here work on the packed form directly, because
+//! queues change the hash of each job several times, and unpacking allocates for every field.
 
 use super::call::{Call, Outcome, integer};
 use crate::data::collection::Kind::Hash;
@@ -24,7 +29,7 @@ fn field<'a>(store: &'a Database, call: &Call<'_>) -> Outcome<Option<&'a [u8]>> 
 
 /// The number of fields of the key, and each with its value.
 fn all<'a>(store: &'a Database, key: &[u8]) -> Outcome<(usize, impl Iterator<Item = Pair<'a>>)> {
-    // At least one of the two forms is empty.
+    // The form that the hash does not have is empty, so chaining both gives one type of iterator.
     let hash = store.entry_of(key, Hash)?;
     let packed = hash.map_or(&[][..], |hash| hash.value);
     let tree = hash.and_then(|hash| hash.collection);
@@ -110,6 +115,7 @@ pub(super) fn increment(store: &mut Store, call: &mut Call<'_>) -> Outcome {
 pub(super) fn increment_float(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let by = call.args[2];
     call.spend_visit(crate::limits::budget::FLOAT_WORK as usize)?;
+    // Adding to 0 only validates the increment. As in Redis, its error precedes those of the key.
     add_decimals(b"0", by).map_err(|error| match error {
         FloatError::NotANumber => "ERR value is not a valid float",
         FloatError::NotFinite => "ERR value is NaN or Infinity",
@@ -119,6 +125,7 @@ pub(super) fn increment_float(store: &mut Store, call: &mut Call<'_>) -> Outcome
         FloatError::NotANumber => "ERR hash value is not a float",
         FloatError::NotFinite => "ERR increment would produce NaN or Infinity",
     })?;
+    // The reply can meet a ceiling, so it precedes the change.
     call.bulk(new.as_bytes())?;
     put(store, call.key(), "hincrbyfloat", &[[call.args[1], new.as_bytes()]]).map(drop)
 }

@@ -1,4 +1,7 @@
 //! Keys of any type: their existence, their deadlines and their names.
+//!
+//! A deadline is stored in milliseconds since the Unix epoch, with 0 for none. It is compared only
+//! with the replicated time (`data/deadlines.rs`), and setting one in the past removes the key.
 
 use super::call::{Call, Outcome, SYNTAX, integer, is, quote};
 use super::strings::{Origin, Unit, time_ms};
@@ -161,6 +164,7 @@ fn move_value(store: &mut Store, from: &[u8], to: &[u8]) -> Outcome<bool> {
     }
     let taken = store.contains(from).then(|| store.take(from)).flatten();
     let (value, deadline_ms) = taken.ok_or(NO_SUCH_KEY)?;
+    // `take` counts no modification, but watchers need a revision for the removal of the old name.
     store.modifications += 1;
     store.notify("rename_from", from);
     store.put_until(to, NewValue::Moved(value), deadline_ms);
@@ -178,6 +182,7 @@ pub(super) fn rename(store: &mut Store, call: &mut Call<'_>) -> Outcome {
 
 /// `RENAMENX`.
 pub(super) fn rename_if_absent(store: &mut Store, call: &mut Call<'_>) -> Outcome {
+    // As in Redis, an absent source is an error even if the new name is taken.
     let is_taken = store.contains(call.key()) && store.contains(call.args[1]);
     let is_renamed = !is_taken && move_value(store, call.key(), call.args[1])?;
     call.count(is_renamed.into())

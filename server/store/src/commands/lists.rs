@@ -1,4 +1,11 @@
-//! Lists. The left end is the front, and the right end the back.
+//! The commands on lists. The left end is the front, and the right end the back.
+//!
+//! A list is a tree that is accessed by rank, the position from the front. No stored list is empty:
+//! `Store::change` removes the key with its last element.
+//!
+//! Nothing blocks here. A command such as `BLPOP` only validates its timeout, makes one attempt,
+//! and replies with nil if it finds no element. The front end waits and repeats it
+//! (`server/resp/src/connection/blocking.rs`).
 
 use super::call::{
     Call, NOT_POSITIVE, Outcome, SYNTAX, at_least, choose, end_ranks, integer, is, parse_pop_many,
@@ -29,7 +36,9 @@ fn remove_end(list: &mut Collection, count: usize, is_back: bool) {
     }
 }
 
-/// Appends up to `count` elements of one end to the reply, and removes them.
+/// Appends up to `count` elements of one end to the reply, and removes them. Without a `count` the
+/// reply is one element instead of an array. The reply comes first, so that no element is lost if
+/// it turns out too long.
 fn pop_into_reply(
     store: &mut Store,
     call: &mut Call<'_>,
@@ -132,7 +141,8 @@ pub(super) fn move_element(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let element = element.expect("no list is empty");
     call.bulk(element.name())?;
 
-    // In this order, a list that rotates its only element keeps its deadline.
+    // The push precedes the pop. Otherwise a list that rotates its only element would be removed in
+    // between, and lose its deadline.
     store.change(to, List, push_event(to_back), |list| {
         push_element(list, element, to_back);
         true
@@ -145,6 +155,7 @@ pub(super) fn move_element(store: &mut Store, call: &mut Call<'_>) -> Outcome {
 
 /// `BLMOVE` and `BRPOPLPUSH`.
 pub(super) fn blocking_move(store: &mut Store, call: &mut Call<'_>) -> Outcome {
+    // As in Redis, an invalid end is reported before an invalid timeout.
     ends_of_move(call.args)?;
     timeout_ms(call.args[call.args.len() - 1])?;
     move_element(store, call)
@@ -158,6 +169,7 @@ fn rank_of(list: &Collection, index: &[u8]) -> Outcome<Option<usize>> {
 }
 
 pub(super) fn index(store: &Database, call: &mut Call<'_>) -> Outcome {
+    // As in Redis, an absent key gives nil even if the index is no number.
     let Some(list) = store.collection(call.key(), List)? else { return call.finish(Token::Nil) };
     let element = rank_of(&list, call.args[1])?.and_then(|rank| list.elements().get(rank));
     call.bulk_or_nil(element.map(Element::name))
@@ -193,7 +205,8 @@ pub(super) fn trim(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     call.finish(Token::Ok)
 }
 
-/// The ranks of the first `count` elements that equal `wanted`, among the `among` at one end.
+/// The ranks of the first `count` elements that equal `wanted`, or of all if `count` is 0. The
+/// search begins at one end, and examines at most `among` elements.
 fn search(
     call: &mut Call<'_>,
     list: &Collection,
@@ -204,6 +217,7 @@ fn search(
     let mut found = Vec::new();
     let elements = list.elements().range(end_ranks(list.len(), among, is_back), is_back);
     for (distance, element) in elements.enumerate() {
+        // Only an element of the same length is compared byte by byte.
         call.spend_visit(if element.bytes() == wanted.len() { wanted.len() / 8 } else { 0 })?;
         if element.name() == wanted {
             found.push(if is_back { list.len() - 1 - distance } else { distance });
@@ -236,6 +250,7 @@ pub(super) fn remove(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let mut found = search(call, &list, call.args[2], limits, count < 0)?;
     call.spend_changes(found.len())?;
 
+    // Removing from the back keeps the remaining ranks valid.
     found.sort_unstable();
     store.change(call.key(), List, "lrem", |list| {
         found.iter().rev().for_each(|rank| drop(list.remove_at(*rank)));

@@ -1,4 +1,8 @@
-//! Commands that several kinds of collections share.
+//! Commands that several kinds of collections share: lengths, removal by name or by range, random
+//! members, and the scans of one key.
+//!
+//! The row of each command in `table.rs` passes the `Kind` that its key must have. A *member* here
+//! is also a field of a hash, and a *rank* is a position in the tree of a collection.
 
 use super::call::{Call, Outcome, SYNTAX, integer, is};
 use super::scans::HASHES_PER_CURSOR;
@@ -165,6 +169,7 @@ pub(super) fn random(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outco
 pub(super) fn scan(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome {
     let cursor = std::str::from_utf8(call.args[1]).ok().and_then(|text| text.parse::<u64>().ok());
     let first = cursor.ok_or("ERR invalid cursor")?.saturating_mul(HASHES_PER_CURSOR);
+    // As in Redis, an absent key ends the scan even if the options are invalid.
     let Some(collection) = store.collection(call.key(), kind)? else {
         return put_step(call, 0, kind, &[]);
     };
@@ -196,7 +201,8 @@ pub(super) fn scan(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome
         }
         call.spend_visit(0)?;
 
-        // Elements with the same cursor belong to the same step.
+        // A cursor cannot point between elements whose hashes have the same leading bits. So a step
+        // that is full still takes the remaining elements with this cursor.
         bytes += element.bytes();
         if visited + 1 >= count.min(SCAN_ELEMENTS_MAX) || bytes >= SCAN_BYTES_MAX {
             last_cursor = cursor;

@@ -94,6 +94,7 @@ impl std::fmt::Debug for Operation {
 type Read = fn(&Database, &mut Call<'_>) -> Outcome;
 type Write = fn(&mut Store, &mut Call<'_>) -> Outcome;
 
+/// The function of a command. Its variant decides whether the command needs the log.
 pub(crate) enum Run {
     Read(Read),
     /// A read of something that belongs to no database.
@@ -283,6 +284,7 @@ const fn other(
     }
 }
 
+/// A row for a command that only reads keys.
 const fn read(
     name: &'static str,
     id: (u8, u16),
@@ -293,6 +295,8 @@ const fn read(
     other(name, id, arity, of | category::READ, Run::Read(run)).keys(Keys::First(1))
 }
 
+/// A row for a write that a full store still admits. It need not remove anything: `EXPIRE` and
+/// `XREADGROUP` are such rows too.
 const fn remove(
     name: &'static str,
     id: (u8, u16),
@@ -303,6 +307,7 @@ const fn remove(
     other(name, id, arity, of | category::WRITE, Run::Write(run)).keys(Keys::First(1))
 }
 
+/// A row for a write that a full store rejects.
 const fn add(
     name: &'static str,
     id: (u8, u16),

@@ -1,4 +1,9 @@
 //! `KEYS`, `SCAN` and `RANDOMKEY`: reads that visit keys which they do not name.
+//!
+//! They walk the table in the order of its hashes, which is the same on all replicas. That matters
+//! even for reads: in a pipeline with a write they pass through the log, and every replica must
+//! then compute the same reply and the same work. Keys that have expired and are not removed yet
+//! are visited, but never returned.
 
 use super::call::{Call, Outcome, SYNTAX, integer, is};
 use crate::data::collection::Kind;
@@ -56,6 +61,7 @@ impl<'a> Options<'a> {
 pub(super) fn random_key(store: &Database, call: &mut Call<'_>) -> Outcome {
     call.spend(SEEK_WORK)?;
     let position = call.random.below(u64::MAX);
+    // If no key follows the position, the search wraps around to the beginning.
     let key = [position, 0].into_iter().find_map(|first| {
         let mut found = None;
         let mut tries = 0;
@@ -89,12 +95,13 @@ pub(super) fn scan(store: &Database, call: &mut Call<'_>) -> Outcome {
     let options = Options::parse(call.args)?;
     call.spend(SEEK_WORK)?;
 
-    // An invalid cursor ends the scan.
+    // A cursor beyond the last hash saturates, and so ends the scan.
     let first = options.cursor.saturating_mul(HASHES_PER_CURSOR);
     let width = (u64::MAX / store.table.len().max(1) as u64).saturating_mul(SCAN_KEYS_MAX);
     let last = first.saturating_add(width) | (HASHES_PER_CURSOR - 1);
 
-    // A step may end anywhere, so it ends long before the ceiling.
+    // The client continues wherever a step ends. So the step stops after the work of one turn, or
+    // half of its budget, instead of failing at the ceiling.
     let work_left = call.budget.work.saturating_sub(TURN_WORK).max(call.budget.work / 2);
     let mut keys = Vec::new();
     let mut visited = 0;
@@ -108,7 +115,8 @@ pub(super) fn scan(store: &Database, call: &mut Call<'_>) -> Outcome {
             keys.push(entry.key);
         }
 
-        // Keys with the same cursor belong to the same step.
+        // A cursor cannot point between keys whose hashes have the same leading bits. So a step
+        // that is full still takes the remaining keys with this cursor.
         visited += 1;
         bytes += entry.key.len();
         if visited >= options.count || bytes >= SCAN_BYTES_MAX || budget.work < work_left {
@@ -148,6 +156,7 @@ fn matches(store: &Database, entry: Entry<'_>, pattern: &[u8], budget: &mut Budg
 
 /// Appends the keys that a visit has found, unless it was cut off by the ceiling of work.
 fn put_keys(call: &mut Call<'_>, keys: &[&[u8]]) -> Outcome {
+    // A visit only stops when the budget is spent. This turns that into the error.
     call.spend(0)?;
     call.array(keys.len());
     keys.iter().try_for_each(|key| call.bulk(key))

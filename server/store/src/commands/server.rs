@@ -38,6 +38,7 @@ pub(super) fn flush(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     }
     store.modifications += 1;
     store.clear();
+    // `QUORATE WATCH` covers only database 0.
     if store.selected == 0 {
         store.notify_flush();
     }

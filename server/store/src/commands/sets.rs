@@ -1,4 +1,8 @@
-//! Sets.
+//! The commands that only sets have. `members.rs` has those that they share with other types, such
+//! as `SREM`, and `algebra.rs` the unions, intersections and differences.
+//!
+//! A set is a tree of members with empty values, in the order of their hashes. That order is the
+//! same on all replicas, so `SPOP` removes the same members everywhere from the seed in the log.
 
 use super::call::{Call, NOT_POSITIVE, Outcome, SYNTAX, at_least};
 use super::members::sample;
@@ -33,6 +37,7 @@ pub(super) fn contains_many(store: &Database, call: &mut Call<'_>) -> Outcome {
 pub(super) fn move_member(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let (from, to, member) = (call.args[0], call.args[1], call.args[2]);
     let Some(source) = store.collection(from, Set)? else { return call.count(0) };
+    // The type of the destination is checked before the removal, or an error would lose the member.
     store.collection(to, Set)?;
     let is_member = source.find(member).is_some();
     if is_member && from != to {
@@ -61,6 +66,7 @@ pub(super) fn pop(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     popped.try_for_each(|member| call.bulk(member.name()))?;
     drop(popped);
     store.change(call.key(), Set, "spop", |set| {
+        // Removing from the back keeps the remaining ranks valid.
         ranks.iter().rev().for_each(|rank| drop(set.remove_at(*rank)));
         !ranks.is_empty()
     })

@@ -1,4 +1,11 @@
 //! `SORT` and `SORT_RO`.
+//!
+//! A sort has two steps: `ordered` orders the elements by their weights (`BY`) and applies `LIMIT`,
+//! and `sorted` replaces each by what its `GET` patterns give. Both copy values, which counts as
+//! temporary memory of the command.
+//!
+//! A pattern reads keys that the request does not name. The front end therefore permits a `*` only
+//! to users that may access all keys.
 
 use super::call::{Call, Outcome, SYNTAX, WRONG_TYPE, integer, is};
 use crate::data::collection::{Collection, Kind, score_order};
@@ -45,7 +52,9 @@ impl<'a> Options<'a> {
     }
 }
 
-/// What a pattern gives for an element: the element for `#`, a string, or with `->` a field.
+/// What a pattern of `BY` or `GET` gives for an element. `#` gives the element itself. Otherwise
+/// the element replaces the first `*` to form a key, and the result is the string of that key or,
+/// with `->field`, a field of its hash. `None` if there is no such value.
 fn look_up(
     store: &Database,
     call: &mut Call<'_>,
@@ -84,7 +93,8 @@ fn ordered<'a>(
     let is_sorted_set = collection.kind == Kind::SortedSet;
     let tree = if is_sorted_set { collection.ranked() } else { collection.elements() };
     let count = options.count.unwrap_or(usize::MAX);
-    // A pattern without a star keeps the order. As in Redis, a set that is stored gets one.
+    // A pattern without a star, such as `BY nosort`, keeps the order of the collection. As in
+    // Redis, a set is still sorted by its bytes if the result is stored.
     let is_constant = options.by.is_some_and(|pattern| !pattern.contains(&b'*'));
     if is_constant && (collection.kind != Kind::Set || options.store.is_none()) {
         call.spend_changes(tree.len().min(options.offset.saturating_add(count)) / 8)?;
@@ -99,7 +109,8 @@ fn ordered<'a>(
             Some(pattern) if !is_constant => look_up(store, call, pattern, name)?,
             _ => call.budget.hold(COPY_BYTES + name.len()).map(|()| Some(name.to_vec()))?,
         };
-        // Each comparison may read them.
+        // The sort cannot be interrupted, so the work of comparing long names and weights is
+        // counted in advance.
         call.spend_visit(8 * (name.len() + weight.as_ref().map_or(0, Vec::len)))?;
         if options.is_alphabetic || is_constant {
             keyed.push((0, weight, name));

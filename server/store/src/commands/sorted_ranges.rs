@@ -1,4 +1,8 @@
 //! Ranges of sorted sets, by rank, score or name.
+//!
+//! This has `ZRANGE` with its older forms, `ZRANGESTORE`, and the commands that count or remove a
+//! range. Each first turns its limits into ranks in the tree that is ordered by score. So counting
+//! a range, and skipping the offset of `LIMIT`, visit no members.
 
 use super::call::{Call, Outcome, SYNTAX, integer, is, ranks};
 use super::members::{self, Trim};
@@ -34,6 +38,8 @@ impl<'a> Cut<'a> {
             let exclusive = text.strip_prefix(b"(");
             let score = parse_double(exclusive.unwrap_or(text));
             let order = score_order(score.ok_or("ERR min or max is not a float")?);
+            // An inclusive upper limit and an exclusive lower one cut behind the members with this
+            // score. Orders are integers, so that is before the next order.
             return Ok(Cut::Score(order + u64::from(is_upper != exclusive.is_some())));
         }
         match text {
@@ -118,6 +124,7 @@ impl<'a> Query<'a> {
         }
 
         let (by, is_reversed) = (by.unwrap_or(By::Rank), is_reversed.unwrap_or(false));
+        // As in Redis, a range by rank accepts `LIMIT` with a count of -1, and ignores its offset.
         if by == By::Rank && count != -1 {
             let text = "ERR syntax error, LIMIT is only supported in combination with either \
                         BYSCORE or BYLEX";
@@ -134,6 +141,7 @@ impl<'a> Query<'a> {
 
     fn ranks(&self, set: &Collection) -> Range<usize> {
         let all = self.limits.ranks(set);
+        // A negative number stands for all members. As in Redis, such an offset leaves none.
         let at_most = |number: i64, max: usize| usize::try_from(number).unwrap_or(max).min(max);
         let skipped = at_most(self.offset, all.len());
         let count = at_most(self.count, all.len() - skipped);
@@ -184,8 +192,9 @@ pub(super) fn remove(store: &mut Store, call: &mut Call<'_>, by: By) -> Outcome 
     let count = ranks.len();
     if count > 0 {
         let trim = Trim::removing(ranks, set.len());
+        // Each member is in two trees.
         call.spend_changes(2 * trim.changes())?;
-        // Their names are hashed.
+        // To find a member in the tree by name, its whole name is hashed.
         call.spend_visit(trim.bytes(&set))?;
         trim.apply(store, call.key(), SortedSet, call.name)?;
     }

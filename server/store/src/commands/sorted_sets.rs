@@ -1,4 +1,8 @@
 //! Sorted sets: adding, scores, ranks and pops.
+//!
+//! A sorted set has each member in two trees, one to find it by name and one in the order of scores
+//! (`data/collection.rs`). That is why a pop counts two changes for each member. Ranges are in
+//! `sorted_ranges.rs`. As for lists, the blocking pops make one attempt, and the front end waits.
 
 use super::call::{
     Call, NOT_POSITIVE, Outcome, SYNTAX, at_least, end_ranks, is, parse_pop_many, timeout_ms,
@@ -140,14 +144,15 @@ fn remove_members(
     event: &'static str,
     members: &[Element],
 ) -> Outcome {
-    // Their names are hashed.
+    // To find a member, its whole name is hashed.
     call.spend_visit(members.iter().map(Element::bytes).sum())?;
     store.change(key, SortedSet, event, |set| {
         members.iter().filter(|member| set.remove(member.name())).count() > 0
     })
 }
 
-/// Pops up to `count` members. `header` gives the token before all, and `each` that before each.
+/// Pops up to `count` members, and appends each with its score. Every command nests this reply
+/// differently: `header` gives the token before all members, and `each` the one before each.
 fn pop_into_reply(
     store: &mut Store,
     call: &mut Call<'_>,
@@ -207,6 +212,7 @@ pub(super) fn pop_many(store: &mut Store, call: &mut Call<'_>) -> Outcome {
 pub(super) fn blocking_pop_many(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let timeout = call.args[0];
     call.args = &call.args[1..];
+    // As in Redis, the other arguments are checked before the timeout, although it comes first.
     parse_pop_many(call.args, ENDS)?;
     timeout_ms(timeout)?;
     pop_many(store, call)

@@ -1,4 +1,7 @@
-//! `XPENDING` and `XINFO`.
+//! `XPENDING` and `XINFO`: reports about a stream and its consumer groups (`data/groups.rs`).
+//!
+//! They change nothing. The names and the order of their fields are those of Redis 7.0. A map
+//! states its number of fields first, so that number includes the fields which helpers append.
 
 use super::call::{Call, Outcome, SYNTAX, integer, is};
 use super::consumers::{no_group, open};
@@ -45,6 +48,8 @@ pub(super) fn pending(store: &Database, call: &mut Call<'_>) -> Outcome {
     Ok(())
 }
 
+/// `XPENDING` without a range: the number of pending entries, their lowest and highest ID, and the
+/// consumers that have any.
 fn summarize(call: &mut Call<'_>, stream: &Collection, group: Group) -> Outcome {
     call.array(4);
     call.count(stream.pending_count(group, None))?;
@@ -65,6 +70,7 @@ fn summarize(call: &mut Call<'_>, stream: &Collection, group: Group) -> Outcome 
     counts.into_iter().try_for_each(|(name, count)| {
         call.array(2);
         call.bulk(name)?;
+        // Redis sends this number as a string.
         call.bulk(count.to_string().as_bytes())
     })
 }

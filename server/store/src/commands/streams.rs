@@ -1,4 +1,9 @@
-//! The entries of streams.
+//! The commands on the entries of streams, such as `XADD`, `XRANGE`, `XTRIM` and `XREAD`. Those on
+//! consumer groups (`consumers.rs`, `claims.rs`) use the IDs and replies of this file.
+//!
+//! A new entry has a higher ID than the stream's `last_id`, so appending keeps the tree sorted. An
+//! automatic ID comes from the replicated time, and is the same on all replicas. Unlike other
+//! collections, a stream remains when it is empty, with its last ID and its groups.
 
 use super::call::{Call, Outcome, SYNTAX, integer, is};
 use super::members::Trim;
@@ -32,7 +37,7 @@ pub(super) fn parse_id(text: &[u8], sequence: u64) -> Outcome<StreamId> {
     }
 }
 
-/// The ID that is `by` after this one.
+/// The ID that is `by` after this one, or `None` beyond the lowest or the highest ID.
 pub(super) fn step((time, sequence): StreamId, by: i128) -> Option<StreamId> {
     let id = (u128::from(time) << 64 | u128::from(sequence)).checked_add_signed(by)?;
     Some(((id >> 64) as u64, id as u64))
@@ -115,6 +120,7 @@ struct TrimOptions {
     id_min: Option<StreamId>,
     /// Most entries to remove; 0 for no limit.
     limit: usize,
+    /// `NOMKSTREAM`: an absent key is not created.
     needs_stream: bool,
 }
 
@@ -223,6 +229,9 @@ pub(super) fn add(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     if id < next {
         return Err(TOO_SMALL.into());
     }
+
+    // The trim is planned and its work counted before the entry is added, since nothing may fail
+    // after the first change.
     let excess = options.excess(stream, Some(id));
     let trim = Trim::removing(0..excess, stream.map_or(0, Collection::len) + 1);
     call.spend_changes(trim.changes())?;
@@ -257,6 +266,7 @@ pub(super) fn trim(store: &mut Store, call: &mut Call<'_>) -> Outcome {
 }
 
 pub(super) fn remove(store: &mut Store, call: &mut Call<'_>) -> Outcome {
+    // As in Redis, an absent key gives 0 even if an ID is invalid.
     if store.collection(call.key(), Stream)?.is_none() {
         return call.count(0);
     }
@@ -285,6 +295,7 @@ pub(super) fn range(store: &Database, call: &mut Call<'_>, is_reversed: bool) ->
     })?;
     match store.collection(call.key(), Stream)? {
         None => call.finish(Token::Array(0)),
+        // Redis answers `COUNT 0` with nil, but only if the key exists.
         Some(_) if count == 0 => call.finish(Token::NilArray),
         Some(stream) => {
             put_entries(call, &stream, ranks(&stream, first, last), (count, is_reversed))
@@ -392,12 +403,15 @@ impl<'a, 'b> ReadOptions<'a, 'b> {
     }
 }
 
+/// One attempt of `XREAD`. The front end does the waiting for `BLOCK`.
 pub(super) fn read(store: &Database, call: &mut Call<'_>) -> Outcome {
     let options = ReadOptions::parse(call.name, call.args)?;
     let mut found = Vec::new();
     for (key, id) in options.keys.iter().zip(options.ids) {
         let stream = store.collection(key, Stream)?;
         let after = match *id {
+            // No entry is newer than the newest one. For a read that blocks, the front end has
+            // replaced `$` by the last ID at its start (`Command::LastIds`).
             b"$" => ID_MAX,
             b">" => {
                 let text = "ERR The > ID can be specified only when calling XREADGROUP using the \

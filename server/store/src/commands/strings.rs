@@ -1,4 +1,11 @@
 //! Strings and counters.
+//!
+//! A counter is a string in decimal, which each increment parses again. A command that replaces a
+//! value, such as `SET`, drops the deadline of the key. One that changes it, such as `INCR` or
+//! `APPEND`, keeps the deadline.
+//!
+//! A command that returns the old value appends it before its change. If the key has another type
+//! or the reply is too long, the command then has no effect.
 
 use super::call::{Call, NOT_AN_INTEGER, Outcome, SYNTAX, TOO_LONG, integer, is};
 use crate::data::database::Database;
@@ -28,7 +35,7 @@ pub(super) enum Origin {
     Epoch,
 }
 
-/// The time that `amount` units after `origin` is, in milliseconds since the Unix epoch.
+/// Converts `amount` units after `origin` into milliseconds since the Unix epoch.
 pub(super) fn time_ms(call: &Call<'_>, amount: i64, unit: Unit, origin: Origin) -> Outcome<i64> {
     let base_ms = if origin == Origin::Now { i64::try_from(call.now_ms).ok() } else { Some(0) };
     let time_ms = amount.checked_mul(unit as i64).zip(base_ms);
@@ -51,7 +58,8 @@ enum Expiry<'a> {
 }
 
 impl<'a> Expiry<'a> {
-    /// Adds the option `word`. One of them can be repeated, but they cannot be mixed.
+    /// Adds the option `word`. The same option may be repeated, and its last value counts. Two
+    /// different ones are a syntax error.
     fn with(
         self,
         word: &[u8],
@@ -246,6 +254,7 @@ pub(super) fn get_range(store: &Database, call: &mut Call<'_>) -> Outcome {
 pub(super) fn range(value: &[u8], start: i64, end: i64) -> &[u8] {
     // Values are far shorter than 2^63 bytes.
     let length = value.len() as i64;
+    // The order is checked before the offsets are clamped, which could turn both into 0.
     if length == 0 || (start < 0 && end < 0 && start > end) {
         return &[];
     }
@@ -323,12 +332,14 @@ pub(super) fn set_range(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let offset =
         usize::try_from(integer(call.args[1])?).map_err(|_| "ERR offset is out of range")?;
     let old_length = store.string(key)?.map_or(0, <[u8]>::len);
+    // As in Redis, an empty value neither creates the key nor extends its string.
     if part.is_empty() {
         return call.count(old_length);
     }
 
     let end = offset.checked_add(part.len()).filter(|end| *end <= store.limits.max_value_bytes);
     let end = end.ok_or(TOO_LONG)?;
+    // The zeros before the offset are data that the request does not contain.
     let gap = offset.saturating_sub(old_length);
     call.reserve(gap)?;
     call.spend_visit(gap)?;

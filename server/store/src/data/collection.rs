@@ -9,7 +9,8 @@
 //! | stream | time of the ID | sequence number of the ID | fields and values, as frames |
 //!
 //! The order of hashes gives `HSCAN` and its relatives a cursor that is valid on every replica.
-//! The hash function has no secret key, since equal hashes cost a tree nothing.
+//! Unlike that of the table, this hash function needs no secret key: a tree orders equal hashes by
+//! name, so a client that chooses colliding names still gets searches in O(log n).
 //!
 //! The store keeps a small collection packed, like a string, and a command unpacks it. Trees would
 //! take five times the memory.
@@ -260,6 +261,7 @@ impl Collection {
     /// Removes the elements of [`Collection::in_ranges`], for ascending ranges.
     pub(crate) fn remove_ranges(&mut self, ranges: &[Range<usize>]) {
         for rank in ranges.iter().cloned().flatten().rev() {
+            // Only a sorted set has this tree. Its ranks are not those that `remove_at` takes.
             if let Some(member) = self.ranked.get(rank).cloned() {
                 self.remove(member.name());
             } else {
@@ -312,6 +314,7 @@ impl Collection {
     }
 
     fn bytes_of(&self, element: &Element) -> usize {
+        // A member of a sorted set also has a place in `ranked`, which shares its bytes.
         let second_place = if self.kind == Kind::SortedSet { size_of::<[u64; 5]>() } else { 0 };
         ELEMENT_OVERHEAD_BYTES + second_place + element.bytes()
     }
@@ -364,7 +367,10 @@ fn number(bytes: &[u8]) -> u64 {
     bytes.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes))
 }
 
-/// A number with the order of the score. Both zeros have the same one.
+/// Maps a score to an integer that sorts as the scores do. `score_of` is the reverse.
+///
+/// The bits of a float sort by its magnitude. So those of a negative score are inverted, and a
+/// positive one gets the highest bit. Adding 0.0 first turns -0 into 0.
 pub(crate) fn score_order(score: f64) -> u64 {
     let bits = (score + 0.0).to_bits();
     if bits >> 63 == 0 { bits | 1 << 63 } else { !bits }
@@ -378,6 +384,7 @@ pub(crate) fn score_of(member: &Element) -> f64 {
 
 /// The ID of a stream entry.
 pub(crate) fn id_of(entry: &Element) -> StreamId {
+    // The name is big endian, so that the order of its bytes is that of the sequence numbers.
     (entry.order, number(entry.name()).swap_bytes())
 }
 

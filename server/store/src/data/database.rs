@@ -1,4 +1,8 @@
 //! One numbered database: its keys, and how commands find them.
+//!
+//! A key that has expired can remain in the table for a while, since each step of time removes only
+//! a bounded number. The lookups here treat it as absent, so commands use them instead of the
+//! table. Changes go through `Store`, which keeps the deadlines and the size in step with it.
 
 use crate::commands::{Outcome, WRONG_TYPE};
 use crate::data::collection::{Collection, Kind};

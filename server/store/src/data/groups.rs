@@ -11,7 +11,11 @@
 //! | 4n + 2 | ID of a pending entry | time of the delivery; number of deliveries; consumer |
 //! | 4n + 3 | length of the consumer's name; consumer; ID of a pending entry | |
 //!
-//! Numbers have eight bytes, big endian. Records of a damaged checkpoint cause no panic.
+//! A pending entry has two records, which are added and removed together: one in the list of its
+//! group, and one in that of its consumer.
+//!
+//! Numbers have eight bytes, big endian, so that IDs sort as their bytes do. A restore does not
+//! validate records. Missing bytes therefore read as 0, and a damaged record causes no panic.
 
 use crate::data::collection::{Collection, StreamId, id_of};
 use crate::data::tree::Element;
@@ -54,6 +58,7 @@ fn decode<const N: usize>(bytes: &[u8]) -> [u64; N] {
 }
 
 /// The name of the record of a pending entry: in the list of a consumer, or in that of the group.
+/// The length in front keeps the lists of two consumers apart if one name is a prefix of the other.
 fn pending_name(consumer: Option<&[u8]>, id: StreamId) -> Vec<u8> {
     let id = encode(id.into());
     let Some(consumer) = consumer else { return id };

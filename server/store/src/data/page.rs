@@ -201,7 +201,8 @@ impl Page {
             .fold((0, 0), |(count, sum), length| (count + 1, sum + ENTRY_HEADER_BYTES + length));
         let mut page = Self::with_room(count, bytes);
 
-        // An image is sorted, so that its keys are distinct without a search.
+        // The entries of a sound checkpoint are sorted by hash. Rising hashes prove that the keys
+        // are distinct, which saves a search for each.
         let are_distinct = entries.is_sorted_by(|(one, _), (two, _)| one < two);
         for (hash, entry) in entries {
             if !are_distinct && page.find(*hash, entry.key).is_some() {
@@ -267,7 +268,7 @@ impl Page {
     ) -> impl Iterator<Item = (u64, Entry<'_>)> {
         let small = self.slots().iter().map(|slot| self.small_entry(*slot));
         let small = small.map(move |entry| (hash(entry.key), entry));
-        // Long keys take long to hash.
+        // A large entry stores its hash, because a long key takes long to hash.
         small.chain(self.large_entries().iter().map(|large| (large.hash, large.entry())))
     }
 
@@ -310,7 +311,8 @@ impl Page {
         deadline_ms: u64,
         hash_of: impl Fn(&[u8]) -> u64,
     ) -> Option<&[u8]> {
-        // Large entries have their hash: long keys take long to hash.
+        // A small candidate matches only eight bits of the hash, so its key is hashed again. A long
+        // one is a large entry, whose whole hash has matched already.
         let is_long = |entry: &Entry<'_>| entry.key.len() + entry.value.len() > SMALL_MAX;
         let mut candidates = self.candidates(hash).filter(|entry| entry.deadline_ms == deadline_ms);
         candidates.find(|entry| is_long(entry) || hash_of(entry.key) == hash).map(|entry| entry.key)

@@ -85,8 +85,9 @@ impl Table {
         leading(one, bits) == leading(two, bits)
     }
 
-    /// Adds the entries of pages, each with one of its hashes and the number of its entries. They
-    /// must have the size of this table's pages. Returns `false` if a key occurs twice.
+    /// Adds the pages that a restore has decoded, each with one of its hashes and the number of its
+    /// entries. Each must lie within one page of this table. A page can arrive in several pieces,
+    /// which are merged. Returns `false` if a key occurs twice.
     pub(crate) fn adopt(&mut self, pages: Vec<(u64, Page, usize)>) -> bool {
         let hasher = self.hasher;
         for (hash, page, len) in pages {
@@ -236,10 +237,11 @@ impl Table {
     }
 
     /// Takes a group of pages out of this table; `None` behind the last group. The groups are in
-    /// the order of their hashes. For a clone that is only read: the pages are no longer shared
-    /// when the caller has dropped them.
+    /// the order of their hashes. A checkpoint consumes its clone of the table in this way: once it
+    /// has dropped a page, the store can write to that page without a copy.
     pub(crate) fn take_chunk(&mut self, index: usize) -> Option<Arc<Vec<Page>>> {
-        // What is left of the pages that were split is empty.
+        // The halves have the lowest hashes. The pages that they replace are empty, so no entry is
+        // returned twice.
         let mut chunks = self.halves.chunks.iter_mut().chain(&mut self.pages.chunks);
         chunks.nth(index).map(std::mem::take)
     }

@@ -70,8 +70,8 @@ pub(crate) struct Tree {
     root: Option<Node>,
 }
 
-/// A subtree, with what a search needs to pass it by. In a large tree, each look into a node waits
-/// for memory.
+/// A subtree. Its length and its first order are stored in the parent, so that a search can skip it
+/// without following its pointer, which in a large tree is a cache miss.
 #[derive(Clone, Debug)]
 struct Node {
     /// The number of elements.
@@ -302,7 +302,8 @@ fn insert_or_split<T>(node: &mut Vec<T>, index: usize, new: T) -> Option<Vec<T>>
         node.insert(index, new);
         return None;
     }
-    // Queues and checkpoints append: their nodes stay full.
+    // Queues and restores only append. A split in the middle would leave all their nodes half
+    // empty, so an append splits at the end.
     let cut = if index == node.len() { WIDTH - 1 } else { WIDTH / 2 };
     let mut half = node.split_off(cut);
     match index.checked_sub(cut) {

@@ -58,6 +58,8 @@ impl FrozenStore {
     /// The image in pieces. Each page is released after its piece, so that the store can write to
     /// it again without a copy.
     pub fn into_view(self) -> FrozenView {
+        // These hashes are no keys of clients. `adopt_collection` in `restore.rs` tells them apart
+        // by the length of their key: 0 for scripts, 1 for disks, and 3 for subscriptions.
         let subscriptions = self.subscriptions.0.iter().map(|((replica, kind), names)| {
             ([&replica.to_be_bytes()[..], &[*kind as u8]].concat(), names)
         });
@@ -191,6 +193,8 @@ impl FrozenView {
             return true;
         };
 
+        // Each database is written in three steps: its pages, then the collections that were found
+        // in them, and then the last frame with the header of the next database.
         let end = out.len() + PIECE_BYTES;
         while out.len() < end {
             let Some(page) = self.pages.next() else {
@@ -219,6 +223,7 @@ impl FrozenView {
                     *next = 0;
                     continue;
                 }
+                // The image is complete. The end is reported only by a call that appends nothing.
                 return is_last || out.len() + PIECE_BYTES > end;
             };
             for (_, entry) in self.store.tables[self.database].sorted(&page) {

@@ -61,7 +61,8 @@ pub(crate) mod code {
 #[error("malformed command")]
 pub struct Malformed;
 
-/// For whom and where a command runs. The default is nobody and database 0, and takes no bytes.
+/// The payer and the database of a command. The default is no payer and database 0, and takes no
+/// bytes in the encoding.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Address {
     /// Who is charged for it. A command without a payer is never postponed for its turn.
@@ -145,8 +146,8 @@ pub enum Command<'a> {
 
     /// `EVAL` and its relatives. The leader replaces it by [`Command::Effects`].
     Eval(Script<'a>),
-    /// The `writes` and the `reply` of a script. At the leader its writes have replied what has
-    /// this `digest`, and it has taken `work` nanoseconds.
+    /// The `writes` and the `reply` of a script. `digest` covers the replies that the writes had at
+    /// the leader, and `work` is the time that the script took there, in nanoseconds.
     Effects { digest: u64, work: u64, writes: Items<'a>, reply: &'a [u8] },
     /// Remembers a script that has compiled. The reply is `sha`.
     ScriptLoad { sha: &'a [u8], source: &'a [u8] },

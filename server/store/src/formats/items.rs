@@ -1,4 +1,7 @@
 //! Borrowed lists of byte strings: the arguments of a request, and the lists in encoded commands.
+//!
+//! `Items` is either of the two. So the front end builds a `Command` over its read buffer, and the
+//! store decodes the same type over a log entry, and neither copies an argument for that.
 
 use crate::formats::frame::{put_bytes, put_framed, put_varint, take_bytes, take_varint};
 use bytes::{BufMut, BytesMut};

@@ -43,7 +43,8 @@ pub enum Token<'a> {
     Error(&'a [u8]),
     /// An array header with the number of elements, which follow.
     Array(u64),
-    /// No array: a watched key of the transaction was modified.
+    /// No array: for example, a watched key of a transaction was modified, or a blocking pop has
+    /// found no element.
     NilArray,
     /// A floating-point number as text.
     Double(&'a [u8]),

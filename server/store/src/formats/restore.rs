@@ -1,7 +1,8 @@
 //! Restoring a store from the image in a checkpoint.
 //!
-//! The entries of an image are in the order of the table. Threads decode parts of it into pages,
-//! and the table adopts the pages.
+//! `checkpoint.rs` describes the format. The entries of an image are in the order of the table. So
+//! several threads can decode consecutive parts of it into whole pages, which the table adopts
+//! without inserting each key. A large collection can span parts, and is assembled afterwards.
 //!
 //! An image has no checksums, since the checkpoint file has them. Decoding a damaged image returns
 //! an error or another valid state, and never panics.
@@ -59,10 +60,10 @@ pub(crate) struct Part {
 struct Piece {
     key: Box<[u8]>,
     deadline_ms: u64,
-    /// 0 for the scripts and the subscriptions.
+    /// 0 for the scripts, the limits of the disks and the subscriptions, which are no keys.
     version: u64,
     collection: Collection,
-    /// Those that `collection` does not have yet.
+    /// The elements of this piece, until `append_to` moves them into a collection.
     elements: Vec<Element>,
     /// Whether they are records of consumer groups.
     is_groups: bool,
@@ -119,7 +120,8 @@ impl Store {
         Self::restore_from(limits, &mut image)
     }
 
-    /// Restores a store from a stream that ends with the image. Buffers one frame at a time.
+    /// Restores a store from a stream that ends with the image. Buffers one part of the image for
+    /// each thread that decodes.
     pub fn restore_from(limits: Limits, input: &mut dyn Read) -> Result<Store, CheckpointError> {
         let mut magic = [0; MAGIC.len()];
         let length = read_up_to(input, &mut magic)?;
@@ -258,6 +260,8 @@ impl Store {
         Ok(part)
     }
 
+    /// Stores a complete collection. One with the version 0 is part of the store's own state, and
+    /// the length of its key identifies which (`FrozenStore::into_view`).
     fn adopt_collection(&mut self, piece: Piece) -> Result<(), CheckpointError> {
         let Piece { key, deadline_ms, version, collection, .. } = piece;
         if version == 0 && collection.kind == Kind::Hash {
@@ -299,8 +303,8 @@ impl Part {
     }
 }
 
-/// Appends frames to `part`, until it has the length of a part or the database ends. Returns
-/// whether it has ended before another one.
+/// Appends frames to `part`, until it has the length of a part or the database ends. Returns `true`
+/// at the empty frame that announces another database.
 fn read_part(input: &mut dyn Read, part: &mut Vec<u8>) -> Result<bool, CheckpointError> {
     while part.len() < PART_BYTES {
         let Some(length) = read_varint(input)? else { break };

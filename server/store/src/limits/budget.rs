@@ -98,7 +98,7 @@ pub struct Cost {
     pub work: Duration,
     /// Who is charged for it, with the turn that its next commands need. `None` for a short one.
     pub payer: Option<Payer>,
-    /// Whether it is charged even if nobody else is waiting.
+    /// Whether it is charged even if no other payer competes.
     pub is_large: bool,
     /// The time that the leader has spent on a script before it entered the log.
     pub ahead: Duration,
@@ -180,7 +180,8 @@ impl Budget {
         self.work = self.work.saturating_sub(expected_keys * RANGE_WORK);
     }
 
-    /// Lets `match_pattern` spend steps of pattern matching.
+    /// Runs `match_pattern` with as many steps as the budget has left, and counts those that it
+    /// takes. If they run out, the result is `false`, and the next `spend` fails.
     pub(crate) fn spend_steps(&mut self, match_pattern: impl FnOnce(&mut u64) -> bool) -> bool {
         let mut steps = self.work / STEP_WORK;
         let matches = match_pattern(&mut steps);

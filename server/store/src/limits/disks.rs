@@ -39,7 +39,8 @@ pub struct DiskLimit {
     /// The most [`crate::Store::stored_bytes`] for which its disk can hold log and checkpoints.
     /// `u64::MAX` withdraws the report.
     pub bytes: u64,
-    /// The limit applies once the data has reached more limits than this, including itself.
+    /// The number of replicas that may be out of space before this limit applies. It is 0 for a
+    /// small disk. For a shared one, it is the number of voters that the quorum can spare.
     pub tolerated: u8,
     /// Whether other files take most of the disk. Such a report lapses.
     pub is_shared: bool,

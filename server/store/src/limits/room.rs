@@ -143,7 +143,8 @@ impl Store {
         }
     }
 
-    /// The unit of what the next command may hold, in bytes.
+    /// The working memory of the next command, in bytes. The limits of its reply, of its temporary
+    /// copies and of a script are derived from it.
     #[inline]
     pub(crate) fn working_bytes(&self) -> usize {
         let bytes = WORKING_BYTES_MIN + self.room().bytes / WORKING_PART;
@@ -195,7 +196,8 @@ impl Store {
             assert!(grown <= seen, "{command:?} has added {grown} bytes, and counted {seen}");
         }
 
-        // The write had less than all the room, since its arguments might have needed the rest.
+        // The first attempt had less than all the room, since its arguments might have needed the
+        // rest. That was an upper bound, so the write gets a second attempt with exact accounting.
         if written.as_ref().is_err_and(|failure| *failure == budget.room.failure()) {
             reply.truncate(start);
             budget.room = self.room();
@@ -204,6 +206,7 @@ impl Store {
         written
     }
 
+    /// Executes a write under a savepoint, and undoes it if its real growth passes a ceiling.
     #[cold]
     fn write_near_ceilings(
         &mut self,

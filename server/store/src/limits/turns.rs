@@ -105,7 +105,7 @@ impl Turns {
         self.0.iter().map(word).filter(|word| *word != 0).collect()
     }
 
-    /// Takes over a number of [`Turns::export`]. `None` if it is none.
+    /// Restores a turn from a number of [`Turns::export`]. `None` if the number is out of range.
     pub(crate) fn import(&mut self, word: u64) -> Option<()> {
         let owner = u32::try_from(word >> 24).ok()?;
         let turn = Turn { owner, number: (word >> 16) as u8, work_us: word as u16 };

@@ -1,6 +1,8 @@
 //! The encodings inside the strings of an RDB file: listpack, ziplist, intset and LZF.
 //!
-//! Each reader returns `None` for malformed input.
+//! Redis stores a small collection as one such string. `decoder.rs` reads all of them. The encoder
+//! needs only the listpack, for streams. The input may come from a client (`RESTORE`), so each
+//! reader returns `None` if it is malformed.
 
 use std::borrow::Cow;
 
@@ -88,7 +90,8 @@ fn take_from_listpack<'a>(input: &mut &'a [u8]) -> Option<Text<'a>> {
         0xf4 => take_integer(input, 8)?,
         _ => return None,
     };
-    // At the limits, Valkey 9 and Redis 8.8 need a byte less, and begin with seven set bits.
+    // Skip the repeated length. For a length exactly at one of the limits of `back_length_bytes`,
+    // Valkey 9 and Redis 8.8 write one byte less than Redis 7.0. Their form begins with 0x7f.
     let length = before - input.len();
     let width = back_length_bytes(length);
     let is_short = length > 128 && back_length_bytes(length - 1) < width && *input.first()? == 0x7f;

@@ -1,4 +1,8 @@
-//! Reads the values of an RDB file. No length in the input reserves memory.
+//! Reads the values of an RDB file, and the payloads of `RESTORE`.
+//!
+//! A payload comes from a client, and every replica decodes it. So no length in the input is
+//! trusted: buffers grow with the bytes that really arrive, and work and room are counted while a
+//! value is built. A few compressed bytes cannot then exhaust the memory.
 
 use super::Error::{self, Damaged};
 use super::compact::{self, TakeElement, Text};
@@ -309,7 +313,8 @@ impl<R: Read> Decoder<R> {
 
     fn stream(&mut self, tag: u8) -> Result<Collection> {
         let mut stream = Collection::new(Kind::Stream);
-        // The real one follows the entries.
+        // `Collection::restore` rejects an entry above the last ID, but the real last ID follows
+        // the entries in the input. It is checked against them below.
         stream.last_id = (u64::MAX, u64::MAX);
         for _ in 0..self.length()? {
             self.stream_node(&mut stream)?;
@@ -319,6 +324,7 @@ impl<R: Read> Decoder<R> {
         stream.last_id = self.id()?;
         stream.added = len;
         if tag != tag::STREAM_1 {
+            // The ID of the first entry, which the store derives from the entries.
             self.id()?;
             stream.deleted_id = self.id()?;
             stream.added = self.length()?.min(i64::MAX as u64);
@@ -365,6 +371,7 @@ impl<R: Read> Decoder<R> {
             [elements.number()?, elements.number()?, elements.number()?];
         self.spend(count.saturating_mul(ELEMENT_WORK))?;
         let fields = (0..count).map(|_| elements.text()).collect::<Result<Vec<_>>>()?;
+        // The 0 that ends the shared fields.
         elements.number()?;
 
         while !elements.0.is_empty() {

@@ -1,4 +1,7 @@
-//! Writes values in the simplest encodings that Redis 7.0 reads. It converts them while it loads.
+//! Writes values for `DUMP` and for the export of an RDB file.
+//!
+//! It uses the simplest encodings that Redis 7.0 reads, without compression: Redis converts them to
+//! its compact ones while it loads. Only a stream has no plain encoding, and needs listpacks.
 
 use super::compact::Listpack;
 use super::tag;
@@ -73,15 +76,18 @@ impl<W: Write> Encoder<W> {
             let entries: Vec<_> = stream.elements().range(first..first + NODE_LEN, false).collect();
             let base = id_of(entries[0]);
             let mut node = Listpack::default();
-            // No entry is deleted, and no field is shared.
+            // The header of a node: the numbers of entries, of deleted entries and of shared
+            // fields, and the 0 that ends those fields.
             [entries.len() as u64, 0, 0, 0].into_iter().for_each(|it| node.push_integer(it));
             for entry in entries {
                 let (time, sequence) = id_of(entry);
                 let texts = fields_of(entry).count() as u64;
+                // The flags, the ID relative to that of the node, and the number of fields.
                 for number in [0, time - base.0, sequence.wrapping_sub(base.1), texts / 2] {
                     node.push_integer(number);
                 }
                 fields_of(entry).for_each(|text| node.push_string(text));
+                // The number of elements of this entry, for reading backwards.
                 node.push_integer(4 + texts);
             }
             self.string(&raw_id(base))?;

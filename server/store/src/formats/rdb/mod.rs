@@ -28,7 +28,7 @@ const VALKEY_VERSION: u16 = 80;
 /// The length of the mark that ends a file which a server has sent without writing it to its disk,
 /// as in the output of `redis-cli --rdb -`. It consists of hexadecimal digits.
 const TRANSFER_MARK_BYTES: usize = 40;
-/// So many of the records that cannot be imported are named.
+/// Maximum number of skipped records that an import names in its result.
 const NAMED_MAX: usize = 20;
 /// The length of the name and the version at the beginning of a file.
 pub const HEADER_BYTES: usize = 9;
@@ -172,7 +172,8 @@ pub fn import(
     hash_key: [u64; 2],
 ) -> Result<Imported, Error> {
     let input = Checked { inner: input, digest: Digest::new(CRC) };
-    // A longer string could be read only while the store has much room.
+    // The limit of a reply shrinks as the store fills. Clients could read a longer string only
+    // while the store has much room.
     let bytes_max = limits.max_reply_bytes.min(64 << 20);
     let mut decoder = Decoder { input, version: 0, work: u64::MAX, room: memory_max, bytes_max };
     decoder.version =
