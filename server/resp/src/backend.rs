@@ -1,4 +1,9 @@
 //! The interface between the front end and the replicated store.
+//!
+//! Connections reach the replica only through `Backend`. The server implements it in
+//! `server/src/node/backend.rs`, and the tests of this crate with a store in their own process.
+//! Each `SubmitError` is the text that clients get, and only `Unknown` leaves open whether a
+//! command takes effect.
 
 use crate::commands::cluster_protocol::ClusterProtocol;
 use crate::pubsub::Broker;

@@ -1,4 +1,11 @@
 //! The requests of one socket read: commands for the backend, and local replies.
+//!
+//! The session fills a batch, the connection executes it, and `renderer.rs` writes its replies.
+//! Local replies exist at once, and those of the backend only later, so the `Slot`s record the
+//! order in which the client expects them. They have nothing to do with the slots of the log.
+//!
+//! A slot keeps the protocol and the reply mode of its request, because a later `HELLO` or
+//! `CLIENT REPLY` in the same batch changes the session before any reply is written.
 
 use crate::commands::transaction::Queued;
 use crate::wire::writer::Protocol;
@@ -133,7 +140,7 @@ impl Batch {
         }
     }
 
-    /// Empties the batch and keeps its memory.
+    /// Empties the batch. It keeps its memory, and the streak, which spans batches.
     pub(crate) fn clear(&mut self) {
         self.commands.clear();
         self.locals.clear();

@@ -1,4 +1,7 @@
 //! The open connections of this replica, for `CLIENT LIST` and `CLIENT KILL`.
+//!
+//! A session belongs to the task of its connection, so other connections cannot read it. It copies
+//! what they may see into its `Client` after each batch (`Session::update_client`).
 
 use crate::users::User;
 use crate::wire::writer::Protocol;
@@ -137,8 +140,8 @@ impl Clients {
     /// Lists `client` under `user`, unless that would take one of the last of all `places`.
     ///
     /// No user gets the last sixteenth, so an application that leaks connections does not lock out
-    /// the others. Half of that is only for operators, who can then close them. Strangers do not
-    /// count, since they are displaced.
+    /// the others. Half of that is only for operators, who can then close the leaked ones.
+    /// Connections without a login do not count, since the listener closes them to make room.
     pub(crate) fn assign(&self, client: &Client, user: &User, places: usize) -> bool {
         let own_max = places - places / 16;
         let total_max = if user.is_operator() { places } else { places - places / 32 };
@@ -147,7 +150,7 @@ impl Clients {
             clients.values().filter(|it| it.id != client.id && is_counted(&it.state().user)).count()
         };
 
-        // They are counted only on a replica that is nearly full.
+        // Counting locks every connection, so it is done only on a replica that is nearly full.
         let has_place = clients.len() <= own_max
             || (count(&|name| name == user.name()) < own_max
                 && count(&|name| !name.is_empty()) < total_max);

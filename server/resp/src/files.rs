@@ -1,4 +1,8 @@
 //! Files that get their name when they are complete.
+//!
+//! A caller writes to the file from `create`, and `finish` syncs and renames it. After a crash the
+//! name therefore has the old content or the new, and never a part. `ACL SAVE` and the server's
+//! backups are written in this way.
 
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -16,7 +20,8 @@ pub fn unfinished(path: &Path) -> PathBuf {
 /// An I/O error, or `ResourceBusy` while another process writes the same file.
 pub fn create(path: &Path) -> io::Result<File> {
     let name = unfinished(path);
-    // What a crash or another user has left there may be readable by others, or a link.
+    // An existing file is removed instead of reused: what a crash or another user has left there
+    // may be readable by others, or a link. Its lock shows whether a process still writes it.
     if fs::symlink_metadata(&name).is_ok_and(|left| left.is_file()) {
         File::open(&name).map_or(Ok(()), |left| lock(&left))?;
     }

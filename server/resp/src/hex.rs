@@ -12,7 +12,7 @@ pub fn encode(bytes: &[u8]) -> String {
 
 /// The bytes of exactly `2 * N` digits.
 pub fn decode<const N: usize>(text: &[u8]) -> Option<[u8; N]> {
-    // The standard library also accepts a sign.
+    // The digits are checked here, because `from_str_radix` would also accept a plus sign.
     if text.len() != 2 * N || !text.iter().all(u8::is_ascii_hexdigit) {
         return None;
     }

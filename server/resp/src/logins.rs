@@ -1,4 +1,7 @@
-//! What a client may do before its login, and how guessing passwords is slowed.
+//! Slows the guessing of passwords.
+//!
+//! Each failed login delays the further ones from its IP address, so opening more connections does
+//! not raise the rate of guesses. `session/login.rs` applies the delay to the reply.
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::IpAddr;
@@ -17,8 +20,8 @@ const ENTRIES: usize = 1024;
 
 /// Until when logins from an address are delayed.
 ///
-/// The delay applies to the right password, too. Otherwise a guesser would not wait for it: a late
-/// reply would be the answer.
+/// The delay applies to the right password, too. Otherwise a guesser would not have to wait for it:
+/// any reply that does not come at once would mean that the guess was wrong.
 #[derive(Debug)]
 pub(crate) struct Penalties {
     hasher: RandomState,

@@ -163,7 +163,7 @@ impl Account {
         }
     }
 
-    /// The connection has `bytes` now, which the server is working on.
+    /// Sets the memory of the connection while the server works on it. It cannot be evicted then.
     pub(crate) fn set(&mut self, bytes: usize) {
         if let Some(since) = self.holds_since.take() {
             self.memory.holders().remove(&(since, self.connection));
@@ -171,7 +171,8 @@ impl Account {
         self.count(bytes);
     }
 
-    /// The connection has `bytes` now, until its client acts.
+    /// Sets the memory of the connection while it waits for its client or for more memory. That
+    /// makes it a *holder*, which may be evicted until the next `set`.
     pub(crate) fn hold(&mut self, bytes: usize) {
         self.set(bytes);
         if bytes <= UNCOUNTED_BYTES {
@@ -197,8 +198,8 @@ impl Account {
             let used =
                 self.memory.used.fetch_add(bytes - before, Ordering::Relaxed) + bytes - before;
             if used > self.memory.ceiling() {
-                // Only the growth: holders that were evicted for earlier excess still count until
-                // their tasks have run.
+                // Evict only as much as this growth, and not the whole excess: holders that were
+                // evicted earlier still count until their tasks have run.
                 self.memory.evict(bytes - before, Duration::ZERO);
             }
         }

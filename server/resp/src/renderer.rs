@@ -1,4 +1,11 @@
 //! Translates the replies of the backend for the client.
+//!
+//! The connection calls `Renderer::slot` for each slot of a batch, in order. Every slot of a
+//! command consumes one reply, also if `CLIENT REPLY` has muted it, so that the later replies stay
+//! with their requests.
+//!
+//! Rendering has effects, too: `WATCH` stores its versions in the session, and `EXEC` runs the
+//! queued commands of the front end.
 
 use crate::backend::Backend;
 use crate::batch::Slot;
@@ -15,8 +22,8 @@ use quorate_store::{Token, take_reply};
 use std::sync::atomic::Ordering;
 
 const MISSING_REPLY: &str = "ERR internal error: malformed reply";
-/// Size of the replies to commands of the front end in a transaction, from which on further ones
-/// are not run.
+/// Size of the replies to commands of the front end in a transaction, from which on those that only
+/// report are no longer run. Commands with an effect still are.
 const LOCAL_REPLY_BYTES_MAX: usize = 16 << 20;
 const TOO_MANY_LOCAL_REPLIES: &str = "ERR not executed: the replies before it are too long";
 

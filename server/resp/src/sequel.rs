@@ -1,4 +1,7 @@
 //! [`Sequel`]: what a connection does besides executing a batch.
+//!
+//! Requests are parsed and accepted without awaiting anything. One that has to wait, or to close
+//! the connection, returns a sequel instead, and the loop in `connection/mod.rs` carries it out.
 
 use crate::backend::Grace;
 use crate::commands::Spec;
@@ -38,6 +41,8 @@ impl Sequel {
 
     /// The sequel of a batch that has this one, and gets `later` while its replies are written.
     /// That happens with commands of the front end in a transaction, and with a failure.
+    ///
+    /// A close is never lost, and of two delays the longer one applies.
     pub(crate) fn and(self, later: Self) -> Self {
         match (self, later) {
             (Self::Delay(one), Self::Delay(other)) => Self::Delay(one.max(other)),

@@ -1,4 +1,5 @@
-//! Limits of the front end.
+//! The settings of the front end. `Settings` come from the configuration of this replica when it
+//! starts. `SizeLimits` belong to the cluster, and are read from the backend for each batch.
 
 use crate::connection::event_loop::EventLoop;
 use crate::tls::Certificates;

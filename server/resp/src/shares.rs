@@ -1,4 +1,8 @@
-//! Nobody takes more than a share: after large work, its payer waits.
+//! Fair shares of a replica's time: after large work, its payer waits.
+//!
+//! `Stopwatch` charges the commands of the state machine, and `Shares::meter` the work of
+//! connections. A charge becomes a *debt*, a time until which the payer's connections wait in
+//! `Shares::wait` before their next call.
 //!
 //! The payer of a command is its user, or its connection where all clients are one user. Writes,
 //! reads, scripts and the commands of the front end are charged alike, by the time that they have
@@ -67,10 +71,11 @@ const TRANSFER_BYTES_MIN: usize = 16 << 10;
 /// A transfer is charged this much for each byte at most, which is 20 MB/s. Beyond that the call
 /// has probably waited for an election, or for the large command of another payer.
 const TRANSFER_NS_PER_BYTE_MAX: u64 = 50;
-/// The clock is read for every so many short commands. Reads restart it after as many
+/// The clock is read once for this many short commands. Reads restart it after as many
 /// (`Tuning::prepare_queries`), so with a higher number no short read would ever be timed.
 const UNTIMED_MAX: u8 = 32;
-/// In place of a recent payer: one whose time has passed already.
+/// The initial value of a recent payer. Its time is `COMPETITION_MS` before the origin, so it does
+/// not count as a competitor.
 const NOBODY: u64 = COMPETITION_MS.wrapping_neg() as u64;
 
 /// Set in the ID of a connection, and never in that of a user. A client can influence the former
@@ -135,8 +140,8 @@ pub struct Shares {
     /// The last two payers whose commands this replica has executed, each as its ID above the time
     /// of that command. The time is in milliseconds since `origin`, and wraps around.
     recent: [AtomicU64; 2],
-    /// When a wait has last ended, in the same unit. It is one for all payers: whoever has sent
-    /// nothing lately, be it because of its own wait, needs no room made for it.
+    /// When a wait has last ended, in the same unit. One value serves all payers: a payer that has
+    /// sent nothing lately needs no room made for it, even if its own wait was the cause.
     waited_ms: AtomicU32,
     origin: Instant,
 }
@@ -349,7 +354,7 @@ impl Stopwatch {
         &self.shares
     }
 
-    /// Commands begin to run, one after the other. The time until now is nobody's.
+    /// Starts the clock for the commands that follow. The time until now is charged to no payer.
     #[inline]
     pub fn restart(&self) {
         self.started.set(Instant::now());
@@ -357,7 +362,7 @@ impl Stopwatch {
         self.untimed.set(0);
     }
 
-    /// This encoded command has just ended.
+    /// Notes the sender of an encoded command that has just ended, and charges its time.
     #[inline]
     pub fn lap(&self, command: &[u8], cost: Cost) {
         let sender = Address::split(command).0.payer;

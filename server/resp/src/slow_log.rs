@@ -1,8 +1,8 @@
 //! `SLOWLOG`: the batches that took long at this replica.
 //!
 //! The time is that until the replies exist, so it includes replication and the wait for other
-//! commands. The commands of a batch have no times of their own: an entry names the one with the
-//! most estimated work.
+//! commands. The commands of a batch have no times of their own: an entry names the one that most
+//! likely took the time (`connection/tally.rs`).
 
 use crate::clients::address_text;
 use crate::session::Session;

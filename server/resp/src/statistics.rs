@@ -1,4 +1,7 @@
 //! Counters over all connections, for `INFO` and the metrics.
+//!
+//! `Statistics` also holds the other state that the connections of a replica share: the list of
+//! clients, their memory, the delays of logins, and the debts of payers. None of it is replicated.
 
 use crate::ceilings::Ceilings;
 use crate::clients::Clients;

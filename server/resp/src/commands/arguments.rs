@@ -1,4 +1,7 @@
-//! The arguments of the few commands for the store that are no rows of its table.
+//! Parses `SELECT`, and `CONFIG SET` of the replicated settings.
+//!
+//! The store parses the arguments of the commands in its table itself. These two have variants of
+//! their own in `Command`, so the front end validates them before they enter the log.
 
 use crate::wire::errors::{ErrorText, NOT_AN_INTEGER};
 use crate::wire::keyword::is;

@@ -1,4 +1,7 @@
-//! `CLIENT`.
+//! `CLIENT`: the name and the reply mode of this connection, and listing or closing the other
+//! connections of this replica (`clients.rs`).
+//!
+//! `resolve` has checked the subcommand and its number of arguments before any function here runs.
 
 use crate::clients::{Client, address_text};
 use crate::sequel::Sequel;
@@ -27,6 +30,8 @@ pub(super) fn run(
     writer: &mut Writer<'_>,
 ) -> Option<Sequel> {
     let word = String::from_utf8_lossy(args.at(1)).to_ascii_lowercase();
+    // The list of clients is updated after each batch, but `INFO` and `LIST` must also show what
+    // the earlier requests of this batch have changed.
     session.update_client(std::time::Instant::now());
     match word.as_str() {
         "id" => writer.int(session.client.id as i64),
@@ -51,7 +56,8 @@ pub(super) fn run(
         "no-evict" if is(args.at(2), "on") => writer.error(
             "ERR no connection is exempt from the limit of memory for clients: read replies promptly",
         ),
-        // No command touches a key, since keys are not evicted.
+        // `NO-TOUCH` and `NO-EVICT OFF` remain, and have nothing to change. Keys have no time of
+        // last access, since they are never evicted.
         _ if is(args.at(2), "on") || is(args.at(2), "off") => writer.ok(),
         _ => writer.error(&SYNTAX_ERROR),
     }
@@ -136,7 +142,7 @@ fn kill(
         writer.int(clients.len() as i64);
     }
 
-    // Its own connection receives this reply first.
+    // The caller's own connection is closed by a sequel, so that it still receives this reply.
     let own = clients.extract_if(.., |client| client.id == session.client.id).next();
     for client in clients {
         session.statistics.clients.kill(&client);

@@ -1,4 +1,9 @@
 //! `CONFIG`: the Redis settings that tools read, and those that can be changed.
+//!
+//! `CONFIG SET` takes one of three ways. `maxmemory` and `command-time-limit` are commands of the
+//! store, which `resolve` sends to `arguments.rs`. `proto-max-bulk-len` is changed for the cluster
+//! by the backend, after the batch. The others apply to this replica until it restarts. One request
+//! cannot mix these, and a setting of the cluster must be its only one.
 
 use crate::backend::Backend;
 use crate::pubsub::Notifications;

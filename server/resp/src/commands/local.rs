@@ -1,4 +1,8 @@
 //! Commands that the front end answers without the store.
+//!
+//! `run` is called while a batch is filled, or for a command inside `MULTI` while the reply to
+//! `EXEC` is written. Arity and permissions are checked by then. Nothing here may await: a command
+//! that has to wait or to close the connection returns a `Sequel`.
 
 use super::client::{self, INVALID_NAME, is_valid_name};
 use super::config;
@@ -72,7 +76,7 @@ pub(crate) fn run<B: Backend>(
             writer.ok();
         }
         Local::Role => sentinel::role(backend, &mut writer),
-        // `SCRIPT KILL`: a script ends by its limit of time.
+        // Only `SCRIPT KILL` gets here. It never finds a script: the time limit stops those.
         Local::Script => writer.error("NOTBUSY No scripts in execution right now."),
         Local::Sentinel => {
             sentinel::run(&session.settings.sentinel_name, args, &backend.topology(), &mut writer);

@@ -1,5 +1,9 @@
 //! The command table: names, arities and handlers. The commands on data are declared in the store
 //! ([`OPERATIONS`]); the rows here are those that the front end handles itself.
+//!
+//! Every request, and every `redis.call` of a script, passes `resolve` and `Spec::authorize`.
+//! Handlers rely on that, and index the arguments that their arity guarantees. A subcommand whose
+//! handler or ACL categories differ from those of its command has a `Spec` outside the table.
 
 pub(crate) mod arguments;
 mod client;
@@ -42,7 +46,8 @@ pub enum Parser {
 }
 
 impl Parser {
-    /// The command for a request of `user`. `buffer` receives what the request does not contain.
+    /// The command for a request of `user`. A command only borrows its data, so `buffer` holds what
+    /// is not in the request: the SHA-1 of a script and the name of its user.
     #[inline]
     pub(crate) fn parse<'a>(
         self,
@@ -209,9 +214,11 @@ impl Spec {
 
         let has_keys = match (self.name, self.handler) {
             ("quorate|watch", _) => permissions.has_prefix(args.at(2)),
+            // A backup contains all keys.
             ("quorate", _) => !is(argument, "backup"),
             // Its entries show the keys and values of all users.
             ("slowlog", _) => !is(argument, "get"),
+            // A pattern of `BY` or `GET` reads keys that are known only when the command runs.
             ("sort" | "sort_ro", _) if args.from(2).iter().any(|it| it.contains(&b'*')) => false,
             (_, Handler::Store(Parser::Call(operation))) if !self.has_keys() => {
                 let pattern = operation.pattern_of(&args.from(1).iter().collect::<Vec<_>>());
@@ -392,7 +399,7 @@ pub fn resolve(args: Args<'_>) -> Result<&'static Spec, ErrorText> {
         return Err(wrong_arity(spec.name));
     }
 
-    // Each argument adds to the reply.
+    // `COMMAND INFO` describes a command for each argument, so their number bounds its reply.
     if spec.name == "command" && args.len() > COMMAND_ARGUMENTS_MAX {
         return Err(wrong_arity(spec.name));
     }

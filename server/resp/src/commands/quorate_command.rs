@@ -1,4 +1,8 @@
 //! The `QUORATE` command: cluster status and administration over the client port.
+//!
+//! Most administrative subcommands only start their work, and the status shows the outcome.
+//! `MEMBERS` and `INIT` reply with their outcome, so they return a sequel that `complete` awaits
+//! after the batch. `QUORATE WATCH` is in `subscriptions.rs`.
 
 use crate::backend::{Backend, Freshness, Grace};
 use crate::sequel::{Deferred, Sequel};
@@ -44,6 +48,7 @@ pub(crate) fn run<B: Backend>(
             }
             _ => writer.error("ERR QUORATE INIT takes no argument, or NOWAIT"),
         },
+        // Only `STATUS` is left.
         _ => writer.bulk(backend.status_json().as_bytes()),
     }
     None

@@ -14,7 +14,7 @@ use crate::wire::writer::Writer;
 use quorate_store::Args;
 use sha1::{Digest, Sha1};
 
-/// It begins with the text of Sentinel.
+/// The error while no leader can be named. It begins with the text of a real Sentinel.
 const NO_MASTER: &str = "ERR No such master with that name: this replica has no leader or cannot serve, ask another Sentinel";
 const OTHER_NAME: &str = "ERR No such master with that name";
 
@@ -72,7 +72,8 @@ pub(crate) fn run(name: &str, args: Args<'_>, topology: &Topology, writer: &mut 
             writer.array(topology.others.len());
             topology.others.iter().for_each(|address| describe(address, "sentinel", writer));
         }
-        // Clients check that a replica has the role `slave`, and otherwise read at the master.
+        // `REPLICAS` and `SLAVES` list nothing. Clients check that a replica has the role `slave`,
+        // which one that forwards writes does not report. Without replicas they read at the master.
         _ => writer.array(0),
     }
 }
@@ -133,7 +134,8 @@ pub(crate) fn is_reserved(channel: &[u8]) -> bool {
 }
 
 /// Sends `+switch-master` to the subscribers of this replica, and before it `+sdown` for a former
-/// leader: node-redis subscribes to `switch-master`, without the sign, but also to that.
+/// leader. That one is for node-redis, which misses the switch because it subscribes to
+/// `switch-master` without the sign.
 pub fn announce_leader(broker: &Broker, name: &str, old: &str, new: &str) {
     let ((old_host, old_port), (host, port)) = (split(old), split(new));
     if old != new {

@@ -62,8 +62,9 @@ impl Session {
         if !batch.slots.is_empty() || self.subscriber.as_ref().is_some_and(|it| !it.has_room()) {
             return Flow::Defer;
         }
-        // One request can name thousands of channels. If a connection waited only behind it, as
-        // for other commands of the front end, many connections would each run one, in a row.
+        // A user with a debt (`shares.rs`) waits before this request, and not after it as for other
+        // commands of the front end. One request can name thousands of channels, and each of the
+        // user's connections could otherwise run one before any of them waits.
         if self.paying_user().is_some_and(|user| self.statistics.shares.waits_until(user).is_some())
         {
             batch.is_postponed = true;
@@ -199,9 +200,9 @@ impl Session {
     /// Appends the next confirmations and messages, after those of the last call were sent.
     ///
     /// # Errors
-    /// A subscriber that would miss some, or may no longer receive them, is closed without an
-    /// error, as in Redis. No request would belong to that reply, and ioredis ends its process
-    /// then.
+    /// If the subscriber would miss messages, or may no longer receive them. As in Redis, its
+    /// connection is then closed without an error reply: no request would belong to that reply, and
+    /// ioredis ends its process on such a one.
     pub(crate) fn put_messages(&mut self, out: &mut BytesMut) -> io::Result<()> {
         let Some(mut subscriber) = self.subscriber.take() else { return Ok(()) };
         let may_receive = self.user().is_some_and(|user| may_receive(user, &subscriber));

@@ -1,4 +1,9 @@
 //! The commands that `MULTI` queues until `EXEC`.
+//!
+//! Nothing reaches the store before `EXEC`. Its commands are collected in their encoding, and
+//! become one `Command::Transaction`. The commands of the front end run only after the store has
+//! replied, so they are not atomic with the others. The queue records the order of both, from which
+//! `renderer.rs` assembles the reply.
 
 use crate::commands::{Local, published};
 use crate::pubsub::Kind;
@@ -51,7 +56,8 @@ pub(crate) struct Transaction {
     /// The bytes of all arguments so far.
     bytes: usize,
     pub(crate) writes: bool,
-    /// The user at `MULTI`.
+    /// The user at `MULTI`. Commands are authorized as they are queued, so `EXEC` fails if the
+    /// permissions have changed since.
     pub(crate) user: Option<Arc<User>>,
     /// A request could not be queued, so `EXEC` must fail.
     pub(crate) aborted: bool,

@@ -58,7 +58,8 @@ where
         let mut words: Vec<&[u8]> = args.args().from(1).iter().collect();
         let mut keys = operation.keys.among(operation.name, &words);
         if operation.adds_data {
-            // The second key of a move is its destination.
+            // Only moves such as `BLMOVE` both block and add data. They wait for their source, and
+            // not for the second key, which is the destination.
             keys.truncate(1);
         }
 
@@ -78,7 +79,8 @@ where
         let database = self.session.database;
         let waiter = Waiter::new(Arc::clone(self.backend.broker()), database, &keys, competitors);
 
-        // `$` stands for the newest entry of a stream now, and not at the last attempt.
+        // `$` stands for the newest entry at the start of the command. It is replaced by that ID
+        // once, or each attempt would skip the entry that has woken it.
         let last_ids;
         let first_id = words.len() - keys.len();
         if is_stream && !operation.is_write() && words[first_id..].contains(&&b"$"[..]) {
@@ -109,6 +111,7 @@ where
             if let Some(outcome) = self.wait(waiter.woken(), deadline, bytes).await? {
                 return Ok(outcome);
             }
+            // The user may have lost its permission during the wait.
             if let Err(text) = self.session.authorize(spec, args.args()) {
                 return Ok(Outcome::of(Token::Error(text.as_bytes())));
             }
@@ -133,8 +136,9 @@ where
         deadline: Instant,
         bytes: usize,
     ) -> io::Result<Option<Outcome>> {
-        // A task that yields continues after the runtime has polled its sockets. So the end of the
-        // stream comes first, also if both have happened during a pause of this process.
+        // A client that has gone must be noticed before the next attempt takes an element for it. A
+        // task that yields continues after the runtime has polled its sockets. So the end of the
+        // stream wins over the wake-up, also if both happened during a pause of this process.
         let mut due = std::pin::pin!(async {
             due.await;
             tokio::task::yield_now().await;

@@ -20,7 +20,8 @@ use tokio::time::{Instant, sleep, timeout};
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// A stream that ends after this much silence was abandoned, and not just closed for writing.
 const ABANDON_TIME: Duration = Duration::from_millis(500);
-/// A connection that waits reads no more than this. The end of the stream is behind all requests.
+/// A connection that waits keeps reading, since it sees the end of its stream only behind all
+/// requests. It stops when its input has this length.
 pub(super) const INPUT_BYTES_MAX: usize = 1 << 20;
 
 /// The replies to a batch, or the error in their place.
@@ -51,7 +52,7 @@ fn first_postponed(replies: &[u8]) -> Option<(usize, u8)> {
     }
 }
 
-/// The same commands in this turn.
+/// The same commands, with `turn` as the turn of their payer. They are copied only if it differs.
 fn in_turn(commands: &Bytes, turn: u8) -> Bytes {
     let first = take_bytes(&mut &commands[..]).map(Address::split);
     if first.and_then(|(address, _)| address.payer).is_none_or(|payer| payer.turn == turn) {
@@ -126,6 +127,10 @@ where
     }
 
     /// Proposes commands, and waits for their outcome.
+    ///
+    /// The wait has up to three phases. Most writes end in the first, which ignores the socket. A
+    /// slow one then also reads from the socket, to notice the end of the stream. After that end,
+    /// the last phase decides whether the client still expects the reply.
     ///
     /// # Errors
     /// If the client has gone meanwhile. Dropping the call then gives the commands up.

@@ -109,7 +109,8 @@ impl EventLoop {
     fn poll(&self, is_readable: bool) -> bool {
         POLLS.set(true);
         let mut sockets = lock(&self.sockets);
-        // A follower may never have a client.
+        // No socket was ever adopted, as at a follower without clients, so there is nothing to
+        // poll.
         if sockets.is_empty() {
             return false;
         }

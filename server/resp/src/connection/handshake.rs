@@ -1,4 +1,8 @@
 //! The first bytes of a connection: TLS or a plaintext request.
+//!
+//! One port serves both. The listener calls `accept` in the task of the new connection, which peeks
+//! at the first byte without consuming it. So a plaintext client of a port that requires TLS gets
+//! an error that it can read.
 
 use crate::connection::close;
 use crate::settings::{Settings, Tls};

@@ -1,4 +1,8 @@
-//! The accept loop.
+//! The accept loop: it starts a task for each client, enforces `max_clients`, and lets the tasks
+//! finish their batches at shutdown.
+//!
+//! The loop itself never waits for a client. Handshakes run in the task of their connection, and a
+//! rejection either needs one write that does not block, or gets a task of its own.
 
 use crate::backend::Backend;
 use crate::connection::Connection;
@@ -90,8 +94,9 @@ pub async fn serve<B: Backend>(
             continue;
         };
         let is_reserved = matches!(&stream, Incoming::Socket(it) if takes_reserved_descriptor(it));
-        // Without credentials nobody can keep users out. Strangers are displaced only when places
-        // are short, since a crowd of good clients also needs some time for its logins.
+        // A full replica closes a connection that still needs a login (a stranger), so clients
+        // without credentials cannot keep users out. It does so only when places are short, since a
+        // crowd of good clients also needs some time for its logins.
         let is_full = connections.len() >= settings.max_clients || is_reserved;
         if is_full && !statistics.strangers.displace() {
             statistics.rejected.fetch_add(1, Ordering::Relaxed);
@@ -144,7 +149,7 @@ async fn serve_client<B: Backend>(
     let stream = match stream {
         Incoming::Socket(stream) => stream,
         Incoming::Stream(stream) => {
-            // The client observes errors, too.
+            // An error only ends this connection, which its client notices.
             let _ = Box::pin(Connection::new(stream, backend, session, stopped).serve()).await;
             return;
         }
@@ -159,7 +164,7 @@ async fn serve_client<B: Backend>(
         _ = stopped.wait_for(|stopped| *stopped) => return,
         accepted = handshake::accept(stream, &session.settings, &session.statistics) => accepted,
     };
-    // The client observes errors, too.
+    // An error only ends this connection, which its client notices.
     let _: io::Result<()> = match accepted {
         Ok(Accepted::Plaintext(stream)) => {
             Connection::new(stream, backend, session, stopped).serve_plaintext().await

@@ -1,8 +1,12 @@
 //! The request loop of one connection.
 //!
-//! One socket read is parsed into one [`Batch`], executed with at most one backend call, and
-//! answered with one socket write. The connection reads nothing in the meantime, so a client that
-//! does not read its replies occupies the memory of one batch and its replies.
+//! The requests of one socket read are parsed into one [`Batch`], which usually takes one backend
+//! call and one socket write. The connection parses nothing further in the meantime, so a client
+//! that does not read its replies occupies the memory of one batch and its replies.
+//!
+//! `serve_batches` is the loop: `fill_batch` passes each request to the session, `execute_batch`
+//! calls the backend (`calls.rs`) and renders the replies, and a `Sequel` states what follows. Only
+//! one batch is in flight, which keeps the commands of a client in order.
 
 mod blocking;
 mod calls;
@@ -124,7 +128,8 @@ where
         self.serve_while(|_| true).await.map(drop)
     }
 
-    /// Serves batches while `condition` holds. Returns whether the connection is still open.
+    /// Serves batches while `condition` holds, and charges the time of each poll to the user
+    /// (`shares.rs`). Returns whether the connection is still open.
     async fn serve_while(&mut self, condition: fn(&Batch) -> bool) -> io::Result<bool> {
         let shares = Arc::clone(&self.session.statistics.shares);
         let payer = AtomicU32::new(self.session.payer().id);
@@ -135,8 +140,9 @@ where
         poll_fn(step).await
     }
 
-    /// The same without the charge. It keeps the ID of its user in `payer`, where the caller can
-    /// read it while this future has the session. It stays after a logout, which has a cost too.
+    /// The loop of `serve_while`. It publishes the ID of its user in `payer`, because the caller
+    /// cannot read the session while this future borrows it. The ID stays after a logout, so that
+    /// the work of the logout is charged too.
     async fn serve_batches(
         &mut self,
         condition: fn(&Batch) -> bool,
@@ -334,7 +340,7 @@ where
         session.statistics.commands.fetch_add(batch.requests as u64, Ordering::Relaxed);
         session.statistics.input_bytes.fetch_add(consumed as u64, Ordering::Relaxed);
         if consumed > self.kept_bytes().max(IDLE_BUFFER_BYTES) && self.input.len() < consumed {
-            // The rest would keep the whole buffer alive.
+            // The unparsed rest is copied, since it would keep the whole large buffer allocated.
             self.input = BytesMut::from(&self.input[..]);
         }
         sequel
@@ -422,10 +428,10 @@ where
     /// Whether an error about an outage should be left out, so that the client sees only the end of
     /// its connection.
     ///
-    /// The workers of Celery and RQ connect again after that, and exit after any error reply. They
-    /// mostly wait in a blocking command. Their other commands can be told only by the name of
-    /// their library. Other clients get the error: ioredis would repeat a write with an unknown
-    /// outcome. So does everybody before there is a cluster, since waiting does not help then.
+    /// The workers of Celery and RQ connect again after that, but exit after any error reply. They
+    /// mostly wait in a blocking command. Their other commands can be recognized only by the name
+    /// of their library. Other clients get the error: ioredis would repeat a write with an unknown
+    /// outcome. Before there is a cluster all clients get it, since waiting does not help then.
     fn would_end_worker(&self, is_blocking: bool) -> bool {
         let is_redis_py = self.session.library[0].starts_with(b"redis-py");
         (is_blocking || is_redis_py) && self.backend.knows_settings()
@@ -467,7 +473,7 @@ where
             self.output = BytesMut::new();
         }
         self.account.set(self.held_bytes());
-        // A TLS stream still has the last records.
+        // A TLS stream buffers its last records until it is flushed.
         timeout(write_timeout, self.stream.flush()).await?
     }
 

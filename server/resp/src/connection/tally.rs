@@ -1,4 +1,8 @@
-//! What a batch adds to the statistics of the replica.
+//! What a batch adds to `INFO commandstats` and to the slow log.
+//!
+//! Only a batch as a whole is timed, so its requests share the time equally. The input is released
+//! before that time is known. The request that the slow log would show is therefore chosen and
+//! copied while the batch is parsed.
 
 use crate::commands::Spec;
 use crate::session::Session;
@@ -34,7 +38,8 @@ impl Tally {
         }
     }
 
-    /// Counts the requests, which share the time since `started`. A blocking one has no start.
+    /// Counts the requests, which share the time since `started`. That is `None` for a blocking
+    /// command, whose wait does not count.
     pub(super) fn finish(&mut self, session: &mut Session, started: Option<Instant>) {
         let requests: u64 = self.runs.iter().map(|(_, count)| count).sum();
         if requests == 0 {

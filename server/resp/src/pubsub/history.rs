@@ -29,7 +29,7 @@ pub(crate) struct Compacted;
 
 #[derive(Debug, Default)]
 struct Prefix {
-    /// Later changes are complete.
+    /// The history has every change below this prefix with a higher revision than this.
     complete_after: u64,
     watchers: Vec<Arc<Mailbox>>,
 }

@@ -1,4 +1,8 @@
 //! The messages that wait for one connection.
+//!
+//! The dispatcher pushes, and the connection takes. The dispatcher never waits for a slow client,
+//! and never skips a message: a mailbox that is full is disconnected for good, and its connection
+//! closes. There is a limit for each mailbox, and one for all of them together.
 
 use super::Kind;
 use bytes::Bytes;
@@ -194,7 +198,8 @@ impl Mailbox {
             queue.taken_own_bytes += delivery.own_bytes();
             taken.push(delivery);
         }
-        // The memory of the last messages is free after the next call.
+        // These messages count as memory until the next call, so the connection is woken for one
+        // even if no further message waits.
         if !taken.is_empty() {
             self.has_messages.notify_one();
         }

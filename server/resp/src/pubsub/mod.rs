@@ -190,7 +190,8 @@ impl MatchPace {
     /// About 15 ms, if the patterns need all the steps that they may take.
     const STEPS_MAX: u64 = 4_000_000;
 
-    /// Announces a match that may take so many steps.
+    /// Counts a match of up to `steps` that is about to run, and yields first if enough have
+    /// accumulated.
     pub(crate) async fn add(&mut self, steps: u64) {
         self.steps += steps;
         if self.steps > Self::STEPS_MAX {
@@ -226,7 +227,8 @@ pub struct Publisher {
 
 /// Creates both ends of the queue, with a new [`Broker`].
 pub fn new(scale: crate::BufferScale) -> (Publisher, Dispatcher) {
-    // What a small replica lacks of each buffer counts as taken from the start.
+    // The limits are constants. A replica with little memory gets smaller buffers by starting each
+    // counter at the part of the full size that it lacks.
     let lacking = |full: usize, least| full - scale.of(full).max(least);
     let broker = Arc::<Broker>::default();
     broker.queued_bytes.store(lacking(QUEUE_BYTES_MAX, QUEUE_BYTES_MIN), Ordering::Relaxed);
@@ -251,7 +253,8 @@ impl Publisher {
     /// Applies a command with `apply`, and queues the events that have subscribers.
     #[inline]
     pub fn observe<R>(&self, store: &mut Store, apply: impl FnOnce(&mut Store) -> R) -> R {
-        // Behind a gap there are no subscribers until the dispatcher has reached it.
+        // The dispatcher disconnects all subscribers and wakes all waiters when it reaches a gap.
+        // Until then no event needs to be recorded.
         let is_complete = !self.broker.has_gap.load(Ordering::Acquire);
         store.record(Recorded {
             messages: is_complete && self.broker.records_messages.load(Ordering::Relaxed),

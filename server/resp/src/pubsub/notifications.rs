@@ -26,6 +26,8 @@ impl Notifications {
 
     /// Whether an event goes to the channel of its key, and whether to that of its name.
     pub(super) fn channels(self, event: &str) -> [bool; 2] {
+        // The name of most events begins with the letter of their class, as `hset` and `zadd` do.
+        // The exceptions come first. Streams have the class `t`, since `x` stands for expiry.
         let class = match event {
             "append" | "incrby" | "incrbyfloat" | "set" | "setbit" | "setrange" => b'$',
             "expired" => b'x',

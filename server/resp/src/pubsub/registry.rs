@@ -1,4 +1,9 @@
-//! Who subscribed to what.
+//! The subscriptions of this replica by channel and pattern, and the delivery to their mailboxes.
+//!
+//! The broker keeps the registry behind one lock. A subscription enters it in two steps. `add`
+//! makes it collect messages as soon as its request is parsed, so that it misses none. Once its
+//! position is known (`rounds.rs`), `set_counted` makes it visible to `PUBLISH`, to `PUBSUB` and to
+//! the reports for the other replicas.
 
 use super::Kind;
 use super::mailbox::{Delivery, Mailbox, MailboxBytes, Message};
@@ -163,6 +168,7 @@ impl Registry {
 
     /// Whether there are subscriptions to notifications about keys.
     pub(super) fn has_key_subscriptions(&self) -> bool {
+        // Names are sorted, so if any has the prefix, the first one at or behind the prefix does.
         let first = |names: &BTreeMap<Bytes, Subscriptions>| {
             names.range(Bytes::from_static(KEY_EVENTS)..).next().map(|(name, _)| name.clone())
         };
@@ -271,6 +277,7 @@ impl Registry {
         let undecided = self.match_patterns(channel, prefix, |pattern, subscriptions| {
             push(subscriptions, (Kind::Pattern, pattern), &shared, mailbox_bytes);
         });
+        // These patterns may match, and an open connection must not miss a message.
         for subscription in undecided.into_iter().flat_map(|(_, all)| all.values()) {
             subscription.mailbox.disconnect(mailbox_bytes);
         }

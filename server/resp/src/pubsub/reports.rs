@@ -127,8 +127,8 @@ impl Broker {
     }
 
     /// Reports the subscriptions of `replica`, this one, for as long as it is polled. `propose`
-    /// returns whether a command was applied; `is_lost` whether this replica leads, and has no
-    /// connection to another one.
+    /// returns whether a command was applied. `is_lost` returns whether this replica leads and has
+    /// no connection to the given one.
     pub async fn report<F: Future<Output = bool>>(
         &self,
         replica: u16,
@@ -149,6 +149,7 @@ impl Broker {
             // Until its first report, a replica may have numbers of its last run in the log.
             is_reset = has_failed || (is_reset && !is_needed);
             if has_failed {
+                // Connections stop waiting for this report: their subscriptions work without it.
                 reports.set_reported(self.registry().changes);
                 sleep(RETRY_DELAY).await;
                 continue;
@@ -165,7 +166,7 @@ impl Broker {
             is_reset |= stored_counts() != name_counts;
             let others: BTreeSet<u16> = reports.stored().replicas().collect();
             for other in others.into_iter().filter(|it| *it != replica && is_lost(*it)) {
-                // The next check repeats it.
+                // A failure is ignored, since the next check proposes the removal again.
                 propose(encode(other, true, &PackedItems::default())).await;
             }
         }

@@ -251,7 +251,8 @@ impl Drop for Subscriber {
                 self.names(kind).for_each(|name| registry.remove(kind, name, self.number));
             }
         });
-        // Releases the memory.
+        // Return this mailbox's part of the shared limit: first for the waiting messages, then for
+        // those that were taken last.
         self.mailbox.disconnect(&self.broker.mailbox_bytes);
         let _ = self.take_messages();
     }

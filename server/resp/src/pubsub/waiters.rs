@@ -37,6 +37,7 @@ struct Signal {
     competitors: Option<Competitors>,
     /// Whether it was woken, and has not begun its next attempt.
     is_pending: AtomicBool,
+    /// Whether it was ever woken. If so, it wakes the next competitor when it leaves.
     was_woken: AtomicBool,
     notify: Notify,
 }

@@ -32,7 +32,8 @@ fn check_length(source: &[u8]) -> Result<(), ErrorText> {
     }
 }
 
-/// Parses `EVAL` and its relatives. `buffer` receives what the request does not contain.
+/// Parses `EVAL` and its relatives. The command borrows the SHA-1 and the name of the user from
+/// `buffer`. It carries that name because the leader authorizes each command of the script.
 pub(crate) fn parse_call<'a>(
     form: Form,
     args: Args<'a>,

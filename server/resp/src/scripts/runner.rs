@@ -1,4 +1,8 @@
 //! [`Runner`]: passes scripts to the interpreter, and executes their commands for their users.
+//!
+//! The store calls it at the leader only, while it runs a batch ahead (`Store::resolve`). The
+//! runner joins what the other two crates lack: the store has no interpreter, and the interpreter
+//! has neither the table of commands nor the users.
 
 use super::NO_SCRIPT;
 use crate::commands::info::REDIS_VERSION;
@@ -80,6 +84,7 @@ impl Runner {
             Err(text) => return Ok(Err(text)),
         };
 
+        // This write enters the effects, so that all replicas know the script after an `EVAL`.
         if let Some(source) = script.source.filter(|_| !is_known) {
             let load = Command::ScriptLoad { sha: script.sha, source };
             workspace.execute(&load, &mut BytesMut::new())?;
@@ -158,6 +163,7 @@ impl Caller<'_, '_> {
         let mut buffer = Vec::new();
         match self.parse(args, &mut buffer, reply) {
             Ok(Some(command)) if let Some((kind, channel)) = published(&command) => {
+                // The store always replies 0. Only the broker can count the receivers.
                 self.workspace.execute(&command, &mut BytesMut::new())?;
                 Token::Int(self.broker.receivers(kind, channel) as i64).encode(reply);
             }

@@ -1,4 +1,7 @@
-//! Who the client of a session is, and who pays for its commands.
+//! The user of a session, and the payer of its commands (`shares.rs`).
+//!
+//! A session caches its user, and looks it up again when the version of the users has changed. So
+//! `ACL SETUSER` applies to open connections, and a request needs no lock for that.
 
 use super::Session;
 use crate::logins::{Denied, FAILURES_MAX};
@@ -18,7 +21,8 @@ pub(super) struct Login {
     users_version: u64,
     /// The password with which `user` logged in; `None` if it needed none.
     password: Option<PasswordHash>,
-    /// Present while there is no user, once that was noticed.
+    /// Its entry among the connections that are closed unless they log in soon. `check_login`
+    /// creates it while there is no user.
     stranger: Option<Stranger>,
     failures: u8,
     /// The number of `user` as a payer, unless the connection pays for itself.
@@ -72,7 +76,8 @@ impl Session {
     /// Logs in as another user, or leaves the user unchanged.
     pub(crate) fn authenticate(&mut self, name: &[u8], password: &[u8]) -> LoginAttempt {
         let Login { failures, .. } = &mut self.login;
-        // A transaction can contain further attempts.
+        // The connection closes after too many failures, but a transaction first runs all its
+        // queued attempts. Those beyond the limit fail even with the right password.
         let check = || {
             self.settings.users.authenticate(name, password).filter(|_| *failures < FAILURES_MAX)
         };

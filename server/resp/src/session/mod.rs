@@ -1,4 +1,12 @@
 //! The state of a connection between requests, and the effect of each request on it.
+//!
+//! The connection passes each parsed request to `Session::accept`. That authorizes it, and then
+//! answers it locally, queues it in the open transaction, or encodes it into the batch. Nothing
+//! here awaits the backend.
+//!
+//! A request that needs the results of earlier ones, or does not fit, returns `Flow::Defer`. It
+//! stays in the input, and is accepted again after the batch. So it must not have taken effect by
+//! then: for example, `take_muted` is called only after the last chance to defer.
 
 mod login;
 
@@ -261,9 +269,10 @@ impl Session {
 
         self.command = Some(spec);
 
-        // Only store commands are short for the thread of their connection, and never wait for
-        // that of the replica. The reply to `PUBLISH` is matched against the patterns of all
-        // subscribers.
+        // A connection may be running on the replica's thread (`connection/event_loop.rs`), where
+        // only store commands are safe: they are short, and never wait for that thread. Any other
+        // request is deferred until the connection has left it. That includes `PUBLISH` while there
+        // are patterns, since counting its receivers matches the channel against them all.
         let mut match_steps = 0;
         if matches!(spec.name, "publish" | "spublish") {
             backend.broker().note_publish();
@@ -325,6 +334,7 @@ impl Session {
     ) -> Flow {
         let mut buffer = Vec::new();
         match parser.parse(args, self.user_name(), &mut buffer) {
+            // Each command carries its database, so a `SELECT` by itself never reaches the store.
             Ok(Command::Select { database }) => {
                 self.database = database;
                 self.answer(batch, |writer| writer.ok())
@@ -347,6 +357,8 @@ impl Session {
             return Flow::Defer;
         }
         let flow = self.submit_request((spec, Parser::Call(operation)), args, batch, backend);
+        // Without a valid timeout the command runs once, and the store reports an invalid one. A
+        // batch without commands means that the request was rejected above.
         let Some(timeout_ms) = timeout_ms.filter(|_| batch.has_commands()) else { return flow };
         let args = OwnedArgs::new(args);
         Flow::Then(Sequel::Block(Box::new(Blocking { spec, operation, args, timeout_ms })))
@@ -435,7 +447,8 @@ impl Session {
             return self.answer(batch, |writer| writer.error(&text));
         }
 
-        // `exec` has checked the batch before it took the transaction from the session.
+        // A transaction cannot be deferred here, since it has left the session. `exec` has checked
+        // before that it fits the batch.
         let is_full = start > 0 && start + length > self.max_batch_bytes(backend);
         if is_full && queue.is_none() {
             batch.commands.truncate(start);

@@ -1,4 +1,8 @@
 //! The certificate of a replica, and how it is replaced without a restart.
+//!
+//! A task reads the files at an interval. New contents are used only if they load and are valid, so
+//! a renewal that has replaced the certificate but not yet its key leaves the old pair in use. Open
+//! connections are not affected.
 
 use super::{Pem, Validity, mismatch, provider};
 use quorate::tls::{Tls, TlsConfig};
@@ -178,7 +182,8 @@ impl Reloader {
     fn new(files: CertificateFiles) -> Result<(Certificates, Self), String> {
         let contents = files.read()?;
         let (sender, config) = watch::channel(contents.load()?);
-        // A replica with a bad certificate for its clients can still vote.
+        // At the start this is only a warning: a replica whose certificate its clients would reject
+        // can still vote.
         if let Err(error) = files.verify(&contents) {
             tracing::warn!("{error}");
         }

@@ -17,7 +17,7 @@ use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-/// The cryptography.
+/// The cryptographic algorithms for TLS with clients and between replicas.
 #[must_use]
 #[expect(deprecated, reason = "the provider with post-quantum algorithms needs cmake to build")]
 pub fn provider() -> Arc<CryptoProvider> {

@@ -128,7 +128,7 @@ impl User {
         Ok(())
     }
 
-    /// Whether anybody can become this user, and then do something.
+    /// Whether a client can become this user without a password, and then has a permission.
     fn is_open(&self) -> bool {
         self.is_enabled && self.needs_no_password && self.permissions.allows_something()
     }
@@ -236,7 +236,8 @@ impl Users {
             let mut user =
                 User::new(user.ok_or_else(|| format!("{place}: expected `user NAME RULE…`"))?);
             for (number, rule) in (1..).zip(words) {
-                // A word that is no rule may be a password without its `>`.
+                // Only a rule about commands is quoted in the error. Any other word may be a
+                // password, even without its `>`.
                 let shown =
                     if rule.starts_with(['+', '-']) { format!(" '{rule}'") } else { String::new() };
                 user.apply(rule, exists)
@@ -309,6 +310,7 @@ impl Users {
         let present = self.read().get(&user.name).cloned().filter(|present| present.is_enabled)?;
         let is_valid = match password {
             Some(hash) => present.passwords.contains(&hash),
+            // A connection that needed no password stays logged in when the user gets one.
             None => !present.passwords.is_empty(),
         };
         (is_valid || present.needs_no_password).then_some(present)
@@ -370,8 +372,10 @@ impl Users {
             return Err("the name of a user cannot be empty or contain spaces".into());
         }
         self.change(|users| {
+            // The rules change a copy, so that an invalid one leaves the user as it was.
             let mut user = users.get(name).map_or_else(|| User::new(name), |user| (**user).clone());
             for rule in rules.iter().map(String::from_utf8_lossy) {
+                // The error quotes only the first character, since the rest may be a password.
                 let shown = rule.split_at_checked(1).map_or("", |(operator, _)| operator);
                 user.apply(&rule, exists)
                     .map_err(|error| format!("error in the rule '{shown}…': {error}"))?;

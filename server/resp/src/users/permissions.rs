@@ -1,4 +1,9 @@
 //! [`Permissions`]: the commands, keys and channels of a user.
+//!
+//! `Spec::authorize` asks first whether the command may be called, and then about each of its keys
+//! or channels. Some requests reach keys that they do not name, such as `SCAN` and subscriptions to
+//! keyspace notifications. The checks for those are conservative: they compare only the literal
+//! prefix of a pattern, and deny what that does not prove.
 
 use crate::pubsub::Kind;
 use crate::wire::errors::ErrorText;
@@ -62,6 +67,7 @@ impl Patterns {
         Self(vec!["*".into()])
     }
 
+    /// Adds a pattern. `*` replaces all earlier ones, so `has_all` need only look at the first.
     pub(super) fn add(&mut self, pattern: &str) {
         self.0.retain(|earlier| pattern != "*" && pattern != earlier);
         self.0.push(pattern.into());
@@ -130,6 +136,7 @@ impl Permissions {
             Selector::All => !allows && !was_allowed,
             _ => *earlier != selector,
         });
+        // `-@all` is not stored: a guarded command without a rule is denied anyway.
         if allows || selector != Selector::All {
             self.rules.push((allows, selector));
         }

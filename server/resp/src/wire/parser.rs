@@ -153,6 +153,7 @@ impl Parser {
     }
 
     /// Releases the memory of a large request that is complete. [`Parser::args`] is then invalid.
+    /// An incomplete request keeps its spans, and its spare capacity unless that is mostly unused.
     pub fn shrink(&mut self) {
         if self.state == State::Start {
             self.spans.clear();

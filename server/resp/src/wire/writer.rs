@@ -1,4 +1,8 @@
 //! The RESP encoder.
+//!
+//! Callers state what a reply is, such as a map or a nil, and the writer selects its form in RESP2
+//! or RESP3. A status or an error ends at the first line end, and may quote a client's input. Line
+//! ends in it are therefore replaced, or the rest would be read as another reply.
 
 use bytes::{BufMut, BytesMut};
 use quorate_store::Token;
