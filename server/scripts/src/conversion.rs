@@ -1,4 +1,9 @@
 //! The conversion between values of Lua and replies, as in Redis.
+//!
+//! It runs in the worker, in three places: `take_arguments` for the arguments of `redis.call`,
+//! `to_lua` for its result, and `to_reply` for the value that a script returns. Replies are the
+//! store's tokens, and not RESP. A reply without a type in Lua is a table with one field, such as
+//! `ok` or `err`.
 
 use crate::interpreter::Limits;
 use bytes::BytesMut;
@@ -67,6 +72,7 @@ pub(crate) fn to_lua(lua: &Lua, reply: &mut &[u8], is_resp3: bool) -> Result<Val
             let table = lua.create_table()?;
             for _ in 0..length {
                 if let Token::Groups(_) = token {
+                    // Skip the `Token::Group` before each name and value.
                     Token::take(reply);
                 }
                 let key = to_lua(lua, reply, true)?;
@@ -81,6 +87,7 @@ pub(crate) fn to_lua(lua: &Lua, reply: &mut &[u8], is_resp3: bool) -> Result<Val
             let table = lua.create_table_with_capacity(length, 0)?;
             for index in 0..length {
                 if is_flat && index % 2 == 0 {
+                    // Skip the `Token::Pair`: in RESP2 the pairs form one flat array.
                     Token::take(reply);
                 }
                 table.raw_seti(index + 1, to_lua(lua, reply, is_resp3)?)?;

@@ -1,4 +1,11 @@
 //! A Luau state with its compiled scripts. It exists only in a worker process.
+//!
+//! One state serves the scripts of all users, so its globals are read-only. `prelude.lua` builds
+//! them from the functions in `natives`.
+//!
+//! A script can fail in two ways. An ordinary error becomes its reply, and its earlier writes
+//! remain. A limit aborts it without any effect. That is recorded outside of Lua, in `Limits`, so
+//! that `pcall` cannot hide it. The time limit is enforced by the replica (`worker.rs`).
 
 use crate::mailbox::BUFFER_BYTES;
 use crate::{conversion, json, message_pack, statements, varargs};
@@ -43,14 +50,16 @@ impl Limits {
         Error::runtime("aborted")
     }
 
-    /// Fails if a text would become too long. Lua counts a string once, however often it is used.
+    /// Aborts the script if a text would become too long. Lua's own limit does not cover this: it
+    /// counts a string once, but a table can refer to it many times, and each is copied.
     pub(crate) fn check_length(&self, length: usize) -> mlua::Result<()> {
         if length > self.working_bytes.get() { Err(self.abort(OVER_MEMORY.into())) } else { Ok(()) }
     }
 }
 
 /// Runs a conversion from this many bytes into values. It lifts the limit of memory if the values
-/// cannot reach that: under a limit, the bindings make each of their steps a protected call.
+/// cannot reach that. This saves time: under a limit, the bindings make each of their steps a
+/// protected call. A limit of 0 means none.
 fn convert<T>(lua: &Lua, bytes: usize, run: impl FnOnce() -> mlua::Result<T>) -> mlua::Result<T> {
     let limit = lua.set_memory_limit(0)?;
     if lua.used_memory() + bytes * EXPANSION_MAX > limit {
@@ -105,6 +114,8 @@ fn compile(source: &[u8]) -> Result<(Vec<u8>, bool), Aborted> {
                 }
             }
         }
+
+        // The line end stays, so that errors keep their line numbers.
         body = &source[end..];
     }
 
@@ -118,7 +129,8 @@ fn compile(source: &[u8]) -> Result<(Vec<u8>, bool), Aborted> {
         format!("{SYNTAX_ERROR}{message}")
     })?;
 
-    // Only now: the marks could complete a malformed source.
+    // The source was compiled without marks first, because their `do` and `end` could turn a
+    // malformed script into a valid one.
     let marked = statements::mark_calls(body).and_then(|it| Compiler::new().compile(it).ok());
     Ok((marked.unwrap_or(bytecode), is_read_only))
 }

@@ -1,4 +1,8 @@
 //! `cjson`, with the default settings of Lua CJSON 2.1.
+//!
+//! Scripts store what they encode, so the encoder follows Redis' library, including its quirks: an
+//! empty table is an object, and `/` is escaped. The decoder is `serde_json`, which is stricter
+//! than that library (`docs/redis.md`).
 
 use crate::conversion::{DEPTH_MAX, number, shape};
 use crate::interpreter::Limits;
@@ -15,7 +19,8 @@ pub(crate) fn encode(lua: &Lua, limits: &Limits, values: MultiValue) -> Result<M
     lua.create_string(encoder.out)?.into_lua_multi(lua)
 }
 
-/// Strings of Lua need not be UTF-8, and numbers have 14 digits: a library for JSON does not serve.
+/// Writes JSON without a library, because strings of Lua need not be UTF-8, and numbers must have
+/// at most 14 digits as in Lua CJSON.
 struct Encoder<'a> {
     limits: &'a Limits,
     out: Vec<u8>,
@@ -107,6 +112,8 @@ impl Decoder<'_> {
     /// Passes on the result of an allocation, unless a limit is met.
     fn checked<T, E: de::Error>(self, result: Result<T>) -> std::result::Result<T, E> {
         if let Err(Error::MemoryError(_)) = result {
+            // Serde turns the error into a text, which the script could catch. A check that always
+            // fails records the limit, so that the script is aborted.
             let _ = self.limits.check_length(usize::MAX);
         }
         result.map_err(E::custom)

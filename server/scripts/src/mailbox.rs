@@ -4,7 +4,8 @@
 //! time of a script. The two sides take turns, so one area serves both directions. A message that
 //! does not fit travels in parts, and the receiver asks for each further one.
 //!
-//! The replica trusts nothing in this memory.
+//! A script may have taken over the worker (`confinement.rs`), so the replica trusts nothing in
+//! this memory. It copies each part out before it parses it, and limits the length of a message.
 
 use bytes::{Buf, BytesMut};
 use quorate_ffi::memory::SharedMemory;
@@ -48,7 +49,7 @@ struct Header {
     /// The tag of the message in its last part, and otherwise 0.
     tag: u8,
     length: u16,
-    /// Where the sender ran.
+    /// The core on which the sender ran. A receiver on the same core must not spin.
     core: u32,
 }
 
@@ -124,7 +125,8 @@ pub(crate) struct Mailbox {
 }
 
 impl Mailbox {
-    /// The file for both sides.
+    /// Creates the file that both sides map. Its size is sealed, since an access to a mapping whose
+    /// file the other side has truncated would end the process.
     pub(crate) fn create() -> io::Result<File> {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
         let file = File::from(memfd_create("quorate-scripts", flags)?);
@@ -247,7 +249,8 @@ impl Mailbox {
                 }
             }
 
-            // An idle worker never wakes.
+            // Only the replica has something to check meanwhile. The worker sleeps without a
+            // timeout, so it takes no processor time while it is idle.
             let timeout = (self.side == Side::Replica).then_some(CHECK_INTERVAL);
             self.memory.store(SLEEPS[self.side as usize], 1);
             fence(Ordering::SeqCst);

@@ -1,4 +1,8 @@
 //! `cmsgpack`: MessagePack as in lua-cmsgpack 0.4.
+//!
+//! Lua has one type of number and one of table, so the value selects the encoding. A number is
+//! packed as an integer or a 32-bit float if that loses nothing, and a table as an array if its
+//! keys are exactly 1 to N. `prelude.lua` offers these functions to scripts.
 
 use crate::conversion::{DEPTH_MAX, number, shape};
 use crate::interpreter::Limits;
@@ -9,7 +13,7 @@ use rmp::{Marker, decode, encode};
 const NESTING_MAX: usize = 16;
 /// Maximum number of values that one call returns.
 const VALUES_MAX: usize = 8_000;
-/// Most entries that a map reserves before they are read. Its length may be false.
+/// Most entries that a map reserves before they are read, since the input may state any length.
 const RESERVED_MAX: usize = 16;
 
 pub(crate) fn pack(lua: &Lua, limits: &Limits, values: MultiValue) -> Result<MultiValue> {
@@ -71,6 +75,7 @@ pub(crate) fn unpack_limit(lua: &Lua, _: &Limits, values: MultiValue) -> Result<
         return Err(Error::runtime("Invalid request to unpack."));
     }
     let mut input = &text[offset as usize..];
+    // As in Redis, this is a plain `unpack`: all values, and no offset before them.
     if count == 0.0 && offset == 0.0 {
         return take_values(lua, &mut input, usize::MAX);
     }

@@ -29,8 +29,9 @@ fn thread_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
-/// The same, but up to [`READING_AGE_MAX`] before `now`. That clock needs a system call, for which
-/// both sides wait, so short scripts share one. What one of them misses counts for a later one.
+/// As `thread_time`, but read up to [`READING_AGE_MAX`] before `now`. That clock needs a system
+/// call, for which both sides wait, so short scripts share one reading. The time that one script
+/// misses in this way counts for a later one.
 pub(crate) fn recent_thread_time(now: Instant) -> Duration {
     let recent = READING.get().filter(|(at, _)| now - *at < READING_AGE_MAX);
     let (at, time) = recent.unwrap_or_else(|| (now, thread_time()));

@@ -1,4 +1,8 @@
 //! Enough of Lua's lexical rules to insert text into a script (Lua 5.1 Reference Manual, 2.1).
+//!
+//! `statements.rs` and `varargs.rs` rewrite a source before it is compiled, and must not mistake
+//! the content of a string or a comment for code. Nothing is validated here: the compiler does
+//! that.
 
 /// A word, a string, `...`, or a single other byte.
 #[derive(Clone, Copy, Debug)]

@@ -3,9 +3,9 @@
 
 use crate::tokens::{insert, tokenize};
 
-/// These have no line end, so errors keep their line numbers.
+/// The declaration at the start of a body. It has no line end, so errors keep their line numbers.
 const TABLE: &[u8] = b" local arg = {n = _G.select('#', ...), ...};";
-/// For a function whose body uses `...`.
+/// The declaration for a function whose body uses `...`. In Lua 5.1 its `arg` is nil.
 const NIL: &[u8] = b" local arg;";
 
 /// A function whose `end` has not come yet.
@@ -34,6 +34,7 @@ pub(crate) fn declare_arg(source: &[u8]) -> Option<Vec<u8>> {
             }
             (b"...", Some(function)) => function.declaration = Some(NIL),
             (b")", Some(function)) if function.body.is_none() => function.body = Some(offset),
+            // `for` and `while` open their block with `do`, and `repeat` closes without `end`.
             (b"do" | b"if", Some(function)) => function.blocks += 1,
             (b"end", Some(function)) if function.blocks > 0 => function.blocks -= 1,
             (b"end", Some(function)) => {

@@ -51,7 +51,8 @@ const DEFERRED_BYTES_MAX: usize = 8 << 10;
 /// working memory. The interpreter has lower limits of its own, but not in all that it calls.
 const ADDRESS_BYTES: u64 = 96 << 20;
 const ADDRESS_MULTIPLE: u64 = 8;
-/// The working memory changes with each write, and these limits follow it in such steps.
+/// The working memory changes with each write. The limits of the process follow it in steps of this
+/// size, so that most scripts need no system call to set them.
 const LIMIT_STEP_BYTES: usize = 4 << 20;
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 const CRASHED: &str =
@@ -222,6 +223,7 @@ impl Worker {
         frames: impl IntoIterator<Item = &'a [u8]>,
         meter: &mut Meter,
     ) -> Result<u8, Aborted> {
+        // If the wait fails, the worker may still run the script, and must not get another one.
         self.is_usable = false;
         let tag =
             self.mailbox.ask(tag, frames, &mut || self.process.check(meter)).map_err(aborted)?;
@@ -250,7 +252,7 @@ impl Worker {
             return Ok(Ok(*is_read_only));
         }
         if self.ask(LOAD, [sha, source], meter)? == ABORTED {
-            // An error of syntax leaves nothing behind.
+            // The worker stays in use after a syntax error, which has not touched its Lua state.
             self.is_usable = self.mailbox.first().starts_with(SYNTAX_ERROR.as_bytes());
             return Ok(Err(self.error()));
         }
@@ -293,6 +295,8 @@ impl Worker {
             return Err(self.error());
         }
 
+        // The last deferred commands arrive with the result. If one fails, its error replaces the
+        // result, since the script would have ended there.
         let has_succeeded =
             commands.run_deferred(self.mailbox.first(), &mut || self.process.check(meter))?;
         let returned = self.mailbox.frames().nth(1).ok_or(CRASHED)?;
@@ -374,7 +378,7 @@ impl Link {
     fn finish(&mut self, tag: u8, text: &[u8]) -> io::Result<u8> {
         // A script that has met a limit has no effect, so its deferred commands are dropped.
         let deferred = (tag != ABORTED).then_some(&self.deferred[..]);
-        // No other thread of this process works.
+        // The worker does all its work on this thread, so this is the time of the process.
         let time = (recent_thread_time(Instant::now()).as_nanos() as u64).to_le_bytes();
         let next = self.mailbox.ask(tag, deferred.into_iter().chain([text, &time]), &mut || Ok(()));
         self.deferred.clear();
@@ -390,6 +394,7 @@ pub fn serve(redis_version: &str) -> io::Result<()> {
     // A replica that is killed must not leave an endless script behind.
     set_parent_process_death_signal(Some(Signal::KILL))?;
     let mailbox = Mailbox::open(&io::stdin().as_fd().try_clone_to_owned()?.into(), Side::Worker)?;
+    // This also detects a replica that ended before the signal was requested.
     if mailbox.replica_id() != u64::from(parent_id()) {
         return Err(io::Error::other("no replica is the parent of this process"));
     }
@@ -417,7 +422,8 @@ pub fn serve(redis_version: &str) -> io::Result<()> {
         };
 
         let (outcome, text) = match &result {
-            // Both sides keep their buffers for the reply until the next script.
+            // Both sides keep their buffers for the reply until the next script. So the worker is
+            // also replaced after a long reply, which releases them.
             Ok(()) if machine.is_full() || reply.len() > IDLE_BYTES_MAX => {
                 (DONE_AND_FULL, &reply[..])
             }
