@@ -90,3 +90,32 @@ fn full_store_rejects_data_at_all_replicas_and_after_a_restart() {
     assert_eq!(client.reply("DEL key-0 key-1"), Reply::Integer(2));
     assert!(client.words("SET more data").is_ok());
 }
+
+/// The client of a cluster of one replica.
+fn alone(name: &str) -> (Cluster, Client) {
+    let mut cluster = Cluster::prepare_of(1, name, "memory", |config| {
+        config.client.value_bytes_max = None;
+    });
+    cluster.start_all();
+    let mut client = Client::new(&cluster.address(1)).timeout(PATIENCE);
+    client.insist("DEL absent");
+    (cluster, client)
+}
+
+#[test]
+fn the_dump_of_a_large_value_is_restored() {
+    let (_cluster, mut client) = alone("values-dump");
+    assert!(client.call(&[b"SET", b"key", &vec![b'v'; 9_000_000]]).is_ok());
+    let Reply::Bulk(Some(dump)) = client.reply("DUMP key") else { panic!("no dump") };
+    assert!(client.call(&[b"RESTORE", b"copy", b"0", &dump]).is_ok());
+    assert_eq!(client.reply("STRLEN copy"), Reply::Integer(9_000_000));
+}
+
+#[test]
+fn a_watch_that_meets_a_ceiling_names_it() {
+    let (_cluster, mut client) = alone("values-watch");
+    assert!(client.insist("CONFIG SET command-time-limit 10").is_ok());
+    let keys: String = (0..30_000).map(|key| format!(" {key}")).collect();
+    let reply = format!("{:?}", client.reply(&format!("WATCH{keys}")));
+    assert!(reply.contains("command-time-limit"), "{reply}");
+}

@@ -248,8 +248,12 @@ impl<'a, B: Backend> Renderer<'a, B> {
         }
     }
 
-    fn watch_keys(&mut self, keys: &OwnedArgs, mut versions: &[u8]) -> Result<(), &'a str> {
-        Token::take(&mut versions).ok_or(MISSING_REPLY)?;
+    fn watch_keys(&mut self, keys: &OwnedArgs, mut versions: &'a [u8]) -> Result<(), &'a str> {
+        if let Token::Error(text) | Token::Ceiling(text) =
+            Token::take(&mut versions).ok_or(MISSING_REPLY)?
+        {
+            return Err(str::from_utf8(text).unwrap_or(MISSING_REPLY));
+        }
         for key in keys.args().iter() {
             let Some(Token::Int(version)) = Token::take(&mut versions) else {
                 return Err(MISSING_REPLY);

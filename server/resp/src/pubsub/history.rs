@@ -66,7 +66,7 @@ impl History {
 
     /// Ends the history of all prefixes.
     pub(super) fn clear(&mut self, mailbox_bytes: &AtomicUsize) {
-        let all = std::mem::take(self);
+        let all = std::mem::replace(self, Self::new(self.bytes_max));
         let watchers = all.prefixes.values().flat_map(|prefix| &prefix.watchers);
         watchers.for_each(|mailbox| mailbox.disconnect(mailbox_bytes));
     }
@@ -165,5 +165,11 @@ mod tests {
         assert_eq!(watch(&mut history, "b/", 10), Err(Compacted));
         assert_eq!(watch(&mut history, "b/", 12), Ok(vec![]));
         assert_eq!(watch(&mut history, "a/", 38), Ok(vec![39]));
+
+        // After a gap, as when a checkpoint is restored, a new history begins.
+        history.clear(&bytes);
+        history.begin("a/".into(), 50);
+        history.push(change(51, "a/x", 5), &bytes);
+        assert_eq!(watch(&mut history, "a/", 50), Ok(vec![51]));
     }
 }

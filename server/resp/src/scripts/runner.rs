@@ -149,6 +149,20 @@ impl Interpreter for Runner {
     }
 }
 
+// `Caller` does not know the active protocol version. With a command that needs a later one, an
+// upgraded leader could put it into the effects of a script, and older replicas would diverge.
+const _: () = {
+    let mut index = 0;
+    while index < quorate_store::OPERATIONS.len() {
+        let version = quorate_store::OPERATIONS[index].introduced_in;
+        assert!(
+            version == quorate::options::PROTOCOL_FIRST,
+            "check the version in `Caller::parse`"
+        );
+        index += 1;
+    }
+};
+
 /// Executes `redis.call` for one script.
 struct Caller<'a, 'b> {
     workspace: &'a mut Workspace<'b>,

@@ -172,9 +172,7 @@ pub fn import(
     hash_key: [u64; 2],
 ) -> Result<Imported, Error> {
     let input = Checked { inner: input, digest: Digest::new(CRC) };
-    // The limit of a reply shrinks as the store fills. Clients could read a longer string only
-    // while the store has much room.
-    let bytes_max = limits.max_reply_bytes.min(64 << 20);
+    let bytes_max = string_bytes_max(limits);
     let mut decoder = Decoder { input, version: 0, work: u64::MAX, room: memory_max, bytes_max };
     decoder.version =
         version(&decoder.array::<HEADER_BYTES>()?).ok_or(Error::Damaged("no header"))?;
@@ -326,10 +324,16 @@ pub(crate) fn load(payload: &[u8], limits: Limits, budget: &mut Budget) -> Resul
         version: u16::from_le_bytes(*version),
         work: budget.work,
         room: budget.room.bytes,
-        bytes_max: limits.max_value_bytes,
+        bytes_max: string_bytes_max(limits),
     };
     let value = decoder.byte().and_then(|tag| decoder.value(tag));
     budget.work = decoder.work;
     budget.room.bytes = decoder.room;
     value?.ok_or(Error::Damaged("a collection is empty"))
+}
+
+/// The longest string in a file or a payload. A longer one could be read only while the store has
+/// much room.
+fn string_bytes_max(limits: Limits) -> usize {
+    limits.max_reply_bytes.min(64 << 20)
 }
