@@ -208,7 +208,7 @@ fn the_death_of_a_process_is_a_disconnect() {
 #[test]
 fn a_process_of_another_user_is_rejected() {
     if !rustix::process::geteuid().is_root() {
-        println!("skipped: only root can start a process of another user");
+        quorate_support_checks::skip("only root can start a process of another user");
         return;
     }
     let mut listener = End::new().listen("127.0.0.1:0");

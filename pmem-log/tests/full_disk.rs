@@ -37,9 +37,7 @@ impl Disk {
 
         let Err(why) = mounted else { return Some(disk) };
 
-        // Directly to stderr: the test harness hides the output of passing tests.
-        let line = format!("skipped: no {file_system} on a loop device here ({why})\n");
-        std::io::stderr().write_all(line.as_bytes()).unwrap();
+        quorate_support_checks::skip(format!("no {file_system} on a loop device here ({why})"));
         None
     }
 

@@ -8,7 +8,6 @@ use quorate_pmem_log::{
     Boot, Durability, End, Fault, Log, LogError, LogOptions, Lsn, MappedMedium, Medium, MediumKind,
     OpenError, Record, Recovered, open_medium,
 };
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -429,13 +428,9 @@ fn foreign_directories_other_media_and_invalid_sizes_are_rejected() {
 }
 
 #[test]
+#[ignore = "needs a DAX file system"]
 fn persistent_memory_is_tested_where_available() {
-    let Some(directory) = std::env::var_os(DAX_DIRECTORY) else {
-        // Directly to stderr: the test harness hides the output of passing tests.
-        let line = format!("skipped: no DAX file system here, set {DAX_DIRECTORY}\n");
-        std::io::stderr().write_all(line.as_bytes()).unwrap();
-        return;
-    };
+    let directory = std::env::var_os(DAX_DIRECTORY).expect(DAX_DIRECTORY);
     let refused =
         || open_medium(MediumKind::Dax, directory.as_ref()).map(|medium| medium.durability());
     assert_eq!(refused().expect("MAP_SYNC is granted"), Durability::PowerFailure);

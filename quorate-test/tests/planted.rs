@@ -1,7 +1,6 @@
 //! A table of leases with one planted defect at a time. Each must be found, with its slot and its
 //! call, and again from its seed alone. The correct variants must pass.
 
-use io::Write;
 use quorate::extensions::Timers;
 use quorate::{Context, Extensions, TypedStateMachine};
 use quorate_test::{Rng, Simulation, Violation};
@@ -293,7 +292,7 @@ fn simulation(variant: Variant) -> Simulation {
 fn has_hosts() -> bool {
     let is_available = quorate_interpose::is_available();
     if !is_available {
-        io::stderr().write_all(b"skipped: no replaced C functions here\n").unwrap();
+        quorate_support_checks::skip("no replaced C functions here");
     }
     is_available
 }

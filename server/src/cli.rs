@@ -8,6 +8,9 @@ use clap_complete::Shell;
 use std::path::PathBuf;
 use std::time::Duration;
 
+/// Environment variable with the configuration file for commands that name no cluster.
+const CONFIG_VARIABLE: &str = "QUORATE_CONFIG";
+
 /// A linearizable, durable key-value store with the Redis protocol.
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, propagate_version = true)]
@@ -185,7 +188,7 @@ impl Timers {
 #[derive(Debug, Args)]
 pub struct ServeArgs {
     /// Configuration file (TOML); see docs/configuration.md.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", env = CONFIG_VARIABLE)]
     pub config: PathBuf,
     /// Exit when standard input closes. A parent process uses this to end with its replicas.
     #[arg(long, hide = true)]
@@ -212,7 +215,7 @@ pub struct ClusterAddressArgs {
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',',
           conflicts_with_all = ["config", "dir"])]
     pub addr: Vec<String>,
-    /// Contact the members in this configuration file.
+    /// Contact the members in this configuration file [default: `QUORATE_CONFIG`, if it is set].
     #[arg(long, value_name = "FILE", conflicts_with = "dir")]
     pub config: Option<PathBuf>,
     /// Contact the local cluster in this directory [default: that of `quorate cluster`].
@@ -235,7 +238,9 @@ impl ClusterAddressArgs {
         if !self.addr.is_empty() {
             return Ok(self.addr.clone());
         }
-        if let Some(path) = &self.config {
+        // Clap would take the variable for an option, which conflicts with `--addr` and `--dir`.
+        let default = std::env::var_os(CONFIG_VARIABLE).filter(|_| self.is_empty());
+        if let Some(path) = &self.config.clone().or(default.map(PathBuf::from)) {
             return Ok(Config::read_members(path)?
                 .into_iter()
                 .map(|member| member.client)
@@ -294,6 +299,9 @@ pub struct TransferArgs {
     /// ID of the new leader [default: the most suitable follower].
     #[arg(long, value_name = "NODE")]
     pub to: Option<u16>,
+    /// Time out after N seconds. Safe to run again.
+    #[arg(long, value_name = "N", default_value_t = 30)]
+    pub timeout: u64,
     /// The cluster.
     #[command(flatten)]
     pub cluster: ClusterAddressArgs,
@@ -382,10 +390,11 @@ pub enum MemberCommand {
         #[command(flatten)]
         args: MemberArgs,
     },
-    /// Remove a member, and wait until it is safe to stop it.
+    /// Remove members one after the other, and wait until it is safe to stop them.
     Remove {
-        /// Replica ID.
-        node: u16,
+        /// Replica IDs.
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<u16>,
         /// The cluster.
         #[command(flatten)]
         args: MemberArgs,

@@ -10,6 +10,7 @@ pub use millis::Millis;
 use clap::ValueEnum;
 use quorate::options::{MediumKind, NodeOptions, PROTOCOL_FIRST, PROTOCOL_NEWEST};
 use quorate_resp::BufferScale;
+use rustix::thread::{CpuSet, sched_getaffinity};
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -78,8 +79,12 @@ pub struct ReplicaConfig {
     /// [`NodeOptions::spin`] in microseconds.
     #[serde(default = "default_spin_us")]
     pub spin_us: u64,
-    /// [`NodeOptions::dedicated_core`]: the processor on which the replica's thread polls.
-    pub dedicated_core: Option<usize>,
+    /// [`NodeOptions::dedicated_core`]: the processor on which the replica's thread polls. A
+    /// negative number counts from the last processor on which the process may run.
+    pub dedicated_core: Option<isize>,
+    /// After the loss of its disk, the replica asks for its vote back without an operator.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub readmit: bool,
     /// Size of a log segment.
     #[serde(default = "default_segment_bytes")]
     pub segment_bytes: u64,
@@ -508,6 +513,11 @@ impl Config {
         if let Err(text) = check_followers(&self.replica) {
             return contradiction(format!("replica.followers: {text}"));
         }
+        if let Some(core) = self.replica.dedicated_core.filter(|core| processor(*core).is_none()) {
+            return contradiction(format!(
+                "replica.dedicated_core is {core}, but this process has fewer processors: use -1"
+            ));
+        }
         let client = &self.client;
         if client.tls_certificate.is_some() != client.tls_key.is_some() {
             return contradiction("set both client.tls_certificate and client.tls_key".into());
@@ -605,10 +615,20 @@ impl Config {
         let protocol_max = self.replica.protocol_max.unwrap_or(PROTOCOL_NEWEST);
         options.protocol = protocol_max.clamp(PROTOCOL_FIRST, PROTOCOL_NEWEST);
         options.spin = Duration::from_micros(self.replica.spin_us);
-        options.dedicated_core = self.replica.dedicated_core;
+        options.dedicated_core = self.replica.dedicated_core.and_then(processor);
         options.passive = self.replica.followers == Followers::Passive;
         options
     }
+}
+
+/// The number of the processor that [`ReplicaConfig::dedicated_core`] means. Kubernetes assigns
+/// processors when a container starts, so a file cannot name them.
+fn processor(core: isize) -> Option<usize> {
+    if core >= 0 {
+        return Some(core.unsigned_abs());
+    }
+    let allowed = sched_getaffinity(None).ok()?;
+    (0..CpuSet::MAX_CPU).rev().filter(|it| allowed.is_set(*it)).nth(core.unsigned_abs() - 1)
 }
 
 /// Checks that this build includes the transport.
@@ -664,24 +684,6 @@ pub fn check_followers(replica: &ReplicaConfig) -> Result<(), String> {
     ))
 }
 
-/// Keys of earlier builds, each with what to do instead.
-const REMOVED_KEYS: &[(&str, &str)] = &[
-    (
-        "witness",
-        "every voter stores the data. Delete the line, and run this replica as a voter or a learner, \
-     with an empty directory if it was a witness",
-    ),
-    (
-        "join",
-        "a replica with an empty directory always joins, and only `quorate init` creates a \
-    cluster. Delete the line",
-    ),
-    (
-        "ring_bytes",
-        "rings follow from client.value_bytes_max, and carry values of any size. Delete the line",
-    ),
-];
-
 /// Adds the nearest known key to an error about an unknown one.
 fn with_suggestion(message: &str) -> String {
     let quoted: Vec<&str> = message
@@ -689,9 +691,6 @@ fn with_suggestion(message: &str) -> String {
         .map(|at| message[at..].split('`').skip(1).step_by(2).collect())
         .unwrap_or_default();
     let Some((unknown, known)) = quoted.split_first() else { return message.to_string() };
-    if let Some((_, advice)) = REMOVED_KEYS.iter().find(|(key, _)| key == unknown) {
-        return format!("{}\nthe key `{unknown}` was removed: {advice}", message.trim_end());
-    }
 
     let distance = |key: &&&str| strsim::damerau_levenshtein(unknown, key);
     match known.iter().min_by_key(distance) {

@@ -8,27 +8,28 @@ use quorate_server::config::OnFollower;
 use quorate_server::node::backend::ReplicaBackend;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
-/// Takes this time for each command.
-struct Slow(Duration);
+/// Applies the log slowly until the flag is cleared.
+struct Slow(Arc<AtomicBool>);
 
 impl StateMachine for Slow {
     fn apply(&mut self, _: &Context, _: &[u8], _: &mut BytesMut) {
-        if !self.0.is_zero() {
-            std::thread::sleep(self.0);
+        if self.0.load(Ordering::Relaxed) {
+            std::thread::sleep(Duration::from_millis(10));
         }
     }
 
     fn query(&self, _: &Context, _: &[u8], _: &mut BytesMut) {}
 }
 
-fn start(node: u16, ports: &Ports, root: &Path, duration: Duration) -> Replica {
+fn start(node: u16, ports: &Ports, root: &Path, machine: Slow) -> Replica {
     let builder = Replica::builder(node).members((1..=3).map(|node| ports.peer(node)));
     let builder = builder.directory(root.join(node.to_string())).medium(MediumKind::Emulated);
     builder
         .segment_bytes(16 << 20)
-        .start(Slow(duration))
+        .start(machine)
         .inspect(|replica| quorate_rig::init(&replica.handle()))
         .unwrap()
 }
@@ -37,15 +38,17 @@ fn start(node: u16, ports: &Ports, root: &Path, duration: Duration) -> Replica {
 async fn commands_are_rejected_until_the_log_is_applied() {
     let root = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let ports = Ports::reserve();
-    let start = |node, duration| start(node, &ports, root.path(), duration);
-    let replicas = [1, 2, 3].map(|node| start(node, Duration::ZERO));
+    let is_slow = Arc::new(AtomicBool::new(false));
+    let start = |node| start(node, &ports, root.path(), Slow(Arc::clone(&is_slow)));
+    let replicas = [1, 2, 3].map(start);
     for _ in 0..6_000 {
         replicas[0].handle().propose(b"x").await.unwrap();
     }
     replicas.into_iter().for_each(Replica::stop);
 
-    // Without a reply, the client would wait for six seconds.
-    let replicas = [1, 2].map(|node| start(node, Duration::from_millis(1)));
+    // Without a reply, the client would wait for a minute.
+    is_slow.store(true, Ordering::Relaxed);
+    let replicas = [1, 2].map(start);
     for replica in &replicas {
         let handle = replica.handle();
         let backend = ReplicaBackend::new(
@@ -54,13 +57,13 @@ async fn commands_are_rejected_until_the_log_is_applied() {
             Vec::new(),
             Arc::default(),
         );
-        let begin = Instant::now();
         let mut reply = Err(SubmitError::NoLeader);
         while matches!(reply, Err(SubmitError::NoLeader | SubmitError::NoCluster)) {
             reply = backend.read(0, quorate::Bytes::new(), Freshness::Linearizable).await;
         }
         assert_eq!(reply, Err(SubmitError::Loading));
-        assert!(begin.elapsed() < Duration::from_secs(3), "{:?}", begin.elapsed());
+        assert!(replica.handle().status().applied_slot.0 < 3_000, "the reply waited for the log");
     }
+    is_slow.store(false, Ordering::Relaxed);
     replicas.into_iter().for_each(Replica::stop);
 }

@@ -13,6 +13,7 @@ mod process_clients;
 mod process_disk;
 mod process_event_loop;
 mod process_fabric;
+mod process_formats;
 mod process_init;
 mod process_kill;
 mod process_limits;

@@ -25,7 +25,7 @@ pub(crate) fn run(
         .stderr(Stdio::piped())
         .spawn();
     let Ok(mut child) = child else {
-        println!("skipped: {interpreter:?} is not installed");
+        quorate_support_checks::skip(format!("{interpreter:?} is not installed"));
         return;
     };
 
@@ -40,7 +40,7 @@ pub(crate) fn run(
     child.stderr.take().unwrap().read_to_string(&mut errors).unwrap();
     let status = child.wait().unwrap();
     if status.code() == Some(NO_MODULE) {
-        println!("skipped: modules of {program} are not installed");
+        quorate_support_checks::skip(format!("modules of {program} are not installed"));
         return;
     }
     assert!(status.success() && last == "ok", "{last}\n{errors}");

@@ -27,11 +27,11 @@ fn strace_works() -> bool {
     match tried {
         Ok(status) if status.success() => true,
         Ok(_) => {
-            println!("skipped: strace may not trace here");
+            quorate_support_checks::skip("strace may not trace here");
             false
         }
         Err(_) => {
-            println!("skipped: strace is not installed");
+            quorate_support_checks::skip("strace is not installed");
             false
         }
     }
@@ -407,7 +407,7 @@ fn lagging_peer_is_served_without_a_read_that_waits_for_the_disk() {
     let file = tempfile::tempfile_in(cluster.root.path()).expect("a file");
     let probe = preadv2(file, &mut [IoSliceMut::new(&mut [0])], 0, ReadWriteFlags::NOWAIT);
     if let Err(error) = probe {
-        return println!("skipped: no RWF_NOWAIT here: {error}");
+        return quorate_support_checks::skip(format!("no RWF_NOWAIT here: {error}"));
     }
     cluster.converged();
 }

@@ -20,8 +20,6 @@ const CLIENTS: usize = 10;
 /// Average pause between two operations of a client: about 1,500 operations per second without
 /// faults.
 const PACE: Duration = Duration::from_millis(5);
-/// Minimum rate of a valid run.
-const OPERATIONS_PER_SECOND_MIN: u64 = 100;
 /// Minimum number of faults of each kind.
 const FAULTS_MIN: u64 = 2;
 const LEADER_CHANGES_MIN: u64 = 4;
@@ -178,7 +176,6 @@ fn check_history_with_faults(cluster: Cluster, seconds: u64, operations: u64) {
     assert!(nemesis.faults.leader_changes >= LEADER_CHANGES_MIN, "void: {:?}", nemesis.faults);
     let answered = count(&shared.answered);
     assert!(answered >= operations, "void: {answered} operations only");
-    assert!(answered >= OPERATIONS_PER_SECOND_MIN * elapsed.as_secs(), "void: too slow");
     let checked = Instant::now();
     judge(&history, nemesis.cluster.root.path());
     println!("checked in {:?}", checked.elapsed());

@@ -325,3 +325,33 @@ fn transfer_is_repeated_until_the_successor_can_lead() {
     let output = command.join().expect("the command ends");
     assert!(output.status.success(), "{output:?}");
 }
+
+#[test]
+fn transfer_to_a_stranger_fails_without_a_wait() {
+    let mut cluster = Cluster::start("members-stranger", "file");
+    let mut command = std::process::Command::new(process::QUORATE);
+    command.args(["transfer", "--to", "7"]).env("QUORATE_CONFIG", &cluster.replica(1).file);
+    let output = command.output().unwrap();
+    assert!(text(&output).contains("replica 7 is not a voter"), "{output:?}");
+}
+
+#[test]
+fn a_replica_with_readmit_votes_again_after_the_loss_of_its_disk() {
+    let mut cluster = Cluster::prepare("readmit", "file", |config| config.replica.readmit = true);
+    cluster.start_all();
+    assert!(Client::new(&cluster.address(1)).insist("SET key value").is_ok());
+    cluster.converged();
+
+    // The second loss is survived only if the first replica votes again.
+    for node in [1, 2] {
+        cluster.kill(node);
+        std::fs::remove_dir_all(&cluster.replica(node).config.replica.directory).unwrap();
+        cluster.restart(node);
+        cluster.wait("a healthy cluster", || cluster.status(false).status.success().then_some(()));
+    }
+    assert!(cluster.member(&["remove", "3", "2"]).status.success());
+    cluster.kill(2);
+    cluster.kill(3);
+    let reply = Client::new(&cluster.address(1)).insist("GET key");
+    assert_eq!(reply, process::client::Reply::text("value"));
+}

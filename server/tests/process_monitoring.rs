@@ -56,7 +56,7 @@ fn promtool(arguments: &[&str], input: &str) -> Option<(bool, String)> {
         .spawn();
     let mut child = match command {
         Err(error) if error.kind() == ErrorKind::NotFound => {
-            println!("skipped: no promtool here");
+            quorate_support_checks::skip("no promtool here");
             return None;
         }
         child => child.expect("promtool runs"),

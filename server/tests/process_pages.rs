@@ -12,7 +12,6 @@
 use crate::process::{Directory, QUORATE};
 use std::fmt::Write as _;
 use std::fs;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -20,7 +19,9 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 /// Programs whose commands cannot run here. `soft-roce/tests/machines/tutorial.rs` runs those of
 /// the RDMA tutorial.
-const MISSING: [&str; 9] = [
+const MISSING: [&str; 11] = [
+    "helm ",
+    "cargo publish ",
     "etcdctl",
     "-- hosts ",
     "soft-roce ",
@@ -163,8 +164,7 @@ fn pages() -> Vec<PathBuf> {
 fn long_commands_on_the_pages_work() {
     let namespaces = Command::new("unshare").args(NAMESPACES).arg("true").status();
     if !namespaces.is_ok_and(|status| status.success()) {
-        // Directly to stderr, for CI: the test harness hides the output of passing tests.
-        std::io::stderr().write_all(b"skipped: no namespaces here\n").unwrap();
+        quorate_support_checks::skip("no namespaces here");
         return;
     }
 
@@ -174,8 +174,10 @@ fn long_commands_on_the_pages_work() {
     let cluster = steps(&[configuration]) + START;
 
     let only = std::env::var("QUORATE_PAGE").unwrap_or_default();
-    std::thread::scope(|scope| {
-        for page in pages() {
+    let pages = std::sync::Mutex::new(pages());
+    let next_page = || pages.lock().unwrap().pop();
+    let follow_pages = || {
+        while let Some(page) = next_page() {
             let name = page.strip_prefix(ROOT).unwrap().display().to_string();
             let text = fs::read_to_string(&page).unwrap();
             let steps = steps(&blocks(&name, &text));
@@ -185,10 +187,19 @@ fn long_commands_on_the_pages_work() {
             let uses_cluster = steps.contains("10.0.0.") || steps.contains("/quorate/");
             let needs_cluster = uses_cluster && name != CLUSTER;
             let steps = if needs_cluster { cluster.clone() + &steps } else { steps };
-            scope.spawn(move || run(&name, &steps));
+            run(&name, &steps);
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 0..PAGES_AT_ONCE {
+            scope.spawn(follow_pages);
         }
     });
 }
+
+/// Each page has a cluster with the default timers. With all pages at once, forty replicas would
+/// wait for one disk and a few processors for longer than an election timeout.
+const PAGES_AT_ONCE: usize = 3;
 
 /// Options of `unshare`.
 const NAMESPACES: [&str; 7] =

@@ -6,7 +6,6 @@ use crate::process_backup::{ran, text};
 use quorate::NodeId;
 use quorate::status::Problem;
 use std::fs;
-use std::io::Write;
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -38,8 +37,7 @@ fn start(name: &str, sizes_mib: [u64; 3]) -> Option<(Cluster, Vec<Disk>)> {
         let mut mount = Command::new("mount");
         mount.args(["-t", "tmpfs", "-o", &format!("size={size}m"), "none"]).arg(&disk.0);
         if !mount.status().is_ok_and(|status| status.success()) {
-            // Directly to stderr, for CI: the test harness hides the output of passing tests.
-            std::io::stderr().write_all(b"skipped: no mounts here\n").unwrap();
+            quorate_support_checks::skip("no mounts here");
             return None;
         }
         disks.push(disk);

@@ -5,7 +5,6 @@ use crate::process::client::{Client, Reply};
 use crate::process_backup::ran;
 use quorate::status::Problem;
 use quorate_server::config::Millis;
-use std::io::Write;
 use std::path::PathBuf;
 use std::time::Duration;
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -20,8 +19,7 @@ fn libfaketime() -> Option<PathBuf> {
 #[test]
 fn a_reset_ends_the_lead_and_keys_keep_their_time_to_live_across_a_restart() {
     let Some(library) = libfaketime() else {
-        // Directly to stderr, for CI: the test harness hides the output of passing tests.
-        return std::io::stderr().write_all(b"skipped: no libfaketime here\n").unwrap();
+        return quorate_support_checks::skip("no libfaketime here");
     };
     let mut cluster = Cluster::prepare("reset-time", "file", |config| {
         // The leader then reads on another thread, which computes the time by itself.

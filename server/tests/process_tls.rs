@@ -154,7 +154,7 @@ fn redis_cli(cluster: &Cluster, certificates: &Certificates) {
     let mut command = Command::new("redis-cli");
     command.args(["-h", host, "-p", port, "--tls", "--cacert"]).arg(certificates.path(CA));
     let Ok(output) = command.args(["SET", "cli", "1"]).output() else {
-        println!("skipped: redis-cli is not installed");
+        quorate_support_checks::skip("redis-cli is not installed");
         return;
     };
     assert_eq!(text(&output).trim(), "OK");

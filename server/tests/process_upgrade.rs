@@ -5,8 +5,11 @@
 
 use crate::process::client::{Client, Outcome, Reply};
 use crate::process::load::Load;
-use crate::process::{Cluster, PATIENCE, quorate, wait};
+use crate::process::{Cluster, PATIENCE, QUORATE, quorate, wait};
 use quorate::options::PROTOCOL_NEWEST;
+
+/// The newest protocol version of release 0.1.
+const RELEASED_PROTOCOL: u16 = 2;
 
 /// Restarts `node` with `protocol_max = version`.
 fn restart(cluster: &mut Cluster, node: u16, version: Option<u16>) {
@@ -99,4 +102,41 @@ fn protocol_version_rises_with_the_last_upgrade_and_never_falls() {
     let Outcome::Reply(Reply::Error(rejected)) = rejected else { panic!("{rejected:?}") };
     assert!(rejected.contains("supports the protocol up to version 1"), "{rejected}");
     account.check(&leader);
+}
+
+/// `.ci/upgrade` builds the program of the release, and names it in `QUORATE_RELEASED`.
+#[test]
+#[ignore = "needs a build of the release: `.ci/run upgrade`"]
+fn a_cluster_of_the_release_is_upgraded_and_downgraded_under_load() {
+    let released = std::env::var("QUORATE_RELEASED").expect("the program of the release");
+    let mut cluster = Cluster::prepare("upgrade-release", "file", |config| {
+        // Each program has to read checkpoints of the other one, and to fetch them from it.
+        config.checkpoints.slots = Some(100);
+        config.checkpoints.log_tail_bytes = Some(0);
+        config.replica.segment_bytes = 64 << 10;
+        config.replica.protocol_max = Some(RELEASED_PROTOCOL);
+    });
+    cluster.replicas.iter_mut().for_each(|replica| replica.program.clone_from(&released));
+    cluster.start_all();
+    let load = Load::start(&cluster.addresses(), 2, 0);
+
+    let held_back = Some(RELEASED_PROTOCOL);
+    for (program, protocol_max) in [(QUORATE, held_back), (&released, held_back), (QUORATE, None)] {
+        for node in 1..=3 {
+            cluster.kill(node);
+            load.advance(2_000);
+            cluster.replica(node).program = program.into();
+            restart(&mut cluster, node, protocol_max);
+            // So each program leads the other one at some time.
+            let (to, address) = (node.to_string(), cluster.address(node));
+            let transfer = || quorate(&["transfer", "--to", &to, "--addr", &address]);
+            cluster.wait("it leads", || transfer().status.success().then_some(()));
+            load.advance(500);
+        }
+    }
+
+    let account = load.stop();
+    cluster.wait("the newest version", || active(&cluster, 1).filter(|it| *it == PROTOCOL_NEWEST));
+    cluster.converged();
+    (1..=3).for_each(|node| account.check(&cluster.address(node)));
 }

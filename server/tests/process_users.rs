@@ -77,11 +77,11 @@ fn a_replica_beyond_loopback_needs_a_secret_and_users() {
 }
 
 #[test]
-fn three_rolling_restarts_change_the_secret() {
+fn two_rolling_restarts_change_the_secret() {
     const NEW: &str = "the next secret of the replicas";
     let old = "the secret of the replicas";
     let mut cluster = Cluster::start("secret-changes", "file");
-    for lines in [&[old, NEW][..], &[NEW, old], &[NEW]] {
+    for lines in [&[old, NEW][..], &[NEW]] {
         cluster.write_secret(lines);
         for node in 1..=3 {
             cluster.kill(node);
@@ -105,7 +105,7 @@ fn strangers_keep_no_user_from_any_port() {
     let directory = crate::process::Directory::new("strangers-users");
     let users = directory.path().join("users");
     std::fs::write(&users, "user default off\nuser ops on >key +@all ~*").unwrap();
-    let metrics = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let metrics = quorate_rig::loopback_addresses(1).remove(0);
     let peer = std::cell::OnceCell::new();
     let mut cluster = Cluster::prepare("strangers", "memory", |config| {
         config.client.users = Some(users.clone());

@@ -63,6 +63,8 @@ pub(crate) struct ChannelSlot {
     back_off: Duration,
     /// Number of failed attempts. It selects one of several addresses.
     failures: usize,
+    /// Number of attempts that failed after this end's proof. It selects one of several secrets.
+    pub(crate) failed_proofs: usize,
     was_up: bool,
 }
 
@@ -101,6 +103,7 @@ impl ChannelSlot {
             dial: Dial::Idle,
             back_off: BACK_OFF_MIN,
             failures: 0,
+            failed_proofs: 0,
             was_up: false,
         }
     }

@@ -235,13 +235,13 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
     fn answer_greeting(&mut self, mut pending: Pending, hello: &Hello) -> Result<(), String> {
         if let Some((secret, opening)) = self.secret.as_ref().zip(pending.unproven) {
             let Some(sent) = pending.greeting.sent else { return Ok(()) };
-            if !secret.accepts(&hello.proof, End::Dialer, &opening, &sent) {
+            let Some(key) = secret.proved_key(&hello.proof, End::Dialer, &opening, &sent) else {
                 let reason = "it has another secret: give all replicas the same one";
                 let _ = pending.greeting.send(&Hello { rejection: Some(0), ..sent }, reason);
                 let from = opening.from;
                 return Err(format!("replica {from} did not prove the secret of the cluster"));
-            }
-            let proof = secret.proof(End::Listener, &opening, &sent);
+            };
+            let proof = secret.proof(key, End::Listener, &opening, &sent);
             self.admit_or_reject(&mut pending.greeting, &opening, sent)?;
             pending.greeting.send(&Hello { proof, ..sent }, "")?;
             return self.accept_peer(pending, &opening);
@@ -476,7 +476,11 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         channel: Channel,
         mut greeting: Greeting,
     ) -> Result<Dial, String> {
-        let Some(hello) = greeting.receive()? else { return Ok(Dial::Greeting(greeting)) };
+        let received = greeting.receive();
+        if received.is_err() && greeting.sent.is_some_and(|sent| sent.proof != NO_PROOF) {
+            self.peers[index].channel(channel).failed_proofs += 1;
+        }
+        let Some(hello) = received? else { return Ok(Dial::Greeting(greeting)) };
         let id = self.peers[index].id;
         if hello.from != id {
             return Err(format!("replica {} answers at the address of replica {id}", hello.from));
@@ -487,7 +491,8 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
 
         self.check_cluster(hello.cluster)?;
         self.peers[index].check_process(hello.process, true)?;
-        if !self.exchange_proofs(&mut greeting, &hello)? {
+        let key = self.peers[index].channel(channel).failed_proofs;
+        if !self.exchange_proofs(key, &mut greeting, &hello)? {
             return Ok(Dial::Greeting(greeting));
         }
         let epoch = incarnation((self.local, greeting.nonce), (id, hello.nonce), channel);
@@ -513,7 +518,12 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
 
     /// Sends the proof of this end, or checks that of the listening end, which follows it. Returns
     /// whether the greeting is complete.
-    fn exchange_proofs(&self, greeting: &mut Greeting, hello: &Hello) -> Result<bool, String> {
+    fn exchange_proofs(
+        &self,
+        key: usize,
+        greeting: &mut Greeting,
+        hello: &Hello,
+    ) -> Result<bool, String> {
         let id = hello.from;
         let Some((secret, sent)) = self.secret.as_ref().zip(greeting.sent) else {
             return match hello.proof {
@@ -525,10 +535,11 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
             return Err(format!("replica {id} has no secret: configure that of the cluster there"));
         }
         if sent.proof == NO_PROOF {
-            greeting.send(&Hello { proof: secret.proof(End::Dialer, &sent, hello), ..sent }, "")?;
+            greeting
+                .send(&Hello { proof: secret.proof(key, End::Dialer, &sent, hello), ..sent }, "")?;
             return Ok(false);
         }
-        if !secret.accepts(&hello.proof, End::Listener, &sent, hello) {
+        if secret.proved_key(&hello.proof, End::Listener, &sent, hello).is_none() {
             return Err(format!("replica {id} has another secret: give all replicas the same one"));
         }
         Ok(true)

@@ -6,8 +6,10 @@
 //! the port test guesses of the secret offline. What follows is neither encrypted nor
 //! authenticated.
 //!
-//! An end may accept further secrets besides the one that it proves. So a cluster can change its
-//! secret one replica at a time: all accept the new one, then all prove it, then all drop the old.
+//! An end may have several secrets, and two ends connect if they have one in common: the dialing
+//! end tries its next secret after each failure, and the listening end answers with the one that
+//! was proved. So a cluster can change its secret one replica at a time: all get the new one
+//! beside the old one, and then all drop the old one.
 
 use crate::wire::{Hello, NO_PROOF, PROOF_BYTES};
 use hmac::{Hmac, KeyInit, Mac};
@@ -18,7 +20,7 @@ use std::{fmt, io};
 /// A secret that all replicas of a cluster share, or that they share with their clients.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret {
-    /// The first one is proved, and each one is accepted.
+    /// Each one is accepted. They are proved in this order, until the peer accepts one.
     keys: Vec<Vec<u8>>,
 }
 
@@ -69,7 +71,7 @@ impl Secret {
     }
 
     /// This secret, at an end that also accepts `other`. To change a secret without an outage,
-    /// restart each replica with `old.or(new)`, then each with `new.or(old)`, then each with `new`.
+    /// restart each replica with `old.or(new)`, and then each with `new`.
     #[must_use]
     pub fn or(mut self, other: impl Into<Self>) -> Self {
         self.keys.extend(other.into().keys);
@@ -108,24 +110,33 @@ impl Secret {
         Self { keys: vec![bytes.into()] }
     }
 
-    /// The proof of one end, for the greetings of both.
-    pub(crate) fn proof(&self, end: End, dialer: &Hello, listener: &Hello) -> [u8; PROOF_BYTES] {
-        let code = code(&self.keys[0], end, dialer, listener).finalize().into_bytes();
+    /// The proof of one end, for the greetings of both. `key` selects one of the secrets, and
+    /// wraps around.
+    pub(crate) fn proof(
+        &self,
+        key: usize,
+        end: End,
+        dialer: &Hello,
+        listener: &Hello,
+    ) -> [u8; PROOF_BYTES] {
+        let key = &self.keys[key % self.keys.len()];
+        let code = code(key, end, dialer, listener).finalize().into_bytes();
         let mut proof = NO_PROOF;
         proof.copy_from_slice(&code[..PROOF_BYTES]);
         proof
     }
 
-    /// Whether the other end sent a correct proof. Takes the same time for each wrong one.
-    pub(crate) fn accepts(
+    /// The index of the secret that the other end has proved, if any. Takes the same time for each
+    /// wrong proof.
+    pub(crate) fn proved_key(
         &self,
         proof: &[u8; PROOF_BYTES],
         end: End,
         dialer: &Hello,
         listener: &Hello,
-    ) -> bool {
+    ) -> Option<usize> {
         let verifies = |code: Hmac<Sha256>| code.verify_truncated_left(proof).is_ok();
-        self.keys.iter().map(|key| code(key, end, dialer, listener)).any(verifies)
+        self.keys.iter().map(|key| code(key, end, dialer, listener)).position(verifies)
     }
 }
 

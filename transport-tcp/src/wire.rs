@@ -256,6 +256,34 @@ mod tests {
         ack: 8,
     };
 
+    const HELLO: Hello = Hello {
+        address_bytes: 14,
+        channel: Channel::Data,
+        from: NodeId(3),
+        to: NodeId(1),
+        cluster: 0xfeed,
+        nonce: 99,
+        process: 77,
+        proof: [5; PROOF_BYTES],
+        rejection: Some(12),
+    };
+
+    #[test]
+    fn greetings_proofs_and_headers_have_the_recorded_format() {
+        let reply = Hello { channel: Channel::Control, rejection: None, nonce: 98, ..HELLO };
+        let secret = crate::Secret::new("the secret of the replicas");
+        let epoch = incarnation((NodeId(1), 10), (NodeId(2), 20), Channel::Data);
+        let kinds = [Kind::Write, Kind::Message, Kind::Ack, Kind::Goodbye, Kind::SideMessage];
+
+        let mut encodings = vec![HELLO.encode().to_vec(), reply.encode().to_vec()];
+        for end in [crate::secret::End::Dialer, crate::secret::End::Listener] {
+            encodings.push(secret.proof(0, end, &HELLO, &reply).to_vec());
+        }
+        encodings.push(secret.sign(b"a challenge for a client").to_vec());
+        encodings.extend(kinds.map(|kind| Header { kind, ..HEADER }.encode(epoch).to_vec()));
+        quorate_support_checks::assert_recorded("tcp.hex", encodings);
+    }
+
     #[test]
     fn headers_round_trip_and_every_flipped_bit_is_detected() {
         let epoch = Incarnation(42);
@@ -271,19 +299,8 @@ mod tests {
 
     #[test]
     fn greetings_round_trip_and_every_flipped_bit_is_detected() {
-        let hello = Hello {
-            address_bytes: 14,
-            channel: Channel::Data,
-            from: NodeId(3),
-            to: NodeId(1),
-            cluster: 0xfeed,
-            nonce: 99,
-            process: 77,
-            proof: [5; PROOF_BYTES],
-            rejection: Some(12),
-        };
-        let bytes = hello.encode();
-        assert_eq!(Hello::decode(&bytes), Ok(hello));
+        let bytes = HELLO.encode();
+        assert_eq!(Hello::decode(&bytes), Ok(HELLO));
         for bit in 0..bytes.len() * 8 {
             let mut damaged = bytes;
             damaged[bit / 8] ^= 1 << (bit % 8);

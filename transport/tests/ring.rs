@@ -1,9 +1,12 @@
 //! Rings over a network that tears and delays writes.
 
 use bytes::Bytes;
-use quorate_consensus::{Accept, Ballot, Incarnation, Nanos, NodeId, Slot, Value, ValueKind};
+use quorate_consensus::{
+    Accept, Ballot, Incarnation, Nanos, NodeId, Row, RowFlags, Slot, Value, ValueKind,
+};
 use quorate_support_network::{Landing, MemoryNetwork, MemoryTransport};
 use quorate_transport::ring::*;
+use quorate_transport::row::{ROW_BYTES, RowReader, RowWriter};
 use quorate_transport::{Channel, Event, Level, RegionId, Transport};
 
 const LEADER: NodeId = NodeId(1);
@@ -426,4 +429,58 @@ proptest::proptest! {
             }
         }
     }
+}
+
+#[test]
+fn one_sided_writes_have_the_recorded_format() {
+    const RING_BYTES: usize = 4096;
+    let mut rig = Rig::new(RING_BYTES);
+    // The incarnation enters the checksums, and the network has drawn another one.
+    let epoch = Incarnation(77);
+    rig.writer.reset(epoch);
+    rig.reader.reset(epoch);
+    rig.next_slot = 20;
+    let contents = |rig: &Rig, region: RegionId, length| {
+        let mut bytes = vec![0; length];
+        rig.follower.copy_out(region, 0, &mut bytes);
+        [&region.0.to_le_bytes()[..], &bytes].concat()
+    };
+
+    // A record, a pad record at the end of the ring, and fragments.
+    let mut encodings = Vec::new();
+    let small = vec![value(9, 1), Value::noop()];
+    for values in [small, vec![value(900, 2); 5], vec![value(5000, 3)]] {
+        assert_eq!(rig.pass(&values), values);
+        encodings.push(contents(&rig, RegionId::inbox(LEADER), RING_BYTES));
+    }
+
+    let row = Row {
+        promised: BALLOT,
+        accepted_ballot: Ballot { round: 6, node: FOLLOWER },
+        accepted_slot: Slot(13),
+        commit_slot: Slot(12),
+        applied_slot: Slot(11),
+        heartbeat: 14,
+        ping: 15,
+        pong: 16,
+        lease_asked: 17,
+        lease_granted: 18,
+        clock_ms: 19 << 32 | 20,
+        flags: RowFlags(21),
+        incarnation: Incarnation(22),
+    };
+    let region = RegionId::row(LEADER);
+    rig.follower.register(region, ROW_BYTES).unwrap();
+    rig.follower.grant(region, LEADER).unwrap();
+    let (mut writer, mut reader) = (RowWriter::new(LEADER), RowReader::new(LEADER));
+    writer.reset(epoch);
+    reader.reset(epoch);
+    writer.publish(&mut rig.leader, FOLLOWER, &row, 23).unwrap();
+    let read = (0..10_000).find_map(|_| {
+        rig.turn();
+        reader.poll(&rig.follower)
+    });
+    assert_eq!(read, Some((row, 23)));
+    encodings.push(contents(&rig, region, ROW_BYTES));
+    quorate_support_checks::assert_recorded("regions.hex", encodings);
 }

@@ -188,7 +188,9 @@ fn declarations_of_the_connection_manager_are_those_of_its_header() {
 fn compare(header: &str, package: &str, mut lines: Vec<String>) {
     match compile(header, &lines) {
         Verdict::NoHeaders => {
-            println!("skipped: no rdma-core headers here: apt-get install {package}");
+            quorate_support_checks::skip(format!(
+                "no rdma-core headers here: apt-get install {package}"
+            ));
             return;
         }
         Verdict::Different(told) => panic!("{told}"),

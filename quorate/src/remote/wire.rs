@@ -337,6 +337,8 @@ mod tests {
                 timeout_ms: 1,
                 item,
             },
+            ClientMessage::Proof { nonce: 7, code: Bytes::from_static(b"code") },
+            ClientMessage::Cancel { id: 8 },
         ]
     }
 
@@ -357,7 +359,25 @@ mod tests {
             ReplicaMessage::Welcome { version: 1, node, leader, command_bytes_max: 77, streams };
         let outcome =
             |(id, outcome)| ReplicaMessage::Outcome { id, leader: None, stamp_ms: 8, outcome };
-        std::iter::once(welcome).chain((1..).zip(outcomes).map(outcome)).collect()
+        let proof = ReplicaMessage::Proof { code: Bytes::from_static(b"code") };
+        let greeting = [ReplicaMessage::Challenge { nonce: 6 }, proof, welcome];
+        greeting.into_iter().chain((1..).zip(outcomes).map(outcome)).collect()
+    }
+
+    #[test]
+    fn frames_have_the_recorded_format() {
+        use quorate_support_checks::assert_recorded;
+        fn encoded(encode: impl FnOnce(&mut BytesMut)) -> BytesMut {
+            let mut out = BytesMut::new();
+            encode(&mut out);
+            out
+        }
+        let requests = client_messages().into_iter().map(|it| encoded(|out| it.encode(out)));
+        assert_recorded("client-requests.hex", requests);
+        let replies = replica_messages().into_iter().map(|it| encoded(|out| it.encode(out)));
+        assert_recorded("client-replies.hex", replies);
+        // The code of a reason is its place in the table.
+        assert_recorded("client-reasons.hex", REASONS.map(|reason| format!("{reason:?}")));
     }
 
     #[test]

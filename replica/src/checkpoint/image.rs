@@ -373,19 +373,32 @@ mod tests {
         }
     }
 
-    fn image() -> Vec<u8> {
-        let mut sessions = SessionTable::restored((78, 0));
-        for session in 1..=300 {
+    fn preamble(head: Head, session_count: u64) -> Preamble {
+        let mut sessions = SessionTable::restored(head.session_times);
+        for session in 1..=session_count {
             let open = SessionCommand::Open { session, owner: 0, idle_ms: 0 };
-            sessions.control(Slot(1), open);
+            sessions.control(Slot(5), open);
         }
-        let view = CheckpointView::new(|out| out.write_all(b"the machine"));
         let mut omissions = Omissions::default();
         omissions.note((Slot(3), 4), false);
         let mut parts = Parts::default();
         let part = quorate_consensus::batch::Part { total: 9, offset: 0, bytes: b"part" };
         parts.add(&part.to_batch().into());
-        let mut source = Source::new(Preamble { head: head(), sessions, omissions, parts }, view);
+        Preamble { head, sessions, omissions, parts }
+    }
+
+    #[test]
+    fn preambles_and_positions_have_the_recorded_format() {
+        let positions = [Contents::View, Contents::Marker, Contents::Files].map(|contents| {
+            let preamble = preamble(Head { contents, session_times: (76, 75), ..head() }, 2);
+            StoredPosition { preamble, ballot: Ballot { round: 8, node: NodeId(2) } }.encode()
+        });
+        quorate_support_checks::assert_recorded("positions.hex", positions);
+    }
+
+    fn image() -> Vec<u8> {
+        let view = CheckpointView::new(|out| out.write_all(b"the machine"));
+        let mut source = Source::new(preamble(head(), 300), view);
         let mut out = BytesMut::new();
         while source.next(&mut out).unwrap() {}
         out.to_vec()

@@ -57,12 +57,13 @@ pub fn run(command: &MemberCommand) -> Result<ExitCode> {
             let members = Client::new(args)?.change(&goal)?;
             println!("replica {node} is a voter (configuration {})", members.id);
         }
-        MemberCommand::Remove { node, args } => {
-            let node = NodeId(*node);
+        MemberCommand::Remove { nodes, args } => {
             let mut cluster = Client::new(args)?;
-            let was_member = cluster.leader()?.2.names(node);
-            let members = cluster.change(&MemberChange::Remove(node))?;
-            println!("{}", removal_notice(&members, node, was_member));
+            for node in nodes.iter().copied().map(NodeId) {
+                let was_member = cluster.leader()?.2.names(node);
+                let members = cluster.change(&MemberChange::Remove(node))?;
+                println!("{}", removal_notice(&members, node, was_member));
+            }
         }
         MemberCommand::Replace { old, new, peer, client, args } if old == new => {
             readmit(&mut Client::new(args)?, address(*new, peer.as_ref(), client.as_ref()))?;

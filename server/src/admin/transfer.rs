@@ -6,8 +6,6 @@ use anyhow::{Context, Result, bail};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// Timeout for the new leader to appear.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The leader abandons a transfer after one election timeout, so the request is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -26,12 +24,19 @@ pub fn run(args: &TransferArgs) -> Result<ExitCode> {
         println!("replica {old} is already the leader");
         return Ok(ExitCode::SUCCESS);
     }
+    let members = admin::status(&address).ok().and_then(|status| status.configuration);
+    if let Some((to, members)) = args.to.zip(members)
+        && members.voters.iter().all(|voter| voter.node.0 != to)
+    {
+        eprintln!("replica {to} is not a voter: see `quorate member list`");
+        return Ok(ExitCode::from(1));
+    }
     if let Err(error) = admin::transfer(&address, args.to) {
         bail!("replica {old} at {address} rejected the transfer: {error}");
     }
 
     let is_done = |leader: u16| args.to.map_or(leader != old, |to| leader == to);
-    let deadline = Instant::now() + TRANSFER_TIMEOUT;
+    let deadline = Instant::now() + Duration::from_secs(args.timeout);
     let mut requested_at = Instant::now();
     let mut is_last = false;
     while !is_last {
@@ -53,7 +58,7 @@ pub fn run(args: &TransferArgs) -> Result<ExitCode> {
     }
     eprintln!(
         "leadership transfer timed out; replica {old} is still the leader. The new one may be \
-         unknown, unreachable, lagging, without a vote or not eligible: see `quorate status` and \
+         unreachable, lagging, without a vote or not eligible: see `quorate status` and \
          the leader's log"
     );
     Ok(ExitCode::from(1))

@@ -33,13 +33,17 @@ fn misspelt_key_is_rejected_with_the_nearest_one() {
 }
 
 #[test]
-fn removed_key_is_rejected_with_what_to_do() {
-    let text = MINIMAL.replace("directory", "witness = true\ndirectory");
-    let message = Config::parse(&text).unwrap_err();
-    assert!(message.contains("the key `witness` was removed: every voter"), "{message}");
+fn a_negative_dedicated_core_counts_from_the_last_permitted_processor() {
+    let own = rustix::thread::sched_getcpu();
+    let mut only = CpuSet::new();
+    only.set(own);
+    rustix::thread::sched_setaffinity(None, &only).unwrap();
 
-    let message = Config::parse(&format!("{MINIMAL}\n[limits]\nring_bytes = 1")).unwrap_err();
-    assert!(message.contains("the key `ring_bytes` was removed: rings follow"), "{message}");
+    let mut config = Config::parse(MINIMAL).unwrap();
+    config.replica.dedicated_core = Some(-1);
+    assert_eq!(config.node_options().dedicated_core, Some(own));
+    config.replica.dedicated_core = Some(-2);
+    assert!(config.check().unwrap_err().to_string().contains("fewer processors"));
 }
 
 #[test]

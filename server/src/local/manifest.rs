@@ -151,6 +151,7 @@ impl Manifest {
                 tls_ca: None,
                 spin_us: crate::config::default_spin_us(),
                 dedicated_core: None,
+                readmit: false,
                 segment_bytes: quorate::options::SEGMENT_BYTES,
                 priority: None,
                 protocol_max: None,

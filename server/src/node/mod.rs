@@ -10,4 +10,5 @@ pub mod metrics;
 mod pause;
 #[cfg(feature = "rdma")]
 mod rdma_clients;
+mod readmission;
 pub mod serve;

@@ -106,6 +106,9 @@ async fn run(config: &Config, stop_with_stdin: bool) -> Result<()> {
     let mut initialize = BytesMut::new();
     Command::Initialize { hash_key: [random(), random()], memory_max }.encode(&mut initialize);
     tokio::spawn(super::disk::watch(Arc::clone(&health)));
+    if config.replica.readmit {
+        tokio::spawn(super::readmission::run(handle.clone()));
+    }
     let backend = backend(config, health, broker);
     tokio::spawn(
         backend.clone().run_background(settings.sentinel_name.clone(), initialize.freeze()),
@@ -403,7 +406,7 @@ fn certificates(files: Option<CertificateFiles>) -> Result<Option<Certificates>>
     files.map(Certificates::open).transpose().map_err(anyhow::Error::msg)
 }
 
-/// Reads the secret of the cluster. The replica proves the first line, and accepts each one.
+/// Reads the secret of the cluster. Each line is one, and a peer needs only one of them.
 fn read_secret(file: &Path) -> Result<Secret> {
     let text = std::fs::read(file).with_context(|| {
         format!(

@@ -88,6 +88,7 @@ step() { # place; machine; pattern of the output
     # A console shows what failed.
     if ! output=$("$machines/bin/on" "$2" 2>&1) && [ "$3" = "*" ]; then
         printf '%s: failed\n%s\n' "$1" "$output"
+        find "$machines"/[1-4] -type f -name '*.log' -exec tail -v -n 12 {} +
         exit 1
     fi
     # shellcheck disable=SC2053

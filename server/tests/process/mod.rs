@@ -121,6 +121,8 @@ pub struct Replica {
     pub config: Config,
     pub file: PathBuf,
     pub log: PathBuf,
+    /// The program of the next start, by default [`QUORATE`].
+    pub program: String,
     /// Arguments for `strace`; empty to run the replica without it.
     strace: Vec<String>,
     /// Further environment variables.
@@ -139,6 +141,7 @@ impl Replica {
             config,
             file: home.join("replica.toml"),
             log: home.join("replica.log"),
+            program: QUORATE.into(),
             strace: Vec::new(),
             environment: Vec::new(),
             descriptors: None,
@@ -153,17 +156,17 @@ impl Replica {
         fs::write(&self.file, text).expect("the configuration is written");
         let mut command = if let Some(namespace) = &self.namespace {
             let mut command = Command::new("ip");
-            command.args(["netns", "exec", namespace, QUORATE]);
+            command.args(["netns", "exec", namespace, &self.program]);
             command
         } else if let Some(limit) = self.descriptors {
             let mut command = Command::new("prlimit");
-            command.arg(format!("--nofile={limit}:")).arg(QUORATE);
+            command.arg(format!("--nofile={limit}:")).arg(&self.program);
             command
         } else if self.strace.is_empty() {
-            Command::new(QUORATE)
+            Command::new(&self.program)
         } else {
             let mut command = Command::new("strace");
-            command.args(&self.strace).args(["--", QUORATE]);
+            command.args(&self.strace).args(["--", &self.program]);
             command
         };
         command.envs(self.environment.iter().cloned());
@@ -563,6 +566,7 @@ pub fn config(ports: &Ports, home: &Path, node: u16, durability: &str) -> Config
             tls_ca: None,
             spin_us: quorate_server::config::default_spin_us(),
             dedicated_core: None,
+            readmit: false,
             segment_bytes: 16 << 20,
             priority: None,
             protocol_max: None,

@@ -22,9 +22,7 @@ impl Network {
         let network = Self { name: format!("q{}", std::process::id()), hosts };
         let Err(why) = network.build() else { return Some(network) };
 
-        // Directly to stderr: the test harness hides the output of passing tests.
-        let line = format!("skipped: no network namespaces here ({why})\n");
-        std::io::stderr().write_all(line.as_bytes()).expect("stderr is writable");
+        quorate_support_checks::skip(format!("no network namespaces here ({why})"));
         None
     }
 

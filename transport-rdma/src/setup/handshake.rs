@@ -291,6 +291,14 @@ mod tests {
     }
 
     #[test]
+    fn messages_have_the_recorded_format() {
+        quorate_support_checks::assert_recorded(
+            "rdma-handshake.hex",
+            messages().iter().map(Message::encode),
+        );
+    }
+
+    #[test]
     fn every_flipped_bit_and_every_truncation_is_detected() {
         for message in messages() {
             let bytes = message.encode();

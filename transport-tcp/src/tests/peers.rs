@@ -90,6 +90,8 @@ fn reject_second_process(secret: Option<&str>, expected: &str) {
 #[test]
 fn peers_connect_only_if_both_prove_the_same_secret() {
     let connect = |a: Option<&str>, b: Option<&str>| {
+        // The dialing end may need an attempt for each of its secrets.
+        let may_retry = b.is_some_and(|secrets| secrets.contains(' '));
         let secret = |text: Option<&str>| text?.split(' ').map(Secret::new).reduce(Secret::or);
         let options_a = TcpOptions { secret: secret(a), ..options(A, &[B], 7) };
         let mut a = Running::new(TcpTransport::bind(options_a).unwrap());
@@ -99,17 +101,18 @@ fn peers_connect_only_if_both_prove_the_same_secret() {
         until("the greeting succeeded or failed", || {
             a.turn();
             b.turn();
-            is_up(&a, B) && is_up(&b, A) || !b.transport.status(A).last_error.is_empty()
+            let has_failed = !b.transport.status(A).last_error.is_empty();
+            is_up(&a, B) && is_up(&b, A) || has_failed && !may_retry
         });
         if is_up(&b, A) { "up".into() } else { b.transport.status(A).last_error }
     };
     assert_eq!(connect(Some("secret"), Some("secret")), "up");
     // The neighbouring steps of a change of the secret connect, whichever end dials.
-    for pair in ["old", "old new", "new old", "new"].windows(2) {
+    for pair in ["old", "old new", "new", "newer new", "new newest"].windows(2) {
         assert_eq!(connect(Some(pair[0]), Some(pair[1])), "up");
         assert_eq!(connect(Some(pair[1]), Some(pair[0])), "up");
     }
-    assert_ne!(connect(Some("new"), Some("old new")), "up");
+    assert_ne!(connect(Some("old new"), Some("another")), "up");
     let error = connect(Some("secret"), Some("another"));
     assert!(error.contains("replica 1: it has another secret"), "{error}");
     let error = connect(Some("secret"), None);

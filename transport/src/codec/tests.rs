@@ -308,3 +308,13 @@ fn large_value_shares_a_message_only_if_it_is_half_of_it() {
         assert_eq!(message.as_ptr_range().contains(&entries[0].value.bytes.as_ptr()), count == 1);
     }
 }
+
+#[test]
+fn every_kind_has_a_recorded_format() {
+    let text = std::fs::read_to_string(quorate_support_checks::recorded("messages.hex")).unwrap();
+    for kind in 0..=u8::MAX {
+        let exists = decode(forged(kind, &[], &[])) != Err(DecodeError::Kind(kind));
+        let is_recorded = text.lines().any(|line| line[6..8] == format!("{kind:02x}"));
+        assert_eq!(exists, is_recorded, "kind {kind}: see transport/tests/formats.rs");
+    }
+}

@@ -6,7 +6,6 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fs;
-use std::io::Write;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
 
@@ -41,8 +40,7 @@ impl Drop for KillOnDrop {
 fn run(program: &str, success: &str) {
     let namespaces = Command::new("unshare").args(NAMESPACES).arg("true").status();
     if !namespaces.is_ok_and(|status| status.success()) {
-        // Directly to stderr, for CI: the test harness hides the output of passing tests.
-        std::io::stderr().write_all(b"skipped: no namespaces here\n").unwrap();
+        quorate_support_checks::skip("no namespaces here");
         return;
     }
 

@@ -130,7 +130,7 @@ fn generate(random: &mut Prng) -> (Vec<String>, bool) {
 #[ignore = "a search, or slow: `.ci/run long`"]
 async fn long_commands_on_collections_match_redis() {
     let Some((_redis, redis_address)) = Redis::start().await else {
-        println!("skipped: redis-server is not installed");
+        quorate_support_checks::skip("redis-server is not installed");
         return;
     };
     let address = random_scripts::start().await;

@@ -39,11 +39,9 @@ impl Redis {
 
     /// The same with the data in `directory`.
     pub(super) async fn start_in(directory: &std::path::Path) -> Option<(Redis, SocketAddr)> {
-        let probe = TcpListener::bind("127.0.0.1:0").await.expect("loopback");
-        let address = probe.local_addr().expect("bound");
-        drop(probe);
+        let address: SocketAddr = quorate_rig::loopback_addresses(1)[0].parse().expect("valid");
         let child = Command::new("redis-server")
-            .args(["--bind", "127.0.0.1", "--port", &address.port().to_string()])
+            .args(["--bind", &address.ip().to_string(), "--port", &address.port().to_string()])
             .args(["--save", "", "--appendonly", "no", "--dir"])
             .arg(directory)
             .stdout(Stdio::null())
@@ -351,7 +349,7 @@ pub(super) async fn ask(stream: &mut TcpStream, requests: &[u8]) -> Vec<u8> {
 #[ignore = "a search, or slow: `.ci/run long`"]
 async fn long_replies_to_generated_requests_match_redis() {
     let Some((_redis, redis_address)) = Redis::start().await else {
-        println!("skipped: redis-server is not installed");
+        quorate_support_checks::skip("redis-server is not installed");
         return;
     };
     let backend = Single::new(0);
@@ -406,7 +404,7 @@ pub(super) async fn connect(theirs: SocketAddr, ours: SocketAddr) -> (TcpStream,
 #[tokio::test]
 async fn the_commands_of_the_store_have_the_arities_and_categories_of_redis() {
     let Some((_redis, address)) = Redis::start().await else {
-        println!("skipped: redis-server is not installed");
+        quorate_support_checks::skip("redis-server is not installed");
         return;
     };
     let mut redis = TcpStream::connect(address).await.expect("accepts");

@@ -71,7 +71,7 @@ async fn copy(from: &mut TcpStream, to: &mut TcpStream) {
 async fn files_and_payloads_pass_between_redis_and_the_store() {
     let directory = tempfile::tempdir().expect("a directory");
     let Some((redis, redis_address)) = Redis::start_in(directory.path()).await else {
-        println!("skipped: redis-server is not installed");
+        quorate_support_checks::skip("redis-server is not installed");
         return;
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback");

@@ -145,7 +145,7 @@ async fn run(stream: &mut TcpStream, script: &str) -> (Option<String>, String) {
 #[ignore = "a search, or slow: `.ci/run long`"]
 async fn long_generated_scripts_match_redis() {
     let Some((_redis, redis_address)) = Redis::start().await else {
-        println!("skipped: redis-server is not installed");
+        quorate_support_checks::skip("redis-server is not installed");
         return;
     };
     let (mut theirs, mut ours) = connect(redis_address, start().await).await;

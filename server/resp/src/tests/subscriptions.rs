@@ -68,7 +68,7 @@ async fn listen(backend: Single) -> SocketAddr {
 #[tokio::test]
 async fn replies_to_subscribers_match_redis() {
     let Some((_redis, theirs)) = Redis::start().await else {
-        println!("skipped: redis-server is not installed");
+        quorate_support_checks::skip("redis-server is not installed");
         return;
     };
     let ours = listen(Single::new(1)).await;
@@ -91,7 +91,7 @@ async fn replies_to_subscribers_match_redis() {
 #[tokio::test]
 async fn notifications_about_keys_match_redis() {
     let Some((_redis, theirs)) = Redis::start().await else {
-        println!("skipped: redis-server is not installed");
+        quorate_support_checks::skip("redis-server is not installed");
         return;
     };
     let backend = Single::new(1);

@@ -1,0 +1,136 @@
+//! This build reads the data directory, the backup and the configuration of release 0.1.
+
+use crate::process::client::{Client, Reply};
+use crate::process::{Cluster, PATIENCE};
+use crate::process_backup::{ran, text};
+use quorate_server::config::Config;
+use quorate_support_checks::recorded;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// One replica that has not started, and its data directory.
+fn replica() -> (Cluster, PathBuf) {
+    let mut cluster = Cluster::prepare_of(1, "formats", "file", |config| {
+        config.replica.segment_bytes = 256 << 10;
+    });
+    let directory = cluster.replica(1).config.replica.directory.clone();
+    (cluster, directory)
+}
+
+fn read(name: &str) -> String {
+    fs::read_to_string(recorded(name)).unwrap()
+}
+
+fn copy_files(from: &Path, to: &Path) {
+    fs::create_dir(to).unwrap();
+    for file in fs::read_dir(from).unwrap().map(Result::unwrap) {
+        fs::write(to.join(file.file_name()), fs::read(file.path()).unwrap()).unwrap();
+    }
+}
+
+/// The digest after each slot of a stopped replica, and all its keys. The digests cover the replies
+/// of the commands, so they also show a command whose effect a later one hides.
+fn replay(directory: &Path) -> (String, String) {
+    let export = directory.with_file_name("keys");
+    let printed = ran(&["replay", &text(directory), "--slots", "--export", &text(&export)], 0);
+    let slots = printed.split_inclusive('\n').filter(|line| line.starts_with(' '));
+    (slots.collect(), fs::read_to_string(export).unwrap())
+}
+
+/// Starts the replica, lets it commit, and compares all its keys with the recorded ones.
+fn assert_serves_the_keys(mut cluster: Cluster, directory: &Path) {
+    cluster.start_all();
+    let mut client = Client::new(&cluster.address(1));
+    assert_eq!(client.insist("DEL absent"), Reply::Integer(0));
+    assert_eq!(client.insist("GET plain"), Reply::text("value"));
+    cluster.kill_all();
+    assert_eq!(replay(directory).1, read("keys.jsonl"));
+}
+
+#[test]
+fn the_data_directory_of_the_release_is_replayed_and_served() {
+    let (cluster, directory) = replica();
+    copy_files(&recorded("directory"), &directory);
+    ran(&["log", "verify", &text(&directory)], 0);
+    assert_eq!(replay(&directory), (read("digests.txt"), read("keys.jsonl")));
+    assert_serves_the_keys(cluster, &directory);
+}
+
+#[test]
+fn the_backup_of_the_release_is_restored() {
+    let (mut cluster, directory) = replica();
+    let replica = cluster.replica(1);
+    fs::write(&replica.file, toml::to_string(&replica.config).unwrap()).unwrap();
+    ran(&["restore", &text(&recorded("backup")), "--config", &text(&replica.file)], 0);
+    assert_serves_the_keys(cluster, &directory);
+}
+
+#[test]
+fn the_keys_and_the_metrics_of_the_release_remain() {
+    Config::parse(&read("replica.toml")).unwrap();
+    // `process_monitoring.rs` compares that page with a replica.
+    let page = include_str!("../../docs/metrics.md");
+    for row in read("metrics.txt").lines() {
+        assert!(page.contains(row), "{row}");
+    }
+}
+
+/// Sends each line of `commands.txt` in a transaction with a write, so that reads enter the log
+/// too.
+fn send_every_command(client: &mut Client) {
+    for line in read("commands.txt").lines() {
+        for command in ["WATCH watched", "MULTI", line, "INCR transactions", "EXEC"] {
+            let reply = format!("{:?}", client.reply(command));
+            assert!(!reply.contains("Error("), "{line}: {reply}");
+        }
+    }
+
+    let Reply::Bulk(Some(dump)) = client.reply("DUMP hash") else { panic!("no dump") };
+    assert!(client.call(&[b"RESTORE", b"restored", b"0", &dump]).is_ok());
+    let script = b"for i = 1, 300 do redis.call('zadd', 'large', i, 'member' .. i) end return 1";
+    assert!(client.call(&[b"EVAL", script, b"0"]).is_integer());
+    for command in [
+        "SCRIPT LOAD return(1)",
+        "CONFIG SET maxmemory 100mb",
+        "CONFIG SET proto-max-bulk-len 2mb",
+        "CONFIG SET command-time-limit 9000",
+    ] {
+        assert!(!matches!(client.reply(command), Reply::Error(_)), "{command}");
+    }
+}
+
+#[test]
+#[ignore = "writes the files of a release, once: see tests/formats/README.md"]
+fn record_the_files_of_the_release() {
+    let commands = read("commands.txt") + "restore\n";
+    for operation in quorate_store::OPERATIONS.iter() {
+        let name = operation.name.replace('|', " ") + " ";
+        assert!(commands.lines().any(|line| format!("{line} ").starts_with(&name)), "{name}");
+    }
+
+    // The checkpoint has every type, and the log behind it has every command.
+    let (mut cluster, directory) = replica();
+    cluster.start_all();
+    let address = cluster.address(1);
+    let mut client = Client::new(&address).timeout(PATIENCE);
+    client.insist("DEL absent");
+    send_every_command(&mut client);
+    ran(&["checkpoint", &address], 0);
+    let mut listeners = [Client::new(&address), Client::new(&address)];
+    listeners[0].reply("SUBSCRIBE channel");
+    listeners[1].reply("QUORATE WATCH prefix");
+    send_every_command(&mut client);
+    // A record states the commit slot of its time, so it takes a later one to commit these.
+    client.insist("DEL absent");
+    cluster.kill_all();
+
+    copy_files(&directory, &recorded("directory"));
+    let (digests, keys) = replay(&directory);
+    fs::write(recorded("digests.txt"), digests).unwrap();
+    fs::write(recorded("keys.jsonl"), keys).unwrap();
+
+    // A backup takes a checkpoint, which in the recorded directory would replace the commands.
+    cluster.start_all();
+    client.insist("DEL absent");
+    ran(&["backup", &address, &text(&recorded("backup"))], 0);
+}

@@ -1,0 +1,156 @@
+//! What replicas send to each other has the bytes that the release has recorded.
+//!
+//! The fields of a sample all differ, so that an exchange of two of them changes its bytes. New
+//! samples go to the end of their list.
+
+use bytes::{Bytes, BytesMut};
+use quorate_consensus::batch::*;
+use quorate_consensus::*;
+use quorate_support_checks::assert_recorded;
+use quorate_transport::codec::{decode, encode};
+use quorate_transport::integrity::crc32c;
+
+const ORIGIN: Origin = Origin { slot: Slot(41), digest: 42, protocol: 2 };
+
+fn address() -> Address {
+    Address { node: NodeId(3), peer: "peer:1".into(), client: "client:2".into() }
+}
+
+fn configuration() -> Configuration {
+    let member =
+        |node| Member { node: NodeId(node), incarnation: Incarnation(50 + u64::from(node)) };
+    let mut configuration = Configuration::of_voters(7, vec![member(1), member(2), member(3)]);
+    configuration.learners = vec![member(4), member(5)];
+    configuration.addresses = vec![address()];
+    configuration.change_slot = Slot(8);
+    configuration
+}
+
+fn messages() -> Vec<Message> {
+    use Message::*;
+    let [ballot, other] =
+        [1, 2].map(|node| Ballot { round: 10 + u64::from(node), node: NodeId(node) });
+    let [first, last, slot, commit_slot] = [21, 22, 23, 24].map(Slot);
+    let incarnation = Incarnation(31);
+    let bytes = || Bytes::from_static(b"bytes");
+    let entries = || {
+        let commands =
+            Value { kind: ValueKind::Commands, checksum: crc32c(&bytes()), bytes: bytes().into() };
+        let values = [commands, Value::noop(), configuration().to_value()];
+        values.map(|value| Entry { slot, ballot: other, value }).to_vec()
+    };
+    let runs = vec![Run { first, last, ballot }];
+    let request = |change| MembersRequest { configuration: 32, change: Box::new(change) };
+    vec![
+        Fresh { incarnation, origin: None },
+        Fresh { incarnation, origin: Some(ORIGIN) },
+        Init { cluster: 32 },
+        BootstrapRecord { document: bytes() },
+        PreVote { ballot, commit_slot },
+        PreVoteReply { ballot, granted: true, promised: other, incarnation },
+        Prepare { ballot, from: slot, released: other },
+        Promise { ballot, from: slot, commit_slot, runs, incarnation, doubted: other },
+        Nack { ballot, promised: other },
+        Fetch { ballot, first, last },
+        Values { ballot, entries: entries() },
+        Behind { ballot, first_available: first, commit_slot },
+        Forward { groups: bytes() },
+        ReadIndex { id: 32 },
+        ReadIndexReply { id: 32, slot: Some(slot), newest: last },
+        ReadIndexReply { id: 32, slot: None, newest: last },
+        CatchUpRequest { first, bytes_max: 32 },
+        CatchUpReply { first, commit_slot, log_first: last, entries: entries() },
+        SnapshotRequest { at_least: first, slot, digest: 32, first: 33, bytes_max: 34 },
+        SnapshotReply { slot, digest: 32, blocks: 34, first: 33, ballot, bytes: bytes() },
+        CopyRequest { slot },
+        Copies { entries: entries() },
+        VoteSeen { incarnation, ballot, slot },
+        Digest {
+            slot,
+            digest: 32,
+            confirmed_slot: first,
+            confirmed_digest: 33,
+            state_slot: last,
+            state_digest: 34,
+        },
+        request(MemberChange::Learner(address())),
+        request(MemberChange::Voter(address())),
+        request(MemberChange::Replace { old: NodeId(4), new: address() }),
+        request(MemberChange::Move(address())),
+        request(MemberChange::Remove(NodeId(4))),
+        MembersRefusal { configuration: 32, is_catching_up: true, reason: bytes() },
+        Lead { ballot, newest: last },
+        Goodbye { to: NodeId(4), reason: bytes() },
+    ]
+}
+
+fn encoded(message: &Message) -> Bytes {
+    let mut bytes = BytesMut::new();
+    encode(message, &mut bytes).unwrap();
+    bytes.freeze()
+}
+
+#[test]
+fn messages_have_the_recorded_format() {
+    assert_recorded("messages.hex", messages().iter().map(encoded));
+    for message in messages() {
+        assert_eq!(decode(encoded(&message)), Ok(message));
+    }
+}
+
+#[test]
+fn contents_of_log_entries_have_the_recorded_format() {
+    let mut header = BytesMut::new();
+    let plain = GroupHeader::new(1, 2, 3, 4);
+    GroupHeader { acknowledged_below: 5, deadline_ms: 6, is_one_request: true, ..plain }
+        .encode(&mut header);
+
+    let ballot_min = Ballot { round: 4, node: NodeId(5) };
+    let lost = Some(LostCluster { cluster: 1, certain: Slot(2), last: Slot(3), ballot_min });
+    let record = |recovered_from, origin| {
+        BootstrapRecord { cluster: 6, configuration: configuration(), recovered_from, origin }
+            .encode()
+    };
+    let encodings = [
+        header.freeze(),
+        SessionCommand::Open { session: 1, owner: 2, idle_ms: 0 }.to_group(),
+        SessionCommand::Open { session: 1, owner: 2, idle_ms: 3 }.to_group(),
+        SessionCommand::Close { session: 1 }.to_group(),
+        NewCluster { cluster: 1 }.to_group(),
+        ResetTime { set_back_ms: 1 }.to_group(),
+        CommandLimit { number: 1, bytes: 2 }.to_group(),
+        CompareStates.to_group(),
+        Part { total: 9, offset: 2, bytes: b"part" }.to_batch(),
+        padding(3),
+        Configurations::new(configuration()).encode(),
+        record(lost, None),
+        record(None, Some(ORIGIN)),
+        record(lost, Some(ORIGIN)),
+    ];
+    assert_recorded("entries.hex", encodings);
+}
+
+#[test]
+fn flags_of_rows_have_the_recorded_format() {
+    let fields = RowFlags(0x0807_0605_0403_0201);
+    let words = [
+        fields.priority().into(),
+        fields.protocol().into(),
+        fields.app_tag().into(),
+        RowFlags::LEADING,
+        RowFlags::QUORUM_CONNECTED,
+        RowFlags::STATE_LOST,
+        RowFlags::LOG_FAILED,
+        RowFlags::NOT_ELIGIBLE,
+        RowFlags::QUIESCENT,
+        RowFlags::PROBE_REQUESTED,
+        RowFlags::FULL,
+        RowFlags::PASSIVE,
+        RowFlags::FOLLOWING,
+        RowFlags::CATCHING_UP,
+        RowFlags::COUNTING_WRITES,
+        RowFlags::STATE_MACHINE_FAILED,
+        RowFlags::OCCUPIED,
+    ];
+    assert_recorded("row-flags.hex", words.map(u64::to_le_bytes));
+}
