@@ -111,10 +111,9 @@ def prepare(packages):
     if "QUORATE" not in os.environ:
         subprocess.run(["cargo", "build", "--release"], cwd=ROOT, check=True)
         os.environ["QUORATE"] = str(ROOT / "target/release/quorate")
-    modules = ROOT / "target/clients/node_modules"
+    modules = ROOT / "target/tools/node_modules"
     if not all((modules / package.split("@")[0]).exists() for package in packages):
-        install = ["npm", "install", "--silent", "--prefix", modules.parent, *packages]
-        subprocess.run(install, check=True)
+        fail("packages of Node are missing: run `.ci/install`")
 
     # With a namespace for processes, none of them outlasts this program.
     unshare = ["unshare", "--net", "--mount-proc", "--pid", "--kill-child"]

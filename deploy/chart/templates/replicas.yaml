@@ -1,0 +1,127 @@
+{{- $name := include "quorate.name" . }}
+{{- $rdma := .Values.rdma }}
+{{- $live := lookup "v1" "ConfigMap" .Release.Namespace $name }}
+{{- if and $live (ne (contains "/etc/quorate/ca.crt" (toJson $live.data)) (not (empty .Values.tls.secretName))) }}
+  {{- fail "replicas with and without TLS do not connect: keep tls.secretName, or run `helm uninstall` and install again, which keeps the data" }}
+{{- end }}
+{{- $credentials := "" }}
+{{- if not .Values.existingSecret }}
+{{- /* The Secret is in this file because a second call would generate other passwords. */}}
+{{- $credentials = include "quorate.credentials" . }}
+apiVersion: v1
+kind: Secret
+metadata:
+  name: {{ $name }}
+  labels: {{- include "quorate.labels" . | nindent 4 }}
+  # Like the volumes it outlasts the release, so that clients can log in after a new installation.
+  annotations: {helm.sh/resource-policy: keep}
+data:
+  {{- range $key, $value := fromJson $credentials }}
+  {{ $key }}: {{ b64enc $value | quote }}
+  {{- end }}
+{{- end }}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: {{ $name }}
+  labels: {{- include "quorate.labels" . | nindent 4 }}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {{- include "quorate.selector" . | nindent 6 }}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: {{ $name }}
+  labels: {{- include "quorate.labels" . | nindent 4 }}
+spec:
+  serviceName: {{ $name }}-replicas
+  replicas: {{ .Values.replicas }}
+  minReadySeconds: {{ .Values.minReadySeconds }}
+  # No pod is ready before a majority runs. Restarts for an upgrade are one at a time all the same.
+  podManagementPolicy: Parallel
+  selector:
+    matchLabels: {{- include "quorate.selector" . | nindent 6 }}
+  template:
+    metadata:
+      labels: {{- include "quorate.selector" . | nindent 8 }}
+      annotations:
+        # A change of these files restarts the pods. The members are left out: they are in the log.
+        checksum/files: {{ print $credentials (toJson .Values.config) | sha256sum | quote }}
+        {{- if and $rdma.enabled $rdma.network }}
+        k8s.v1.cni.cncf.io/networks: {{ quote $rdma.network }}
+        {{- end }}
+        {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
+    spec:
+      {{- include "quorate.pod" . | nindent 6 }}
+      {{- $selector := dict "matchLabels" (include "quorate.selector" . | fromYaml) }}
+      {{- $apart := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector | toJson }}
+      affinity:
+        {{- if .Values.affinity }}
+        {{- toYaml .Values.affinity | nindent 8 }}
+        {{- else if $rdma.enabled }}
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution: [{{ $apart }}]
+        {{- else }}
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - {weight: 100, podAffinityTerm: {{ $apart }}}
+        {{- end }}
+      containers:
+        - name: quorate
+          args: [serve]
+          {{- include "quorate.container" . | nindent 10 }}
+            - name: POD
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - {name: QUORATE_CONFIG, value: "/etc/quorate/$(POD).toml"}
+          ports:
+            - {name: peer, containerPort: 7101}
+            - {name: redis, containerPort: 6379}
+            - {name: metrics, containerPort: 9101}
+          livenessProbe:
+            httpGet: {path: /healthz, port: metrics}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /ready, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 3
+          # The Service takes a moment to stop sending new connections to a pod that ends.
+          lifecycle:
+            preStop: {sleep: {seconds: 3}}
+          {{- if $rdma.enabled }}
+          # The kubelet dedicates cores only to a pod whose requests are its limits.
+          {{- $memory := required "RDMA needs resources.limits.memory" (.Values.resources.limits).memory }}
+          {{- $all := dict "cpu" $rdma.cores "memory" $memory $rdma.resource 1 | toJson }}
+          resources: {requests: {{ $all }}, limits: {{ $all }}}
+          {{- else }}
+          resources: {{ toJson .Values.resources }}
+          {{- end }}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            {{- if $rdma.enabled }}
+            # A pod cannot set its limit of locked memory. IPC_LOCK lifts it, and Kubernetes makes a
+            # capability effective only for root.
+            runAsNonRoot: false
+            runAsUser: 0
+            capabilities: {drop: [ALL], add: [IPC_LOCK]}
+            {{- else }}
+            capabilities: {drop: [ALL]}
+            {{- end }}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: files, mountPath: /etc/quorate}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        {{- with .Values.storage.className }}
+        storageClassName: {{ quote . }}
+        {{- end }}
+        resources:
+          requests: {storage: {{ .Values.storage.size }}}
