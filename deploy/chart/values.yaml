@@ -14,13 +14,17 @@ image:
 # rendering counts as an installation: turn this off once the cluster exists.
 init: true
 
+# Upgrade although so many pods are down that the restart of another one stops the cluster.
+allowOutage: false
+
 # Kubernetes does not let an upgrade change these.
 storage:
   size: 20Gi
   # By default that of the Kubernetes cluster. A replica refuses network file systems such as NFS.
   className: ""
 
-# The limit of memory determines how much data fits: 971 MiB with 4Gi (docs/memory.md).
+# The limit of memory determines how much data fits: 971 MiB with 4Gi (docs/memory.md). The cluster
+# keeps its `maxmemory` when this changes: lower that first, or raise it afterwards.
 resources:
   requests: {cpu: 500m, memory: 4Gi}
   limits: {memory: 4Gi}

@@ -1,7 +1,9 @@
 {{/* The name of all objects. It is short enough for the suffixes of pods and jobs. */}}
 {{- define "quorate.name" -}}
 {{- $name := ternary .Release.Name (print .Release.Name "-quorate") (contains "quorate" .Release.Name) -}}
-{{- if gt (len $name) 48 }}{{ fail "the name of the release is too long: use 40 characters" }}{{ end -}}
+{{- if not (regexMatch "^[a-z][a-z0-9-]{0,47}$" $name) -}}
+  {{- fail "the name of the release must begin with a letter, and have at most 40 letters, digits and dashes" -}}
+{{- end -}}
 {{- $name -}}
 {{- end }}
 
@@ -24,7 +26,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 app.kubernetes.io/component: replica
 {{- end }}
 
-{{/* What the pods of replicas and of jobs have in common. It ends with their volumes. */}}
+{{/* What the pods of replicas and of jobs have in common. */}}
 {{- define "quorate.pod" -}}
 automountServiceAccountToken: false
 enableServiceLinks: false
@@ -40,6 +42,10 @@ securityContext:
   runAsGroup: 1000
   fsGroup: 1000
   seccompProfile: {type: RuntimeDefault}
+{{- end }}
+
+{{/* The contents of /etc/quorate. */}}
+{{- define "quorate.volumes" -}}
 volumes:
   - name: files
     projected:
@@ -54,40 +60,38 @@ volumes:
         {{- end }}
 {{- end }}
 
-{{/* The same for containers. It ends with the environment of `quorate status` and its relatives. */}}
 {{- define "quorate.container" -}}
 image: {{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 terminationMessagePolicy: FallbackToLogsOnError
+{{- end }}
+
+{{/* The login of `quorate status` and its relatives. The caller may add variables. */}}
+{{- define "quorate.env" -}}
 env:
   - name: PASSWORD
     valueFrom:
-      secretKeyRef: {name: {{ include "quorate.secretName" . }}, key: password-ops}
+      secretKeyRef:
+        name: {{ include "quorate.secretName" . }}
+        key: {{ if .Values.existingSecret }}password-ops{{ else }}login{{ end }}
   - {name: QUORATE_AUTH, value: "ops:$(PASSWORD)"}
   {{- if .Values.tls.secretName }}
   - {name: QUORATE_TLS_CA, value: /etc/quorate/ca.crt}
   {{- end }}
 {{- end }}
 
-{{/* The `spec` of a job. The arguments are the root context and a list of commands, which run in order. */}}
-{{- define "quorate.job" -}}
-{{- $root := first . -}}
-{{- $commands := last . -}}
+{{/* The template of a job, up to the end of its container. The arguments are the root context and a command. */}}
+{{- define "quorate.command" -}}
 template:
   metadata:
-    labels: {{- include "quorate.labels" $root | nindent 6 }}
+    labels: {{- include "quorate.labels" (first .) | nindent 6 }}
   spec:
-    restartPolicy: OnFailure
-    {{- include "quorate.pod" $root | nindent 4 }}
-    initContainers:
-    {{- range $index, $command := $commands }}
-    {{- if eq (add1 $index) (len $commands) }}
+    restartPolicy: Never
+    {{- include "quorate.pod" (first .) | nindent 4 }}
     containers:
-    {{- end }}
-      - name: step-{{ add1 $index }}
-        args: {{ splitList " " $command | toJson }}
-        {{- include "quorate.container" $root | nindent 8 }}
-          - {name: QUORATE_CONFIG, value: /etc/quorate/{{ include "quorate.name" $root }}-0.toml}
+      - name: quorate
+        args: {{ last . | splitList " " | toJson }}
+        {{- include "quorate.container" (first .) | nindent 8 }}
         resources:
           requests: {cpu: 10m, memory: 32Mi}
           limits: {memory: 256Mi}
@@ -96,7 +100,13 @@ template:
           readOnlyRootFilesystem: true
           capabilities: {drop: [ALL]}
         volumeMounts: [{name: files, mountPath: /etc/quorate}]
-    {{- end }}
+{{- end }}
+
+{{/* The same, completed for a command that contacts the cluster. */}}
+{{- define "quorate.job" -}}
+{{ include "quorate.command" . }}
+        {{- include "quorate.env" (first .) | nindent 8 }}
+    {{- include "quorate.volumes" (first .) | nindent 4 }}
 {{- end }}
 
 {{/*
@@ -111,28 +121,37 @@ it. The first upgrade after that restart drops it.
 {{- $stored := (lookup "v1" "Secret" .Release.Namespace $name).data | default dict -}}
 {{- $status := (lookup "apps/v1" "StatefulSet" .Release.Namespace $name).status | default dict -}}
 {{- $isRolling := ne ($status.currentRevision | default "") ($status.updateRevision | default "") -}}
+{{- /* With `--reuse-values`, a user that was removed remains as null. */ -}}
+{{- $users := dict -}}
+{{- range $user, $it := .Values.users }}{{ if $it }}{{ $_ := set $users $user $it }}{{ end }}{{ end -}}
 {{- $wanted := dict "secret-current" .Values.secret -}}
-{{- range $user, $it := .Values.users }}{{ $_ := set $wanted (print "password-" $user) $it.password }}{{ end -}}
+{{- range $user, $it := $users }}{{ $_ := set $wanted (print "password-" $user) $it.password }}{{ end -}}
 
 {{- $data := dict -}}
 {{- $valid := dict -}}
 {{- range $key, $given := $wanted -}}
   {{- $old := get $stored $key | b64dec -}}
   {{- $new := $given | default $old | default (randAlphaNum 40) -}}
-  {{- /* Pods that have not restarted yet know only what was valid before the last upgrade. */ -}}
-  {{- if $isRolling }}{{ $old = get $stored (print "previous-" $key) | b64dec | default $old }}{{ end -}}
+  {{- $previous := get $stored (print "previous-" $key) | b64dec -}}
+  {{- if and $previous (not (has $new (list $old $previous))) -}}
+    {{- fail (printf "%s has just changed, and its previous value may be in use: upgrade without this change to revoke that one, or set it again to go back" $key) -}}
+  {{- end -}}
+  {{- /* Pods that have not restarted yet know only the previous one. */ -}}
+  {{- if and $previous $isRolling (eq $new $old) }}{{ $old = $previous }}{{ end -}}
   {{- $_ := set $data $key $new -}}
   {{- if and $old (ne $old $new) }}{{ $_ := set $data (print "previous-" $key) $old }}{{ end -}}
   {{- $_ := set $valid $key (list $old $new | compact | uniq) -}}
 {{- end -}}
 
-{{- $lines := ternary list (list "user default off") (hasKey .Values.users "default") -}}
-{{- range $user, $it := .Values.users -}}
+{{- $lines := ternary list (list "user default off") (hasKey $users "default") -}}
+{{- range $user, $it := $users -}}
   {{- $line := print "user " $user " on" -}}
   {{- range get $valid (print "password-" $user) }}{{ $line = print $line " #" (sha256sum .) }}{{ end -}}
   {{- $lines = append $lines (print $line " " $it.rules) -}}
 {{- end -}}
 {{- $_ := set $data "users" (join "\n" $lines) -}}
 {{- $_ := set $data "secret" (get $valid "secret-current" | join "\n") -}}
+{{- /* The older password of `ops` is valid both at pods that have restarted and at the others. */ -}}
+{{- $_ := set $data "login" (get $valid "password-ops" | first) -}}
 {{- toJson $data -}}
 {{- end }}

@@ -1,33 +1,35 @@
 {{- $name := include "quorate.name" . }}
 {{- $replicas := int .Values.replicas }}
 {{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $file := printf "/etc/quorate/%s-0.toml" $name }}
 
-{{- /* An upgrade may have to repair an installation that never ran, such as one with a wrong image. */}}
-{{- $isNew := .Release.IsInstall }}
-{{- range (lookup "batch/v1" "Job" .Release.Namespace "").items }}
-  {{- if and (eq (dig "labels" "quorate/creates" "" .metadata) $name) (not .status.succeeded) }}
-    {{- $isNew = true }}
-  {{- end }}
+{{- /*
+The job that creates the cluster must run once. So it stays in every revision, unchanged: if an upgrade
+deleted it, a rollback would run it again. An upgrade is the installation if that has failed its check.
+*/}}
+{{- $init := lookup "batch/v1" "Job" .Release.Namespace (print $name "-init") | dig "metadata" "annotations" "quorate/spec" "" }}
+{{- if not (or $init $live) }}
+  {{- $init = include "quorate.job" (list . (print "init --timeout 3600 --config " $file)) }}
 {{- end }}
-
-{{- $creates := and $isNew .Values.init }}
-{{- $ensure := printf "member ensure /etc/quorate/%s-0.toml --timeout 3600" $name }}
-{{- $remove := print "member remove " (seq 10 -1 (int (add1 $replicas))) }}
-{{- $commands := list $remove $ensure }}
-{{- if $creates }}{{ $commands = prepend $commands "init --timeout 3600" }}{{ end }}
-{{- $job := include "quorate.job" (list . $commands) }}
-# Makes the members of the cluster those of this revision. It is no hook: with `--wait`, Helm would run
-# that only when the pods are ready, and a pod is not ready before it votes. A job cannot be changed,
-# so its name follows from its contents.
+{{- if and $init .Values.init }}
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ $name }}-init
+  labels: {{- include "quorate.labels" . | nindent 4 }}
+  annotations: {quorate/spec: {{ quote $init }}}
+spec: {{- $init | nindent 2 }}
+{{- end }}
+---
+{{- $job := include "quorate.job" (list . (print "member ensure --timeout 3600 " $file)) }}
+# Makes new pods voters. It removes none, because the job of a failed upgrade may run late. It is no
+# hook: with `--wait`, Helm would run that only when the pods are ready, and a pod is not ready before
+# it votes. A job cannot be changed, so its name follows from its contents.
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ $name }}-members-{{ print $job .Release.Revision | sha256sum | trunc 6 }}
-  labels:
-    {{- include "quorate.labels" . | nindent 4 }}
-    {{- if $creates }}
-    quorate/creates: {{ $name }}
-    {{- end }}
+  labels: {{- include "quorate.labels" . | nindent 4 }}
 spec: {{- $job | nindent 2 }}
 ---
 # Removes members while their pods still run: the others alone may be no majority. It needs a leader,
@@ -43,4 +45,10 @@ metadata:
 spec:
   # It must not remove members long after Helm has given up.
   activeDeadlineSeconds: 120
-  {{- include "quorate.job" (list . (list $remove)) | nindent 2 }}
+  {{- $surplus := seq 10 -1 (int (add1 $replicas)) }}
+  {{- $addresses := list }}
+  {{- range until $replicas }}
+    {{- $addresses = append $addresses (printf "%s-%d.%s-replicas.%s:6379" $name . $name (include "quorate.domain" $)) }}
+  {{- end }}
+  {{- $remove := printf "member remove %s --addr %s" $surplus (join "," $addresses) }}
+  {{- include "quorate.job" (list . $remove) | nindent 2 }}

@@ -1,9 +1,5 @@
 {{- $name := include "quorate.name" . }}
 {{- $rdma := .Values.rdma }}
-{{- $live := lookup "v1" "ConfigMap" .Release.Namespace $name }}
-{{- if and $live (ne (contains "/etc/quorate/ca.crt" (toJson $live.data)) (not (empty .Values.tls.secretName))) }}
-  {{- fail "replicas with and without TLS do not connect: keep tls.secretName, or run `helm uninstall` and install again, which keeps the data" }}
-{{- end }}
 {{- $credentials := "" }}
 {{- if not .Values.existingSecret }}
 {{- /* The Secret is in this file because a second call would generate other passwords. */}}
@@ -36,6 +32,7 @@ kind: StatefulSet
 metadata:
   name: {{ $name }}
   labels: {{- include "quorate.labels" . | nindent 4 }}
+  annotations: {quorate/storage: {{ toJson .Values.storage | quote }}}
 spec:
   serviceName: {{ $name }}-replicas
   replicas: {{ .Values.replicas }}
@@ -56,6 +53,7 @@ spec:
         {{- with .Values.podAnnotations }}{{ toYaml . | nindent 8 }}{{ end }}
     spec:
       {{- include "quorate.pod" . | nindent 6 }}
+      {{- include "quorate.volumes" . | nindent 6 }}
       {{- $selector := dict "matchLabels" (include "quorate.selector" . | fromYaml) }}
       {{- $apart := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector | toJson }}
       affinity:
@@ -73,6 +71,7 @@ spec:
         - name: quorate
           args: [serve]
           {{- include "quorate.container" . | nindent 10 }}
+          {{- include "quorate.env" . | nindent 10 }}
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - {name: QUORATE_CONFIG, value: "/etc/quorate/$(POD).toml"}
