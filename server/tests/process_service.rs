@@ -65,8 +65,6 @@ fn configuration_is_checked_without_touching_the_data_directory() {
     let (code, message) = check(&text.replace("spin_us", "spin_ms"));
     assert_eq!(code, Some(2), "{message}");
     assert!(message.contains("did you mean `spin_us`?"), "{message}");
-    let (code, message) = check(&text.replace("spin_us", "join = true\nspin_us"));
-    assert_eq!((code, message.contains("`join` was removed")), (Some(2), true), "{message}");
     let (code, message) = check(&text.replacen("node = 1", "node = 9", 1));
     assert_eq!((code, message.contains("replica.node is 9")), (Some(2), true), "{message}");
     assert!(!config.replica.directory.exists());

@@ -1,9 +1,11 @@
 //! Soft-RoCE and emulated persistent memory on any Linux machine.
 //!
-//! If the running kernel supports Soft-RoCE, it is used directly. Otherwise virtual machines boot
-//! Debian's kernel. They see the files of this machine read-only, so that every program built here
-//! runs in them; their changes stay in memory. Use one virtual machine to run several processes on
-//! one RDMA device, and several to get separate hosts that can be killed, paused and partitioned.
+//! A [`Lab`] always boots virtual machines with Debian's kernel. Only `quorate-soft-roce run` uses
+//! the running kernel, if that supports Soft-RoCE.
+//!
+//! The machines see the files of this one read-only, so that every program built here runs in
+//! them; their changes stay in memory. Use one virtual machine to run several processes on one RDMA
+//! device, and several to get separate hosts that can be killed, paused and partitioned.
 //!
 //! This crate is a test tool and no part of the product. Tests use [`Builder`] and [`Lab`]; the
 //! program `quorate-soft-roce` is for interactive use. See `README.md`.

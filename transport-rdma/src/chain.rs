@@ -1,4 +1,7 @@
 //! Assembly of queued writes into one chain of work requests.
+//!
+//! A queued write consists of pieces, and becomes one or more requests. `staging.rs` explains the
+//! memory from which they are sent.
 
 use crate::regions::Grant;
 use crate::send_queue::{SendQueue, Write};

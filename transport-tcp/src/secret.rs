@@ -20,7 +20,7 @@ use std::{fmt, io};
 /// A secret that all replicas of a cluster share, or that they share with their clients.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret {
-    /// Each one is accepted. They are proved in this order, until the peer accepts one.
+    /// Each one is accepted. A replica proves them in this order, until the peer accepts one.
     keys: Vec<Vec<u8>>,
 }
 
@@ -71,7 +71,8 @@ impl Secret {
     }
 
     /// This secret, at an end that also accepts `other`. To change a secret without an outage,
-    /// restart each replica with `old.or(new)`, and then each with `new`.
+    /// restart each replica with `old.or(new)`, and then each with `new`. A client proves only
+    /// its first secret.
     #[must_use]
     pub fn or(mut self, other: impl Into<Self>) -> Self {
         self.keys.extend(other.into().keys);

@@ -152,6 +152,8 @@ it. The first upgrade after that restart drops it.
 {{- $_ := set $data "users" (join "\n" $lines) -}}
 {{- $_ := set $data "secret" (get $valid "secret-current" | join "\n") -}}
 {{- /* The older password of `ops` is valid both at pods that have restarted and at the others. */ -}}
-{{- $_ := set $data "login" (get $valid "password-ops" | first) -}}
+{{- $login := get $stored "login" | b64dec -}}
+{{- $passwords := get $valid "password-ops" -}}
+{{- $_ := set $data "login" (ternary $login (first $passwords) (has $login $passwords)) -}}
 {{- toJson $data -}}
 {{- end }}

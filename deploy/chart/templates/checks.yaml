@@ -39,11 +39,13 @@ metadata:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 data:
   replica.toml: {{ get $files (printf "%s-%d.toml" $name (sub .Values.replicas 1)) | quote }}
+  {{- if not .Values.existingSecret }}
   secret: a-placeholder-for-the-check
   users: |
     {{- range $user, $it := .Values.users }}{{ if $it }}
     user {{ $user }} on >placeholder {{ $it.rules }}
     {{- end }}{{ end }}
+  {{- end }}
 ---
 apiVersion: batch/v1
 kind: Job
@@ -65,6 +67,6 @@ spec:
           projected:
             sources:
               - configMap: {name: {{ $name }}-check}
-              {{- with .Values.tls.secretName }}
+              {{- range list .Values.tls.secretName .Values.existingSecret | compact }}
               - secret: {name: {{ . }}}
               {{- end }}

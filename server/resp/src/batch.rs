@@ -140,7 +140,8 @@ impl Batch {
         }
     }
 
-    /// Empties the batch. It keeps its memory, and the streak, which spans batches.
+    /// Empties the batch. It keeps its memory, and the streak, which spans batches. The connection
+    /// takes `large` and `is_postponed` itself.
     pub(crate) fn clear(&mut self) {
         self.commands.clear();
         self.locals.clear();

@@ -135,6 +135,8 @@ impl Health {
         } else if memory.used >= own_limit {
             problems.push(Problem::DiskTooSmall { bytes: own_limit });
         }
+
+        // A ceiling is a limit of time or memory. Failures under an earlier setting do not count.
         let ceilings = &self.checked.statistics.ceilings;
         let settings = (memory.max, self.keyspace.time_limit());
         let mut known = self.ceiling_settings.lock().unwrap_or_else(PoisonError::into_inner);

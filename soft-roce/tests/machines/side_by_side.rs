@@ -89,7 +89,7 @@ fn compare(
         println!("invalid turn: a channel or a leader changed meanwhile");
         if invalid_turns == INVALID_TURNS_MAX {
             // This is a measurement, not a test.
-            println!("skipped: this machine is too busy for a measurement");
+            println!("not measured: this machine is too busy");
             return Ok(());
         }
     }

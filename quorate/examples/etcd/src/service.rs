@@ -139,6 +139,7 @@ impl kv_server::Kv for Service {
 
     async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>> {
         txn::validate_txn(request.get_ref(), txn::OPERATIONS_MAX)?;
+        // This rejects a put that conflicts with another write of the transaction.
         txn::Writes::of(request.get_ref())?;
         respond!(self, self.propose::<TxnResponse>(Kind::Txn(request.into_inner())).await?)
     }
