@@ -17,6 +17,9 @@ init: true
 # Upgrade although so many pods are down that the restart of another one stops the cluster.
 allowOutage: false
 
+# The pods run no replica, so that `quorate restore` or `quorate recover` can change their volumes.
+maintenance: false
+
 # Kubernetes does not let an upgrade change these.
 storage:
   size: 20Gi

@@ -87,6 +87,8 @@ template:
     labels: {{- include "quorate.labels" (first .) | nindent 6 }}
   spec:
     restartPolicy: Never
+    # As the first process of its container, the command would ignore SIGTERM and continue.
+    terminationGracePeriodSeconds: 0
     {{- include "quorate.pod" (first .) | nindent 4 }}
     containers:
       - name: quorate
@@ -119,8 +121,15 @@ it. The first upgrade after that restart drops it.
 {{- define "quorate.credentials" -}}
 {{- $name := include "quorate.name" . -}}
 {{- $stored := (lookup "v1" "Secret" .Release.Namespace $name).data | default dict -}}
-{{- $status := (lookup "apps/v1" "StatefulSet" .Release.Namespace $name).status | default dict -}}
-{{- $isRolling := ne ($status.currentRevision | default "") ($status.updateRevision | default "") -}}
+{{- $isRolling := false -}}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace $name -}}
+  {{- /* A failed upgrade may have written the Secret, and never have reached the pods. */ -}}
+  {{- $decoded := dict -}}
+  {{- range $key, $value := $stored }}{{ $_ := set $decoded $key (b64dec $value) }}{{ end -}}
+  {{- $actual := list (get .spec.template.metadata.annotations "checksum/credentials") .status.observedGeneration .status.currentRevision -}}
+  {{- $final := list (toJson $decoded | sha256sum) .metadata.generation .status.updateRevision -}}
+  {{- $isRolling = ne (toJson $actual) (toJson $final) -}}
+{{- end -}}
 {{- /* With `--reuse-values`, a user that was removed remains as null. */ -}}
 {{- $users := dict -}}
 {{- range $user, $it := .Values.users }}{{ if $it }}{{ $_ := set $users $user $it }}{{ end }}{{ end -}}

@@ -24,6 +24,14 @@
   {{- if and $isBareMajority (ne (toJson $ready) (len $ready | until | toJson)) (not $.Values.allowOutage) }}
     {{- fail (printf "only the pods %v are ready, so a restart would stop the cluster: wait for the others, or set allowOutage=true" $ready) }}
   {{- end }}
+{{- else }}
+  {{- /* Without their pods, such members would cost the majority, or later form a second cluster. */}}
+  {{- range untilStep 8 (sub .Values.replicas 1 | int) -1 }}
+    {{- $claim := printf "data-%s-%d" $name . }}
+    {{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace $claim }}
+      {{- fail (printf "the claim %s is of a larger cluster: install with replicas=%d, or delete the claim if its replica was removed" $claim (add1 .)) }}
+    {{- end }}
+  {{- end }}
 {{- end }}
 
 {{- $files := (include (print .Template.BasePath "/config.yaml") . | fromYaml).data }}

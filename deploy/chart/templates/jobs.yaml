@@ -31,6 +31,23 @@ metadata:
   name: {{ $name }}-members-{{ print $job .Release.Revision | sha256sum | trunc 6 }}
   labels: {{- include "quorate.labels" . | nindent 4 }}
 spec: {{- $job | nindent 2 }}
+{{- range (lookup "batch/v1" "Job" .Release.Namespace "").items }}
+{{- if regexMatch (printf "^%s-members-[0-9a-f]{6}$" $name) .metadata.name }}
+---
+# Helm leaves the job of a failed upgrade running, where it would add the members that the next one
+# removes. A hook first deletes the object with its name, and this one has nothing else to do.
+apiVersion: batch/v1
+kind: Job
+metadata:
+  name: {{ .metadata.name }}
+  annotations:
+    helm.sh/hook: pre-install,pre-upgrade
+    helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
+spec:
+  completions: 0
+  {{- $job | nindent 2 }}
+{{- end }}
+{{- end }}
 ---
 # Removes members while their pods still run: the others alone may be no majority. It needs a leader,
 # so an upgrade that removes none omits it, and can repair a cluster that is down.
@@ -41,7 +58,10 @@ metadata:
   labels: {{- include "quorate.labels" . | nindent 4 }}
   annotations:
     helm.sh/hook: pre-rollback{{ if gt (dig "spec" "replicas" 0 $live | int) $replicas }},pre-upgrade{{ end }}
+    helm.sh/hook-weight: "1"
+    # Also when Helm gives up. It prints the log before that.
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded,hook-failed
+    helm.sh/hook-output-log-policy: hook-failed
 spec:
   # It must not remove members long after Helm has given up.
   activeDeadlineSeconds: 120

@@ -46,7 +46,8 @@ spec:
       labels: {{- include "quorate.selector" . | nindent 8 }}
       annotations:
         # A change of these files restarts the pods. The members are left out: they are in the log.
-        checksum/files: {{ print $credentials (toJson .Values.config) | sha256sum | quote }}
+        checksum/config: {{ toJson .Values.config | sha256sum | quote }}
+        checksum/credentials: {{ sha256sum $credentials | quote }}
         {{- if and $rdma.enabled $rdma.network }}
         k8s.v1.cni.cncf.io/networks: {{ quote $rdma.network }}
         {{- end }}
@@ -69,7 +70,17 @@ spec:
         {{- end }}
       containers:
         - name: quorate
+          {{- if .Values.maintenance }}
+          # Such a pod never becomes ready, so a mistake stops at the first one of a rolling restart.
+          command: [sleep, infinity]
+          {{- else }}
           args: [serve]
+          livenessProbe:
+            httpGet: {path: /healthz, port: metrics}
+            periodSeconds: 10
+            timeoutSeconds: 5
+            failureThreshold: 6
+          {{- end }}
           {{- include "quorate.container" . | nindent 10 }}
           {{- include "quorate.env" . | nindent 10 }}
             - name: POD
@@ -79,11 +90,6 @@ spec:
             - {name: peer, containerPort: 7101}
             - {name: redis, containerPort: 6379}
             - {name: metrics, containerPort: 9101}
-          livenessProbe:
-            httpGet: {path: /healthz, port: metrics}
-            periodSeconds: 10
-            timeoutSeconds: 5
-            failureThreshold: 6
           readinessProbe:
             httpGet: {path: /ready, port: metrics}
             periodSeconds: 2
