@@ -133,8 +133,16 @@ pub struct Figure {
 
 impl Figure {
     /// The titles of [`Self::cells`].
-    pub(crate) const TITLES: [&str; 7] =
-        ["work", "against", "Quorate", "peer", "ratio", "CPU µs, all", "CPU µs, leader"];
+    pub(crate) const TITLES: [&str; 8] = [
+        "work",
+        "against",
+        "Quorate",
+        "peer",
+        "ratio",
+        "range over turns",
+        "CPU per command",
+        "CPU of the leader",
+    ];
 
     /// Evaluates the turns.
     #[must_use]
@@ -162,11 +170,12 @@ impl Figure {
     }
 
     /// The texts of a table's row. What was not measured is empty.
-    pub(crate) fn cells(&self) -> [String; 7] {
+    pub(crate) fn cells(&self) -> [String; 8] {
         let value = |sample: Sample| self.work.unit.format(sample.value);
+        let microseconds = |value| Unit::Microseconds.format(value);
         let both_sides = |field: fn(Sample) -> Option<f64>| {
             let sides = [field(self.ours), self.peer.and_then(field)];
-            sides.into_iter().flatten().map(rounded).collect::<Vec<_>>().join(" : ")
+            sides.into_iter().flatten().map(microseconds).collect::<Vec<_>>().join(" vs ")
         };
         [
             self.work.name.clone(),
@@ -174,9 +183,20 @@ impl Figure {
             value(self.ours),
             self.peer.map(value).unwrap_or_default(),
             self.ratio.map(|ratio| self.ratio_text(ratio)).unwrap_or_default(),
+            self.range(),
             both_sides(|sample| sample.cpu_us),
             both_sides(|sample| sample.leader_cpu_us),
         ]
+    }
+
+    /// The lowest and the highest ratio of a turn, or without a peer, value. One turn has no range.
+    fn range(&self) -> String {
+        let ratio = |turn: &Turn| turn.ours.value / turn.peer.map_or(1.0, |peer| peer.value);
+        let mut values: Vec<f64> = self.turns.iter().map(ratio).collect();
+        values.sort_by(f64::total_cmp);
+        let [low, .., high] = values[..] else { return String::new() };
+        let unit = if self.peer.is_some() { Unit::Factor } else { self.work.unit };
+        format!("{} to {}", unit.format(low), unit.format(high))
     }
 
     /// The ratio with its meaning for Quorate, which depends on the unit.
@@ -193,10 +213,10 @@ impl Figure {
     }
 }
 
-fn line(row: &str, [work, against, ours, peer, ratio, cpu, leader_cpu]: [&str; 7]) -> String {
+fn line(row: &str, [work, against, ours, peer, ratio, range, cpu, leader]: [&str; 8]) -> String {
     format!(
-        "{row:>3} {work:<22} {against:<14} {ours:>10} {peer:>10}  {ratio:<14} {cpu:<13} \
-         {leader_cpu}"
+        "{row:>3} {work:<46} {against:<19} {ours:>10} {peer:>10}  {ratio:<16} {range:<20} \
+         {cpu:<20} {leader}"
     )
 }
 
@@ -258,5 +278,6 @@ pub(crate) mod tests {
     fn ratio_compares_samples_of_the_same_turn() {
         let figure = figure(Unit::Seconds, &[[2.0, 1.0], [8.0, 4.0], [3.0, 9.0]], quiet());
         assert_eq!(figure.ratio, Some(2.0));
+        assert_eq!(figure.range(), "0.333 × to 2.00 ×");
     }
 }

@@ -41,7 +41,7 @@ fn table(figures: &[Figure]) -> String {
     let columns: Vec<usize> = (0..Figure::TITLES.len()).filter(is_used).collect();
 
     let head = [Figure::TITLES, ["---"; _]].map(|row| row.map(String::from));
-    let line = |row: &[String; 7]| {
+    let line = |row: &[String; 8]| {
         let cells: Vec<&str> = columns.iter().map(|column| row[*column].as_str()).collect();
         format!("| {} |\n", cells.join(" | "))
     };

@@ -2,11 +2,11 @@
 //!
 //! The input is the page, because only the page has the results of earlier runs.
 
-const WIDTH: usize = 760;
+const WIDTH: usize = 920;
 const HEADER_HEIGHT: usize = 48;
 const ROW_HEIGHT: usize = 20;
 /// Position of the factor 1.
-const PARITY_X: f64 = 570.0;
+const PARITY_X: f64 = 730.0;
 const DECADE_WIDTH: f64 = 110.0;
 /// Longer bars would leave the plot.
 const DECADES_MAX: f64 = 1.6;
@@ -67,8 +67,8 @@ fn bar(line: &str) -> Option<String> {
     let decades = ratio.parse::<f64>().ok()?.log10().abs().min(DECADES_MAX);
     let end = PARITY_X + DECADE_WIDTH * decades * direction;
     Some(format!(
-        "<text x='20' y='14'>{work}</text><text x='170' y='14'>{against}</text>\
-         <text x='290' y='14'>{ratio} × {outcome}</text>\
+        "<text x='20' y='14'>{work}</text><text x='310' y='14'>{against}</text>\
+         <text x='445' y='14'>{ratio} × {outcome}</text>\
          <path d='M{PARITY_X} 10H{end:.1}' stroke='{color}' stroke-width='14'/>"
     ))
 }

@@ -20,32 +20,32 @@ pub(super) fn measure(run: &mut Comparison) -> Result<()> {
     // Commits are short, and the log is not trimmed.
     let time = run.args.time / 3;
     let closed_loop = |mode| commit_latency(mode, Load::ClosedLoop, time);
-    let work = |mode: Mode, against| {
-        Work::new(ROW, &format!("shm p50, {}", mode.name()), against, Unit::Microseconds)
+    let work = |variant: &str, against| {
+        Work::new(ROW, &format!("median time of a commit, {variant}"), against, Unit::Microseconds)
     };
 
     let mut rates = Vec::new();
     run.compare(
-        work(Mode::Memory, "floor"),
+        work("log in memory", "minimal C program"),
         || closed_loop(Mode::Memory).inspect(|it| rates.push(it.commands_per_second)).map(p50),
         || floor.run(&["revocable"]),
     )?;
     run.compare(
-        work(Mode::Emulated, "durable floor"),
+        work("log in a mapped file", "minimal C program"),
         || closed_loop(Mode::Emulated).map(p50),
         || floor.run(&["revocable", "durable"]),
     )?;
     run.compare(
-        work(Mode::Passive, "active"),
+        work("passive follower", "active follower"),
         || closed_loop(Mode::Passive).map(p50),
         || closed_loop(Mode::Memory).map(p50),
     )?;
 
-    measure_tail(run, "1,000/s", LOW_RATE)?;
-    measure_tail(run, "half of peak", (median(rates) / 2.0) as u32)
+    measure_tail(run, "1,000 commits/s", LOW_RATE)?;
+    measure_tail(run, "half of the highest rate", (median(rates) / 2.0) as u32)
 }
 
-/// Records p95, p99 and p99.9 at a fixed rate, each against the median of the same turn.
+/// Records quantiles of the latency at a fixed rate.
 fn measure_tail(run: &mut Comparison, name: &str, rate: u32) -> Result<()> {
     let load = Load::FixedRate(NonZeroU32::new(rate).context("the peak rate is 0")?);
     let turn = |_| commit_latency(Mode::Memory, load, run.args.time);
@@ -53,13 +53,14 @@ fn measure_tail(run: &mut Comparison, name: &str, rate: u32) -> Result<()> {
         run.observe(|| (0..run.args.turns).map(turn).collect::<Result<Vec<_>>>())?;
 
     let mut record = |quantile: &str, tail_us: fn(&Latency) -> f64| {
-        let turn = |it: &Latency| Turn { ours: tail_us(it).into(), peer: Some(it.p50_us.into()) };
-        let work = Work::new(ROW, &format!("shm {quantile}, {name}"), "p50", Unit::Microseconds);
+        let turn = |it: &Latency| Turn { ours: tail_us(it).into(), peer: None };
+        let work = Work::new(ROW, &format!("{quantile} at {name}"), "", Unit::Microseconds);
         run.record(work, latencies.iter().map(turn).collect(), conditions);
     };
-    record("p95", |latency| latency.p95_us);
-    record("p99", |latency| latency.p99_us);
-    record("p99.9", |latency| latency.p999_us);
+    record("median", |latency| latency.p50_us);
+    record("95th percentile", |latency| latency.p95_us);
+    record("99th percentile", |latency| latency.p99_us);
+    record("99.9th percentile", |latency| latency.p999_us);
     Ok(())
 }
 

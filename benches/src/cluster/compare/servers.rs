@@ -36,11 +36,22 @@ fn sample(value: f64, result: &LoadResult) -> Sample {
     Sample { value, cpu_us: Some(result.cpu_us()), leader_cpu_us: Some(result.leader_cpu_us()) }
 }
 
+fn name_of_writes(depth: usize, durability: Durability) -> String {
+    let place = match durability {
+        Durability::Memory => "in memory",
+        Durability::File => "on disk",
+    };
+    match depth {
+        1 => format!("SET, 50 clients, {place}"),
+        _ => format!("SET, 50 clients, pipelines of {depth}, {place}"),
+    }
+}
+
 pub(super) fn latency_in_memory(run: &mut Comparison) -> Result<()> {
     let (valkey, cluster) = (Redis::replicated(run, Durability::Memory)?, run.cluster("memory")?);
     let load = sets(1, 1, run.args.time);
     run.compare(
-        Work::new(1, "SET p50, memory", "Valkey+WAIT", Unit::Microseconds),
+        Work::new(1, "median latency of SET, in memory", "Valkey with WAIT", Unit::Microseconds),
         || load.run(&cluster.server()?).map(p50),
         || Load { operation: Operation::SetAndWait, ..load }.run(&valkey.server()).map(p50),
     )
@@ -53,8 +64,8 @@ pub(super) fn replicated_writes(
     durability: Durability,
 ) -> Result<()> {
     let (operation, against) = match durability {
-        Durability::Memory => (Operation::SetAndWait, "Valkey+WAIT"),
-        Durability::File => (Operation::SetAndWaitAof, "Valkey+WAITAOF"),
+        Durability::Memory => (Operation::SetAndWait, "Valkey with WAIT"),
+        Durability::File => (Operation::SetAndWaitAof, "Valkey with WAITAOF"),
     };
     let (valkey, cluster) = (Redis::replicated(run, durability)?, run.cluster(durability.name())?);
     fill(&cluster.server()?, KEYS)?;
@@ -62,7 +73,7 @@ pub(super) fn replicated_writes(
 
     for depth in [1, 16] {
         let load = sets(50, depth, run.args.time);
-        let name = format!("SET 50×{depth}, {}", durability.name());
+        let name = name_of_writes(depth, durability);
         run.compare(
             Work::new(row, &name, against, Unit::CommandsPerSecond),
             || load.run(&cluster.server()?).map(rate),
@@ -76,7 +87,7 @@ pub(super) fn latency_on_file(run: &mut Comparison) -> Result<()> {
     let (minimal, cluster) = (MinimalCluster::start(run)?, run.cluster("file")?);
     let load = sets(1, 1, run.args.time);
     run.compare(
-        Work::new(2, "SET p50, file", "bare I/O", Unit::Microseconds),
+        Work::new(2, "median latency of SET, on disk", "only TCP and fsync", Unit::Microseconds),
         || load.run(&cluster.server()?).map(p50),
         || load.run(&minimal.server).map(p50),
     )
@@ -90,15 +101,15 @@ pub(super) fn writes(
 ) -> Result<()> {
     let against = match durability {
         Durability::Memory => "Redis",
-        Durability::File => "Redis+fsync",
+        Durability::File => "Redis with fsync",
     };
-    let name = format!("SET 50×{depth}, {}", durability.name());
+    let name = name_of_writes(depth, durability);
     let work = Work::new(row, &name, against, Unit::CommandsPerSecond);
     rates(run, work, [durability; 2], sets(50, depth, run.args.time))
 }
 
 pub(super) fn reads(run: &mut Comparison) -> Result<()> {
-    let work = Work::new(9, "GET 50×16", "Redis", Unit::CommandsPerSecond);
+    let work = Work::new(9, "GET, 50 clients, pipelines of 16", "Redis", Unit::CommandsPerSecond);
     let load = Load { operation: Operation::Get, ..sets(50, 16, run.args.time) };
     rates(run, work, [Durability::File, Durability::Memory], load)
 }
@@ -126,14 +137,16 @@ pub(super) fn large_values(run: &mut Comparison) -> Result<()> {
         ..rate
     };
     run.compare(
-        Work::new(10, "SET 1 MiB, memory", "TCP", Unit::BytesPerSecond),
+        Work::new(10, "SET of 1 MiB, 4 clients, in memory", "only TCP", Unit::BytesPerSecond),
         || load.run(&cluster.server()?).map(rate).map(bytes),
         || streams.measure(time),
     )
 }
 
 pub(super) fn idle(run: &mut Comparison) -> Result<()> {
-    for (name, heartbeats) in [("idle, quiescence off", 0), ("idle, quiescence on", 40)] {
+    for (name, heartbeats) in
+        [("idle, with heartbeats", 0), ("idle, heartbeats stopped (quiescent)", 40)]
+    {
         let mut args = run.args.cluster.clone();
         args.settings.push(format!("timers.quiesce_after_heartbeats={heartbeats}"));
         let cluster = start_cluster(&args, "file")?;

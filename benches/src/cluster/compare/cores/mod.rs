@@ -52,7 +52,12 @@ fn compare<Peer: Cores>(run: &mut Comparison, against: &'static str, in_flight: 
     // Without I/O, short turns are accurate.
     let time = run.args.time / 5;
     run.compare(
-        Work::new(13, &format!("core 1×{in_flight}, CPU"), against, Unit::Microseconds),
+        Work::new(
+            13,
+            &format!("processor time of a command, {in_flight} in flight"),
+            against,
+            Unit::Microseconds,
+        ),
         || cpu_per_command::<CorePump>(in_flight, time),
         || cpu_per_command::<Peer>(in_flight, time),
     )
