@@ -30,7 +30,6 @@ jobs:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
       - run: git config --global safe.directory "$PWD" && rustup component add clippy rustfmt
-      - run: rustup target add x86_64-unknown-none
       - run: .ci/run "$LANE"
       # A new advisory is no fault of a change, so only the nightly run fails on one.
       - if: env.LANE == 'all'

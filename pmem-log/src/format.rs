@@ -338,4 +338,12 @@ mod tests {
             assert_eq!(SegmentHeader::decode(&bytes, &GEOMETRY, 3), None, "bit {bit}");
         }
     }
+
+    #[test]
+    fn headers_have_the_recorded_format() {
+        let record = Header { overlap: 6, ..header() };
+        let segment = SegmentHeader { number: 3, previous_end: 190_000, recycled: true };
+        let encodings = [record.encode(&GEOMETRY, 65_600), segment.encode(&GEOMETRY)];
+        quorate_support_checks::assert_recorded("log-headers.hex", encodings);
+    }
 }

@@ -465,4 +465,18 @@ mod tests {
         let error = SuperblockStore::open(&medium).unwrap_err();
         assert!(matches!(error, OpenError::UnknownVersion { found: 9, .. }), "{error}");
     }
+
+    #[test]
+    fn superblocks_have_the_recorded_format() {
+        let kinds = [MediumKind::File, MediumKind::Emulated, MediumKind::Memory, MediumKind::Dax];
+        let encodings = kinds.map(|kind| {
+            let end_lost = kind == MediumKind::File;
+            let diverged = kind == MediumKind::Emulated;
+            let sample = Superblock { generation: 11, kind, end_lost, diverged, ..superblock() };
+            let bytes = sample.encode();
+            assert_eq!(Superblock::decode(&bytes), Ok(sample));
+            bytes
+        });
+        quorate_support_checks::assert_recorded("log-superblocks.hex", encodings);
+    }
 }

@@ -88,3 +88,16 @@ fn replace(path: &Path, members: &Members) -> io::Result<()> {
 fn failure(path: &Path, source: io::Error) -> StartError {
     StartError::File { path: path.into(), source }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn members_have_the_recorded_format() {
+        let members = vec![(NodeId(1), "one:3".to_owned()), (NodeId(12), "other:4".to_owned())];
+        let mut bytes = Vec::new();
+        write_to(&members, &mut bytes).unwrap();
+        quorate_support_checks::assert_recorded("shards-members.hex", [bytes]);
+    }
+}

@@ -245,3 +245,10 @@ fn long_a_remote_client_cannot_activate_a_version() {
     assert!(client.propose(b"\x01quorate activate\x02").wait().is_err());
     assert_eq!(sum::<1>(&replica).execute(&Command::Add(1)).wait().unwrap(), 1);
 }
+
+#[test]
+fn commands_and_checkpoints_have_the_recorded_format() {
+    let command = Typed::<Sum<3>>::encode_command(&Command::Add(5)).unwrap();
+    let encodings = [command.to_vec(), image(&Typed::new(Sum::<3>(7)))];
+    quorate_support_checks::assert_recorded("typed.hex", encodings);
+}

@@ -1,12 +1,13 @@
 //! A state machine that takes long, panics or waits for its own replica does not stop the cluster.
 
+use crate::threads::Cluster;
 use bytes::BytesMut;
+use quorate_pmem_log::MediumKind;
 use quorate_replica::Problem;
 use quorate_replica::{
     Consistency, Context, Failure, Handle, NodeOptions, Reason, Runner, StateMachine, Status,
 };
-use quorate_rig::{Start, TIMEOUT, members};
-use quorate_support_network::MemoryNetwork;
+use quorate_rig::TIMEOUT;
 use std::sync::{Arc, Condvar, Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -61,31 +62,28 @@ impl StateMachine for Machine {
     }
 }
 
-struct Cluster {
+struct Running {
     replicas: Vec<Runner>,
     gate: Arc<Gate>,
 }
 
-impl Cluster {
+impl Running {
     /// Starts three replicas and waits for a leader.
     fn start() -> Self {
         Self::with(|_| {})
     }
 
     fn with(adjust: fn(&mut NodeOptions)) -> Self {
-        let network = MemoryNetwork::new(3);
+        let cluster = Cluster { medium: MediumKind::Memory, ..Cluster::new(3, adjust) };
         let gate = Arc::new(Gate::default());
         let start = |node| {
             let own = Arc::new(OnceLock::new());
             let machine = Machine { gate: Arc::clone(&gate), own: Arc::clone(&own), count: 0 };
-            let mut start = Start::at_random(node);
-            adjust(&mut start.options);
-            let node = start.node_in(&network, machine);
-            let runner = Runner::start(node, Duration::ZERO).unwrap();
+            let runner = cluster.start(node, machine);
             own.set(runner.handle()).unwrap();
             runner
         };
-        let replicas = members().into_iter().map(start).collect();
+        let replicas = (1..=3).map(start).collect();
         let cluster = Self { replicas, gate };
         assert_eq!(&cluster.replicas[0].handle().propose(b"x").wait().unwrap()[..], [1]);
         cluster
@@ -115,12 +113,18 @@ fn wait<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
 
 #[test]
 fn busy_state_machines_leave_the_leader_in_office() {
-    let mut cluster = Cluster::start();
+    // The timeouts are far above the delays of a loaded machine, which would cause elections too.
+    const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
+    let mut cluster = Running::with(|options| {
+        options.election_timeout_min = ELECTION_TIMEOUT;
+        options.election_timeout_max = ELECTION_TIMEOUT * 5 / 4;
+        options.request_timeout = TIMEOUT;
+    });
     let leader = cluster.leader();
     let ballot = cluster.status(leader).ballot;
     let held = cluster.replicas[leader].handle().propose(b"hold");
 
-    // All replicas execute the command, for several election timeouts.
+    // All replicas execute the command, for longer than an election timeout.
     for at in 0..3 {
         let reason = || match cluster.status(at).problem? {
             Problem::StateMachineSlow { subject, .. } if subject.starts_with("slot") => {
@@ -131,7 +135,7 @@ fn busy_state_machines_leave_the_leader_in_office() {
         let reason = wait("a report of the command", reason);
         assert!(reason.contains("\"hold\""), "{reason}");
     }
-    std::thread::sleep(Duration::from_millis(500));
+    std::thread::sleep(ELECTION_TIMEOUT * 3 / 2);
     for at in 0..3 {
         let status = cluster.status(at);
         assert_eq!((status.ballot, status.votes), (ballot, true));
@@ -155,9 +159,9 @@ fn busy_state_machines_leave_the_leader_in_office() {
 }
 
 #[test]
-#[ignore = "20 seconds; before a release: cargo test -p quorate-replica -- --ignored ten_slow"]
-fn followers_answer_reads_during_ten_slow_commands_of_the_leader() {
-    let cluster = Cluster::start();
+#[ignore = "a search, or slow: `.ci/run long`"]
+fn long_followers_answer_reads_during_ten_slow_commands_of_the_leader() {
+    let cluster = Running::start();
     let leader = cluster.leader();
     let ballot = cluster.status(leader).ballot;
     let is_busy = || cluster.status(leader).unhealthy_reason().contains("\"slow\"");
@@ -179,7 +183,7 @@ fn followers_answer_reads_during_ten_slow_commands_of_the_leader() {
 
 #[test]
 fn panic_names_the_command_and_leaves_the_log_and_the_vote() {
-    let cluster = Cluster::start();
+    let cluster = Running::start();
     let handle = cluster.replicas[0].handle();
     let outcome = handle.propose(b"panic").wait();
     assert_eq!(outcome, Err(Failure::Unknown(Reason::StateMachineFailed)));
@@ -201,7 +205,7 @@ fn panic_names_the_command_and_leaves_the_log_and_the_vote() {
 // Rule R15.
 #[test]
 fn a_command_does_not_wait_for_all_queries_before_it() {
-    let cluster = Cluster::start();
+    let cluster = Running::start();
     let handle = cluster.replicas[cluster.leader()].handle();
     let mut scans: Vec<_> = (0..300).map(|_| handle.query(b"scan", Consistency::Stale)).collect();
     assert_eq!(&handle.propose(b"x").wait().unwrap()[..], [2]);
@@ -214,14 +218,14 @@ fn a_command_does_not_wait_for_all_queries_before_it() {
 
 #[test]
 fn state_machine_cannot_wait_for_its_own_replica() {
-    let cluster = Cluster::start();
+    let cluster = Running::start();
     assert_eq!(&cluster.replicas[1].handle().propose(b"ask").wait().unwrap()[..], [1]);
 }
 
 // Rule S17.
 #[test]
 fn a_command_that_takes_longer_than_the_timeout_and_those_behind_it_get_their_replies() {
-    let cluster = Cluster::with(|options| options.execution_grace = TIMEOUT);
+    let cluster = Running::with(|options| options.execution_grace = TIMEOUT);
     let follower = cluster.replicas[(cluster.leader() + 1) % 3].handle();
     let follower = follower.with_timeout(Duration::from_secs(2));
     for pending in [follower.propose(b"long"), follower.propose(b"x")] {

@@ -1,17 +1,18 @@
 //! Checkpoints over the in-memory transport: taken, used to trim the log, restored, and sent to
 //! replicas that no log can catch up.
 
+use crate::threads::Cluster;
 use bytes::BytesMut;
 use quorate_consensus::{NodeId, RoleName, Slot};
-use quorate_pmem_log::{MediumKind, open_medium};
+use quorate_pmem_log::MediumKind;
 use quorate_replica::{
-    CheckpointView, Consistency, Context, Failure, Handle, Node, NodeOptions, Notification, Reason,
+    CheckpointView, Consistency, Context, Failure, Handle, NodeOptions, Notification, Reason,
     Runner, StateMachine,
 };
 use quorate_rig::{Start, until};
 use quorate_support_network::MemoryNetwork;
 use std::io::{self, Read};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -59,47 +60,6 @@ impl StateMachine for WithoutCheckpoints {
     }
 }
 
-struct Cluster {
-    network: MemoryNetwork,
-    home: tempfile::TempDir,
-    adjust: fn(&mut NodeOptions),
-    medium: MediumKind,
-}
-
-impl Cluster {
-    fn new(seed: u64, adjust: fn(&mut NodeOptions)) -> Self {
-        let home = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        Self { network: MemoryNetwork::new(seed), home, adjust, medium: MediumKind::Emulated }
-    }
-
-    fn directory(&self, node: u16) -> PathBuf {
-        self.home.path().join(node.to_string())
-    }
-
-    fn start(&self, node: u16) -> Runner {
-        self.start_with(node, Appender::default())
-    }
-
-    fn start_with(&self, node: u16, machine: impl StateMachine + 'static) -> Runner {
-        Runner::start(self.node(node, machine), Duration::ZERO).unwrap()
-    }
-
-    fn node(&self, node: u16, machine: impl StateMachine + 'static) -> Node {
-        let mut start = Start::at_random(NodeId(node));
-        start.medium = open_medium(self.medium, &self.directory(node)).unwrap();
-        start.segment_bytes = 64 << 10;
-        let options = &mut start.options;
-        options.command_bytes_max = 8 << 10;
-        options.batch_bytes_max = 8 << 10;
-        options.cache_bytes_max = 16 << 10;
-        options.checkpoint_log_bytes = 0;
-        options.log_tail_bytes = 0;
-        options.checkpoint_bytes_per_second = 0;
-        (self.adjust)(options);
-        start.node_in(&self.network, machine)
-    }
-}
-
 /// Proposes commands one after the other, so that each gets its own slot.
 fn write(handle: &Handle, from: usize, to: usize) {
     for number in from..to {
@@ -126,7 +86,8 @@ fn stop(replica: &mut Runner) {
 #[test]
 fn restored_and_replayed_replicas_have_the_same_state() {
     let cluster = Cluster::new(1, |_| {});
-    let mut replicas: Vec<_> = (1..=3).map(|node| cluster.start(node)).collect();
+    let mut replicas: Vec<_> =
+        (1..=3).map(|node| cluster.start(node, Appender::default())).collect();
     write(&replicas[0].handle(), 0, 300);
     let taken = replicas[0].handle().checkpoint().wait().unwrap();
     assert!(taken.bytes > expected(300).len() as u64, "{taken:?}");
@@ -134,7 +95,7 @@ fn restored_and_replayed_replicas_have_the_same_state() {
 
     write(&replicas[1].handle(), 300, 400);
     replicas.iter_mut().for_each(stop);
-    let replicas: Vec<_> = (1..=3).map(|node| cluster.start(node)).collect();
+    let replicas: Vec<_> = (1..=3).map(|node| cluster.start(node, Appender::default())).collect();
     for replica in &replicas {
         assert_eq!(read(&replica.handle()), expected(400));
     }
@@ -176,7 +137,7 @@ fn short_commands_that_take_long_make_a_checkpoint_due() {
         let cluster = Cluster::new(1, |options| {
             options.checkpoint_replay_time = Duration::from_millis(100);
         });
-        let replicas = [1, 2, 3].map(|node| cluster.start_with(node, Sleeper::default()));
+        let replicas = [1, 2, 3].map(|node| cluster.start(node, Sleeper::default()));
         for _ in 0..count {
             replicas[0].handle().propose(&[milliseconds]).wait().unwrap();
         }
@@ -199,7 +160,8 @@ fn trimmed_beyond(replica: &Runner, slot: u64) -> bool {
 #[test]
 fn a_replica_that_was_down_for_long_fetches_a_checkpoint() {
     let cluster = Cluster::new(2, often);
-    let mut replicas: Vec<_> = (1..=3).map(|node| cluster.start(node)).collect();
+    let mut replicas: Vec<_> =
+        (1..=3).map(|node| cluster.start(node, Appender::default())).collect();
     write(&replicas[0].handle(), 0, 50);
     until("all replicas are caught up", || replicas[2].handle().status().applied_slot >= Slot(50));
     stop(&mut replicas[2]);
@@ -247,7 +209,7 @@ fn a_replica_that_was_down_for_long_fetches_a_checkpoint() {
 
     // After a restart it does not use entries that it accepted before the checkpoint.
     stop(&mut replicas[2]);
-    replicas[2] = cluster.start(3);
+    replicas[2] = cluster.start(3, Appender::default());
     assert_eq!(read(&replicas[2].handle()), expected(written + 50));
 }
 
@@ -291,7 +253,8 @@ fn small_log(options: &mut NodeOptions) {
 #[test]
 fn a_replica_catches_up_with_one_checkpoint_however_much_is_written_meanwhile() {
     let cluster = Cluster::new(7, small_log);
-    let mut replicas: Vec<_> = (1..=3).map(|node| cluster.start(node)).collect();
+    let mut replicas: Vec<_> =
+        (1..=3).map(|node| cluster.start(node, Appender::default())).collect();
     write(&replicas[0].handle(), 0, 1);
     stop(&mut replicas[2]);
     let command = vec![b'x'; 4 << 10];
@@ -308,7 +271,7 @@ fn a_replica_catches_up_with_one_checkpoint_however_much_is_written_meanwhile() 
         begun: Arc::clone(&begun),
         permitted: Arc::clone(&permitted),
     };
-    let third = cluster.start_with(3, machine);
+    let third = cluster.start(3, machine);
     until("the checkpoint is received", || begun.load(Ordering::Relaxed));
 
     // Both replicas take several checkpoints, and would trim the log after the received one.
@@ -340,7 +303,8 @@ fn a_replica_catches_up_with_one_checkpoint_however_much_is_written_meanwhile() 
 #[test]
 fn a_volatile_log_is_trimmed_without_checkpoints_until_a_peer_needs_one() {
     let cluster = Cluster { medium: MediumKind::Memory, ..Cluster::new(9, small_log) };
-    let mut replicas: Vec<_> = (1..=3).map(|node| cluster.start(node)).collect();
+    let mut replicas: Vec<_> =
+        (1..=3).map(|node| cluster.start(node, Appender::default())).collect();
     let first = replicas[0].handle();
     write(&first, 0, 1);
 
@@ -354,7 +318,7 @@ fn a_volatile_log_is_trimmed_without_checkpoints_until_a_peer_needs_one() {
         });
         assert!(first.status().checkpoints.taken <= round);
 
-        replicas[2] = cluster.start(3);
+        replicas[2] = cluster.start(3, Appender::default());
         let third = replicas[2].handle();
         until("it has caught up", || third.status().applied_slot >= first.applied_slot());
         assert_eq!(read(&third), read(&first));
@@ -365,7 +329,8 @@ fn a_volatile_log_is_trimmed_without_checkpoints_until_a_peer_needs_one() {
 #[test]
 fn a_replica_that_lost_its_disk_fetches_a_checkpoint_and_does_not_vote() {
     let cluster = Cluster::new(3, often);
-    let mut replicas: Vec<_> = (1..=3).map(|node| cluster.start(node)).collect();
+    let mut replicas: Vec<_> =
+        (1..=3).map(|node| cluster.start(node, Appender::default())).collect();
     let mut written = 0;
     until("the logs are trimmed", || {
         write(&replicas[0].handle(), written, written + 50);
@@ -375,7 +340,7 @@ fn a_replica_that_lost_its_disk_fetches_a_checkpoint_and_does_not_vote() {
 
     stop(&mut replicas[2]);
     std::fs::remove_dir_all(cluster.directory(3)).unwrap();
-    replicas[2] = cluster.start(3);
+    replicas[2] = cluster.start(3, Appender::default());
     let handle = replicas[2].handle();
     assert_eq!(read(&handle), expected(written));
     until("the status is current", || handle.status().checkpoints.received > 0);
@@ -396,7 +361,8 @@ fn damage(directory: &Path, slot: Slot) {
 #[test]
 fn damaged_checkpoints_are_replaced_by_an_older_one_or_by_a_peer() {
     let cluster = Cluster::new(4, |_| {});
-    let mut replicas: Vec<_> = (1..=3).map(|node| cluster.start(node)).collect();
+    let mut replicas: Vec<_> =
+        (1..=3).map(|node| cluster.start(node, Appender::default())).collect();
     let mut taken = Vec::new();
     for round in 0..3 {
         // Fills three log segments.
@@ -409,7 +375,7 @@ fn damaged_checkpoints_are_replaced_by_an_older_one_or_by_a_peer() {
 
     stop(&mut replicas[0]);
     damage(&cluster.directory(1), newest(0, 0));
-    replicas[0] = cluster.start(1);
+    replicas[0] = cluster.start(1, Appender::default());
     assert_eq!(read(&replicas[0].handle()), expected(3000));
     let handle = replicas[0].handle();
     until("a replacement of the damaged one", || handle.status().checkpoints.taken == 1);
@@ -421,7 +387,7 @@ fn damaged_checkpoints_are_replaced_by_an_older_one_or_by_a_peer() {
     stop(&mut replicas[1]);
     damage(&cluster.directory(2), newest(1, 0));
     damage(&cluster.directory(2), newest(1, 1));
-    replicas[1] = cluster.start(2);
+    replicas[1] = cluster.start(2, Appender::default());
     assert_eq!(read(&replicas[1].handle()), expected(3000));
     until("the status is current", || replicas[1].handle().status().checkpoints.received == 1);
 }
@@ -430,14 +396,14 @@ fn damaged_checkpoints_are_replaced_by_an_older_one_or_by_a_peer() {
 fn without_checkpoints_the_log_is_never_trimmed() {
     let cluster = Cluster::new(5, often);
     let mut replicas: Vec<_> =
-        (1..=3).map(|node| cluster.start_with(node, WithoutCheckpoints::default())).collect();
+        (1..=3).map(|node| cluster.start(node, WithoutCheckpoints::default())).collect();
     write(&replicas[0].handle(), 0, 250);
     let error = replicas[0].handle().checkpoint().wait();
     assert_eq!(error, Err(Failure::Rejected(Reason::NoCheckpoints)));
     let status = replicas[0].handle().status().checkpoints;
     assert!(!status.supported && status.log_first == Slot(1), "{status:?}");
     stop(&mut replicas[2]);
-    replicas[2] = cluster.start_with(3, WithoutCheckpoints::default());
+    replicas[2] = cluster.start(3, WithoutCheckpoints::default());
     assert_eq!(read(&replicas[2].handle()), expected(250));
 }
 
@@ -448,7 +414,7 @@ fn a_command_covered_by_a_fetched_checkpoint_gets_its_reply() {
         options.request_timeout = Duration::from_secs(30);
     };
     let cluster = Cluster::new(6, patient);
-    let replicas: Vec<_> = (1..=3).map(|node| cluster.start(node)).collect();
+    let replicas: Vec<_> = (1..=3).map(|node| cluster.start(node, Appender::default())).collect();
     write(&replicas[0].handle(), 0, 50);
     let leads = |replica: &Runner| replica.handle().status().role == RoleName::Leader;
     until("a leader", || replicas.iter().any(leads));
@@ -482,7 +448,7 @@ fn a_command_covered_by_a_fetched_checkpoint_gets_its_reply() {
 #[test]
 fn the_backup_after_one_that_found_damage_succeeds_without_a_write_between_them() {
     let cluster = Cluster::new(11, |options| options.scrub_interval = Duration::ZERO);
-    let replicas: Vec<_> = (1..=3).map(|node| cluster.start(node)).collect();
+    let replicas: Vec<_> = (1..=3).map(|node| cluster.start(node, Appender::default())).collect();
     let handle = replicas[0].handle();
     write(&handle, 0, 10);
     let mut intact = Vec::new();
@@ -501,7 +467,8 @@ fn the_backup_after_one_that_found_damage_succeeds_without_a_write_between_them(
 #[test]
 fn a_damaged_checkpoint_that_a_peer_asks_for_is_replaced_although_an_older_one_serves() {
     let cluster = Cluster::new(12, |options| options.scrub_interval = Duration::ZERO);
-    let mut replicas: Vec<_> = (1..=3).map(|node| cluster.start(node)).collect();
+    let mut replicas: Vec<_> =
+        (1..=3).map(|node| cluster.start(node, Appender::default())).collect();
     let handles = [0, 1].map(|index| replicas[index].handle());
     write(&handles[0], 0, 1);
     stop(&mut replicas[2]);
@@ -516,7 +483,7 @@ fn a_damaged_checkpoint_that_a_peer_asks_for_is_replaced_although_an_older_one_s
         }
     }
 
-    replicas[2] = cluster.start(3);
+    replicas[2] = cluster.start(3, Appender::default());
     until("a replacement at the source of the transfer", || {
         let mut checkpoints = handles.iter().map(|handle| handle.status().checkpoints);
         checkpoints.any(|it| (it.taken, it.kept, it.bad) == (3, 2, 0))

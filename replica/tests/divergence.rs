@@ -1,12 +1,10 @@
 //! A state that differs although every reply is equal.
 
+use crate::threads::Cluster;
 use bytes::BytesMut;
-use quorate_consensus::NodeId;
-use quorate_pmem_log::{MediumKind, open_medium};
 use quorate_replica::{CheckpointView, Context, Failure, Reason, Runner, StateMachine};
 use quorate_replica::{Extensions, Inspection};
-use quorate_rig::{Start, until};
-use quorate_support_network::MemoryNetwork;
+use quorate_rig::until;
 use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -42,30 +40,9 @@ impl Inspection for Byte {
     }
 }
 
-struct Cluster {
-    network: MemoryNetwork,
-    home: tempfile::TempDir,
-    checkpoint_slots: u64,
-}
-
-impl Cluster {
-    fn new(checkpoint_slots: u64) -> Self {
-        let home = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-        Self { network: MemoryNetwork::new(1), home, checkpoint_slots }
-    }
-
-    fn start(&self, node: u16) -> (Runner, Byte) {
-        let mut start = Start::at_random(NodeId(node));
-        let directory = self.home.path().join(node.to_string());
-        start.medium = open_medium(MediumKind::Emulated, &directory).unwrap();
-        start.segment_bytes = 64 << 10;
-        start.options.command_bytes_max = 8 << 10;
-        start.options.batch_bytes_max = 8 << 10;
-        start.options.checkpoint_slots = self.checkpoint_slots;
-        let byte = Byte::default();
-        let node = start.node_in(&self.network, byte.clone());
-        (Runner::start(node, Duration::ZERO).unwrap(), byte)
-    }
+fn start(cluster: &Cluster, node: u16) -> (Runner, Byte) {
+    let byte = Byte::default();
+    (cluster.start(node, byte.clone()), byte)
 }
 
 fn write(runner: &Runner) {
@@ -80,8 +57,8 @@ fn is_diverged(runner: &Runner) -> bool {
 #[test]
 fn a_silent_difference_is_found_at_a_regular_checkpoint() {
     for odd in 0..3 {
-        let cluster = Cluster::new(10);
-        let replicas = [1, 2, 3].map(|node| cluster.start(node));
+        let cluster = Cluster::new(1, |options| options.checkpoint_slots = 10);
+        let replicas = [1, 2, 3].map(|node| start(&cluster, node));
         replicas.iter().for_each(|(runner, _)| write(runner));
         replicas[odd].1.0.store(1, Ordering::Relaxed);
 
@@ -96,8 +73,8 @@ fn a_silent_difference_is_found_at_a_regular_checkpoint() {
 // Rules D2 to D4.
 #[test]
 fn a_difference_in_a_requested_checkpoint_outlasts_a_restart_until_a_rebuild() {
-    let cluster = Cluster::new(0);
-    let [(first, _), (second, _), (third, byte)] = [1, 2, 3].map(|node| cluster.start(node));
+    let cluster = Cluster::new(1, |options| options.checkpoint_slots = 0);
+    let [(first, _), (second, _), (third, byte)] = [1, 2, 3].map(|node| start(&cluster, node));
     write(&third);
     byte.0.store(1, Ordering::Relaxed);
     third.handle().checkpoint().wait().unwrap();
@@ -105,7 +82,7 @@ fn a_difference_in_a_requested_checkpoint_outlasts_a_restart_until_a_rebuild() {
 
     // The replica restores the wrong byte, and agrees with its peers on every reply.
     drop(third);
-    let (third, byte) = cluster.start(3);
+    let (third, byte) = start(&cluster, 3);
     until("the restore", || byte.0.load(Ordering::Relaxed) == 1);
     // Digests are sent ten times per second, so this takes several rounds of them.
     let since = std::time::Instant::now();
@@ -124,8 +101,8 @@ fn a_difference_in_a_requested_checkpoint_outlasts_a_restart_until_a_rebuild() {
 // Rules D2, D4.
 #[test]
 fn a_restart_that_ends_the_difference_brings_the_replica_back() {
-    let cluster = Cluster::new(0);
-    let [(first, _), _second, (third, byte)] = [1, 2, 3].map(|node| cluster.start(node));
+    let cluster = Cluster::new(1, |options| options.checkpoint_slots = 0);
+    let [(first, _), _second, (third, byte)] = [1, 2, 3].map(|node| start(&cluster, node));
     write(&third);
     write(&first);
     byte.0.store(1, Ordering::Relaxed);
@@ -133,5 +110,5 @@ fn a_restart_that_ends_the_difference_brings_the_replica_back() {
     until("the difference is found", || is_diverged(&third));
 
     drop(third);
-    write(&cluster.start(3).0);
+    write(&start(&cluster, 3).0);
 }

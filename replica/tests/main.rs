@@ -15,5 +15,6 @@ mod passive;
 mod recovery;
 mod replies;
 mod stranger;
+mod threads;
 mod time;
 mod unequal;

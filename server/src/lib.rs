@@ -2,13 +2,11 @@
 //!
 //! | module | purpose |
 //! | --- | --- |
-//! | [`cli`], [`config`] | the command line and the configuration file |
 //! | [`node`] | `quorate serve`: one replica, with its front end and its metrics |
-//! | [`local`] | `quorate cluster`: a cluster of processes on this machine |
-//! | [`admin`] | commands for a running cluster, and their client |
+//! | [`backup`] | `quorate backup`, and the replica's side of it |
 //! | [`offline`] | commands for the directory of a stopped replica |
-//! | [`advice`] | the commands that remedy what the library reports |
-//! | [`doctor`] | `quorate doctor`: what this machine supports |
+//!
+//! The command line, the configuration and the other commands are in [`quorate_cli`].
 //!
 //! The deterministic store is the crate [`quorate_store`], and the Redis protocol the crate
 //! [`quorate_resp`]. This one connects them to a replica: all writes go through the replicated log,
@@ -24,21 +22,10 @@
 //! the installation. Without its device, or while a port is down, it uses TCP and reports that.
 #![forbid(unsafe_code)]
 
-#[macro_use]
-mod output;
-
-pub mod admin;
-pub mod advice;
-pub mod cli;
-pub mod command_docs;
-pub mod config;
-pub mod doctor;
-pub mod local;
-pub mod logging;
+pub mod backup;
 pub mod node;
 pub mod offline;
 mod progress;
-pub mod shell;
 
 /// The only argument with which a replica starts this program to run scripts. It is no command.
 pub const SCRIPT_WORKER: &str = "script-worker";

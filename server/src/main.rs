@@ -2,15 +2,14 @@
 #![forbid(unsafe_code)]
 
 use clap::Parser;
-use quorate_server::admin::{
-    backup, checkpoint, init, members, rebuild, reset_time, status, transfer,
-};
-use quorate_server::cli::{Cli, Command, ConfigCommand};
-use quorate_server::config::Config;
-use quorate_server::local::cluster;
+use quorate_cli::admin::{checkpoint, init, members, rebuild, reset_time, status, top, transfer};
+use quorate_cli::arguments::{Cli, Command, ConfigCommand};
+use quorate_cli::config::Config;
+use quorate_cli::local::cluster;
+use quorate_cli::{advice, command_docs, doctor, logging};
+use quorate_server::backup;
 use quorate_server::node::serve;
 use quorate_server::offline::{log_command, recover, replay, restore};
-use quorate_server::{advice, command_docs, doctor, logging};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use std::process::ExitCode;
@@ -67,8 +66,7 @@ fn run(cli: &Cli) -> anyhow::Result<ExitCode> {
         }
         Command::Init(args) => init::run(args),
         Command::Status(args) => status::run(args),
-        #[cfg(feature = "top")]
-        Command::Top(args) => quorate_server::admin::top::run(args),
+        Command::Top(args) => top::run(args),
         Command::Member(command) => members::run(command),
         Command::Checkpoint(args) => checkpoint::run(args),
         Command::Backup(args) => backup::run(args),

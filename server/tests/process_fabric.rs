@@ -8,9 +8,9 @@ use crate::process_linearizability::judge;
 use quorate::NodeId;
 use quorate::status::{Problem, RoleName};
 use quorate_cards::Cards;
+use quorate_cli::config::{Config, Followers, Millis};
 use quorate_linearizability::History;
 use quorate_linearizability::generate::Random;
-use quorate_server::config::{Config, Followers, Millis};
 use std::time::{Duration, Instant};
 
 fn start(card: &str, durability: &str, adjust: impl Fn(&mut Config)) -> (Cluster, Cards) {

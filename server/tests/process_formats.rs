@@ -3,7 +3,7 @@
 use crate::process::client::{Client, Reply};
 use crate::process::{Cluster, PATIENCE};
 use crate::process_backup::{ran, text};
-use quorate_server::config::Config;
+use quorate_cli::config::Config;
 use quorate_support_checks::recorded;
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -4,7 +4,7 @@ use crate::process::client::{Client, Reply};
 use crate::process::{Cluster, Directory, PATIENCE, Process, QUORATE, quorate, wait};
 use crate::process_operations::free_base_port;
 use quorate::status::{Problem, Status};
-use quorate_server::admin;
+use quorate_cli::admin;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};
 use std::path::Path;
@@ -51,6 +51,15 @@ fn init_names_the_members_that_it_lacks() {
     cluster.wait("its status", || cluster.report(1));
     let (code, printed) = init(&cluster.address(1), "0");
     assert_eq!((code, printed.contains("replica 2, 3")), (Some(2), true), "{printed}");
+}
+
+#[test]
+fn init_refuses_a_replica_that_lists_too_few_members() {
+    let mut cluster = Cluster::prepare("init-few", "memory", |config| config.members.truncate(1));
+    cluster.restart(1);
+    cluster.wait("its status", || cluster.report(1));
+    let (code, printed) = init(&cluster.addresses().join(","), "1");
+    assert_eq!((code, printed.contains("lists 1 member")), (Some(2), true), "{printed}");
 }
 
 /// Runs `quorate cluster` in `root` until `check` has seen replica 1. Returns its output.

@@ -3,7 +3,7 @@
 use crate::process::client::{Client, Outcome, Reply};
 use crate::process::{self, Cluster, Directory, QUORATE, quorate, wait};
 use quorate::status::RoleName;
-use quorate_server::admin;
+use quorate_cli::admin;
 use rustix::fs::{CWD, FileType, Mode, OFlags, mknodat};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 use std::fs::{self, File};
@@ -12,6 +12,7 @@ use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
@@ -84,9 +85,11 @@ impl Drop for ClusterCommand {
     }
 }
 
-/// A base port whose ports are all free, and that no other test of this program gets.
+/// A base port whose ports are all free, and that no other test gets until this program ends.
 pub(crate) fn free_base_port() -> u16 {
     static NEXT: AtomicU16 = AtomicU16::new(0);
+    // As in `Ports`, a listener on a spare port is the lock against other test programs.
+    static LOCKS: Mutex<Vec<TcpListener>> = Mutex::new(Vec::new());
     // Programs that run at the same time begin at different places.
     let start = (std::process::id() % 50) as u16;
     let is_free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
@@ -95,6 +98,8 @@ pub(crate) fn free_base_port() -> u16 {
         CLUSTER_PORTS_FROM + place / 10 * 300 + place % 10 * 10
     });
     let free = bases.find(|base| {
+        let Ok(lock) = TcpListener::bind(("127.0.0.1", base + 9)) else { return false };
+        LOCKS.lock().expect("no panic").push(lock);
         (0..REPLICAS).all(|node| [0, 100, 200].iter().all(|block| is_free(base + block + node)))
     });
     free.expect("free ports")

@@ -4,7 +4,7 @@ use crate::process::client::Client;
 use crate::process::{self, Cluster, quorate};
 use quorate::Slot;
 use quorate::status::{RoleName, Status};
-use quorate_server::admin::{Poll, status};
+use quorate_cli::admin::{Poll, status};
 use serde_json::Value;
 use std::process::Output;
 

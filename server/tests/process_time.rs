@@ -4,7 +4,7 @@ use crate::process::Cluster;
 use crate::process::client::{Client, Reply};
 use crate::process_backup::ran;
 use quorate::status::Problem;
-use quorate_server::config::Millis;
+use quorate_cli::config::Millis;
 use std::path::PathBuf;
 use std::time::Duration;
 use std::time::{SystemTime, UNIX_EPOCH};

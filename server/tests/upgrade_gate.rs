@@ -3,8 +3,8 @@
 use crate::process::Ports;
 use quorate::Replica;
 use quorate::options::NodeOptions;
+use quorate_cli::config::OnFollower;
 use quorate_resp::{Backend, ClusterProtocol};
-use quorate_server::config::OnFollower;
 use quorate_server::node::backend::ReplicaBackend;
 use quorate_server::node::machine::KvMachine;
 use quorate_store::Limits;

@@ -100,3 +100,18 @@ impl WakeUps {
         self.acknowledged = self.received;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_mailbox_and_its_state_have_the_recorded_format() {
+        use crate::mailbox::{PROBE, PROBE_BYTES, PULSE, STATE, WAKEUP};
+        let layout = [STATE, WAKEUP, PULSE, PROBE, PROBE_BYTES].map(|bytes| bytes as u64);
+        let numbers = [WAKEUPS_MAX, WAKEUP_IMMEDIATE, PROBE_IMMEDIATE].map(u64::from);
+        let state = WakeUps { may_block: true, received: 3, ..WakeUps::default() }.state();
+        let words = layout.into_iter().chain(numbers).chain([state]);
+        quorate_support_checks::assert_recorded("rdma-mailbox.hex", words.map(u64::to_le_bytes));
+    }
+}

@@ -81,4 +81,6 @@ pub struct Statistics {
     pub bytes_received: u64,
     /// Connections that were rejected or did not complete the greeting.
     pub refused: u64,
+    /// Waits in `park` that no event has ended.
+    pub timeouts: u64,
 }

@@ -343,6 +343,7 @@ impl<C: Connector + ?Sized> StreamTransport<C> {
         let watched = |event: &mio::event::Event| event.token() == tokens::WATCHED;
         self.poller.only_watched = !readiness.is_empty() && readiness.iter().all(watched);
         self.poller.event_at = (!readiness.is_empty()).then(Instant::now);
+        self.statistics.timeouts += u64::from(readiness.is_empty() && !timeout.is_zero());
         for event in &readiness {
             match event.token() {
                 tokens::WAKER => {

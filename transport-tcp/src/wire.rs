@@ -94,6 +94,8 @@ impl Hello {
             _ => return Err(HelloError::Malformed),
         };
 
+        // Either text is read before its sender is authenticated, so both are bounded. One limit
+        // serves both, since a host name has at most 253 bytes (RFC 1035).
         let length = u16_at(bytes, 58);
         let address_bytes = u16_at(bytes, 56);
         if usize::from(length.max(address_bytes)) > REASON_BYTES_MAX {
@@ -176,6 +178,8 @@ impl Header {
         };
         bytes[4..8].copy_from_slice(&self.length.to_le_bytes());
         bytes[8..12].copy_from_slice(&self.region.0.to_le_bytes());
+        // Bytes 12 to 15 and 40 to 43 are padding to multiples of 8. They are 0, and only the
+        // checksum reads them.
         bytes[16..24].copy_from_slice(&self.offset.to_le_bytes());
         bytes[24..32].copy_from_slice(&self.number.to_le_bytes());
         bytes[32..40].copy_from_slice(&self.ack.to_le_bytes());

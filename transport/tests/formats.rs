@@ -111,6 +111,13 @@ fn contents_of_log_entries_have_the_recorded_format() {
         BootstrapRecord { cluster: 6, configuration: configuration(), recovered_from, origin }
             .encode()
     };
+    let mut changing = Configurations::new(configuration());
+    changing.note(Slot(9), Some(Configuration { finalized: false, ..configuration() }));
+    let mut sessions = session::SessionTable::restored((5, 0));
+    sessions.control(Slot(4), SessionCommand::Open { session: 2, owner: 3, idle_ms: 6 });
+    let mut stored_session = BytesMut::new();
+    sessions.put_next(0, &mut stored_session).unwrap();
+
     let encodings = [
         header.freeze(),
         SessionCommand::Open { session: 1, owner: 2, idle_ms: 0 }.to_group(),
@@ -126,6 +133,9 @@ fn contents_of_log_entries_have_the_recorded_format() {
         record(lost, None),
         record(None, Some(ORIGIN)),
         record(lost, Some(ORIGIN)),
+        changing.encode(),
+        stored_session.freeze(),
+        SessionCommand::Open { session: 1, owner: 2, idle_ms: session::EPOCH_IDLE_MS }.to_group(),
     ];
     assert_recorded("entries.hex", encodings);
 }

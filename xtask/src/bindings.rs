@@ -64,8 +64,7 @@ const ARGUMENTS: &[&str] = &[
 pub(crate) fn run(check: bool) -> Result<Report, String> {
     let mut report = Report::new("bindings", "files");
     if let Some(missing) = missing() {
-        report.note(format!("skipped: {missing}"));
-        return Ok(report);
+        return Err(missing);
     }
     let made = generate()?;
     let path = root().join(OUTPUT);

@@ -8,14 +8,12 @@
 //!    compiler rejects this if any crate links the standard library, even unused.
 //! 3. The compiled code calls only Rust code of `core`, `alloc` and the crates themselves, and a
 //!    few functions that the compiler inserts (`memcpy`).
-//! 4. The core builds for a target without an operating system, if one is installed.
 //!
 //! # Why `#![no_std]` is not enough
 //!
 //! The attribute does not cover dependencies, and `extern crate std` circumvents it. Step 2 detects
 //! both, because the standard library has a panic handler too, and the compiler accepts only one.
-//! Step 3 excludes C functions that are declared by hand. Step 4 is equivalent to step 2, but needs
-//! the target `x86_64-unknown-none`.
+//! Step 3 excludes C functions that are declared by hand.
 //!
 //! The tests compile libraries that use `std` or declare `getpid`, and verify that the check
 //! refuses them.
@@ -35,9 +33,6 @@ const CORE: &str = "quorate-consensus";
 /// Crates that the core may link.
 const MAY_LINK: [&str; 2] = [CORE, "bytes"];
 
-/// A target without an operating system.
-const BARE: &str = "x86_64-unknown-none";
-
 /// Foreign functions that may be called: memory operations, the entry points of the allocator
 /// (which the program provides), and unwinding.
 const MAY_CALL: [&str; 8] = [
@@ -55,7 +50,7 @@ pub(crate) fn run() -> Result<Report, String> {
     let mut report = Report::new("no-io", "things");
     check_links(&mut report)?;
 
-    let libraries = build(&[])?;
+    let libraries = build()?;
     let directory = libraries.core.with_file_name("no-io");
     fs::create_dir_all(&directory).map_err(|error| format!("{}: {error}", directory.display()))?;
 
@@ -69,15 +64,6 @@ pub(crate) fn run() -> Result<Report, String> {
         for call in foreign_calls(library)? {
             report.fault(format!("{} calls {call}", library.display()));
         }
-    }
-
-    if is_installed(BARE)? {
-        report.checked(1);
-        if let Err(error) = build(&["--target", BARE]) {
-            report.fault(format!("{CORE} does not build for {BARE}: {error}"));
-        }
-    } else {
-        report.note(format!("{BARE} is not installed: build skipped"));
     }
     Ok(report)
 }
@@ -115,10 +101,10 @@ struct Libraries {
     all: Vec<PathBuf>,
 }
 
-fn build(more: &[&str]) -> Result<Libraries, String> {
+fn build() -> Result<Libraries, String> {
     let arguments = ["build", "--locked", "--quiet", "-p", CORE];
     let format = "--message-format=json-render-diagnostics";
-    let text = output(cargo().args(arguments).arg(format).args(more))?;
+    let text = output(cargo().args(arguments).arg(format))?;
     let mut all = Vec::new();
     let mut core = None;
     for line in text.lines() {
@@ -225,11 +211,6 @@ fn may_call(symbol: &str) -> bool {
     let allocator = symbol.contains("__rust_") || symbol.contains("___rustc");
     let rust = symbol.starts_with("_ZN") || symbol.starts_with("_R");
     (rust && !of_std) || allocator
-}
-
-fn is_installed(target: &str) -> Result<bool, String> {
-    let directory = output(rustc().args(["--print", "sysroot"]))?;
-    Ok(Path::new(directory.trim()).join("lib/rustlib").join(target).join("lib").is_dir())
 }
 
 #[cfg(test)]

@@ -101,7 +101,7 @@ fn server_words(source: &Source, report: &mut Report) {
         if !is_comment && SERVER_WORDS.iter().any(|word| line.contains(word)) {
             report.fault(format!(
                 "{path}:{number}: a command or setting of the server: state the remedy in words, \
-                 and add the command in server/src/advice.rs"
+                 and add the command in server/cli/src/advice.rs"
             ));
         }
     }

@@ -15,7 +15,7 @@ use anyhow::{Context, Result, bail};
 use hdrhistogram::Histogram;
 use quorate::Slot;
 use quorate::status::Status;
-use quorate_server::admin;
+use quorate_cli::admin;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -14,9 +14,9 @@ mod throughput;
 
 use clap::{Args, Parser, Subcommand};
 use compare::{CompareArgs, Helper};
-use quorate_server::cli::{LogFormat, ServeArgs, Timers};
-use quorate_server::config::Config;
-use quorate_server::logging;
+use quorate_cli::arguments::{LogFormat, ServeArgs, Timers};
+use quorate_cli::config::Config;
+use quorate_cli::logging;
 use quorate_server::node::serve;
 use std::path::PathBuf;
 

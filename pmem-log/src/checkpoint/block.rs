@@ -259,4 +259,15 @@ mod tests {
         foreign.push(b'x');
         assert_eq!(progress.take(&foreign), Err("it belongs to another checkpoint"));
     }
+
+    /// The recorded checkpoints have one block, whose two checksums are equal.
+    #[test]
+    fn later_blocks_and_certificates_have_the_recorded_format() {
+        let progress = Progress { next: 2, crc: 5, ..Progress::new(id()) };
+        let header = |last| progress.header(b"payload", last).encode().to_vec();
+        let checkpoint =
+            Checkpoint { id: id(), blocks: 3, bytes: 140_000, crc: 5, log_from: Slot(4) };
+        let encodings = [header(false), header(true), Certificate::encode(&checkpoint).to_vec()];
+        quorate_support_checks::assert_recorded("log-checkpoints.hex", encodings);
+    }
 }

@@ -11,7 +11,6 @@
 //!   0 detach:  (shard u16, token u64)*
 //!   1 clear:   (shard u16, token u64)*
 //! ```
-//! Older versions ignore these messages. Then the memory remains until the links drop the peer.
 
 use super::detachments::Detachment;
 use super::multiplexer::{

@@ -293,3 +293,56 @@ fn only_the_shard_with_events_is_woken() {
     a1.shard.poll(&mut a1.events);
     assert!(matches!(a1.events[..], [Event::Control { .. }]), "{:?}", a1.events);
 }
+
+/// The test is the host of replica 2. It answers with the bytes that it has received, so the
+/// recording covers the decoder too.
+#[test]
+fn a_conversation_of_two_hosts_has_the_recorded_bytes() {
+    let (host, peer) = (NodeId(1), NodeId(2));
+    let network = MemoryNetwork::new(1);
+    let multiplexer = Multiplexer::new(Box::new(network.endpoint(host, &[peer])), 1);
+    let mut wire = network.endpoint(peer, &[host]);
+    let mut recording = Vec::new();
+    let mut echo = |end: &mut End| {
+        for _ in 0..100 {
+            end.shard.flush();
+            end.shard.poll(&mut end.events);
+            let mut events = Vec::new();
+            wire.poll(&mut events);
+            for event in events {
+                let Event::Control { message, .. } = event else { continue };
+                recording.push(message.to_vec());
+                wire.send(host, message).unwrap();
+            }
+            wire.flush();
+        }
+    };
+
+    let mut end = End::new(&multiplexer, 0x0102);
+    echo(&mut end);
+    end.shard.send(peer, Bytes::from_static(b"message")).unwrap();
+    echo(&mut end);
+    assert!(end.events.iter().any(|event| matches!(event, Event::Control { .. })));
+
+    let mut other = End::new(&multiplexer, 0x0304);
+    echo(&mut other);
+    drop(other);
+    echo(&mut end);
+
+    recording.push(region_of(ShardId(0x0102), RegionId(3)).0.to_le_bytes().to_vec());
+    quorate_support_checks::assert_recorded("shards.hex", recording);
+}
+
+/// The incarnation of the data channel is never sent, but enters the checksums of rings and rows.
+#[test]
+fn both_hosts_derive_the_recorded_incarnations() {
+    let [left, right] = multiplexers(1);
+    let (mut one, mut other) = (End::new(&left, 0x0102), End::new(&right, 0x0102));
+    until(&mut [&mut one, &mut other], "all are up", all_up);
+    let incarnations = one.events.iter().filter_map(|event| match event {
+        Event::LinkUp { incarnation, .. } => Some(incarnation.0.to_le_bytes()),
+        _ => None,
+    });
+    let sorted: std::collections::BTreeSet<_> = incarnations.collect();
+    quorate_support_checks::assert_recorded("shards-incarnations.hex", sorted);
+}

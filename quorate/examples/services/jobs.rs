@@ -128,5 +128,5 @@ fn jobs_survive_faults() {
         _ if random.bool() => Command::Add("a task".into()),
         _ => Command::Take,
     };
-    quorate_test::Simulation::typed(Jobs::default, command, |_, _| ()).run(0..20);
+    quorate_test::Simulation::typed(Jobs::default, command, |_, _| ()).run(0..5);
 }

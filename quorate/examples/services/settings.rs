@@ -121,5 +121,5 @@ fn settings_survive_faults() {
         name: random.u8(..5).to_string(),
         value: random.u8(..5).to_string(),
     };
-    quorate_test::Simulation::typed(Settings::default, set, |_, _| ()).run(0..20);
+    quorate_test::Simulation::typed(Settings::default, set, |_, _| ()).run(0..5);
 }

@@ -63,7 +63,10 @@ impl Guard {
 pub(super) enum Destination {
     Socket(SocketAddr),
     /// The port for RDMA streams with this token, which the client has learned over TCP.
-    #[cfg_attr(not(feature = "rdma"), expect(dead_code, reason = "there are no streams"))]
+    #[cfg_attr(
+        not(any(test, feature = "rdma")),
+        expect(dead_code, reason = "there are no streams")
+    )]
     Stream(u64),
     /// With TLS the client has checked a certificate, and no stranger sees its proof.
     Certified,
@@ -248,5 +251,21 @@ impl Greeting {
                 return Err(io::Error::new(io::ErrorKind::UnexpectedEof, text));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn transcripts_have_the_recorded_format() {
+        let socket = Destination::Socket(SocketAddr::from(([10, 0, 0, 5], 17)));
+        let transcripts = [
+            transcript(true, [2, 3], socket),
+            transcript(false, [2, 3], Destination::Certified),
+            transcript(true, [2, 3], Destination::Stream(44)),
+        ];
+        quorate_support_checks::assert_recorded("client-transcripts.hex", transcripts);
     }
 }

@@ -339,6 +339,7 @@ mod tests {
             },
             ClientMessage::Proof { nonce: 7, code: Bytes::from_static(b"code") },
             ClientMessage::Cancel { id: 8 },
+            ClientMessage::Hello { version: 1, shard: Some(2) },
         ]
     }
 
@@ -361,7 +362,13 @@ mod tests {
             |(id, outcome)| ReplicaMessage::Outcome { id, leader: None, stamp_ms: 8, outcome };
         let proof = ReplicaMessage::Proof { code: Bytes::from_static(b"code") };
         let greeting = [ReplicaMessage::Challenge { nonce: 6 }, proof, welcome];
-        greeting.into_iter().chain((1..).zip(outcomes).map(outcome)).collect()
+        let later = [ReplicaMessage::Outcome {
+            id: 9,
+            leader,
+            stamp_ms: 8,
+            outcome: Ok(GroupOutcome::NoSession),
+        }];
+        greeting.into_iter().chain((1..).zip(outcomes).map(outcome)).chain(later).collect()
     }
 
     #[test]

@@ -308,3 +308,17 @@ impl StateMachine for Durable {
         self.machine.install(&mut unpack_files(image))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_of_a_snapshot_have_the_recorded_format() {
+        let file = SnapshotFile::new("name", io::Cursor::new(b"contents"));
+        quorate_support_checks::assert_recorded(
+            "snapshot-files.hex",
+            [pack_files(&mut [file]).unwrap()],
+        );
+    }
+}

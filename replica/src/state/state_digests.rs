@@ -220,4 +220,12 @@ mod tests {
         compare(&mut digests, &[sample(12, 1, 3), sample(12, 1, 3), sample(9, 1, 2)]);
         assert!(digests.diverged_at().is_none() && digests.is_idle());
     }
+
+    #[test]
+    fn a_digest_has_the_recorded_format() {
+        quorate_support_checks::assert_recorded(
+            "digest-state.hex",
+            [state_digest(1, 2).to_le_bytes()],
+        );
+    }
 }

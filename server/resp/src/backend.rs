@@ -112,7 +112,7 @@ pub trait Backend: Clone + Send + Sync + 'static {
     }
 
     /// Starts a backup (`QUORATE BACKUP`) and returns its reply in pieces.
-    /// `server/src/admin/backup.rs` describes the format.
+    /// `server/src/backup.rs` describes the format.
     ///
     /// # Errors
     /// The reason, without a prefix.

@@ -1,14 +1,14 @@
 //! Connects the Redis front end to the replica in the same process.
 
-use crate::admin::{CHANGE_TIME_MAX, code};
-use crate::advice;
-use crate::config::{COMMAND_OVERHEAD_BYTES, OnFollower, VALUE_BYTES_RANGE};
 use crate::node::disk::{is_too_long, only_add_data};
 use crate::node::health::Health;
 use quorate::front_end::Commands;
 use quorate::members::{INIT_GRACE, ReconfigurationError};
 use quorate::status::{Availability, RoleName, Status};
 use quorate::{Bytes, Consistency, Failure, Handle, NodeId, Reason, Slot};
+use quorate_cli::admin::{CHANGE_TIME_MAX, code};
+use quorate_cli::advice;
+use quorate_cli::config::{COMMAND_OVERHEAD_BYTES, OnFollower, VALUE_BYTES_RANGE};
 use quorate_resp::pubsub::{Broker, POSITION_QUERY};
 use quorate_resp::{
     Backend, ClusterProtocol, Freshness, Grace, Memory, SizeLimits, SubmitError, Topology,
@@ -373,7 +373,7 @@ impl Backend for ReplicaBackend {
     fn backup(&self) -> Result<mpsc::Receiver<Bytes>, String> {
         // One piece is sent while the next one is read.
         let (pieces, reply) = mpsc::channel(1);
-        tokio::spawn(crate::admin::backup::send(self.handle.clone(), pieces));
+        tokio::spawn(crate::backup::send(self.handle.clone(), pieces));
         Ok(reply)
     }
 
@@ -405,7 +405,7 @@ impl Backend for ReplicaBackend {
     }
 
     async fn change_members(&self, what: &str) -> Result<u64, String> {
-        let change = crate::admin::members::request::parse(what)
+        let change = quorate_cli::admin::members::request::parse(what)
             .map_err(|error| format!("{} {error}", code::ERROR))?;
         let pending = self.handle.with_timeout(CHANGE_TIMEOUT).change_member(change);
         match tokio::time::timeout(CHANGE_TIME_MAX, pending).await {

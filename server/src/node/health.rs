@@ -7,11 +7,14 @@
 
 use super::machine::Keyspace;
 use super::pause::Pauses;
-use crate::advice;
 use bytes::BytesMut;
 use quorate::options::MediumKind;
 use quorate::status::{Availability, Problem, Status};
-use quorate::{Handle, NodeId, Slot};
+use quorate::{Handle, NodeId};
+use quorate_cli::advice;
+use quorate_cli::evidence::{
+    EVIDENCE_INTERVAL, EVIDENCE_TIMEOUT, RECENT_MS, evidence_slot, missing_evidence,
+};
 use quorate_resp::Statistics;
 use quorate_resp::pubsub::Broker;
 use quorate_resp::tls::Certificates;
@@ -24,12 +27,6 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// A commit counts as evidence for this long.
-pub(crate) const RECENT_MS: u64 = 1_000;
-/// How long a check waits for its evidence.
-pub(crate) const EVIDENCE_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// Interval at which a check looks at the status.
-pub(crate) const EVIDENCE_INTERVAL: Duration = Duration::from_millis(25);
 /// Minimum time between two probes. Any user may request them.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -233,33 +230,6 @@ impl Health {
             }
         }
     }
-}
-
-/// The slot that a check which begins with `status` waits for: the newest committed one if that is
-/// recent, else the next.
-pub(crate) fn evidence_slot(status: &Status) -> Slot {
-    let commits = status.peers.iter().filter(|peer| !peer.outdated).map(|peer| peer.commit_slot);
-    let newest = commits.fold(status.commit_slot, Slot::max);
-    if status.last_commit_ms.is_some_and(|age| age <= RECENT_MS) { newest } else { newest.next() }
-}
-
-/// What keeps `status` from showing that `slot` is committed, and durable at every voter.
-pub(crate) fn missing_evidence(status: &Status, slot: Slot) -> Vec<Problem> {
-    let commits = status.peers.iter().map(|peer| peer.commit_slot);
-    if commits.fold(status.commit_slot, Slot::max) < slot {
-        return vec![Problem::NoCommit { seconds: EVIDENCE_TIMEOUT.as_secs() }];
-    }
-
-    let has_slot = |node| match status.peers.iter().find(|peer| peer.node == node) {
-        Some(peer) => {
-            let is_up = peer.link.data_up && peer.votes && !peer.log_failed;
-            is_up && peer.vote.1 >= slot
-        }
-        None => node == status.node && status.durable_slot >= slot,
-    };
-    let voters = status.configuration.iter().flat_map(|members| &members.voters);
-    let behind = voters.filter(|voter| !has_slot(voter.node));
-    behind.map(|voter| Problem::VoterBehind { node: voter.node, slot }).collect()
 }
 
 /// Device and inode of a directory, if it has the superblock and a segment of a log.

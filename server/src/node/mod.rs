@@ -5,7 +5,6 @@ mod disk;
 pub mod health;
 pub mod http;
 pub mod machine;
-pub mod memory;
 pub mod metrics;
 mod pause;
 #[cfg(feature = "rdma")]

@@ -1,8 +1,8 @@
 //! The port for Redis clients over RDMA.
 
-use crate::config::ClientConfig;
 use anyhow::{Context as _, Result, ensure};
 use quorate::sockets::descriptors_for_clients;
+use quorate_cli::config::ClientConfig;
 use quorate_resp::{Duplex, StreamListener};
 use quorate_transport_rdma::stream::{Acceptor, Endpoint, EndpointOptions, TokioStream};
 use quorate_transport_rdma::verbs::Library;

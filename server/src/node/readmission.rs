@@ -13,6 +13,8 @@ const INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn run(replica: Handle) {
     while !replica.is_stopped() {
         tokio::time::sleep(INTERVAL).await;
+        // In both problems, `node` is this replica. A volume that was restored from a snapshot
+        // lacks later promises just as an empty one does, and has the same remedy.
         let problem = replica.status().problem;
         let Some(Problem::VoteLost { node } | Problem::RolledBack { node, .. }) = problem else {
             continue;

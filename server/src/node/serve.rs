@@ -1,16 +1,14 @@
 //! `quorate serve`: runs one replica with its Redis front end.
 
-use crate::config::{
-    CONNECTIONS_MAX, ClientConfig, Config, RdmaConfig, ReplicaConfig, TransportKind,
-};
 use crate::node::backend::ReplicaBackend;
 use crate::node::health::{Checked, Health};
+use crate::node::http;
 use crate::node::machine::KvMachine;
 use crate::node::metrics::Monitored;
-use crate::node::{http, memory};
 use anyhow::{Context, Result, bail};
 use quorate::sockets::descriptors_for_clients;
-use quorate::{Builder, BytesMut, NodeId, Replica, Secret, random};
+use quorate::{BytesMut, NodeId, Replica, Secret, random};
+use quorate_cli::config::{CONNECTIONS_MAX, ClientConfig, Config, ReplicaConfig, memory, network};
 use quorate_resp::pubsub::{self, Broker, Publisher};
 use quorate_resp::tls::{CertificateFiles, Certificates};
 use quorate_resp::users::Users;
@@ -22,7 +20,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -33,8 +31,9 @@ const THREADS_MAX: usize = 4;
 const BACKLOG: u32 = 4096;
 /// Minimum length of the secret of a cluster.
 const SECRET_BYTES_MIN: usize = Secret::BYTES_MIN;
-/// How long a replica that stops waits for a command that is still running.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long after a signal a replica waits for a command that is still running. Its clients may
+/// take the first five seconds. Container runtimes kill a process after ten.
+const STOP_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// Runs a replica until a signal, the end of standard input or a defect stops it.
 ///
@@ -113,18 +112,20 @@ async fn run(config: &Config, stop_with_stdin: bool) -> Result<()> {
     tokio::spawn(
         backend.clone().run_background(settings.sentinel_name.clone(), initialize.freeze()),
     );
+    let mut signaled_at = Instant::now();
     let stop = async {
         tokio::select! {
             _ = stop => {}
             () = handle.stopped() => tracing::error!("the replica's thread ended"),
         }
+        signaled_at = Instant::now();
         notify_supervisor(NotifyState::Stopping);
     };
     notify_supervisor(NotifyState::Ready);
     resp::serve(listener, streams, backend, settings, statistics, stop).await;
 
     tracing::info!("stopping");
-    finish(replica).await
+    finish(replica, STOP_TIMEOUT.saturating_sub(signaled_at.elapsed())).await
 }
 
 /// Reports a new state to systemd, if it started this process.
@@ -209,11 +210,11 @@ fn backend(config: &Config, health: Arc<Health>, broker: Arc<Broker>) -> Replica
 ///
 /// # Errors
 /// When its thread had already ended, which only a panic causes.
-async fn finish(replica: Replica) -> Result<()> {
+async fn finish(replica: Replica, timeout: Duration) -> Result<()> {
     let failed = replica.handle().is_stopped();
     // Joining blocks, so it happens outside of the runtime's threads.
     let stopped = tokio::task::spawn_blocking(move || replica.stop());
-    if let Ok(stopped) = tokio::time::timeout(STOP_TIMEOUT, stopped).await {
+    if let Ok(stopped) = tokio::time::timeout(timeout, stopped).await {
         stopped.context("the replica panicked")?;
     }
     if failed {
@@ -245,46 +246,6 @@ fn listen_over_rdma(_config: &ClientConfig) -> Result<Option<Box<dyn resp::Strea
         });
     }
     Ok(None)
-}
-
-/// A replica with the network of the configuration.
-pub fn network(config: &Config) -> Builder {
-    let builder = Replica::builder(config.replica.node);
-    let mut builder = replicate_over(builder, config.replica.transport, &config.rdma);
-    for member in &config.members {
-        builder =
-            builder.member(member.node, &member.peer).member_data(member.node, &member.client);
-    }
-    if let Some(listen) = &config.replica.listen_peer {
-        builder = builder.listen(listen);
-    }
-    builder
-}
-
-/// Selects the transport between replicas, which [`crate::config::check_transport`] has accepted.
-pub(crate) fn replicate_over(
-    builder: Builder,
-    transport: TransportKind,
-    _rdma: &RdmaConfig,
-) -> Builder {
-    match transport {
-        #[cfg(feature = "rdma")]
-        TransportKind::Rdma => builder.rdma_with(_rdma.adapter_options()),
-        #[cfg(feature = "shm")]
-        TransportKind::Shm => builder.shared_memory(shared_memory_file()),
-        _ => builder,
-    }
-}
-
-/// The file that all replicas of this user share. Its name has the PID namespace, since processes
-/// of another one, such as a container, cannot be reached. It has the format, since the file
-/// outlasts an upgrade; replicas with different files use TCP.
-#[cfg(feature = "shm")]
-fn shared_memory_file() -> std::path::PathBuf {
-    use std::os::unix::fs::MetadataExt;
-    let user = rustix::process::getuid().as_raw();
-    let namespace = std::fs::metadata("/proc/self/ns/pid").map_or(0, |file| file.ino());
-    format!("/dev/shm/quorate-{user}-{namespace}-{}", quorate_transport_rdma::shm::FORMAT).into()
 }
 
 fn start_replica(
@@ -521,11 +482,11 @@ mod tests {
 
     #[tokio::test]
     async fn serve_fails_when_the_thread_of_its_replica_panicked() {
-        finish(start(|| true)).await.expect("a replica that runs can be stopped");
+        finish(start(|| true), STOP_TIMEOUT).await.expect("a replica that runs can be stopped");
 
         let replica = start(|| panic!("a defect"));
         replica.handle().stopped().await;
-        let error = finish(replica).await.expect_err("its thread is gone");
+        let error = finish(replica, STOP_TIMEOUT).await.expect_err("its thread is gone");
         assert!(error.to_string().contains("panicked"), "{error}");
     }
 }

@@ -1,9 +1,10 @@
 //! `quorate log`: inspects a log. Only `skip` changes it.
 
-use crate::cli::{LogCommand, SkipArgs};
 use anyhow::{Context, Result};
 use quorate::Slot;
 use quorate::repair::Skip;
+use quorate_cli::arguments::{LogCommand, SkipArgs};
+use quorate_cli::{print, println};
 use quorate_consensus::ValueKind;
 use quorate_pmem_log::{
     Damage, End, RecordSummary, Report, Truncation, export, inspect, truncation, verify,

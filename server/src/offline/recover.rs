@@ -1,12 +1,13 @@
 //! `quorate recover`: starts a new cluster from the replicas that survived a permanent quorum loss.
 
-use crate::admin;
-use crate::cli::RecoverArgs;
-use crate::config::Config;
-use crate::shell::quoted;
 use anyhow::{Context, Result, bail};
 use quorate::NodeId;
 use quorate::repair::Recovery;
+use quorate_cli::admin;
+use quorate_cli::arguments::RecoverArgs;
+use quorate_cli::config::Config;
+use quorate_cli::shell::quoted;
+use quorate_cli::{print, println};
 use std::fmt::Write as _;
 use std::process::ExitCode;
 

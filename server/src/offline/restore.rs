@@ -1,16 +1,16 @@
 //! `quorate restore`: creates a new cluster from a backup, or from an RDB file of Redis.
 
-use crate::cli::RestoreArgs;
-use crate::config::Config;
-use crate::local::cluster_directory::ClusterDirectory;
-use crate::local::manifest::{self, Manifest};
 use crate::node::machine::{KvMachine, checkpoint_view};
-use crate::node::memory;
 use crate::progress::{Counted, Progress, megabytes};
-use crate::shell::quoted;
 use anyhow::{Context, Result, bail};
 use quorate::options::MediumKind;
 use quorate::{Builder, Replica, random};
+use quorate_cli::arguments::RestoreArgs;
+use quorate_cli::config::Config;
+use quorate_cli::config::memory;
+use quorate_cli::local::cluster_directory::ClusterDirectory;
+use quorate_cli::local::manifest::{self, Manifest};
+use quorate_cli::shell::quoted;
 use quorate_store::{Limits, Store, rdb};
 use sha2::{Digest, Sha256};
 use std::fs::File;

@@ -143,7 +143,8 @@ impl Store {
     }
 
     /// Advances the replicated time and removes keys that have expired, a bounded number in each
-    /// call. A time in the past is ignored.
+    /// call. A time that is not later is ignored: the commands of a log entry share one time, and
+    /// must not each pay for another round of removals.
     pub fn advance(&mut self, now_ms: u64) {
         if now_ms <= self.time_ms {
             return;
@@ -269,7 +270,9 @@ impl Store {
         self.set_memory_max(memory_max);
 
         // Keys can precede this command, and must all be inserted again under the new hash
-        // function. A large store keeps the function that it has instead.
+        // function. That would stall a large store, which keeps the function that it has instead:
+        // the random one of its import, or else the default one, whose collisions a client could
+        // compute. Each server proposes this command as it starts, to get ahead of its clients.
         if self.len() >= LARGE_TABLE {
             return;
         }
@@ -309,6 +312,7 @@ impl Store {
     /// a million modifications per second since its start, and unlike a fixed jump the time also
     /// separates two restores of one backup.
     pub fn skip_revisions(&mut self, now_ms: u64) {
+        // Even a clock that is absurdly far ahead leaves half of the range for later writes.
         let micros = now_ms.saturating_mul(1_000).min(MODIFICATIONS_MAX / 2);
         self.modifications = micros.max(self.modifications + 1);
         self.end_watches();
@@ -426,7 +430,8 @@ impl Store {
     /// Sets a value and a deadline (0 for none). A deadline in the past removes the key.
     pub(crate) fn put_until(&mut self, key: &[u8], value: NewValue<'_>, deadline_ms: u64) {
         if self.is_past(deadline_ms) {
-            // The caller may have taken the key out already. Its removal has a revision anyway.
+            // The caller may have taken the key out already. That cannot be told from a key that
+            // never existed, so both take one revision. Revisions only have to increase.
             let revision = self.modifications + 1;
             self.remove(key);
             self.modifications = revision;
@@ -455,7 +460,8 @@ impl Store {
         existed
     }
 
-    /// Changes the value of a key in place. An absent key starts with an empty value.
+    /// Changes the value of a key in place. An absent key starts with an empty value. The caller
+    /// must have refused a key of another type, which this would replace.
     pub(crate) fn grow<R>(&mut self, key: &[u8], change: impl FnOnce(&mut BytesMut) -> R) -> R {
         self.count_copy(key);
         let (value, deadline_ms) = match self.take(key) {
@@ -488,6 +494,7 @@ impl Store {
     /// Unlike `remove`, this counts no modification: that is left to the caller.
     pub(crate) fn take(&mut self, key: &[u8]) -> Option<(Value, u64)> {
         let (value, deadline_ms) = self.remove_entry(key, true);
+        // An expired key that was still in the table gets its event now: no sweep will find it.
         self.notify_replaced(key, deadline_ms.unwrap_or(0));
         if self.is_past(deadline_ms?) {
             self.discard(value);

@@ -14,9 +14,9 @@ use network::Network;
 use quorate::NodeId;
 use quorate::members::Configuration;
 use quorate::status::{RoleName, Status};
-use quorate_server::admin;
-use quorate_server::admin::init::{self, Grace, InitReply};
-use quorate_server::config::{
+use quorate_cli::admin;
+use quorate_cli::admin::init::{self, Grace, InitReply};
+use quorate_cli::config::{
     ClientConfig, Config, Followers, LimitConfig, MemberConfig, MetricsConfig, ReplicaConfig,
     TransportKind,
 };
@@ -564,7 +564,7 @@ pub fn config(ports: &Ports, home: &Path, node: u16, durability: &str) -> Config
             tls_certificate: None,
             tls_key: None,
             tls_ca: None,
-            spin_us: quorate_server::config::default_spin_us(),
+            spin_us: quorate_cli::config::default_spin_us(),
             dedicated_core: None,
             readmit: false,
             segment_bytes: 16 << 20,

@@ -3,8 +3,8 @@
 use crate::{REPLICAS, STEP_TIMEOUT, client_port};
 use anyhow::{Context, Result};
 use quorate::status::{RoleName, Status};
-use quorate_server::admin;
-use quorate_server::admin::init::{self, Grace, InitReply};
+use quorate_cli::admin;
+use quorate_cli::admin::init::{self, Grace, InitReply};
 use quorate_soft_roce::{Host, Lab, Program, Running};
 use quorate_support_server::client::Client;
 use std::collections::BTreeMap;

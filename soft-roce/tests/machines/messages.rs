@@ -4,7 +4,7 @@ use crate::REPLICAS;
 use crate::cluster::Cluster;
 use crate::redis::under_one_leader;
 use anyhow::{Result, ensure};
-use quorate_server::admin;
+use quorate_cli::admin;
 use quorate_soft_roce::{Count, Lab, Traffic};
 use quorate_support_server::client::{Client, Reply};
 use std::time::{Duration, Instant};

@@ -1,6 +1,6 @@
 //! The configuration file.
 
-use quorate_server::config::Config;
+use quorate_cli::config::Config;
 
 /// Parses a configuration file. A valid one must round-trip.
 pub fn config(data: &[u8]) {

@@ -310,6 +310,11 @@ fn counted(fabric: &'static Fabric, passive: bool) -> (Cluster, usize) {
         cluster.commit(leader, &command, BATCHES);
         let after = cluster.seen();
         let device_after = fabric.counts();
+        // After 10 ms without a signaled request, each of the six links writes its state. On a busy
+        // machine that happens in every batch.
+        let states_max = 6 * (begun.elapsed().as_millis() as u64 / 10 + 1);
+        // A third of those are one replica's.
+        let few = 0.25 + (states_max / 3) as f64 / BATCHES as f64;
         let mut total = 0;
         for (node, (before, after)) in before.iter().zip(&after).enumerate() {
             let per_batch =
@@ -335,7 +340,7 @@ fn counted(fabric: &'static Fabric, passive: bool) -> (Cluster, usize) {
             assert_eq!(after.below.wakeups, before.below.wakeups, "no replica blocks");
             if value_bytes < 512 && !(passive && node == leader) {
                 let completions = per_batch(|seen| seen.below.completions);
-                assert!(completions < 0.25, "few writes are signaled: {completions} per batch");
+                assert!(completions < few, "few writes are signaled: {completions} per batch");
             }
             total += after.below.writes - before.below.writes;
             if node == leader {
@@ -347,7 +352,7 @@ fn counted(fabric: &'static Fabric, passive: bool) -> (Cluster, usize) {
                 assert_eq!(after.below.writes - before.below.writes, writes, "one request each");
                 assert_eq!(after.rows, before.rows, "the next record reports what is chosen");
                 let per_write = doorbells * BATCHES as f64 / writes as f64;
-                assert!(per_write < 1.25, "one doorbell each, and few for states");
+                assert!(per_write < 1.0 + few, "one doorbell each, and few for states");
                 // The headers differ per follower. The payload is staged once.
                 let headers = 2.0 * 256.0;
                 let once = if value_bytes > 512 { value_bytes as f64 + headers } else { 0.0 };
@@ -361,14 +366,11 @@ fn counted(fabric: &'static Fabric, passive: bool) -> (Cluster, usize) {
                 } else {
                     assert_eq!(rows, BATCHES, "one row back");
                 }
-                assert!(doorbells < 1.25, "one doorbell a batch, and few for states");
+                assert!(doorbells < 1.0 + few, "one doorbell a batch, and few for states");
                 assert!(copied <= (value_bytes + 256) as f64, "copied out once: {copied}");
             }
         }
         // The device counted the same operations and no others.
-        // After 10 ms without a signaled request, each of the six links writes its state. On a busy
-        // machine that happens in every batch.
-        let states_max = 6 * (begun.elapsed().as_millis() as u64 / 10 + 1);
         let states = device_after.writes - device_before.writes - total;
         assert!(states <= states_max.max(BATCHES / 4), "{states} further writes");
         assert_eq!(device_after.immediates, device_before.immediates);

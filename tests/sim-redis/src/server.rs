@@ -1,11 +1,11 @@
 //! One process of the server, put together as `quorate serve` does, but without sockets.
 
 use quorate::{BytesMut, Handle, NodeId};
+use quorate_cli::config::OnFollower;
 use quorate_resp::pubsub::{self, Broker, Dispatcher};
 use quorate_resp::scripts::Runner;
 use quorate_resp::users::Users;
 use quorate_resp::{Connection, Session, Settings, Statistics};
-use quorate_server::config::OnFollower;
 use quorate_server::node::backend::ReplicaBackend;
 use quorate_server::node::health::{Checked, Health};
 use quorate_server::node::machine::{Keyspace, KvMachine};

@@ -336,3 +336,9 @@ fn an_endpoint_bounds_its_memory_and_frees_a_stream_whose_peer_has_left() {
     drop((connect().unwrap(), second, acceptor));
     eventually(|_| until(fabric.live() == Default::default()));
 }
+
+#[test]
+fn credits_have_the_recorded_format() {
+    let mut end = protocol::Protocol::new(Buffer { address: 4, length: 5, key: 6 });
+    quorate_support_checks::assert_recorded("rdma-stream.hex", end.next_message());
+}

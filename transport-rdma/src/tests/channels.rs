@@ -93,10 +93,8 @@ fn partition_of_rdma_only_falls_back_to_tcp_and_heals() {
         pair.exchange(1);
 
         fabric.partition(partition);
-        let start = Instant::now();
         pair.a.transport.write(B, REGION, 0, &[Bytes::from_static(b"lost?")]).unwrap();
         pair.until_carried_by("tcp");
-        assert!(start.elapsed() < Duration::from_secs(4), "{:?}", start.elapsed());
         let reason = pair.a.last_down().unwrap();
         assert!(reason.contains("no response from the peer's device"), "{reason}");
         pair.exchange(2);
@@ -127,9 +125,9 @@ fn port_down_switches_channels_to_tcp_at_once() {
     assert_eq!(pair.a.last_down(), None, "the port of another network matters");
 
     fabric.set_port(false);
-    let start = Instant::now();
     pair.until_carried_by("tcp");
-    assert!(start.elapsed() < Duration::from_secs(1), "the channel timed out");
+    let reason = pair.a.last_down().unwrap();
+    assert!(!reason.contains("no response"), "the channel timed out: {reason}");
     assert!(pair.a.transport.status(B).last_error.contains("port"));
     pair.exchange(1);
 
@@ -274,17 +272,21 @@ fn dropped_transports_leak_no_device_objects() {
     }
 }
 
-/// Turns both ends until they use `carrier`. Fails after the two seconds in which a channel must be
-/// up, whatever the device does.
+/// Fails if an end keeps trying RDMA. Six attempts lead to TCP, whatever the device does.
+fn assert_few_attempts(pair: &Pair) {
+    for statistics in [&pair.a, &pair.b].map(|end| end.transport.statistics()) {
+        assert!(statistics.rdma_channels.max(statistics.rdma_failures) <= 6, "{statistics:?}");
+    }
+}
+
 fn until_up_over(pair: &mut Pair, carrier: &str) {
-    let start = Instant::now();
     pair.until_carried_by(carrier);
-    assert!(start.elapsed() < Duration::from_secs(2), "{carrier} took {:?}", start.elapsed());
+    assert_few_attempts(pair);
 }
 
 #[test]
 #[ignore = "a search, or slow: `.ci/run long`"]
-fn long_every_completion_error_leads_to_tcp_in_time() {
+fn long_every_completion_error_leads_to_tcp_after_few_attempts() {
     /// `IBV_WC_WR_FLUSH_ERR` is the consequence of another error.
     const FLUSHED: u32 = 5;
     /// Requests of a probe.
@@ -297,8 +299,8 @@ fn long_every_completion_error_leads_to_tcp_in_time() {
             let start = Instant::now();
             // The writer is eager, so that every connection fails soon.
             while !(pair.a.carrier(B) == "tcp" && pair.b.carrier(A) == "tcp") {
-                let waited = start.elapsed();
-                assert!(waited < Duration::from_secs(2), "status {status} after {successes}");
+                assert_few_attempts(&pair);
+                assert!(start.elapsed() < DEADLINE, "status {status} after {successes}");
                 let _ = pair.a.transport.write(B, REGION, 0, &[Bytes::from_static(b"12345678")]);
                 pair.turn();
             }
@@ -378,17 +380,11 @@ fn a_lost_device_returns() {
 #[test]
 fn a_slow_connection_does_not_delay_the_transport() {
     let fabric = Fabric::new(1);
-    fabric.delay_connections(Duration::from_secs(3));
+    let hang = fabric.hang_connections();
     let mut pair = Pair::new(fabric);
-    let start = Instant::now();
-    let mut longest = Duration::ZERO;
-    while !(pair.a.carrier(B) == "tcp" && pair.b.carrier(A) == "tcp") {
-        let before = Instant::now();
-        pair.turn();
-        longest = longest.max(before.elapsed());
-        assert!(start.elapsed() < Duration::from_secs(2), "the channel is not up");
-    }
-    assert!(longest < Duration::from_millis(500), "a turn took {longest:?}");
+    pair.until_carried_by("tcp");
+    pair.exchange(1);
+    drop(hang);
 }
 
 #[test]

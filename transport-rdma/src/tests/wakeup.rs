@@ -8,12 +8,16 @@ use quorate_consensus::NodeId;
 use quorate_transport::{Event, Signaling, Transport};
 use std::time::{Duration, Instant};
 
-/// The read of the peer's pulse ends `park` after 500 ms. If it took nearly as long, a wake-up was
-/// missed.
-const MISSED: Duration = Duration::from_millis(400);
-/// A busy machine may be that slow a few times.
-const SLOW_MAX: u32 = 3;
+/// A write can land just after a timeout, which then looks like a missed wake-up.
+const COINCIDENCES_MAX: u32 = 3;
 const ROUNDS: u64 = 300;
+
+/// Parks, and returns whether a timer of the transport had to end that, for lack of an event.
+fn times_out(end: &mut Running) -> bool {
+    let before = end.transport.tcp.statistics().timeouts;
+    end.transport.park(Duration::from_secs(60));
+    end.transport.tcp.statistics().timeouts > before
+}
 
 /// Blocks until the number of the round arrives, then writes it back. Returns how many wake-ups
 /// were missed.
@@ -30,9 +34,8 @@ fn play(mut end: Running, peer: NodeId, first: bool) -> (u32, Statistics) {
             if end.transport.load(REGION, 0) == round {
                 break;
             }
-            let start = Instant::now();
-            end.transport.park(Duration::from_secs(60));
-            missed += u32::from(start.elapsed() >= MISSED);
+            // A timeout is harmless while the peer has not written yet.
+            missed += u32::from(times_out(&mut end) && end.transport.load(REGION, 0) == round);
             assert!(missed < 20, "round {round}: wake-ups are missed");
         }
 
@@ -65,8 +68,8 @@ fn no_wakeup_is_missed_when_both_ends_block() {
         (play(a, B, true), other.join().unwrap())
     });
 
-    let slow = first.0 + second.0;
-    assert!(slow <= SLOW_MAX, "{slow} missed wake-ups");
+    let missed = first.0 + second.0;
+    assert!(missed <= COINCIDENCES_MAX, "{missed} missed wake-ups");
     let wakeups = first.1.wakeups + second.1.wakeups;
     assert!(wakeups > ROUNDS / 2, "{wakeups} wake-ups: the ends did not block");
 }
@@ -115,9 +118,7 @@ fn a_write_that_lands_after_the_last_check_causes_a_wakeup() {
         "the state was found at the completion"
     );
 
-    let start = Instant::now();
-    pair.b.transport.park(Duration::from_secs(60));
-    assert!(start.elapsed() < MISSED, "the wake-up ended `park`");
+    assert!(!times_out(&mut pair.b), "the wake-up ended `park`");
 }
 
 #[test]
@@ -128,13 +129,10 @@ fn park_ends_once_when_the_peer_has_the_state() {
     // The state arrives. There are no writes and no wake-ups.
     while pair.fabric.step(1) > 0 {}
 
-    let start = Instant::now();
-    pair.b.transport.park(Duration::from_secs(60));
-    assert!(start.elapsed() < MISSED, "the completion ended `park`");
+    assert!(!times_out(&mut pair.b), "the completion ended `park`");
 
-    let start = Instant::now();
-    pair.b.transport.park(MISSED * 2 / 3);
-    assert!(start.elapsed() >= MISSED / 3, "the next `park` blocks");
+    // A timer of the transport may be due, and end one call.
+    assert!((0..2).any(|_| times_out(&mut pair.b)), "the next `park` blocks");
     assert_eq!(pair.fabric.counts().immediates, probes);
 }
 
@@ -155,9 +153,7 @@ fn the_last_write_of_a_chain_is_the_wakeup() {
     let after = pair.fabric.counts();
     assert_eq!((after.writes - before.writes, after.immediates - before.immediates), (2, 1));
 
-    let start = Instant::now();
-    pair.b.transport.park(Duration::from_secs(60));
-    assert!(start.elapsed() < MISSED, "it ended `park`");
+    assert!(!times_out(&mut pair.b), "it ended `park`");
     assert_eq!(pair.b.transport.load(REGION, 64), 2);
 }
 
@@ -211,9 +207,7 @@ fn a_completion_that_the_caller_waits_for_ends_park() {
         while pair.fabric.step(1) > 0 {}
         assert_eq!(pair.fabric.counts().interrupts, before + 1, "short: {is_short}");
 
-        let start = Instant::now();
-        pair.a.transport.park(Duration::from_secs(60));
-        assert!(start.elapsed() < MISSED, "short: {is_short}");
+        assert!(!times_out(&mut pair.a), "short: {is_short}");
     }
 }
 

@@ -9,7 +9,7 @@ use crate::process::{Process, ids};
 use crate::scratch::Scratch;
 use anyhow::Result;
 use quorate_benches_report::{Sample, Turn, Unit, Work};
-use quorate_server::admin::checkpoint;
+use quorate_cli::admin::checkpoint;
 use std::time::{Duration, Instant};
 
 /// Keys of a small state, which fits the caches of a processor.
@@ -21,18 +21,18 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) fn measure(run: &mut Comparison) -> Result<()> {
     let (mut redis, mut cluster) = (Redis::single(run, Durability::Memory)?, run.cluster("file")?);
     let keys = run.args.keys;
-    let name = |what| format!("{}M keys: {what}", keys as f64 / 1e6);
+    let name = |what| format!("{what} with {} million keys", keys as f64 / 1e6);
 
     let phase = |keys| Phase::measure(run, &cluster, &redis, keys);
     let ((few, many), conditions) = run.observe(|| Ok((phase(FEW_KEYS)?, phase(keys)?)))?;
-    let work = Work::new(7, &name("slowdown"), "Redis", Unit::Factor);
+    let work = Work::new(7, &name("slowdown of SET"), "Redis", Unit::Factor);
     run.record(work, few.rates.iter().zip(&many.rates).map(slowdown).collect(), conditions);
 
     let [ours, peer] = [0, 1].map(|side| {
         let growth = many.resident_bytes[side].saturating_sub(few.resident_bytes[side]);
         Sample::from(growth as f64 / (keys - FEW_KEYS) as f64)
     });
-    let work = Work::new(8, &name("memory/key"), "Redis", Unit::Bytes);
+    let work = Work::new(8, &name("memory per key"), "Redis", Unit::Bytes);
     run.record(work, vec![Turn { ours, peer: Some(peer) }], conditions);
 
     if run.includes(14) {

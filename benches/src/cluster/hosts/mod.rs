@@ -122,7 +122,7 @@ impl Run<'_> {
             println!("checking host {number}, {}", host.address);
             let mut agent = host.start_agent()?;
             let machine: Machine = agent.call(&Request::Describe(host.address))?;
-            let checked: quorate_server::doctor::Summary = agent.call(&self.doctor(None, None))?;
+            let checked: quorate_cli::doctor::Summary = agent.call(&self.doctor(None, None))?;
             self.report
                 .checks
                 .push(Check { title: format!("Host {number}"), text: agent.output() });
@@ -165,8 +165,7 @@ impl Run<'_> {
         let mut answering = self.hosts[to].start_agent()?;
         let mut measuring = self.hosts[from].start_agent()?;
         answering.send(&self.doctor(address, None))?;
-        let measured =
-            measuring.call::<quorate_server::doctor::Summary>(&self.doctor(None, address));
+        let measured = measuring.call::<quorate_cli::doctor::Summary>(&self.doctor(None, address));
         let measured = measured.map_err(|error| answering.failure().unwrap_or(error))?;
 
         let text = measured.connection.join("\n");

@@ -3,7 +3,7 @@
 
 use super::agent::{REPLY_PREFIX, Request};
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use quorate_server::shell::quoted;
+use quorate_cli::shell::quoted;
 use serde::de::DeserializeOwned;
 use std::io::{BufRead, BufReader, Write};
 use std::net::IpAddr;

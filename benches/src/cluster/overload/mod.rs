@@ -8,7 +8,7 @@ use crate::load::{Keys, Load, Operation};
 use crate::scratch::{Scratch, directory, manifest};
 use anyhow::{Context, Result, ensure};
 use offer::{Offer, Sample};
-use quorate_server::admin;
+use quorate_cli::admin;
 use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};

@@ -422,3 +422,14 @@ fn write_list(items: impl ExactSizeIterator<Item = String>, writer: &mut Writer<
     writer.array(items.len());
     items.for_each(|item| writer.bulk(item.as_bytes()));
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_digest_that_peers_compare_is_the_recorded_one() {
+        let digest = Users::default().digest();
+        quorate_support_checks::assert_recorded("digest-users.hex", [digest.to_le_bytes()]);
+    }
+}

@@ -150,3 +150,88 @@ fn a_stream_of_redis_8_is_imported_with_its_pending_entries() {
     ];
     assert_eq!(named, expected);
 }
+
+#[test]
+fn watches_and_flags_of_scripts_have_the_recorded_format() {
+    let mut watches = PackedItems::default();
+    watches.push_watch(3, b"key", 300);
+    let empty = Items::Packed { count: 0, bytes: &[] };
+    let commands = [
+        Command::Transaction { writes: false, watches: watches.items(), commands: empty },
+        Command::Eval(Script { is_read_only: true, key_count: 2, ..scripts::CALL }),
+        Command::Eval(Script { only_loads: true, ..scripts::CALL }),
+    ];
+    quorate_support_checks::assert_recorded("store-commands.hex", commands.map(|it| it.encoded()));
+}
+
+/// The recorded digests cover only the replies of commands that succeed.
+#[test]
+fn rare_replies_have_the_recorded_format() {
+    let tokens =
+        [Token::NilArray, Token::Error(b"error"), Token::Ceiling(b"ceiling"), Token::Postponed(3)];
+    let encodings = tokens.map(|token| {
+        let mut out = BytesMut::new();
+        token.encode(&mut out);
+        out
+    });
+    quorate_support_checks::assert_recorded("store-replies.hex", encodings);
+}
+
+#[test]
+fn state_besides_keys_and_values_has_the_recorded_image() {
+    let mut store = Store::default();
+    for command in [
+        "xadd stream 11-12 field value",
+        "xsetid stream 13-14 entriesadded 15 maxdeletedid 6-7",
+        "xgroup create stream group 0",
+        "xreadgroup group group ann streams stream >",
+    ] {
+        assert!(!apply(&mut store, 1_000, command).starts_with('-'), "{command}");
+    }
+
+    let mut counts = PackedItems::default();
+    Subscriptions::push_count(&mut counts, b"channel", SubscriptionKind::Channel, 3);
+    Subscriptions::push_count(&mut counts, b"pattern", SubscriptionKind::Pattern, 4);
+    Subscriptions::push_count(&mut counts, b"shard", SubscriptionKind::Shard, 5);
+    let report = Command::Subscribed { replica: 300, is_reset: true, counts: counts.items() };
+    for command in [
+        report,
+        Command::ScriptLoad { sha: b"sha", source: b"source" },
+        Command::DiskLimit(DiskLimit { replica: 3, bytes: 9_000, tolerated: 2, is_shared: true }),
+        Command::DiskLimit(DiskLimit { replica: 4, bytes: 8_000, tolerated: 1, is_shared: false }),
+    ] {
+        assert!(!apply(&mut store, 2_000, &command).starts_with('-'), "{command:?}");
+    }
+    store.turns.charge(Payer { id: 0x0403_0201, turn: 9 }, 700_000);
+
+    let bytes = image(&store.freeze());
+    assert_eq!(image(&restored(&store).freeze()), bytes);
+    quorate_support_checks::assert_recorded("store-image.hex", [report.encoded().to_vec(), bytes]);
+}
+
+/// Replies enter the digests, so replicas whose errors differ by a word would report a divergence.
+/// Line N of the recording belongs to line N of `commands.txt`, with each argument spoiled in turn.
+#[test]
+fn commands_with_wrong_arguments_have_the_recorded_replies() {
+    let commands = quorate_support_checks::recorded("commands.txt");
+    let commands = std::fs::read_to_string(commands).expect("a recorded file");
+    let mut store = Store::default();
+    let digests = commands.lines().map(|line| {
+        let words: Vec<&str> = line.split(' ').collect();
+        let mut replies = String::new();
+        // The front end executes the others.
+        if OPERATIONS.iter().any(|it| it.name == words[0]) {
+            let mut copy = restored(&store);
+            for at in 1..words.len() {
+                for wrong in ["-1", "0", "9223372036854775807", "plain", "hash"] {
+                    let mut words = words.clone();
+                    words[at] = wrong;
+                    replies += &run(&mut copy, &words.join(" "));
+                }
+            }
+            run(&mut store, line);
+        }
+        siphasher::sip::SipHasher13::new().hash(replies.as_bytes()).to_le_bytes()
+    });
+    quorate_support_checks::assert_recorded("store-errors.hex", digests);
+}

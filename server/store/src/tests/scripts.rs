@@ -21,7 +21,7 @@ impl Interpreter for Increment {
     }
 }
 
-const CALL: Script<'static> = Script {
+pub(super) const CALL: Script<'static> = Script {
     sha: b"",
     source: None,
     user: b"",

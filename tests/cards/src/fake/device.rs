@@ -29,8 +29,14 @@ impl FakeDevice {
 
     /// The state, for a call that goes through the kernel. That fails once the device was removed.
     fn kernel(&self) -> Result<MutexGuard<'static, State>, Errno> {
+        self.kernel_call(false)
+    }
+
+    fn kernel_call(&self, connects: bool) -> Result<MutexGuard<'static, State>, Errno> {
         let mut state = self.state();
-        while let Some(owner) = state.faults.hung_by {
+        while let Some(owner) = state.faults.hung_by
+            && (connects || !state.faults.only_connections_hang)
+        {
             drop(state);
             assert_ne!(owner, std::thread::current().id(), "this thread waits for the driver");
             std::thread::sleep(std::time::Duration::from_millis(1));
@@ -292,12 +298,7 @@ unsafe impl Provider for FakeDevice {
     ) -> io::Result<()> {
         use sys::ibv_qp_attr_mask as m;
         use sys::ibv_qp_state as s;
-        if has(m::IBV_QP_DEST_QPN) {
-            let delay = self.state().faults.connection_delay;
-            std::thread::sleep(delay);
-        }
-
-        let mut state = self.kernel()?;
+        let mut state = self.kernel_call(has(m::IBV_QP_DEST_QPN))?;
         let entry = state.pairs.get_mut(&number).ok_or(Errno::INVAL)?;
         let next = if has(m::IBV_QP_STATE) { new.qp_state } else { entry.state };
         let same_state = next == entry.state;

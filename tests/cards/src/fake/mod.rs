@@ -28,7 +28,6 @@ use quorate_ffi::verbs::Library;
 use state::State;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
 
 pub use state::{Counts, Live, Partition, Service};
 
@@ -163,12 +162,6 @@ impl Fabric {
         lock(&self.state).faults.failing_requests = (successes, status);
     }
 
-    /// Makes `ibv_modify_qp` block for this long when it connects a queue pair, as it does while
-    /// the kernel resolves the address of an unreachable peer.
-    pub fn delay_connections(&self, delay: Duration) {
-        lock(&self.state).faults.connection_delay = delay;
-    }
-
     /// Causes an event without a completion, as a device does for one that was polled before.
     pub fn signal_armed_queues(&self) {
         lock(&self.state).queues.values_mut().for_each(state::Queue::signal);
@@ -178,13 +171,25 @@ impl Fabric {
     /// current thread aborts the process, since it would never return.
     #[must_use]
     pub fn hang_driver(&self) -> impl Sized {
+        self.hang(false)
+    }
+
+    /// The same for only those calls that connect a queue pair.
+    #[must_use]
+    pub fn hang_connections(&self) -> impl Sized {
+        self.hang(true)
+    }
+
+    fn hang(&self, only_connections: bool) -> impl Sized {
         struct Hang<'a>(&'a Fabric);
         impl Drop for Hang<'_> {
             fn drop(&mut self) {
                 lock(&self.0.state).faults.hung_by = None;
             }
         }
-        lock(&self.state).faults.hung_by = Some(std::thread::current().id());
+        let faults = &mut lock(&self.state).faults;
+        faults.hung_by = Some(std::thread::current().id());
+        faults.only_connections_hang = only_connections;
         Hang(self)
     }
 

@@ -7,7 +7,6 @@ use quorate_ffi::provider::{Entry, Event, Receive, Signal};
 use quorate_ffi::verbs::Notify;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::os::fd::RawFd;
-use std::time::Duration;
 
 /// Retries before a request fails.
 const ATTEMPTS: u32 = 7;
@@ -83,9 +82,9 @@ pub(super) struct Faults {
     pub(super) fail_destruction: bool,
     /// Successful requests of a queue pair before all others fail with this status, unless it is 0.
     pub(super) failing_requests: (u32, u32),
-    pub(super) connection_delay: Duration,
     /// The thread that has made the driver hang.
     pub(super) hung_by: Option<std::thread::ThreadId>,
+    pub(super) only_connections_hang: bool,
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -28,7 +28,7 @@ const RECORD_FIELDS: [(usize, usize); 11] = [
 /// Offset and width of the fields in a segment's header.
 const SEGMENT_FIELDS: [(usize, usize); 3] = [(16, 8), (24, 8), (32, 1)];
 /// Offset and width of the fields in a superblock, without its checksum.
-const SUPERBLOCK_FIELDS: [(usize, usize); 12] = [
+const SUPERBLOCK_FIELDS: [(usize, usize); 20] = [
     (16, 8),
     (24, 2),
     (26, 1),
@@ -41,7 +41,17 @@ const SUPERBLOCK_FIELDS: [(usize, usize); 12] = [
     (64, 8),
     (72, 4),
     (76, 4),
+    (80, 8),
+    (96, 8),
+    (104, 8),
+    (112, 8),
+    (120, 8),
+    (128, 4),
+    (132, 1),
+    (133, 1),
 ];
+/// The bootstrap record follows the fields.
+const SUPERBLOCK_BYTES: usize = 136;
 
 /// Writes a log and forges fields of it. Opening, reading, appending, trimming and inspecting must
 /// terminate without a panic, and allocate no more memory than the files justify.
@@ -156,7 +166,7 @@ fn forge_superblock(image: &mut Image, input: &mut Input<'_>) {
         overwrite(copy, 40, &SEGMENT_BYTES.to_le_bytes());
     }
 
-    let used = 128 + (u32_at(copy, 76) as usize).min(COPY_BYTES - 128);
+    let used = SUPERBLOCK_BYTES + (u32_at(copy, 76) as usize).min(COPY_BYTES - SUPERBLOCK_BYTES);
     let crc = crc32c::crc32c(&copy[16..used]);
     overwrite(copy, 12, &crc.to_le_bytes());
     if copies == 2 {

@@ -1,0 +1,65 @@
+//! `quorate checkpoint`: takes a checkpoint on demand.
+
+use crate::admin::{self, AdminError};
+use crate::arguments::CheckpointArgs;
+use anyhow::{Context, Result, bail};
+use quorate::status::Status;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Runs the command.
+///
+/// # Errors
+/// See [`take`].
+pub fn run(args: &CheckpointArgs) -> Result<ExitCode> {
+    let statuses = take(&args.addr, Duration::from_secs(args.timeout))?;
+    for (address, status) in args.addr.iter().zip(statuses) {
+        let slot = status.checkpoints.newest_slot;
+        let bytes = status.checkpoints.newest_bytes;
+        println!("{address}: slot {slot}, {bytes} bytes");
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Lets replicas take a checkpoint, and waits until all have done so. Returns their statuses.
+///
+/// # Errors
+/// When a replica is unreachable, does not support checkpoints, or fails to write one in time.
+pub fn take(addresses: &[String], timeout: Duration) -> Result<Vec<Status>> {
+    let mut before = Vec::new();
+    for address in addresses {
+        let status = request(address, admin::status)?;
+        if !status.checkpoints.supported {
+            bail!("{address}: its state machine does not support checkpoints");
+        }
+        request(address, admin::begin_checkpoint)?;
+        before.push(status);
+    }
+
+    let deadline = Instant::now() + timeout;
+    addresses.iter().zip(&before).map(|(address, before)| wait(address, before, deadline)).collect()
+}
+
+/// Waits for a checkpoint that covers all slots applied at the time of the request.
+fn wait(address: &str, before: &Status, deadline: Instant) -> Result<Status> {
+    loop {
+        let status = request(address, admin::status)?;
+        let checkpoints = &status.checkpoints;
+        if checkpoints.newest_slot >= before.applied_slot {
+            return Ok(status);
+        }
+        if checkpoints.failed > before.checkpoints.failed {
+            bail!("{address}: the checkpoint failed: {}", checkpoints.error);
+        }
+        if Instant::now() >= deadline {
+            bail!("{address}: timed out; the checkpoint continues in the background (--timeout)");
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+fn request<T>(address: &str, send: impl FnOnce(&str) -> Result<T, AdminError>) -> Result<T> {
+    send(address).with_context(|| format!("the request to {address} failed"))
+}

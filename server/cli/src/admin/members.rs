@@ -1,0 +1,403 @@
+//! `quorate member`: shows the members of a cluster and changes them.
+//!
+//! The steps of a change are those of the library ([`quorate::Handle::change_member`]), and run in
+//! the leader's process. A command only repeats its request until that is complete, and explains
+//! the wait. So each can be run again after an interruption.
+
+pub mod request;
+
+use crate::admin::{self, ChangeReply};
+use crate::advice;
+use crate::arguments::{MemberArgs, MemberCommand};
+use crate::config::{Config, MemberConfig};
+use anyhow::{Result, bail};
+use quorate::NodeId;
+use quorate::members::{Address, Configuration, Member, MemberChange};
+use quorate::status::{PeerStatus, Status};
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+/// Interval between polls of the cluster.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between progress messages.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+/// A learner that is this far behind is reported as caught up. The leader permits twice as much for
+/// a new voter.
+const CAUGHT_UP_SLOTS: u64 = 512;
+
+/// A peer that the leader has not heard for this long counts as absent, whatever its link shows.
+const SILENCE_MAX_MS: u64 = 2_000;
+
+/// Runs the command.
+///
+/// # Errors
+/// What prevented the change, and what to do.
+pub fn run(command: &MemberCommand) -> Result<ExitCode> {
+    match command {
+        MemberCommand::List(args) => {
+            let (address, status, members) = Client::new(args)?.leader()?;
+            print!("{}", table(&address, &status, &members));
+        }
+        MemberCommand::Add { node, peer, client, args } => {
+            let mut cluster = Client::new(args)?;
+            let new = address(*node, Some(peer), client.as_ref());
+            let members = cluster.change(&MemberChange::Learner(new))?;
+            if is_voter(&members, NodeId(*node)) {
+                println!("nothing to do: replica {node} is a voter");
+                return Ok(ExitCode::SUCCESS);
+            }
+            println!("replica {node} is a learner (configuration {})", members.id);
+            cluster.caught_up(NodeId(*node))?;
+            println!("replica {node} has caught up");
+            println!("it does not vote yet: run `quorate member promote {node}`");
+        }
+        MemberCommand::Promote { node, args } => {
+            let goal = MemberChange::Voter(address(*node, None, None));
+            let members = Client::new(args)?.change(&goal)?;
+            println!("replica {node} is a voter (configuration {})", members.id);
+        }
+        MemberCommand::Remove { nodes, args } => {
+            let mut cluster = Client::new(args)?;
+            for node in nodes.iter().copied().map(NodeId) {
+                let was_member = cluster.leader()?.2.names(node);
+                let members = cluster.change(&MemberChange::Remove(node))?;
+                println!("{}", removal_notice(&members, node, was_member));
+            }
+        }
+        MemberCommand::Replace { old, new, peer, client, args } if old == new => {
+            readmit(&mut Client::new(args)?, address(*new, peer.as_ref(), client.as_ref()))?;
+        }
+        MemberCommand::Replace { old, new, peer, client, args } => {
+            let old = NodeId(*old);
+            let at = address(*new, peer.as_ref(), client.as_ref());
+            let mut cluster = Client::new(args)?;
+            let was_member = cluster.leader()?.2.names(old);
+            let members = cluster.change(&MemberChange::Replace { old, new: at })?;
+            if was_member {
+                println!("replica {new} replaced replica {old}");
+            }
+            println!("{}", removal_notice(&members, old, was_member));
+        }
+        MemberCommand::Ensure { file, args } => ensure(file, args)?,
+        MemberCommand::Move { node, peer, client, args } => {
+            let goal = MemberChange::Move(address(*node, Some(peer), client.as_ref()));
+            let members = Client::new(args)?.change(&goal)?;
+            println!("replica {node} is reached at {peer} (configuration {})", members.id);
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn address(node: u16, peer: Option<&String>, client: Option<&String>) -> Address {
+    let text = |address: Option<&String>| address.cloned().unwrap_or_default();
+    Address { node: NodeId(node), peer: text(peer), client: text(client) }
+}
+
+fn is_voter(members: &Configuration, node: NodeId) -> bool {
+    members.voters.iter().any(|member| member.node == node)
+}
+
+/// Why `node` cannot vote yet, as its leader sees it; `None` if it is connected and has nearly all
+/// chosen slots.
+///
+/// # Errors
+/// If waiting would not help.
+fn obstacle(leader: &Status, node: NodeId) -> Result<Option<String>> {
+    if leader.node == node {
+        return Ok(None);
+    }
+    let absent = format!("replica {node} is not connected; is it running?");
+    let Some(peer) = leader.peers.iter().find(|peer| peer.node == node) else {
+        return Ok(Some(absent));
+    };
+
+    // Outdated fields may come from an earlier process that had more state.
+    if !peer.link.data_up || peer.outdated {
+        return Ok(Some(match advice::for_text(&peer.link.last_error).as_str() {
+            "" => absent,
+            error => format!("the leader has no connection to replica {node}: {error}"),
+        }));
+    }
+    if peer.last_contact_ms.is_none_or(|age| age > SILENCE_MAX_MS) {
+        return Ok(Some(format!("replica {node} is connected, but silent")));
+    }
+    if peer.supported_protocol < leader.protocol {
+        bail!(
+            "replica {node} supports protocol versions up to {}, but version {} is active: \
+             upgrade it",
+            peer.supported_protocol,
+            leader.protocol
+        );
+    }
+    Ok(match peer.lag {
+        Some(lag) if lag <= CAUGHT_UP_SLOTS => None,
+        Some(lag) => {
+            Some(format!("replica {node} is {} slots behind", slots_behind(leader, peer, lag)))
+        }
+        None => Some(format!("the leader does not replicate to {node} yet")),
+    })
+}
+
+/// Slots that `peer` lacks. `lag` counts the votes that are missing under the current leader; a
+/// peer that catches up sends them last, long after it received most of the values.
+fn slots_behind(leader: &Status, peer: &PeerStatus, lag: u64) -> u64 {
+    lag.min(leader.commit_slot.0.saturating_sub(peer.commit_slot.0))
+}
+
+/// A cluster whose members are being changed.
+struct Client {
+    /// Client addresses; grows with the addresses that replicas report.
+    addresses: Vec<String>,
+    deadline: Instant,
+    last_progress: Instant,
+}
+
+impl Client {
+    fn new(args: &MemberArgs) -> Result<Self> {
+        Ok(Self::at(args.cluster.addresses()?, args))
+    }
+
+    fn at(addresses: Vec<String>, args: &MemberArgs) -> Self {
+        let now = Instant::now();
+        let deadline = now + Duration::from_secs(args.timeout);
+        Self { addresses, deadline, last_progress: now }
+    }
+
+    /// Pauses between two polls.
+    ///
+    /// # Errors
+    /// When the time is over.
+    fn wait(&mut self, reason: impl FnOnce() -> String) -> Result<()> {
+        let now = Instant::now();
+        if now >= self.deadline {
+            bail!("timed out; the command resumes when it is run again: {}", reason());
+        }
+        if now - self.last_progress >= PROGRESS_INTERVAL {
+            self.last_progress = now;
+            println!("waiting: {}", reason());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+        Ok(())
+    }
+
+    /// Waits for a leader. Returns its client address, its status and its configuration.
+    fn leader(&mut self) -> Result<(String, Status, Configuration)> {
+        loop {
+            let polls = admin::poll(&self.addresses);
+            for status in polls.iter().filter_map(admin::Poll::reachable) {
+                self.learn_addresses(status);
+            }
+
+            let leader = admin::leader(&polls).and_then(|(address, status)| {
+                let members = status.configuration.clone()?;
+                Some((address.to_owned(), status.clone(), members))
+            });
+            match leader {
+                Some(leader) => return Ok(leader),
+                None => self.wait(|| {
+                    admin::rejection(&polls).unwrap_or_else(|| "no leader replies".into())
+                })?,
+            }
+        }
+    }
+
+    fn learn_addresses(&mut self, status: &Status) {
+        for (_, client) in status.client_addresses() {
+            if !self.addresses.contains(client) {
+                self.addresses.push(client.clone());
+            }
+        }
+    }
+
+    /// Waits until the leader reports a finalized configuration with at least this ID.
+    fn finalized(&mut self, id: u64) -> Result<Configuration> {
+        loop {
+            let (_, _, members) = self.leader()?;
+            if members.finalized && members.id >= id {
+                return Ok(members);
+            }
+            self.wait(|| format!("the change to configuration {} is in progress", members.id))?;
+        }
+    }
+
+    /// Waits until `node` has applied what was chosen before this call, and is not far behind. A
+    /// few slots can be many megabytes, so their number alone would not do.
+    fn caught_up(&mut self, node: NodeId) -> Result<()> {
+        let chosen = self.leader()?.1.commit_slot;
+        loop {
+            let (_, leader, _) = self.leader()?;
+            let applied = leader.peers.iter().find(|it| it.node == node).map(|it| it.applied_slot);
+            let missing = applied.filter(|applied| *applied < chosen);
+            let missing = missing.map(|at| format!("replica {node} is at slot {at} of {chosen}"));
+            let Some(reason) = obstacle(&leader, node)?.or(missing) else { return Ok(()) };
+            self.wait(|| reason)?;
+        }
+    }
+
+    /// Asks for `goal` until it is reached, and returns the finalized configuration.
+    fn change(&mut self, goal: &MemberChange) -> Result<Configuration> {
+        let mut has_joined = false;
+        loop {
+            let (address, _, members) = self.leader()?;
+            match goal.staying() {
+                Some(at) if members.names(at.node) => has_joined = true,
+                Some(at) if has_joined => bail!("replica {} was removed meanwhile", at.node),
+                Some(Address { node, peer, .. }) if peer.is_empty() => {
+                    bail!("replica {node} is not a member: add its peer address, HOST:PORT");
+                }
+                _ => {}
+            }
+
+            let (is_unchanged, reason) = match admin::change_member(&address, goal) {
+                // A leader that removes itself replies before its successor has finalized that.
+                Ok(ChangeReply::Reached(id)) => return self.finalized(id),
+                Ok(ChangeReply::Rejected(reason)) => bail!("the leader rejected it: {reason}"),
+                Ok(ChangeReply::TryAgain(reason)) => (false, reason),
+                Ok(ChangeReply::Unchanged) => (true, "the leader finds nothing to change".into()),
+                Err(error) => (false, format!("{address} does not reply: {error}")),
+            };
+
+            // The status says more about a new member than the reply does.
+            let (_, leader, _) = self.leader()?;
+            let explained = goal.staying().map(|at| obstacle(&leader, at.node)).transpose()?;
+            match explained.flatten() {
+                // A voter is connected with the disk that the configuration names.
+                None if is_unchanged => return self.finalized(0),
+                explained => self.wait(|| explained.unwrap_or(reason))?,
+            }
+        }
+    }
+}
+
+/// Adds the members in `file` that the cluster lacks, and updates their addresses, one by one.
+fn ensure(file: &Path, args: &MemberArgs) -> Result<()> {
+    let wanted = Config::read_members(file)?;
+    let mut cluster = if args.cluster.is_empty() {
+        let addresses = wanted.iter().map(|member| member.client.clone()).collect();
+        Client::at(addresses, args)
+    } else {
+        Client::new(args)?
+    };
+
+    let mut changed = 0;
+    for member in &wanted {
+        changed += u32::from(ensure_member(&mut cluster, member)?);
+    }
+
+    let members = cluster.finalized(0)?;
+    let is_wanted = |node: NodeId| wanted.iter().any(|member| member.node == node.0);
+    for member in members.voters.iter().chain(&members.learners) {
+        if !is_wanted(member.node) {
+            println!("replica {} is a member but not in {}: kept", member.node, file.display());
+        }
+    }
+    if changed == 0 {
+        println!("nothing to do: all {} replicas are members", wanted.len());
+    }
+    Ok(())
+}
+
+/// Returns whether a change was necessary.
+fn ensure_member(cluster: &mut Client, wanted: &MemberConfig) -> Result<bool> {
+    let MemberConfig { node, peer, client } = wanted;
+    let wanted = address(*node, Some(peer), Some(client));
+    let members = cluster.finalized(0)?;
+
+    if !is_voter(&members, wanted.node) {
+        let members = cluster.change(&MemberChange::Voter(wanted))?;
+        println!("replica {node} is a voter (configuration {})", members.id);
+        return Ok(true);
+    }
+
+    let (_, leader, _) = cluster.leader()?;
+    let has_new_disk = |peer: &PeerStatus| !peer.outdated && !peer.votes && !peer.log_failed;
+    if leader.peers.iter().any(|peer| peer.node == wanted.node && has_new_disk(peer)) {
+        return readmit(cluster, wanted).map(|()| true);
+    }
+
+    // Without an address in the configuration, each replica uses the one in its own file.
+    if members.address(wanted.node).is_some_and(|current| *current != wanted) {
+        let members = cluster.change(&MemberChange::Move(wanted))?;
+        println!("replica {node} is reached at {peer} (configuration {})", members.id);
+        return Ok(true);
+    }
+    Ok(false)
+}
+
+/// Lets a replica with a new disk vote again.
+fn readmit(cluster: &mut Client, new: Address) -> Result<()> {
+    let node = new.node;
+    let before = cluster.finalized(0)?;
+    if !is_voter(&before, node) {
+        bail!("replica {node} is not a voter: run `quorate member promote {node}`");
+    }
+
+    let members = cluster.change(&MemberChange::Replace { old: node, new })?;
+    if members.voters == before.voters {
+        println!("nothing to do: replica {node} has not lost its disk");
+    } else {
+        println!("replica {node} votes again, with its new disk (configuration {})", members.id);
+    }
+    Ok(())
+}
+
+/// A repeated command and a mistyped ID look alike. Neither may read as the permission to delete
+/// the data of the machine that the operator had in mind.
+fn removal_notice(members: &Configuration, node: NodeId, was_member: bool) -> String {
+    if !was_member {
+        let nodes: Vec<_> = members.members().map(|member| member.node.to_string()).collect();
+        let nodes = nodes.join(", ");
+        return format!("nothing to do: replica {node} is not a member. The members are {nodes}");
+    }
+    format!(
+        "configuration {} is final and does not need replica {node}: it is safe to stop it and to \
+         delete its data",
+        members.id
+    )
+}
+
+fn table(address: &str, leader: &Status, members: &Configuration) -> String {
+    let state = if members.finalized { "final" } else { "change in progress" };
+    let mut text =
+        format!("configuration {} ({state}), from the leader at {address}\n", members.id);
+
+    let known = members.members().filter_map(|member| members.address(member.node));
+    let width = admin::column_width(known.flat_map(|at| [&at.peer, &at.client]));
+    let (peer, client) = ("peer address", "client address");
+    text.push_str(&format!("node  kind     {peer:<width$} {client:<width$} slots behind\n"));
+    let kinds = [(&members.voters, "voter"), (&members.learners, "learner")];
+    for (nodes, kind) in kinds {
+        for Member { node, .. } in nodes {
+            let known = members.address(*node);
+            let peer = known.map_or("", |at| &at.peer);
+            let client = known.map_or("", |at| &at.client);
+            let behind = progress(leader, *node);
+            text.push_str(&format!(
+                "{:<5} {kind:<8} {:<width$} {:<width$} {behind}\n",
+                node.0,
+                or_dash(peer),
+                or_dash(client)
+            ));
+        }
+    }
+    text
+}
+
+fn or_dash(text: &str) -> &str {
+    if text.is_empty() { "-" } else { text }
+}
+
+/// The last column of the table.
+fn progress(leader: &Status, node: NodeId) -> String {
+    if leader.node == node {
+        return "leader".to_owned();
+    }
+    let Some(peer) = leader.peers.iter().find(|peer| peer.node == node) else {
+        return "-".to_owned();
+    };
+    if !peer.link.data_up {
+        return "not connected".to_owned();
+    }
+    peer.lag.map_or("-".to_owned(), |lag| slots_behind(leader, peer, lag).to_string())
+}

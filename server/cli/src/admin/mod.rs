@@ -1,0 +1,413 @@
+//! A blocking client for the administrative commands of a replica, over its Redis port.
+
+pub mod checkpoint;
+pub mod init;
+pub mod members;
+pub mod rebuild;
+pub mod reset_time;
+pub mod status;
+pub mod top;
+pub mod transfer;
+
+use anyhow::{Result, bail};
+use quorate::members::MemberChange;
+use quorate::status::{RoleName, Status};
+use quorate_resp::TLS_REQUIRED;
+use quorate_resp::tls::client::{
+    self, CA_VARIABLE, CERTIFICATE_VARIABLE, KEY_VARIABLE, LOGIN_VARIABLE, Stream,
+};
+use quorate_resp::users::DEFAULT_USER;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::net::{TcpStream, ToSocketAddrs};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+/// Timeout for connecting, and for each read and write.
+const TIMEOUT: Duration = Duration::from_millis(1_000);
+/// How much longer than the first replica another one may take to reply to a poll.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// Timeout for the next part of a backup. The replica reports its progress every second.
+const BACKUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a replica works on `QUORATE MEMBERS`. The limit keeps a change from going on long after
+/// its command was interrupted.
+pub const CHANGE_TIME_MAX: Duration = Duration::from_secs(5);
+/// Maximum length of a reply of one line.
+const LINE_BYTES_MAX: u64 = 4096;
+/// A status is a few kilobytes.
+const STATUS_BYTES_MAX: usize = 1 << 20;
+/// Interval between polls while there is no leader.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The first word of a reply to `QUORATE MEMBERS` or `QUORATE INIT`. The text after it may change.
+pub mod code {
+    /// The request has created the cluster.
+    pub const CREATED: &str = "CREATED";
+    /// The cluster existed, and the request had no effect.
+    pub const EXISTS: &str = "EXISTS";
+    /// The voter that was to continue with a new disk has no other one.
+    pub const UNCHANGED: &str = "UNCHANGED";
+    /// The change is not complete, and may be later.
+    pub const TRY_AGAIN: &str = "TRYAGAIN";
+    /// The change is not possible.
+    pub const REJECTED: &str = "REJECTED";
+    /// The request is malformed.
+    pub const ERROR: &str = "ERR";
+}
+
+/// Why a request failed.
+#[derive(Debug, thiserror::Error)]
+pub enum AdminError {
+    /// The connection could not be opened, or it broke.
+    #[error("{0}")]
+    Io(#[source] io::Error),
+    /// The replica has users.
+    #[error("the replica requires a login: set {LOGIN_VARIABLE}=USER:PASSWORD")]
+    NoLogin,
+    /// The replica does not accept the login.
+    #[error("the replica refused the login: check the user and the password in {LOGIN_VARIABLE}")]
+    WrongLogin,
+    /// The replica accepts only TLS.
+    #[error("the replica requires TLS: set {CA_VARIABLE}=FILE to the CA of its certificate")]
+    NoTls,
+    /// The replica accepts only clients with a certificate.
+    #[error(
+        "the replica requires a client certificate: set {CERTIFICATE_VARIABLE}=FILE and \
+         {KEY_VARIABLE}=FILE"
+    )]
+    NoCertificate,
+    /// There is no TLS connection, for this reason.
+    #[error("{0}")]
+    Tls(String),
+    /// The reply is an error, or not from a compatible replica.
+    #[error("unexpected reply: {0}")]
+    Reply(String),
+}
+
+impl AdminError {
+    /// Whether a replica is running, but does not accept this client.
+    #[must_use]
+    pub fn is_rejection(&self) -> bool {
+        !matches!(self, Self::Io(_) | Self::Reply(_))
+    }
+}
+
+impl From<io::Error> for AdminError {
+    fn from(error: io::Error) -> Self {
+        match client::is_certificate_missing(&error) {
+            true => Self::NoCertificate,
+            false => Self::Io(error),
+        }
+    }
+}
+
+/// Reply to a membership change.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ChangeReply {
+    /// The change is complete, in the configuration with this ID.
+    Reached(u64),
+    /// The voter that was to continue with a new disk has no other one.
+    Unchanged,
+    /// The change is not complete, and may be later, for this reason.
+    TryAgain(String),
+    /// The change was rejected, for this reason.
+    Rejected(String),
+}
+
+impl ChangeReply {
+    /// `line` is a RESP integer or a RESP error.
+    fn parse(line: &str) -> Result<Self, AdminError> {
+        let unexpected = || AdminError::Reply(line.to_owned());
+        if let Some(id) = line.strip_prefix(':') {
+            return id.parse().map(Self::Reached).map_err(|_| unexpected());
+        }
+        let error = line.strip_prefix('-').ok_or_else(unexpected)?;
+        let (code, reason) = error.split_once(' ').unwrap_or((error, ""));
+        let reason = reason.to_owned();
+
+        match code {
+            code::UNCHANGED => Ok(Self::Unchanged),
+            code::TRY_AGAIN => Ok(Self::TryAgain(reason)),
+            _ => Ok(Self::Rejected(reason)),
+        }
+    }
+}
+
+/// The width of a column of addresses. It is constant for IPv4, and grows for long host names.
+fn column_width<'a>(addresses: impl Iterator<Item = &'a String>) -> usize {
+    addresses.map(String::len).fold("255.255.255.255:65535 ".len(), usize::max)
+}
+
+/// The reply to a request.
+type Reply = BufReader<Box<dyn Stream>>;
+
+/// Sends one request to the replica at `address`. `timeout` is that of each read.
+fn request(address: &str, words: &[&str], timeout: Duration) -> Result<Reply, AdminError> {
+    let mut resolved = address.to_socket_addrs()?;
+    let target = resolved.next().ok_or_else(|| io::Error::other("the name has no address"))?;
+    let stream = TcpStream::connect_timeout(&target, TIMEOUT)?;
+    // The reply to a login waits for up to a second after failed ones.
+    let login = std::env::var(LOGIN_VARIABLE).ok();
+    stream.set_read_timeout(Some(if login.is_some() { timeout + TIMEOUT } else { timeout }))?;
+    stream.set_write_timeout(Some(TIMEOUT))?;
+    let mut stream = client::secure(stream, address).map_err(AdminError::Tls)?;
+
+    if let Some(login) = &login {
+        let (user, password) = login.split_once(':').unwrap_or((DEFAULT_USER, login));
+        stream.write_all(encode(&["AUTH", user, password]).as_bytes())?;
+    }
+    stream.write_all(encode(words).as_bytes())?;
+
+    let mut reader = BufReader::new(stream);
+    if login.is_some() {
+        let line = read_line(&mut reader)?;
+        if !line.starts_with('+') {
+            return Err(AdminError::Reply(line));
+        }
+    }
+    Ok(reader)
+}
+
+fn read_line(reader: &mut impl BufRead) -> Result<String, AdminError> {
+    let mut line = String::new();
+    reader.take(LINE_BYTES_MAX).read_line(&mut line)?;
+    if line.starts_with("-NOAUTH") {
+        return Err(AdminError::NoLogin);
+    }
+    if line.starts_with("-WRONGPASS") {
+        return Err(AdminError::WrongLogin);
+    }
+    if line.starts_with(TLS_REQUIRED) {
+        return Err(AdminError::NoTls);
+    }
+    Ok(line.trim_end().to_owned())
+}
+
+fn encode(words: &[&str]) -> String {
+    let length = format!("*{}\r\n", words.len());
+    words.iter().fold(length, |text, word| format!("{text}${}\r\n{word}\r\n", word.len()))
+}
+
+/// Sends one request and returns the first line of the reply.
+fn request_line(address: &str, words: &[&str]) -> Result<String, AdminError> {
+    read_line(&mut request(address, words, TIMEOUT)?)
+}
+
+/// Accepts `+…` as success.
+fn request_ok(address: &str, words: &[&str]) -> Result<(), AdminError> {
+    let line = request_line(address, words)?;
+    if line.starts_with('+') {
+        return Ok(());
+    }
+    Err(AdminError::Reply(line.trim_start_matches("-ERR ").to_owned()))
+}
+
+/// Requests a leadership transfer from the leader at `address`; without `to`, to the most suitable
+/// follower.
+///
+/// # Errors
+/// [`AdminError`], for example if the replica is not the leader.
+pub fn transfer(address: &str, to: Option<u16>) -> Result<(), AdminError> {
+    let node = to.map(|node| node.to_string());
+    let mut words = vec!["QUORATE", "TRANSFER"];
+    words.extend(node.as_deref());
+    request_ok(address, &words)
+}
+
+/// Has the replica at `address` work on a membership change, for at most [`CHANGE_TIME_MAX`].
+///
+/// # Errors
+/// [`AdminError`]: any part of the change may have been made.
+pub fn change_member(address: &str, change: &MemberChange) -> Result<ChangeReply, AdminError> {
+    let words = ["QUORATE", "MEMBERS", &members::request::format(change)];
+    ChangeReply::parse(&read_line(&mut request(address, &words, CHANGE_TIME_MAX + TIMEOUT)?)?)
+}
+
+/// Starts a checkpoint at the replica at `address`.
+///
+/// # Errors
+/// [`AdminError`].
+pub fn begin_checkpoint(address: &str) -> Result<(), AdminError> {
+    request_ok(address, &["QUORATE", "CHECKPOINT"])
+}
+
+/// Starts a write without effect at the replica at `address`.
+///
+/// # Errors
+/// [`AdminError`].
+pub fn probe(address: &str) -> Result<(), AdminError> {
+    request_ok(address, &["QUORATE", "PROBE"])
+}
+
+/// Starts the rebuild of the replica at `address`.
+///
+/// # Errors
+/// [`AdminError`].
+pub fn begin_rebuild(address: &str) -> Result<(), AdminError> {
+    request_ok(address, &["QUORATE", "REBUILD"])
+}
+
+/// Asks the leader at `address` to set replicated time back to the clocks of a majority.
+///
+/// # Errors
+/// [`AdminError`].
+pub fn begin_time_reset(address: &str) -> Result<(), AdminError> {
+    request_ok(address, &["QUORATE", "RESETTIME"])
+}
+
+/// Requests a backup from the replica at `address`. `backup.rs` describes the reply.
+///
+/// # Errors
+/// [`AdminError`].
+pub fn backup(address: &str) -> Result<impl BufRead, AdminError> {
+    // Its error explains a missing login or missing TLS.
+    status(address)?;
+    request(address, &["QUORATE", "BACKUP"], BACKUP_TIMEOUT)
+}
+
+/// Fetches the status of the replica at `address`.
+///
+/// # Errors
+/// [`AdminError`].
+pub fn status(address: &str) -> Result<Status, AdminError> {
+    let mut reader = request(address, &["QUORATE", "STATUS"], TIMEOUT)?;
+    let line = read_line(&mut reader)?;
+    let length: usize = line
+        .strip_prefix('$')
+        .and_then(|rest| rest.parse().ok())
+        .filter(|length| *length <= STATUS_BYTES_MAX)
+        .ok_or_else(|| AdminError::Reply(line.clone()))?;
+
+    let mut text = vec![0; length];
+    reader.read_exact(&mut text)?;
+    serde_json::from_slice(&text).map_err(|error| AdminError::Reply(error.to_string()))
+}
+
+/// Result of polling one replica.
+#[derive(Debug)]
+pub struct Poll {
+    /// Client address of the replica.
+    pub address: String,
+    /// Its status, or why there is none.
+    pub status: Result<Status, AdminError>,
+}
+
+impl Poll {
+    /// The status, if the replica replied.
+    #[must_use]
+    pub fn reachable(&self) -> Option<&Status> {
+        self.status.as_ref().ok()
+    }
+}
+
+/// Fetches the status of all replicas concurrently.
+#[must_use]
+pub fn poll(addresses: &[String]) -> Vec<Poll> {
+    poll_until(addresses, None)
+}
+
+/// The lookup of a name has no timeout, and may be slow for all names. So the first reply sets the
+/// `deadline` for the others, unless there is one already.
+fn poll_until(addresses: &[String], mut deadline: Option<Instant>) -> Vec<Poll> {
+    let (sender, results) = mpsc::channel();
+    let mut polls = Vec::new();
+    for (index, address) in addresses.iter().cloned().enumerate() {
+        let late = io::Error::other("no reply in time: the lookup of its name may hang");
+        polls.push(Poll { address: address.clone(), status: Err(AdminError::Io(late)) });
+        let sender = sender.clone();
+        std::thread::spawn(move || drop(sender.send((index, status(&address)))));
+    }
+    drop(sender);
+
+    let left = |at: Instant| at.saturating_duration_since(Instant::now());
+    while let Ok((index, status)) = results.recv_timeout(deadline.map_or(Duration::MAX, left)) {
+        if status.is_ok() {
+            deadline.get_or_insert(Instant::now() + STRAGGLER_TIMEOUT);
+        }
+        polls[index].status = status;
+    }
+    polls
+}
+
+/// The first running replica that does not accept this client, and what to do.
+#[must_use]
+pub fn rejection(polls: &[Poll]) -> Option<String> {
+    let errors = polls.iter().filter_map(|poll| Some((&poll.address, poll.status.as_ref().err()?)));
+    let mut rejections = errors.filter(|(_, error)| error.is_rejection());
+    rejections.next().map(|(address, error)| format!("{address}: {error}"))
+}
+
+/// Fetches the status of all members of the cluster. `addresses` are those of some replicas, which
+/// report the others.
+#[must_use]
+pub fn poll_members(addresses: &[String]) -> Vec<Poll> {
+    let started = Instant::now();
+    let mut polls = poll(addresses);
+    loop {
+        let is_new = |address: &&String| polls.iter().all(|poll| poll.address != **address);
+        let unseen = newest(&polls).into_iter().flat_map(|status| unreached(&polls, status));
+        let unseen: Vec<String> = unseen.filter(is_new).cloned().collect();
+        if unseen.is_empty() {
+            return polls;
+        }
+        let deadline = Instant::now() + started.elapsed() + STRAGGLER_TIMEOUT;
+        polls.extend(poll_until(&unseen, Some(deadline)));
+    }
+}
+
+/// The addresses of the members in `status` that did not reply.
+fn unreached<'a>(polls: &'a [Poll], status: &'a Status) -> impl Iterator<Item = &'a String> {
+    let has_replied =
+        move |node| polls.iter().filter_map(Poll::reachable).any(|reply| reply.node == node);
+    let members = status.client_addresses().filter(move |(node, _)| !has_replied(*node));
+    members.map(|(_, address)| address)
+}
+
+/// The status with the newest configuration: that of the leader, if there is one.
+#[must_use]
+pub fn newest(polls: &[Poll]) -> Option<&Status> {
+    let id = |status: &Status| status.configuration.as_ref().map(|members| members.id);
+    let replies = polls.iter().filter_map(Poll::reachable).filter(|status| id(status).is_some());
+    leader(polls)
+        .map(|(_, leader)| leader)
+        .or_else(|| replies.max_by_key(|status| (id(status), status.ballot)))
+}
+
+/// The leader with the highest ballot. A deposed leader may not have stepped down yet.
+#[must_use]
+pub fn leader(polls: &[Poll]) -> Option<(&str, &Status)> {
+    let replies = polls.iter().filter_map(|poll| Some((poll.address.as_str(), poll.reachable()?)));
+    replies
+        .filter(|(_, status)| status.role == RoleName::Leader)
+        .max_by_key(|(_, status)| status.ballot)
+}
+
+/// Waits for a leader and returns its client address.
+///
+/// # Errors
+/// When there is no leader within `timeout`.
+pub fn wait_for_leader(addresses: &[String], timeout: Duration) -> Result<String> {
+    let deadline = Instant::now() + timeout;
+    while Instant::now() < deadline {
+        if let Some((address, _)) = leader(&poll(addresses)) {
+            return Ok(address.to_owned());
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    bail!("the cluster has no leader after {} s", timeout.as_secs())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn membership_replies_are_classified_by_their_code_alone() {
+        let parse = |line: &str| ChangeReply::parse(line).ok();
+        assert_eq!(parse(":17"), Some(ChangeReply::Reached(17)));
+        assert_eq!(parse("-UNCHANGED any text"), Some(ChangeReply::Unchanged));
+        assert_eq!(parse("-TRYAGAIN soon"), Some(ChangeReply::TryAgain("soon".into())));
+        assert_eq!(parse("-REJECTED no"), Some(ChangeReply::Rejected("no".into())));
+        assert_eq!(parse("-ERR bad"), Some(ChangeReply::Rejected("bad".into())));
+        assert_eq!(parse("+OK"), None);
+    }
+}

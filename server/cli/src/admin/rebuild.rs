@@ -1,0 +1,43 @@
+//! `quorate rebuild`: replaces the state of a diverged replica by that of its peers.
+
+use crate::admin;
+use crate::advice;
+use crate::arguments::RebuildArgs;
+use anyhow::{Context, Result, bail};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Runs the command.
+///
+/// # Errors
+/// When the replica is unreachable, has not diverged, or is not rebuilt in time.
+pub fn run(args: &RebuildArgs) -> Result<ExitCode> {
+    let address = &args.addr;
+    let failed = || format!("the request to {address} failed");
+    let deadline = Instant::now() + Duration::from_secs(args.timeout);
+    let before = admin::status(address).with_context(failed)?;
+    if !before.diverged {
+        bail!("replica {} is not known to differ from a majority: nothing to rebuild", before.node);
+    }
+    admin::begin_rebuild(address).with_context(failed)?;
+
+    loop {
+        std::thread::sleep(POLL_INTERVAL);
+        let status = admin::status(address).with_context(failed)?;
+        if !status.diverged {
+            let slot = status.checkpoints.newest_slot;
+            println!("replica {} is rebuilt from a peer's checkpoint at slot {slot}", status.node);
+            return Ok(ExitCode::SUCCESS);
+        }
+        if Instant::now() >= deadline {
+            bail!(
+                "timed out after {} checkpoint(s) of peers (--timeout). Replica {} reports: {}",
+                status.checkpoints.received.saturating_sub(before.checkpoints.received),
+                status.node,
+                advice::for_status(&status)
+            );
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! `quorate reset-time`: sets replicated time back to the clocks of a majority.
+
+use crate::admin::{self, Poll};
+use crate::arguments::ClusterAddressArgs;
+use anyhow::{Context, Result, bail};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+/// A smaller lead ends by itself within ten seconds.
+const AHEAD_MS_MIN: i64 = 1_000;
+/// Every replica moves all deadlines before it reports the new time.
+const RESET_TIMEOUT: Duration = Duration::from_secs(120);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Runs the command.
+///
+/// # Errors
+/// When there is no leader, it rejects the request, or a replica is still ahead after the timeout.
+pub fn run(cluster: &ClusterAddressArgs) -> Result<ExitCode> {
+    let addresses = cluster.addresses()?;
+    let mut polls = admin::poll_members(&addresses);
+    admin::leader(&polls).with_context(|| {
+        let reason = "the reachable replicas have no leader: run `quorate status`";
+        admin::rejection(&polls).unwrap_or_else(|| reason.into())
+    })?;
+    let Some(ahead_ms) = lead_ms(&polls) else {
+        println!("replicated time is not ahead of the clocks: nothing to reset");
+        return Ok(ExitCode::SUCCESS);
+    };
+
+    let deadline = Instant::now() + RESET_TIMEOUT;
+    let mut asked = None;
+    while polls.iter().all(|poll| poll.reachable().is_none()) || lead_ms(&polls).is_some() {
+        if Instant::now() >= deadline {
+            bail!("timed out: run `quorate status`. It is safe to run this command again");
+        }
+        // A request can be lost with the leadership, so each leader gets one.
+        if let Some((address, leader)) = admin::leader(&polls)
+            && asked.replace(leader.ballot) != Some(leader.ballot)
+        {
+            admin::begin_time_reset(address).with_context(|| {
+                format!("replica {} at {address} rejected the reset", leader.node)
+            })?;
+        }
+        std::thread::sleep(POLL_INTERVAL);
+        polls = admin::poll_members(&addresses);
+    }
+    println!(
+        "replicated time was {} s ahead, and agrees with the clocks again. Each key keeps its time \
+         to live",
+        ahead_ms / 1_000
+    );
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The most by which the time of a reachable replica is ahead, if that is worth a reset.
+fn lead_ms(polls: &[Poll]) -> Option<i64> {
+    let statuses = polls.iter().filter_map(Poll::reachable);
+    statuses.map(|status| status.time_skew_ms).max().filter(|lead_ms| *lead_ms >= AHEAD_MS_MIN)
+}

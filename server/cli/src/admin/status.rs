@@ -1,0 +1,472 @@
+//! `quorate status`: the state of a cluster as a table, its problems, and what to do about them.
+
+use crate::admin::{self, Poll};
+use crate::advice;
+use crate::arguments::StatusArgs;
+use crate::evidence;
+use anyhow::Result;
+use quorate::NodeId;
+use quorate::options::Durability;
+use quorate::status::{PeerStatus, Problem, Status};
+use std::fmt::Write as _;
+use std::process::ExitCode;
+use std::time::Instant;
+
+/// A replica that is this many slots behind is reported as a problem.
+const LAG_SLOTS_MAX: u64 = 1_000;
+
+/// Runs the command.
+///
+/// # Errors
+/// When there are no addresses to ask.
+pub fn run(args: &StatusArgs) -> Result<ExitCode> {
+    let (polls, missing) = poll_with_evidence(&args.cluster.addresses()?);
+    if args.json {
+        println!("{}", json(&polls));
+    } else {
+        print!("{}", text(&polls, &missing));
+        if args.stages {
+            print!("\n{}", stages(&polls));
+        }
+    }
+    Ok(if problems(&polls, &missing).is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) })
+}
+
+/// Polls the members until the leader shows a recent write that every running voter has made
+/// durable, or for a short time. Also returns what it does not show.
+fn poll_with_evidence(addresses: &[String]) -> (Vec<Poll>, Vec<Problem>) {
+    let mut polls = admin::poll_members(addresses);
+    let Some((address, leader)) = admin::leader(&polls) else { return (polls, Vec::new()) };
+    let address = address.to_owned();
+    let slot = evidence::evidence_slot(leader);
+
+    // A voter that is down, or reports a problem, has a line of its own.
+    let is_running = |node| {
+        polls.iter().filter_map(Poll::reachable).any(|it| it.node == node && it.problem.is_none())
+    };
+    let missing_at = |leader: &Status| {
+        let mut missing = evidence::missing_evidence(leader, slot);
+        missing.retain(|it| !matches!(it, Problem::VoterBehind { node, .. } if !is_running(*node)));
+        missing
+    };
+    let mut missing = missing_at(leader);
+    if missing.is_empty() {
+        return (polls, missing);
+    }
+
+    let deadline = Instant::now() + evidence::EVIDENCE_TIMEOUT;
+    while !missing.is_empty() && Instant::now() < deadline {
+        // A probe that fails leaves the evidence missing.
+        let _ = admin::probe(&address);
+        std::thread::sleep(evidence::EVIDENCE_INTERVAL);
+        missing = admin::status(&address).map_or(missing, |leader| missing_at(&leader));
+    }
+    polls = admin::poll_members(addresses);
+    (polls, missing)
+}
+
+fn json(polls: &[Poll]) -> String {
+    let entries: Vec<_> = polls
+        .iter()
+        .map(|poll| match &poll.status {
+            Ok(status) => {
+                let mut value = advice::status_json(status).unwrap_or_default();
+                value["address"] = poll.address.clone().into();
+                value["reachable"] = true.into();
+                value
+            }
+            Err(error) => serde_json::json!({
+                "address": poll.address, "reachable": false, "error": error.to_string(),
+            }),
+        })
+        .collect();
+    serde_json::to_string_pretty(&entries).unwrap_or_default()
+}
+
+/// The table, and below it the problems. `missing` are those that only a probe shows.
+#[must_use]
+pub fn text(polls: &[Poll], missing: &[Problem]) -> String {
+    let width = admin::column_width(polls.iter().map(|poll| &poll.address));
+    let mut out = String::new();
+    // Writing to a string cannot fail.
+    let _ = writeln!(
+        out,
+        "{:<width$} {:>4} {:<10} {:>8} {:>12} {:>12} {:>8}  durability",
+        "address", "node", "role", "ballot", "commit", "applied", "lag"
+    );
+    let leader = admin::leader(polls).map(|(_, status)| status);
+    for poll in polls {
+        let _ = match &poll.status {
+            Ok(status) => writeln!(out, "{:<width$} {}", poll.address, row(status, leader)),
+            Err(error) => writeln!(out, "{:<width$}    - unreachable: {error}", poll.address),
+        };
+    }
+
+    out.push('\n');
+    out.push_str(&findings(polls, missing));
+    out
+}
+
+/// The stages of recent writes at the leader, in the order in which they were reached.
+pub(crate) fn stages(polls: &[Poll]) -> String {
+    let leader = admin::leader(polls).map(|(_, status)| status);
+    let Some(leader) = leader.filter(|leader| !leader.stages.is_empty()) else {
+        return "No stages: they are sampled from the writes at a leader.\n".into();
+    };
+    let mut stages: Vec<_> = leader.stages.iter().collect();
+    stages.sort_by_key(|(_, latency)| latency.p50);
+
+    let mut out = format!("Recent writes, in µs since replica {} received them:\n", leader.node);
+    let _ = writeln!(out, "{:<10} {:>8} {:>8} {:>8}", "stage", "p50", "step", "p99");
+    let mut before = 0;
+    for (stage, latency) in stages {
+        let step = format!("+{}", latency.p50 - before);
+        let _ = writeln!(out, "{stage:<10} {:>8} {step:>8} {:>8}", latency.p50, latency.p99);
+        before = latency.p50;
+    }
+    out
+}
+
+/// The problems, each in one line that begins with `!`, or that there is none.
+pub(crate) fn findings(polls: &[Poll], missing: &[Problem]) -> String {
+    let mut out = String::new();
+    let problems = problems(polls, missing);
+    if problems.is_empty() {
+        out.push_str("All replicas are up. The cluster serves reads and writes.\n");
+        out.push_str(&indispensable_voters(polls).unwrap_or_default());
+        out.push_str(&protocol(polls));
+    }
+    for problem in problems {
+        let _ = writeln!(out, "! {problem}");
+    }
+    for other in others(polls) {
+        let _ = writeln!(out, "Not a member: {other}");
+    }
+    out
+}
+
+/// How many slots the replica is behind the leader. `None` for the leader.
+pub(crate) fn lag(status: &Status, leader: &Status) -> Option<u64> {
+    let peer = leader.peers.iter().find(|peer| peer.node == status.node)?;
+    Some(peer.lag?.min(leader.last_slot.0.saturating_sub(status.commit_slot.0)))
+}
+
+/// A row of the table, without the address.
+fn row(status: &Status, leader: Option<&Status>) -> String {
+    let lag = leader.and_then(|leader| lag(status, leader));
+    let lag = lag.map_or_else(|| "-".to_string(), |lag| lag.to_string());
+    let mut peers = leader.iter().flat_map(|leader| &leader.peers);
+    let is_passive = peers.any(|peer| peer.node == status.node && peer.passive);
+    let passive = if is_passive { "; passive: a completed write is its vote" } else { "" };
+
+    format!(
+        "{:>4} {:<10} {:>8} {:>12} {:>12} {lag:>8}  {}{passive}",
+        status.node.0,
+        status.role.to_string(),
+        status.ballot.to_string(),
+        status.commit_slot.0,
+        status.applied_slot.0,
+        status.durability
+    )
+}
+
+/// The active protocol version, and the replicas that prevent a newer one.
+fn protocol(polls: &[Poll]) -> String {
+    let replicas = || polls.iter().filter_map(Poll::reachable);
+    let active = replicas().map(|status| status.protocol).max().unwrap_or(0);
+    let newest = replicas().map(|status| status.supported_protocol).max().unwrap_or(0);
+    if newest <= active {
+        return format!("Protocol version {active}, the newest that all replicas support.\n");
+    }
+
+    let old: Vec<String> = replicas()
+        .filter(|status| status.supported_protocol < newest)
+        .map(|status| format!("replica {} ({})", status.node, status.supported_protocol))
+        .collect();
+    if old.is_empty() {
+        format!("Protocol version {active}; {newest} becomes active soon.\n")
+    } else {
+        format!(
+            "Protocol version {active}; {newest} becomes active when these are upgraded: {}.\n",
+            old.join(", ")
+        )
+    }
+}
+
+/// What is wrong, worst first, each with what to do. Only the current members count, whichever
+/// addresses were polled.
+fn problems(polls: &[Poll], missing: &[Problem]) -> Vec<String> {
+    let newest = admin::newest(polls);
+    let leader = admin::leader(polls).map(|(_, status)| status);
+    let mut problems = replicas_of_a_lost_cluster(polls);
+    problems.extend(newest.iter().flat_map(|newest| replicas_of_another_cluster(polls, newest)));
+
+    // The followers may have a leader that this command cannot reach, and a replica that rejects it
+    // may be the leader.
+    let is_led = polls.iter().filter_map(Poll::reachable).any(|status| status.leader.is_some());
+    if !is_led && admin::rejection(polls).is_none() {
+        problems.push(no_leader(polls, newest));
+    }
+    let is_stuck = |problem: &Problem| matches!(problem, Problem::NoCommit { .. });
+    let is_reported = leader.and_then(|leader| leader.problem.as_ref()).is_some_and(is_stuck);
+    let commits = leader.is_some() && !is_reported && !missing.iter().any(is_stuck);
+    let unreported = missing.iter().filter(|problem| !(is_reported && is_stuck(problem)));
+    problems.extend(unreported.map(advice::for_problem));
+    problems.extend(polls.iter().filter_map(|poll| not_joined(poll, newest?)));
+
+    for poll in polls.iter().filter(|poll| is_member(poll, newest)) {
+        match &poll.status {
+            Ok(status) if status.problem.is_none() => {}
+            Ok(status) => problems.push(reason(poll, status)),
+            Err(error) if error.is_rejection() => {
+                problems.push(format!("{}: {error}", poll.address));
+            }
+            Err(error) => {
+                let others = if commits { "The others continue without it. " } else { "" };
+                problems.push(format!(
+                    "{} is unreachable ({error}). {others}Restart it with its own data directory; \
+                     it catches up automatically",
+                    poll.address
+                ));
+            }
+        }
+    }
+    problems.extend(link_errors(polls));
+    if let Some(leader) = leader {
+        let peers = leader.peers.iter().filter(|peer| is_named(leader, peer.node));
+        problems.extend(peers.filter_map(|peer| lagging(polls, leader, peer)));
+        problems.extend(unconnected_followers(polls, leader));
+    }
+    problems
+}
+
+/// Why replicas that have no leader are not connected to others that run. The cause is often in
+/// their configuration, such as another secret, and only the end that dials learns of it.
+fn link_errors(polls: &[Poll]) -> Vec<String> {
+    let running = || polls.iter().filter_map(Poll::reachable);
+    let mut errors = Vec::new();
+    for status in running() {
+        for PeerStatus { node, link, .. } in &status.peers {
+            let Some(other) = running().find(|other| other.node == *node) else { continue };
+            let lacks_leader =
+                [status, other].iter().any(|it| it.problem == Some(Problem::NoLeader));
+            if lacks_leader && !link.control_up && !link.last_error.is_empty() {
+                errors.push(format!(
+                    "replica {} has no connection to replica {node}: {}",
+                    status.node, link.last_error
+                ));
+            }
+        }
+    }
+    errors
+}
+
+/// Followers that both reach the leader, but could not elect another one together.
+fn unconnected_followers(polls: &[Poll], leader: &Status) -> Vec<String> {
+    let is_follower = |status: &&Status| {
+        let is_linked = leader.peers.iter().any(|it| it.node == status.node && it.link.data_up);
+        is_linked && status.votes && is_named(leader, status.node)
+    };
+    let followers = || polls.iter().filter_map(Poll::reachable).filter(is_follower);
+    let mut problems = Vec::new();
+    for (one, other) in followers().flat_map(|one| followers().map(move |other| (one, other))) {
+        let lacks_link = |from: &Status, to: &Status| {
+            let is_up = |peer: &PeerStatus| peer.link.control_up && peer.link.data_up;
+            from.peers.iter().any(|peer| peer.node == to.node && !is_up(peer))
+        };
+        if one.node < other.node && (lacks_link(one, other) || lacks_link(other, one)) {
+            problems.push(format!(
+                "replicas {} and {} have no connection to each other: check their `peer` addresses \
+                 and the network, and do not stop the leader",
+                one.node, other.node
+            ));
+        }
+    }
+    problems
+}
+
+/// A line about the voters that a healthy cluster cannot do without, by its configuration.
+fn indispensable_voters(polls: &[Poll]) -> Option<String> {
+    let configuration = admin::leader(polls)?.1.configuration.as_ref()?;
+    let is_needed = |node: &NodeId| !configuration.is_quorum(|member| member.node != *node);
+    let needed = configuration.voters.iter().map(|member| member.node).filter(is_needed);
+    let needed: Vec<String> = needed.map(|node| node.to_string()).collect();
+    (!needed.is_empty()).then(|| {
+        let needed = needed.join(" or ");
+        format!(
+            "This configuration has no voter to spare: to stop replica {needed} stops writes.\n"
+        )
+    })
+}
+
+/// A replica that waits to join the cluster of `newest`, and is not among its members.
+fn not_joined(poll: &Poll, newest: &Status) -> Option<String> {
+    let status = poll.reachable().filter(|status| !is_named(newest, status.node))?;
+    matches!(status.problem, Some(Problem::NoCluster { .. })).then(|| {
+        format!(
+            "replica {} ({}) is not a member of the cluster of replica {} yet: run `quorate member \
+             add`",
+            status.node, poll.address, newest.node
+        )
+    })
+}
+
+fn reason(poll: &Poll, status: &Status) -> String {
+    format!("replica {} ({}): {}", status.node, poll.address, advice::for_status(status))
+}
+
+/// Whether `node` is a member of the cluster of `newest`.
+fn is_named(newest: &Status, node: NodeId) -> bool {
+    newest.configuration.as_ref().is_none_or(|members| members.names(node))
+}
+
+/// Whether the polled replica is a current member. All are before the bootstrap.
+fn is_member(poll: &Poll, newest: Option<&Status>) -> bool {
+    let Some(newest) = newest else { return true };
+    match &poll.status {
+        Ok(status) => is_named(newest, status.node),
+        Err(_) => {
+            // It may be a member whose address is unknown.
+            let members = newest.configuration.iter().flat_map(|members| members.members());
+            let are_known = members
+                .into_iter()
+                .all(|at| newest.client_addresses().any(|(node, _)| node == at.node));
+            !are_known || newest.client_addresses().any(|(_, client)| *client == poll.address)
+        }
+    }
+}
+
+/// Replicas that replied and are not members: removed ones, mostly.
+fn others(polls: &[Poll]) -> impl Iterator<Item = String> {
+    let newest = admin::newest(polls);
+    let is_waiting = move |poll| newest.is_some_and(|newest| not_joined(poll, newest).is_some());
+    let others = polls.iter().filter(move |poll| !is_member(poll, newest) && !is_waiting(poll));
+    others.filter_map(|poll| Some(reason(poll, poll.reachable()?)))
+}
+
+/// Replicas whose data directory belongs to another cluster than that of `newest`.
+fn replicas_of_another_cluster(polls: &[Poll], newest: &Status) -> Vec<String> {
+    let replicas = polls.iter().filter_map(|poll| Some((poll, poll.reachable()?)));
+    let is_lost = |status: &Status| newest.recovered_from == status.cluster;
+    let foreign = replicas.filter(|(_, status)| {
+        status.cluster.is_some() && status.cluster != newest.cluster && !is_lost(status)
+    });
+    let problem = |(poll, status): (&Poll, &Status)| {
+        format!(
+            "replica {} ({}) belongs to cluster {}, the others to cluster {}: check its address \
+             and its data directory",
+            status.node,
+            poll.address,
+            hexadecimal(status.cluster),
+            hexadecimal(newest.cluster)
+        )
+    };
+    foreign.map(problem).collect()
+}
+
+fn hexadecimal(cluster: Option<u64>) -> String {
+    format!("{:016x}", cluster.unwrap_or(0))
+}
+
+/// Running replicas of a cluster from which another one in the list was recovered.
+fn replicas_of_a_lost_cluster(polls: &[Poll]) -> Vec<String> {
+    let replicas = || polls.iter().filter_map(|poll| Some((poll, poll.reachable()?)));
+    let successor = |lost: &Status| {
+        let mut all = replicas().map(|(_, status)| status);
+        all.find(|status| status.recovered_from.is_some() && status.recovered_from == lost.cluster)
+    };
+
+    let problem = |(poll, status): (&Poll, &Status)| {
+        let successor = successor(status)?;
+        Some(format!(
+            "replica {} ({}) belongs to cluster {}, which lost its quorum and was recovered as \
+             cluster {}: stop it and restart it with an empty directory",
+            status.node,
+            poll.address,
+            hexadecimal(status.cluster),
+            hexadecimal(successor.cluster)
+        ))
+    };
+    replicas().filter_map(problem).collect()
+}
+
+fn no_leader(polls: &[Poll], newest: Option<&Status>) -> String {
+    let members = newest.and_then(|status| status.configuration.as_ref());
+    let total = members.map_or(polls.len(), |members| members.voters.len());
+    let majority = members.map_or(total / 2 + 1, |members| members.quorum());
+    let is_voter = |status: &&Status| {
+        members.is_none_or(|members| members.voters.iter().any(|member| member.node == status.node))
+    };
+    let replicas = || polls.iter().filter_map(Poll::reachable).filter(is_voter);
+    let up = replicas().count();
+    let voting = replicas().filter(|status| status.votes).count();
+    // Replicas without another problem report that there is no leader.
+    let has_cause =
+        replicas().any(|status| !matches!(status.problem, None | Some(Problem::NoLeader)));
+
+    // Only then is there nothing left to save.
+    let is_lost = up == total && replicas().all(|status| status.durability == Durability::Volatile);
+    if replicas().any(|status| status.cluster.is_none()) && up >= majority {
+        "NO LEADER: some replicas belong to no cluster yet. They report the reason".to_string()
+    } else if up >= majority && voting < majority && !is_lost {
+        format!(
+            "NO LEADER: {up} of {total} replicas are up, but only {voting} can vote, and \
+             {majority} are needed. Start all replicas with their own data directories, and empty \
+             none: they may hold the only copies of acknowledged writes. If that does not help, \
+             see `quorate recover --help`"
+        )
+    } else if up >= majority && voting < majority {
+        format!(
+            "NO LEADER: {up} of {total} replicas are up, but only {voting} still have their voting \
+             state, and {majority} are needed. With `memory` durability, a majority that restarted \
+             has lost the data; a replica that has not restarted still answers after `QUORATE READ \
+             STALE`. Stop all replicas, restart them, and run `quorate init`. The new cluster is \
+             empty, unless you restore a backup first"
+        )
+    } else if voting < majority {
+        format!(
+            "NO LEADER: {voting} of {total} replicas are up and can vote, {majority} are needed. \
+             Reads and writes fail. Start the missing replicas with their own data directories; no \
+             acknowledged write is lost. If their data is gone, see `quorate recover --help`"
+        )
+    } else if has_cause {
+        "NO LEADER: reads and writes fail. The replicas report the reason".to_string()
+    } else {
+        "NO LEADER: an election is in progress, or the replicas cannot reach each other. If this \
+         persists for more than a few seconds, check the network between the peer addresses"
+            .to_string()
+    }
+}
+
+/// What is wrong with the replication from the leader to a peer.
+fn lagging(polls: &[Poll], leader: &Status, peer: &PeerStatus) -> Option<String> {
+    let own = polls.iter().filter_map(Poll::reachable).find(|status| status.node == peer.node);
+    // The replica's own status may be newer than what the leader last received from it.
+    let commit_slot =
+        own.map_or(peer.commit_slot, |status| status.commit_slot.max(peer.commit_slot));
+    let behind = leader.commit_slot.0.saturating_sub(commit_slot.0);
+
+    if peer.link.data_up && behind > LAG_SLOTS_MAX {
+        return Some(format!(
+            "replica {} is {behind} slots behind and catching up: do not stop another replica \
+             before it has finished",
+            peer.node
+        ));
+    }
+    if !peer.link.data_up && !leader.client_addresses().any(|(node, _)| node == peer.node) {
+        return Some(format!(
+            "replica {} has no client address, and the leader has no connection to it: start it, \
+             or check the network",
+            peer.node
+        ));
+    }
+    if !peer.link.data_up && own.is_some() {
+        let error = &advice::for_text(&peer.link.last_error);
+        return Some(format!(
+            "replica {} is up, but the leader has no connection to it: {}",
+            peer.node,
+            if error.is_empty() { "check the network" } else { error }
+        ));
+    }
+    None
+}

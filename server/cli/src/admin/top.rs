@@ -1,0 +1,90 @@
+//! `quorate top`: a live view of a cluster, with the numbers of `quorate status --json`.
+
+mod view;
+
+use crate::admin::{self, Poll};
+use crate::arguments::TopArgs;
+use anyhow::{Result, bail};
+use rustix::termios::tcgetwinsize;
+use std::io::{self, IsTerminal, Write};
+use std::process::ExitCode;
+use std::thread;
+use std::time::{Duration, Instant};
+use view::View;
+
+/// Interval between polls of the cluster.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Moves the cursor to the first line, and erases the screen (ECMA-48: CUP and ED).
+const CLEAR: &str = "\x1b[H\x1b[J";
+
+/// The replies of all replicas at one moment.
+#[derive(Debug)]
+struct Sample {
+    at: Instant,
+    polls: Vec<Poll>,
+}
+
+/// Runs the command until a signal ends it. It changes no mode of the terminal, so there is
+/// nothing to restore.
+///
+/// # Errors
+/// When there are no addresses to ask, or no terminal.
+pub fn run(args: &TopArgs) -> Result<ExitCode> {
+    let initial = args.cluster.addresses()?;
+    if !io::stdout().is_terminal() {
+        bail!("standard output is not a terminal: use `quorate status`");
+    }
+
+    let mut addresses = initial.clone();
+    let mut view = View::default();
+    loop {
+        let at = Instant::now();
+        let polls = admin::poll_members(&addresses);
+        addresses = next_addresses(&initial, &polls);
+        view.update(Sample { at, polls });
+
+        let mut terminal = io::stdout();
+        let size = tcgetwinsize(&terminal)?;
+        // A terminal whose size was never set reports 0.
+        let or_unlimited = |count: u16| usize::from(if count == 0 { u16::MAX } else { count });
+        let screen = view.screen(or_unlimited(size.ws_col), or_unlimited(size.ws_row));
+        terminal.write_all(format!("{CLEAR}{screen}").as_bytes())?;
+        thread::sleep(POLL_INTERVAL.saturating_sub(at.elapsed()));
+    }
+}
+
+/// The addresses of the user, and those of the current members: the replicas that the user named
+/// may be down at the next poll.
+fn next_addresses(initial: &[String], polls: &[Poll]) -> Vec<String> {
+    let newest = admin::newest(polls);
+    let is_member = |address: &String| {
+        newest.is_none_or(|status| status.client_addresses().any(|(_, client)| client == address))
+    };
+    let addresses = polls.iter().map(|poll| &poll.address);
+    addresses.filter(|address| initial.contains(address) || is_member(address)).cloned().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replicas_that_the_user_did_not_name_are_polled_until_they_are_removed() {
+        let address = |name: &str| name.to_owned();
+        let mut known = view::tests::status(1, 1);
+        let Ok(status) = &mut known.status else { panic!("a running replica") };
+        let member = |node: u16, name| quorate::members::Address {
+            node: node.into(),
+            peer: String::new(),
+            client: address(name),
+        };
+        status.addresses = vec![member(2, "b"), member(3, "c")];
+
+        let down = |name: &str| Poll {
+            address: address(name),
+            status: Err(admin::AdminError::Reply(String::new())),
+        };
+        let polls = [down("a"), known, down("b"), down("removed")];
+        assert_eq!(next_addresses(&[address("a")], &polls), ["a", "b"]);
+    }
+}

@@ -1,0 +1,72 @@
+//! `quorate transfer`: transfers leadership to another replica.
+
+use crate::admin;
+use crate::arguments::TransferArgs;
+use anyhow::{Context, Result, bail};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+/// The leader abandons a transfer after one election timeout, so the request is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Runs the command.
+///
+/// # Errors
+/// When there is no leader, or it rejects the transfer.
+pub fn run(args: &TransferArgs) -> Result<ExitCode> {
+    let addresses = args.cluster.addresses()?;
+    let (address, old) = leader(&addresses).with_context(|| {
+        let reason = "the reachable replicas have no leader: run `quorate status`";
+        admin::rejection(&admin::poll(&addresses)).unwrap_or_else(|| reason.into())
+    })?;
+    if args.to == Some(old) {
+        println!("replica {old} is already the leader");
+        return Ok(ExitCode::SUCCESS);
+    }
+    let members = admin::status(&address).ok().and_then(|status| status.configuration);
+    if let Some((to, members)) = args.to.zip(members)
+        && members.voters.iter().all(|voter| voter.node.0 != to)
+    {
+        eprintln!("replica {to} is not a voter: see `quorate member list`");
+        return Ok(ExitCode::from(1));
+    }
+    if let Err(error) = admin::transfer(&address, args.to) {
+        bail!("replica {old} at {address} rejected the transfer: {error}");
+    }
+
+    let is_done = |leader: u16| args.to.map_or(leader != old, |to| leader == to);
+    let deadline = Instant::now() + Duration::from_secs(args.timeout);
+    let mut requested_at = Instant::now();
+    let mut is_last = false;
+    while !is_last {
+        // A poll may take long, and shows the state at its beginning.
+        is_last = Instant::now() >= deadline;
+        match leader(&addresses) {
+            Some((_, new)) if is_done(new) => {
+                println!("leadership transferred from replica {old} to replica {new}");
+                return Ok(ExitCode::SUCCESS);
+            }
+            Some((address, _)) if requested_at.elapsed() >= RETRY_INTERVAL => {
+                // The replica may have stepped down since the poll.
+                let _ = admin::transfer(&address, args.to);
+                requested_at = Instant::now();
+            }
+            _ => {}
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    eprintln!(
+        "leadership transfer timed out; replica {old} is still the leader. The new one may be \
+         unreachable, lagging, without a vote or not eligible: see `quorate status` and \
+         the leader's log"
+    );
+    Ok(ExitCode::from(1))
+}
+
+/// Client address and ID of the leader.
+fn leader(addresses: &[String]) -> Option<(String, u16)> {
+    let polls = admin::poll_members(addresses);
+    let (address, status) = admin::leader(&polls)?;
+    Some((address.to_owned(), status.node.0))
+}

@@ -1,0 +1,25 @@
+//! `quorate completions` and `quorate man`: files that are generated from the command line.
+
+use crate::arguments::Cli;
+use anyhow::{Context, Result};
+use clap::CommandFactory;
+use clap_complete::Shell;
+use std::fs;
+use std::path::Path;
+
+/// Prints the completion script for a shell.
+pub fn print_completions(shell: Shell) {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "quorate", &mut script);
+    print!("{}", String::from_utf8_lossy(&script));
+}
+
+/// Writes a manual page for each command into a directory, which is created if it is missing.
+///
+/// # Errors
+/// An I/O error.
+pub fn write_manual(directory: &Path) -> Result<()> {
+    fs::create_dir_all(directory)
+        .and_then(|()| clap_mangen::generate_to(Cli::command(), directory))
+        .with_context(|| format!("cannot write manual pages to {}", directory.display()))
+}

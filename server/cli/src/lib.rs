@@ -1,0 +1,31 @@
+//! The command line and the configuration of the `quorate` server, and those of its commands that
+//! handle no data.
+//!
+//! | module | purpose |
+//! | --- | --- |
+//! | [`arguments`], [`config`] | the command line and the configuration file |
+//! | [`local`] | `quorate cluster`: a cluster of processes on this machine |
+//! | [`admin`] | commands for a running cluster, and their client |
+//! | [`advice`] | the commands that remedy what the library reports |
+//! | [`doctor`] | `quorate doctor`: what this machine supports |
+//!
+//! # Why this is a crate of its own
+//!
+//! The derived parsers of arguments, TOML and JSON are large, and run once per command. Cargo sets
+//! the optimization per crate, so `cargo build --release` can leave them unoptimized. Code that
+//! runs for each request or each key belongs to `quorate-server` instead.
+#![forbid(unsafe_code)]
+
+#[macro_use]
+pub mod output;
+
+pub mod admin;
+pub mod advice;
+pub mod arguments;
+pub mod command_docs;
+pub mod config;
+pub mod doctor;
+pub mod evidence;
+pub mod local;
+pub mod logging;
+pub mod shell;

@@ -1,0 +1,305 @@
+//! `quorate cluster`: runs a local cluster and shows its status.
+
+use crate::admin::init::{self, Grace, InitReply};
+use crate::admin::{self, Poll};
+use crate::advice;
+use crate::arguments::ClusterArgs;
+use crate::config::{check_followers, check_transport};
+use crate::local::cluster_directory::ClusterDirectory;
+use crate::local::manifest::{self, Manifest};
+use crate::local::processes::{ClusterProcesses, ReplicaProcess};
+use crate::shell::quoted;
+use anyhow::{Context, Result, bail};
+use quorate::options::MediumKind;
+use quorate::status::Status;
+use quorate_resp::tls::client::CA_VARIABLE;
+use std::fs;
+use std::io::{IsTerminal, Write};
+use std::path::Path;
+use std::process::{ExitCode, ExitStatus};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+/// Interval between updates of the status line.
+const RENEW_INTERVAL: Duration = Duration::from_millis(250);
+/// A problem is reported after this time. Starts and elections cause shorter ones.
+const PROBLEM_DELAY: Duration = Duration::from_secs(5);
+/// Maximum length of the status line: a terminal overwrites only the last line of a wrapped text.
+const LINE_COLUMNS: usize = 79;
+
+/// Runs the command until it is interrupted.
+///
+/// # Errors
+/// What prevented the start of the cluster, and what to do. Nothing remains of a new cluster then.
+pub fn run(args: &ClusterArgs, log_filter: &str) -> Result<ExitCode> {
+    if std::env::var_os(CA_VARIABLE).is_some() {
+        bail!("{CA_VARIABLE} is set, but a local cluster does not use TLS: unset the variable");
+    }
+    let interrupted = Arc::new(AtomicBool::new(false));
+    let flag = Arc::clone(&interrupted);
+    ctrlc::set_handler(move || flag.store(true, Ordering::Release))
+        .context("cannot install a handler for Ctrl-C")?;
+
+    let directory = ClusterDirectory::lock(manifest::directory(args.dir.as_deref())?)?;
+    run_in(&directory, args, log_filter, &interrupted).inspect_err(|_| directory.discard())
+}
+
+fn run_in(
+    locked: &ClusterDirectory,
+    args: &ClusterArgs,
+    log_filter: &str,
+    interrupted: &AtomicBool,
+) -> Result<ExitCode> {
+    let directory = &locked.path;
+    let manifest = plan(args, directory)?;
+    if locked.is_new {
+        locked.request_init()?;
+    }
+    // No replica of an earlier cluster has a secret that does not exist yet.
+    let has_secret = directory.join(Manifest::SECRET_FILE_NAME).exists();
+    let grace = if has_secret { Grace::Wait } else { Grace::Skip };
+    Manifest::create_secret(directory)?;
+    let mut cluster = ClusterProcesses::start(&manifest, directory, log_filter)?;
+    manifest.write(directory)?;
+    print_overview(&manifest, directory, &cluster)?;
+
+    // With `memory` the cluster has ended with the last run of this command.
+    let is_volatile = manifest.durability == MediumKind::Memory;
+    let mut needs_init = locked.needs_init() || is_volatile;
+    let mut display = Display::default();
+    while !interrupted.load(Ordering::Acquire) {
+        // What prevents the cluster appears among the problems of the replicas.
+        if needs_init
+            && let Ok(reply @ (InitReply::Created(_) | InitReply::Exists(_))) =
+                init::request(&manifest.client_address(1), grace)
+        {
+            locked.on_initialized()?;
+            needs_init = false;
+            if is_volatile && matches!(reply, InitReply::Created(_)) {
+                display.line.interrupt("this is a new, empty cluster: `memory` keeps no data");
+            }
+        }
+        if !display.update(&manifest, &mut cluster) {
+            display.check_started(&cluster)?;
+            print(format_args!("all replicas have failed\n"));
+            return Ok(ExitCode::FAILURE);
+        }
+        std::thread::sleep(RENEW_INTERVAL);
+    }
+
+    print(format_args!("\nstopping\n"));
+    cluster.stop();
+    Ok(ExitCode::SUCCESS)
+}
+
+/// The cluster in the directory, or a new one, with the options of the command line.
+fn plan(args: &ClusterArgs, directory: &Path) -> Result<Manifest> {
+    check_transport(args.transport).map_err(|text| anyhow::anyhow!("--transport: {text}"))?;
+
+    let existing = Manifest::read(directory)?;
+    if let Some(existing) = &existing {
+        check_matches(args, existing, directory)?;
+    }
+
+    let durability = args.durability.or(existing.map(|existing| existing.durability));
+    let manifest = Manifest {
+        replicas: args.replicas,
+        base_port: args.base_port,
+        durability: durability.unwrap_or(MediumKind::File),
+        transport: args.transport,
+        followers: args.followers,
+        timers: args.timers.config(),
+    };
+    check_followers(&manifest.config(directory, 1).replica)
+        .map_err(|text| anyhow::anyhow!("--followers: {text}"))?;
+    Ok(manifest)
+}
+
+/// Rejects options that an existing cluster cannot change.
+fn check_matches(args: &ClusterArgs, existing: &Manifest, directory: &Path) -> Result<()> {
+    let directory = directory.display();
+    if existing.replicas != args.replicas {
+        bail!(
+            "the cluster in {directory} has {0} replicas, not {1}: use --replicas {0}, or choose \
+             another directory with --dir",
+            existing.replicas,
+            args.replicas
+        );
+    }
+    if let Some(durability) = &args.durability
+        && *durability != existing.durability
+    {
+        bail!(
+            "the cluster in {directory} has the durability `{}`, not `{durability}`: omit \
+             --durability, or choose another directory with --dir",
+            existing.durability
+        );
+    }
+    Ok(())
+}
+
+fn print_overview(manifest: &Manifest, directory: &Path, cluster: &ClusterProcesses) -> Result<()> {
+    let medium = manifest.durability;
+    print(format_args!("data in {}\n", directory.display()));
+    print(format_args!("replica  clients          peers            metrics          process\n"));
+    for replica in &cluster.replicas {
+        print(format_args!(
+            "{:<7}  {:<15}  {:<15}  {:<15}  {}\n",
+            replica.node,
+            manifest.client_address(replica.node),
+            manifest.peer_address(replica.node),
+            manifest.metrics_address(replica.node),
+            replica.id(),
+        ));
+    }
+    print(format_args!("an acknowledged write survives: {}\n", medium.durability()));
+    let port = manifest.base_port;
+    print(format_args!("try: redis-cli -p {port} set hello world   (Ctrl-C stops all)\n"));
+    Ok(())
+}
+
+/// What the command has shown of the cluster's state.
+#[derive(Default)]
+struct Display {
+    line: StatusLine,
+    /// Whether a replica has answered.
+    has_answered: bool,
+    /// Whether there was a leader.
+    has_led: bool,
+    /// Exits of replicas that are not shown yet.
+    exits: Vec<String>,
+    /// Since when there has been a problem, and whether it was reported.
+    problem: Option<(Instant, bool)>,
+}
+
+impl Display {
+    /// Shows changes. Returns false when all replicas have failed.
+    fn update(&mut self, manifest: &Manifest, cluster: &mut ClusterProcesses) -> bool {
+        for replica in &mut cluster.replicas {
+            if let Some(exit) = replica.poll_exit() {
+                self.exits.push(exit_notice(replica, exit));
+            }
+        }
+
+        let polls = admin::poll(&manifest.client_addresses());
+        // A replica that was restarted by hand is no process of this cluster, but replies.
+        let is_reachable = polls.iter().any(|poll| poll.reachable().is_some());
+        self.has_answered |= is_reachable;
+        // If no replica starts, one error is enough: see `check_started`.
+        if self.has_answered {
+            for notice in self.exits.drain(..) {
+                self.line.interrupt(&notice);
+            }
+        }
+        if !is_reachable && cluster.replicas.iter().all(ReplicaProcess::has_ended) {
+            return false;
+        }
+
+        self.report_problems(&polls);
+        self.show_state(&polls);
+        true
+    }
+
+    /// Fails if no replica has started, with the reason.
+    fn check_started(&self, cluster: &ClusterProcesses) -> Result<()> {
+        if self.has_answered {
+            return Ok(());
+        }
+        // The others fail for the same reason, or for the next one.
+        bail!("no replica started: {}", last_error(&cluster.replicas[0].log));
+    }
+
+    /// Reports problems that last, once.
+    fn report_problems(&mut self, polls: &[Poll]) {
+        let reasons = polls.iter().filter_map(Poll::reachable).map(|status| {
+            let problem = advice::for_problem(status.problem.as_ref()?);
+            Some(format!("replica {}: {problem}", status.node))
+        });
+        let reasons: Vec<String> = reasons.flatten().collect();
+        if reasons.is_empty() {
+            self.problem = None;
+            return;
+        }
+
+        let (since, reported) = self.problem.get_or_insert((Instant::now(), false));
+        if !*reported && since.elapsed() >= PROBLEM_DELAY {
+            *reported = true;
+            reasons.iter().for_each(|reason| self.line.interrupt(reason));
+        }
+    }
+
+    fn show_state(&mut self, polls: &[Poll]) {
+        let replicas: Vec<&Status> = polls.iter().filter_map(Poll::reachable).collect();
+        let up = format!("{}/{} up", replicas.len(), polls.len());
+        let state = match admin::leader(polls) {
+            Some((_, leader)) => {
+                self.has_led = true;
+                format!("ready: {up}, replica {} leads", leader.node)
+            }
+            None if self.has_led => format!("no leader: {up}"),
+            None => "starting".into(),
+        };
+        let newest = replicas.iter().map(|status| status.applied_slot.0).max().unwrap_or(0);
+        let oldest = replicas.iter().map(|status| status.applied_slot.0).min().unwrap_or(0);
+        self.line.show(&state, &format!(", applied {oldest}..{newest}"));
+    }
+}
+
+fn exit_notice(replica: &ReplicaProcess, exit: ExitStatus) -> String {
+    let program = std::env::current_exe().unwrap_or_else(|_| "quorate".into());
+    format!(
+        "replica {} (process {}) ended: {exit}. {}\n  restart it with: {} serve --config {}",
+        replica.node,
+        replica.id(),
+        last_error(&replica.log),
+        quoted(&program),
+        quoted(&replica.config)
+    )
+}
+
+/// The last error in a replica's log, or else the path of the log.
+fn last_error(log: &Path) -> String {
+    let text = fs::read_to_string(log).unwrap_or_default();
+    let mut lines = text.lines().rev().take(20);
+    let last = lines.find_map(|line| line.strip_prefix("error: "));
+    last.map_or_else(|| format!("Its log is {}", log.display()), ToString::to_string)
+}
+
+/// Writes to standard output, and ignores a closed pipe or a full disk: the replicas must continue.
+/// `println!` would panic.
+fn print(text: std::fmt::Arguments<'_>) {
+    let mut output = std::io::stdout().lock();
+    let _ = output.write_fmt(text).and_then(|()| output.flush());
+}
+
+/// One line that a terminal overwrites. Other outputs get a new line when the state changes.
+struct StatusLine {
+    terminal: bool,
+    state: String,
+}
+
+impl Default for StatusLine {
+    fn default() -> Self {
+        Self { terminal: std::io::stdout().is_terminal(), state: String::new() }
+    }
+}
+
+impl StatusLine {
+    fn show(&mut self, state: &str, details: &str) {
+        if self.terminal {
+            let line: String = state.chars().chain(details.chars()).take(LINE_COLUMNS).collect();
+            print(format_args!("\r\x1b[K{line}"));
+        } else if state != self.state {
+            print(format_args!("{state}\n"));
+            self.state = state.to_owned();
+        }
+    }
+
+    fn interrupt(&mut self, text: &str) {
+        if self.terminal {
+            print(format_args!("\r\x1b[K"));
+        }
+        print(format_args!("{text}\n"));
+    }
+}

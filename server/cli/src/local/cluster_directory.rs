@@ -1,0 +1,107 @@
+//! The directory of a local cluster: only one command uses it at a time.
+
+use crate::local::manifest::Manifest;
+use anyhow::{Context, Result, bail};
+use quorate_resp::files;
+use std::fs::{self, File, TryLockError};
+use std::path::{Path, PathBuf};
+
+/// A file that exists from the creation of the directory until that of its cluster. Empty logs
+/// cannot show this: they may be lost ones.
+const NEW_FILE_NAME: &str = "new";
+
+/// A locked directory.
+#[derive(Debug)]
+pub struct ClusterDirectory {
+    /// Where it is.
+    pub path: PathBuf,
+    /// Whether it contained no cluster when it was locked.
+    pub(crate) is_new: bool,
+    /// Directories that were created for this one, the innermost first.
+    created: Vec<PathBuf>,
+    _lock: File,
+}
+
+impl ClusterDirectory {
+    /// Creates the directory if it is missing, and locks it.
+    ///
+    /// # Errors
+    /// When another command uses the directory.
+    pub fn lock(path: PathBuf) -> Result<Self> {
+        let is_missing = |path: &&Path| !path.as_os_str().is_empty() && !path.exists();
+        let created = path.ancestors().take_while(is_missing).map(Path::to_owned).collect();
+        let open = || fs::create_dir_all(&path).and_then(|()| File::open(&path));
+        let lock =
+            open().with_context(|| format!("cannot create the directory {}", path.display()))?;
+
+        match lock.try_lock() {
+            Err(TryLockError::WouldBlock) => bail!(
+                "a `quorate cluster` uses {}: choose another directory with --dir, or stop it",
+                path.display()
+            ),
+            // Some file systems have no locks. The logs detect a second replica there.
+            Ok(()) | Err(TryLockError::Error(_)) => {}
+        }
+        let is_new = !path.join(Manifest::FILE_NAME).exists() && replicas(&path).is_empty();
+        Ok(Self { path, is_new, created, _lock: lock })
+    }
+
+    /// Records durably that the cluster of this directory is still to be created.
+    ///
+    /// # Errors
+    /// When the file cannot be written.
+    pub fn request_init(&self) -> Result<()> {
+        let path = self.path.join(NEW_FILE_NAME);
+        let written = files::create(&path).and_then(|file| files::finish(&path, &file));
+        written.with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    /// Whether the cluster of this directory is still to be created.
+    pub(crate) fn needs_init(&self) -> bool {
+        self.path.join(NEW_FILE_NAME).exists()
+    }
+
+    /// Records durably that the cluster exists.
+    ///
+    /// # Errors
+    /// When the file cannot be removed.
+    pub(crate) fn on_initialized(&self) -> Result<()> {
+        if !self.needs_init() {
+            return Ok(());
+        }
+        let path = self.path.join(NEW_FILE_NAME);
+        let removed = fs::remove_file(&path).and_then(|()| File::open(&self.path)?.sync_all());
+        removed.with_context(|| format!("cannot remove {}", path.display()))
+    }
+
+    /// Removes everything that a failed first start created. Does nothing if a replica has created
+    /// a log, now or earlier.
+    pub fn discard(&self) {
+        let replicas = replicas(&self.path);
+        let has_log = |home: &PathBuf| home.join("log").join("superblock").exists();
+        if !self.is_new || replicas.iter().any(has_log) {
+            return;
+        }
+
+        // What cannot be removed does not prevent the next start.
+        for home in replicas {
+            let _ = fs::remove_dir_all(home);
+        }
+        for file in [Manifest::FILE_NAME, Manifest::SECRET_FILE_NAME, NEW_FILE_NAME] {
+            let _ = fs::remove_file(self.path.join(file));
+        }
+        for directory in &self.created {
+            let _ = fs::remove_dir(directory);
+        }
+    }
+}
+
+/// The directories of replicas.
+fn replicas(directory: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
+    let is_replica = |path: &PathBuf| {
+        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        name.strip_prefix("replica-").is_some_and(|node| node.parse::<u16>().is_ok())
+    };
+    entries.map(|entry| entry.path()).filter(is_replica).collect()
+}

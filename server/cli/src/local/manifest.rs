@@ -1,0 +1,189 @@
+//! The description of a local cluster, in a file in its data directory.
+
+use crate::config::memory::available_bytes;
+use crate::config::{
+    Config, Followers, LimitConfig, MemberConfig, MetricsConfig, ReplicaConfig, TimerConfig,
+    TransportKind,
+};
+use anyhow::{Context, Result};
+use quorate_resp::{files, hex};
+use serde::{Deserialize, Serialize};
+use std::fs;
+use std::io::{Read, Write};
+use std::path::{Path, PathBuf};
+
+/// A local cluster: replicas 1 to N on consecutive ports.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Manifest {
+    /// Number of replicas.
+    pub replicas: u16,
+    /// Client port of replica 1.
+    pub base_port: u16,
+    /// `file`, `dax`, `emulated` or `memory`.
+    #[serde(with = "crate::config::medium_name")]
+    pub durability: quorate::options::MediumKind,
+    /// Transport between replicas.
+    pub transport: TransportKind,
+    /// How followers vote.
+    #[serde(default, skip_serializing_if = "Followers::is_active")]
+    pub followers: Followers,
+    /// Timers of the protocol.
+    #[serde(default)]
+    pub timers: TimerConfig,
+}
+
+impl Default for Manifest {
+    /// What `quorate cluster` starts without options.
+    fn default() -> Self {
+        Self {
+            replicas: Self::REPLICAS,
+            base_port: Self::BASE_PORT,
+            durability: quorate::options::MediumKind::File,
+            transport: TransportKind::default(),
+            followers: Followers::default(),
+            timers: TimerConfig::default(),
+        }
+    }
+}
+
+impl Manifest {
+    /// Name of the file.
+    pub const FILE_NAME: &str = "cluster.toml";
+    /// Name of the file with the secret of the replicas.
+    pub const SECRET_FILE_NAME: &str = "secret";
+    /// Default number of replicas.
+    pub const REPLICAS: u16 = 3;
+    /// Default client port of replica 1.
+    pub const BASE_PORT: u16 = 7000;
+
+    /// Reads the manifest of `directory`; none if there is no cluster.
+    ///
+    /// # Errors
+    /// When the file is unreadable or malformed.
+    pub fn read(directory: &Path) -> Result<Option<Self>> {
+        let path = directory.join(Self::FILE_NAME);
+        let text = match fs::read_to_string(&path) {
+            Ok(text) => text,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            Err(error) => {
+                return Err(error).with_context(|| format!("cannot read {}", path.display()));
+            }
+        };
+        toml::from_str(&text).map(Some).with_context(|| {
+            format!("{} does not describe a cluster: choose another directory", path.display())
+        })
+    }
+
+    /// Writes the manifest to `directory`.
+    ///
+    /// # Errors
+    /// When the file cannot be written.
+    pub fn write(&self, directory: &Path) -> Result<()> {
+        let path = directory.join(Self::FILE_NAME);
+        let text = toml::to_string(self).context("cannot encode the manifest")?;
+        fs::write(&path, text).with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    /// Creates the secret of the replicas, if there is none.
+    ///
+    /// # Errors
+    /// When the file cannot be written.
+    pub fn create_secret(directory: &Path) -> Result<()> {
+        let path = directory.join(Self::SECRET_FILE_NAME);
+        if path.exists() {
+            return Ok(());
+        }
+        let write = || {
+            let mut random = [0; 32];
+            fs::File::open("/dev/urandom")?.read_exact(&mut random)?;
+            let mut file = files::create(&path)?;
+            file.write_all(hex::encode(&random).as_bytes())?;
+            files::finish(&path, &file)
+        };
+        write().with_context(|| format!("cannot write {}", path.display()))
+    }
+
+    /// Client addresses of all replicas.
+    #[must_use]
+    pub fn client_addresses(&self) -> Vec<String> {
+        (1..=self.replicas).map(|node| self.client_address(node)).collect()
+    }
+
+    /// Client address of replica `node`.
+    #[must_use]
+    pub fn client_address(&self, node: u16) -> String {
+        format!("127.0.0.1:{}", self.base_port + node - 1)
+    }
+
+    /// Peer address of replica `node`.
+    #[must_use]
+    pub fn peer_address(&self, node: u16) -> String {
+        format!("127.0.0.1:{}", self.base_port + 99 + node)
+    }
+
+    /// Address of the metrics endpoint of replica `node`.
+    #[must_use]
+    pub fn metrics_address(&self, node: u16) -> String {
+        format!("127.0.0.1:{}", self.base_port + 199 + node)
+    }
+
+    /// Configuration of replica `node`.
+    #[must_use]
+    pub fn config(&self, directory: &Path, node: u16) -> Config {
+        let members = (1..=self.replicas).map(|node| MemberConfig {
+            node,
+            peer: self.peer_address(node),
+            client: self.client_address(node),
+        });
+        Config {
+            replica: ReplicaConfig {
+                node,
+                directory: directory.join(format!("replica-{node}")).join("log"),
+                durability: self.durability,
+                transport: self.transport,
+                followers: self.followers,
+                listen_peer: None,
+                secret_file: Some(directory.join(Self::SECRET_FILE_NAME)),
+                trusted_network: false,
+                tls_certificate: None,
+                tls_key: None,
+                tls_ca: None,
+                spin_us: crate::config::default_spin_us(),
+                dedicated_core: None,
+                readmit: false,
+                segment_bytes: quorate::options::SEGMENT_BYTES,
+                priority: None,
+                protocol_max: None,
+            },
+            members: members.collect(),
+            client: Default::default(),
+            metrics: MetricsConfig { listen: Some(self.metrics_address(node)) },
+            timers: self.timers.clone(),
+            limits: LimitConfig {
+                memory_bytes: Some(available_bytes(self.replicas.into())),
+                ..LimitConfig::default()
+            },
+            rdma: Default::default(),
+            checkpoints: Default::default(),
+        }
+    }
+}
+
+/// The absolute path of `chosen`, or the default directory under the user's data directory.
+///
+/// # Errors
+/// When there is no home directory.
+pub fn directory(chosen: Option<&Path>) -> Result<PathBuf> {
+    if let Some(chosen) = chosen {
+        // Replicas may run in another working directory.
+        return std::path::absolute(chosen).context("the directory's path is invalid");
+    }
+
+    // XDG Base Directory Specification: the user's data, or its default under the home directory.
+    let named = |name| std::env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let data = named("XDG_DATA_HOME")
+        .or_else(|| named("HOME").map(|home| home.join(".local/share")))
+        .context("there is no home directory for the data: use --dir DIR")?;
+    Ok(data.join("quorate").join("cluster"))
+}

@@ -1,0 +1,228 @@
+//! Log output of the program.
+//!
+//! A thread writes the log to standard error. An output that fails or blocks, such as a full disk,
+//! a stopped terminal or a pipe without a reader, therefore affects no other thread. While the
+//! queue of the thread is full, lines are dropped.
+
+use crate::advice;
+use crate::arguments::LogFormat;
+use anyhow::{Context, Result, anyhow};
+use std::backtrace::{Backtrace, BacktraceStatus};
+use std::io::{self, Write};
+use std::panic::PanicHookInfo;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use tracing::level_filters::LevelFilter;
+use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
+
+/// Maximum number of lines that wait for the output.
+const QUEUE_LINES: usize = 4096;
+/// Maximum time to wait for the output when the process or a thread ends.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(1);
+
+static QUEUE: OnceLock<Queue> = OnceLock::new();
+
+enum Message {
+    Line(Vec<u8>),
+    /// Reports that everything before was written.
+    Finish(SyncSender<()>),
+}
+
+#[derive(Clone)]
+struct Queue {
+    messages: SyncSender<Message>,
+    dropped: Arc<AtomicU64>,
+}
+
+impl Queue {
+    /// Starts the thread that writes to `output`.
+    fn start(output: impl Write + Send + 'static) -> io::Result<Self> {
+        let (messages, queue) = sync_channel(QUEUE_LINES);
+        let dropped = Arc::<AtomicU64>::default();
+        let lost = Arc::clone(&dropped);
+        let thread = std::thread::Builder::new().name("quorate-log".into());
+        thread.spawn(move || write_all(&queue, &lost, output))?;
+        Ok(Self { messages, dropped })
+    }
+
+    fn finish(&self) {
+        let (written, wait) = sync_channel(1);
+        // The thread may be blocked, and the queue full.
+        if self.messages.try_send(Message::Finish(written)).is_ok() {
+            let _ = wait.recv_timeout(FINISH_TIMEOUT);
+        }
+    }
+}
+
+impl Write for Queue {
+    /// Queues one line. Never fails and never blocks.
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        if self.messages.try_send(Message::Line(line.to_vec())).is_err() {
+            self.dropped.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Queues log lines with the commands for what the library reports in them.
+struct Advised {
+    queue: Queue,
+    format: LogFormat,
+}
+
+impl Write for Advised {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        let text = String::from_utf8_lossy(line);
+        let advised = match self.format {
+            LogFormat::Text => advice::for_text(&text),
+            LogFormat::Json => advice::for_json(&text),
+        };
+        self.queue.write_all(advised.as_bytes())?;
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+fn write_all(queue: &Receiver<Message>, dropped: &AtomicU64, mut output: impl Write) {
+    for message in queue {
+        match message {
+            // A line that cannot be written is lost.
+            Message::Line(line) => {
+                let _ = output.write_all(&line);
+            }
+            Message::Finish(written) => {
+                let _ = written.send(());
+            }
+        }
+        let lost = dropped.swap(0, Ordering::Relaxed);
+        if lost > 0 {
+            let _ = writeln!(output, "{lost} log lines were dropped: the output was too slow");
+        }
+    }
+}
+
+/// Parses directives that are separated by commas. [`Targets`] itself would take an empty one as
+/// the level `error`, and a space as a part of a module's name.
+fn parse_filter(filter: &str) -> Result<Targets> {
+    let directives: Vec<_> = filter.split(',').map(str::trim).filter(|it| !it.is_empty()).collect();
+    directives.join(",").parse().map_err(|error| anyhow!("--log {filter}: {error}"))
+}
+
+/// Starts logging to standard error.
+///
+/// # Errors
+/// When the filter is malformed, or the system cannot create a thread.
+pub fn start(filter: &str, format: LogFormat) -> Result<()> {
+    let targets = parse_filter(filter)?;
+    let queue = Queue::start(io::stderr()).context("cannot start the thread for the log")?;
+    let queue = QUEUE.get_or_init(|| queue).clone();
+    std::panic::set_hook(Box::new(report_panic));
+
+    let logs = tracing_subscriber::fmt()
+        .with_max_level(LevelFilter::TRACE)
+        .with_writer(move || Advised { queue: queue.clone(), format })
+        .log_internal_errors(false);
+    match format {
+        LogFormat::Text => logs.with_target(false).with_ansi(false).finish().with(targets).init(),
+        LogFormat::Json => logs.json().finish().with(targets).init(),
+    }
+    Ok(())
+}
+
+/// Prints a line to standard error, behind all log lines.
+pub fn print(line: &str) {
+    let line = format!("{line}\n");
+    // Either output may be closed.
+    let _ = match QUEUE.get() {
+        Some(queue) => queue.clone().write_all(line.as_bytes()),
+        None => io::stderr().write_all(line.as_bytes()),
+    };
+}
+
+/// Waits until the log is written, at most for a second.
+pub fn finish() {
+    if let Some(queue) = QUEUE.get() {
+        queue.finish();
+    }
+}
+
+/// Prints what the standard library prints, without blocking the thread forever.
+fn report_panic(panic: &PanicHookInfo<'_>) {
+    let thread = std::thread::current();
+    let backtrace = Backtrace::capture();
+    let backtrace = match backtrace.status() {
+        BacktraceStatus::Captured => format!("\n{backtrace}"),
+        _ => String::new(),
+    };
+    print(&format!("thread '{}' {panic}{backtrace}", thread.name().unwrap_or("unnamed")));
+    finish();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::Mutex;
+
+    /// An output that blocks while the lock is held.
+    #[derive(Clone, Default)]
+    struct Output(Arc<Mutex<Vec<u8>>>);
+
+    impl Write for Output {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            self.0.lock().expect("not poisoned").write(bytes)
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn blocked_output_drops_lines_and_blocks_no_writer() {
+        let output = Output::default();
+        let mut queue = Queue::start(output.clone()).expect("a thread");
+        let blocked = output.0.lock().expect("not poisoned");
+        for _ in 0..QUEUE_LINES + 10 {
+            queue.write_all(b"line\n").expect("never fails");
+        }
+        drop(blocked);
+
+        while queue.dropped.load(Ordering::Relaxed) > 0 {
+            std::thread::yield_now();
+        }
+        queue.finish();
+        let written = output.0.lock().expect("not poisoned");
+        let written = String::from_utf8_lossy(&written);
+        assert!(written.starts_with("line\n") && written.contains("log lines were dropped"));
+    }
+
+    #[test]
+    fn a_line_of_the_library_gets_its_command() {
+        let output = Output::default();
+        let queue = Queue::start(output.clone()).expect("a thread");
+        let mut log = Advised { queue, format: LogFormat::Text };
+        log.write_all(b"then add it as a member\n").expect("never fails");
+        log.queue.finish();
+        let written = output.0.lock().expect("not poisoned");
+        assert_eq!(*written, b"then add it as a member (`quorate member add`)\n");
+    }
+
+    #[test]
+    fn spaces_and_empty_directives_hide_no_lines() {
+        let targets = parse_filter("warn, quorate_replica=info,").unwrap();
+        assert!(targets.would_enable("quorate_server", &tracing::Level::WARN));
+        assert!(targets.would_enable("quorate_replica", &tracing::Level::INFO));
+        assert!(!targets.would_enable("quorate_server", &tracing::Level::INFO));
+    }
+}
