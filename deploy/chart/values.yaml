@@ -18,6 +18,7 @@ init: true
 allowOutage: false
 
 # The pods run no replica, so that `quorate restore` or `quorate recover` can change their volumes.
+# The image must have `sleep`.
 maintenance: false
 
 # Kubernetes does not let an upgrade change these.

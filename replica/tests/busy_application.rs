@@ -111,15 +111,19 @@ fn wait<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
     }
 }
 
+/// Far above the delays of a loaded machine, which would cause elections too, and below the time of
+/// the command `slow`.
+const ELECTION_TIMEOUT: Duration = Duration::from_millis(1_500);
+
+fn patient(options: &mut NodeOptions) {
+    options.election_timeout_min = ELECTION_TIMEOUT;
+    options.election_timeout_max = ELECTION_TIMEOUT * 5 / 4;
+    options.request_timeout = TIMEOUT;
+}
+
 #[test]
 fn busy_state_machines_leave_the_leader_in_office() {
-    // The timeouts are far above the delays of a loaded machine, which would cause elections too.
-    const ELECTION_TIMEOUT: Duration = Duration::from_secs(3);
-    let mut cluster = Running::with(|options| {
-        options.election_timeout_min = ELECTION_TIMEOUT;
-        options.election_timeout_max = ELECTION_TIMEOUT * 5 / 4;
-        options.request_timeout = TIMEOUT;
-    });
+    let mut cluster = Running::with(patient);
     let leader = cluster.leader();
     let ballot = cluster.status(leader).ballot;
     let held = cluster.replicas[leader].handle().propose(b"hold");
@@ -161,7 +165,7 @@ fn busy_state_machines_leave_the_leader_in_office() {
 #[test]
 #[ignore = "a search, or slow: `.ci/run long`"]
 fn long_followers_answer_reads_during_ten_slow_commands_of_the_leader() {
-    let cluster = Running::start();
+    let cluster = Running::with(patient);
     let leader = cluster.leader();
     let ballot = cluster.status(leader).ballot;
     let is_busy = || cluster.status(leader).unhealthy_reason().contains("\"slow\"");

@@ -64,7 +64,7 @@ fn killed_leader_is_replaced_and_nothing_is_lost_or_doubled() {
     let median = times[times.len() / 2];
     let worst = times[times.len() - 1];
     println!("failover of {rounds} rounds: p50 {median:?}, max {worst:?}");
-    // The time depends on the other tests. A run with QUORATE_ROUNDS has the machine to itself.
+    // The time depends on the other tests. `.ci/run failover` runs this one alone.
     if std::env::var_os("QUORATE_ROUNDS").is_some() {
         assert!(worst <= FAIL_OVER, "failover took {worst:?}: {times:?}");
     }

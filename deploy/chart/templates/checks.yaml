@@ -25,7 +25,8 @@
     {{- fail (printf "only the pods %v are ready, so a restart would stop the cluster: wait for the others, or set allowOutage=true" $ready) }}
   {{- end }}
 {{- else }}
-  {{- /* Without their pods, such members would cost the majority, or later form a second cluster. */}}
+  {{- /* Without their pods, such members would cost the majority, or later form a second cluster.
+  The last of at most nine pods has the ordinal 8. */}}
   {{- range untilStep 8 (sub .Values.replicas 1 | int) -1 }}
     {{- $claim := printf "data-%s-%d" $name . }}
     {{- if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace $claim }}

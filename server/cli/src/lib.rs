@@ -13,7 +13,7 @@
 //!
 //! The derived parsers of arguments, TOML and JSON are large, and run once per command. Cargo sets
 //! the optimization per crate, so `cargo build --release` can leave them unoptimized. Code that
-//! runs for each request or each key belongs to `quorate-server` instead.
+//! runs for each write, read or key belongs to `quorate-server` instead.
 #![forbid(unsafe_code)]
 
 #[macro_use]

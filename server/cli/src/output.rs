@@ -1,8 +1,8 @@
 //! Printing without a panic.
 //!
 //! The macros of the standard library panic when the output is closed, for example by `| head`.
-//! The macros here replace them in the server: the rest of the output is lost, and the command
-//! continues.
+//! With the macros here, the rest of the output is lost, and the command continues. They replace
+//! the others in this crate. A file of `quorate-server` that prints must import them.
 
 use std::fmt::Arguments;
 use std::io::Write;

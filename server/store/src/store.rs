@@ -271,7 +271,7 @@ impl Store {
 
         // Keys can precede this command, and must all be inserted again under the new hash
         // function. That would stall a large store, which keeps the function that it has instead:
-        // the random one of its import, or else the default one, whose collisions a client could
+        // the one that its import chose, or else the default one, whose collisions a client could
         // compute. Each server proposes this command as it starts, to get ahead of its clients.
         if self.len() >= LARGE_TABLE {
             return;

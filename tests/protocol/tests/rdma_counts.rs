@@ -313,9 +313,13 @@ fn counted(fabric: &'static Fabric, passive: bool) -> (Cluster, usize) {
         // After 10 ms without a signaled request, each of the six links writes its state. On a busy
         // machine that happens in every batch.
         let states_max = 6 * (begun.elapsed().as_millis() as u64 / 10 + 1);
-        // A third of those are one replica's.
-        let few = 0.25 + (states_max / 3) as f64 / BATCHES as f64;
-        let mut total = 0;
+        let writes =
+            before.iter().zip(&after).map(|(old, new)| new.below.writes - old.below.writes);
+        let total: u64 = writes.sum();
+        let states = device_after.writes - device_before.writes - total;
+        assert!(states <= states_max.max(BATCHES / 4), "{states} further writes");
+        // Each of those costs a doorbell and a completion.
+        let few = 0.25 + states as f64 / BATCHES as f64;
         for (node, (before, after)) in before.iter().zip(&after).enumerate() {
             let per_batch =
                 |count: fn(&Seen) -> u64| (count(after) - count(before)) as f64 / BATCHES as f64;
@@ -342,7 +346,6 @@ fn counted(fabric: &'static Fabric, passive: bool) -> (Cluster, usize) {
                 let completions = per_batch(|seen| seen.below.completions);
                 assert!(completions < few, "few writes are signaled: {completions} per batch");
             }
-            total += after.below.writes - before.below.writes;
             if node == leader {
                 // A write of 64 bytes pads a ring at the end of its memory.
                 let laps = if value_bytes < 512 { 0 } else { BYTES_MAX / RING_BYTES as u64 + 1 };
@@ -371,8 +374,6 @@ fn counted(fabric: &'static Fabric, passive: bool) -> (Cluster, usize) {
             }
         }
         // The device counted the same operations and no others.
-        let states = device_after.writes - device_before.writes - total;
-        assert!(states <= states_max.max(BATCHES / 4), "{states} further writes");
         assert_eq!(device_after.immediates, device_before.immediates);
         let counts =
             cluster.driven.node(leader).status().peers.iter().filter(|peer| peer.passive).count();

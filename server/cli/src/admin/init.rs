@@ -5,6 +5,7 @@ use crate::arguments::InitArgs;
 use anyhow::{Result, bail};
 use quorate::status::{Problem, Status};
 pub use quorate_resp::Grace;
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -97,7 +98,10 @@ fn attempt(addresses: &[String]) -> Result<InitReply> {
     };
     // A replica compares its members only with those that it lists. One that lists too few would
     // create a cluster without the others.
-    let (listed, expected) = (status.peers.len() + 1, addresses.len());
+    let listed = status.peers.len() + 1;
+    // Two addresses may lead to one replica.
+    let replicas = polls.iter().map(|poll| poll.reachable().map(|it| it.node).ok_or(&poll.address));
+    let expected = replicas.collect::<BTreeSet<_>>().len();
     if listed < expected {
         // This is no error yet: a replica that is still starting reports no peers.
         return Ok(InitReply::TryAgain(format!(

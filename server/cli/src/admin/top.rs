@@ -35,6 +35,9 @@ pub fn run(args: &TopArgs) -> Result<ExitCode> {
         bail!("standard output is not a terminal: use `quorate status`");
     }
 
+    // The first process of a container ignores signals that have no handler.
+    ctrlc::set_handler(|| std::process::exit(0))?;
+
     let mut addresses = initial.clone();
     let mut view = View::default();
     loop {

@@ -18,6 +18,7 @@ use std::ops::Range;
 pub(crate) const WRONG_TYPE: &str =
     "WRONGTYPE Operation against a key holding the wrong kind of value";
 pub(super) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
+/// Redis names `proto-max-bulk-len` here, which does not raise this limit.
 pub(super) const TOO_LONG: &str = "ERR string exceeds maximum allowed size for a change in place";
 pub(super) const SYNTAX: &str = "ERR syntax error";
 pub(super) const NOT_POSITIVE: &str = "ERR value is out of range, must be positive";

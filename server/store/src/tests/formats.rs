@@ -164,7 +164,7 @@ fn watches_and_flags_of_scripts_have_the_recorded_format() {
     quorate_support_checks::assert_recorded("store-commands.hex", commands.map(|it| it.encoded()));
 }
 
-/// The recorded digests cover only the replies of commands that succeed.
+/// No command of the recorded directory fails, so its digests do not cover these.
 #[test]
 fn rare_replies_have_the_recorded_format() {
     let tokens =
@@ -213,8 +213,7 @@ fn state_besides_keys_and_values_has_the_recorded_image() {
 /// Line N of the recording belongs to line N of `commands.txt`, with each argument spoiled in turn.
 #[test]
 fn commands_with_wrong_arguments_have_the_recorded_replies() {
-    let commands = quorate_support_checks::recorded("commands.txt");
-    let commands = std::fs::read_to_string(commands).expect("a recorded file");
+    let commands = include_str!("../../../../tests/formats/0.1/commands.txt");
     let mut store = Store::default();
     let digests = commands.lines().map(|line| {
         let words: Vec<&str> = line.split(' ').collect();
