@@ -139,6 +139,7 @@ fn busy_state_machines_leave_the_leader_in_office() {
         let reason = wait("a report of the command", reason);
         assert!(reason.contains("\"hold\""), "{reason}");
     }
+    // No event shows that an election does not happen.
     std::thread::sleep(ELECTION_TIMEOUT * 3 / 2);
     for at in 0..3 {
         let status = cluster.status(at);

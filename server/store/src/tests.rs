@@ -226,7 +226,7 @@ fn reply_that_exceeds_the_limit_becomes_an_error() {
     run(&mut store, &format!("set k {value}"));
     assert_eq!(query(&store, 1, "mget k k"), format!("-{REPLY_TOO_LONG}"));
 
-    let long = "-ERR string exceeds maximum allowed size for a change in place";
+    let long = "-ERR string exceeds maximum allowed size (proto-max-bulk-len)";
     assert_eq!(run(&mut store, "append k y"), long);
     assert_eq!(run(&mut store, &format!("setrange k {} y", i64::MAX)), long);
 

@@ -18,8 +18,8 @@ use std::ops::Range;
 pub(crate) const WRONG_TYPE: &str =
     "WRONGTYPE Operation against a key holding the wrong kind of value";
 pub(super) const NOT_AN_INTEGER: &str = "ERR value is not an integer or out of range";
-/// Redis names `proto-max-bulk-len` here, which does not raise this limit.
-pub(super) const TOO_LONG: &str = "ERR string exceeds maximum allowed size for a change in place";
+/// The text is that of Redis, although here that setting does not raise the limit.
+pub(super) const TOO_LONG: &str = "ERR string exceeds maximum allowed size (proto-max-bulk-len)";
 pub(super) const SYNTAX: &str = "ERR syntax error";
 pub(super) const NOT_POSITIVE: &str = "ERR value is out of range, must be positive";
 
