@@ -1,5 +1,5 @@
 //! What `/ready` and `quorate status` accept as evidence that a cluster works: a recent commit that
-//! is durable at every voter.
+//! is durable at every voter. In an idle cluster, the check itself starts a write, a *probe*.
 
 use quorate::Slot;
 use quorate::status::{Problem, Status};
@@ -30,6 +30,7 @@ pub fn missing_evidence(status: &Status, slot: Slot) -> Vec<Problem> {
     let has_slot = |node| match status.peers.iter().find(|peer| peer.node == node) {
         Some(peer) => {
             let is_up = peer.link.data_up && peer.votes && !peer.log_failed;
+            // A vote is a ballot and a slot. A peer votes only for what is durable in its log.
             is_up && peer.vote.1 >= slot
         }
         None => node == status.node && status.durable_slot >= slot,

@@ -33,8 +33,8 @@ pub(crate) fn replicate_over(
 }
 
 /// The file that all replicas of this user share. Its name has the PID namespace, since processes
-/// of another one, such as a container, cannot be reached. It has the format, since the file
-/// outlasts an upgrade; replicas with different files use TCP.
+/// of another one, such as a container, cannot be reached. It also has the version of the layout,
+/// since the file outlasts an upgrade; replicas with different files use TCP.
 #[cfg(feature = "shm")]
 fn shared_memory_file() -> std::path::PathBuf {
     use std::os::unix::fs::MetadataExt;
