@@ -28,7 +28,10 @@
 //!
 //! The cost of a command is known only afterwards, and even one window can hold a thousand large
 //! ones. The store sends those back, by the *turn* that each command carries
-//! (`server/store/src/limits/turns.rs`).
+//! (`server/store/src/limits/turns.rs`). If all of them returned at once, one would run and the
+//! rest would be postponed again, so the log would grow with the square of their number. A call
+//! that was postponed therefore goes through the window, also without a competitor, and takes twice
+//! as much of it with each further attempt.
 
 use quorate_store::{Address, Cost, Payer, TURN_SLOTS};
 use sha2::{Digest, Sha256};
@@ -131,7 +134,7 @@ pub struct Shares {
     debts: Mutex<BTreeMap<u32, Debt>>,
     /// Whether any of them may exceed the allowance.
     has_debts: AtomicBool,
-    /// The free bytes in the window of each user that has competing writes in flight.
+    /// The free bytes in the window of each user that has competing or repeated writes in flight.
     windows: Mutex<BTreeMap<u32, Weak<Semaphore>>>,
     /// See [`Shares::set_replaying`].
     is_replaying: AtomicBool,
@@ -285,15 +288,23 @@ impl Shares {
     }
 
     /// Resolves when the payer with this ID may send `count` writes, which have `bytes` together.
-    /// The caller keeps the result until they are answered.
+    /// The store has postponed them `repeats` times. The caller keeps the result until they are
+    /// answered.
     #[inline]
-    pub(crate) async fn admit(&self, id: u32, count: usize, bytes: usize) -> Option<InFlight<'_>> {
+    pub(crate) async fn admit(
+        &self,
+        id: u32,
+        count: usize,
+        bytes: usize,
+        repeats: u32,
+    ) -> Option<InFlight<'_>> {
         self.wait(id).await;
-        // The first condition only spares most deployments a look at the clock.
-        if id & CONNECTION_BIT != 0 || !self.has_competitor(id, Instant::now()) {
+        // A payer that is one connection has only one call in flight anyway.
+        if id & CONNECTION_BIT != 0 || (repeats == 0 && !self.has_competitor(id, Instant::now())) {
             return None;
         }
-        let taken = bytes.max(count * COMMAND_BYTES_MIN).min(WINDOW_BYTES);
+        let size = bytes.max(count * COMMAND_BYTES_MIN);
+        let taken = size.saturating_mul(2_usize.saturating_pow(repeats)).min(WINDOW_BYTES);
         // Fails only for a semaphore that is closed, and none ever is.
         let permit = self.window(id).acquire_many_owned(taken as u32).await.ok()?;
         // The calls that held the window until now have been charged meanwhile.
@@ -486,7 +497,7 @@ mod tests {
     async fn a_user_that_competes_has_one_window_of_writes_and_pays_for_filling_it() {
         let stopwatch = Stopwatch::new(Arc::default());
         let shares = stopwatch.shares();
-        let admit = |id, count, bytes| timeout(Duration::ZERO, shares.admit(id, count, bytes));
+        let admit = |id, count, bytes| timeout(Duration::ZERO, shares.admit(id, count, bytes, 0));
         assert!(matches!(admit(1, 1_024, 8 << 20).await, Ok(None)));
 
         execute(&stopwatch, 3, Duration::ZERO).await;

@@ -67,8 +67,9 @@ fn in_turn(commands: &Bytes, turn: u8) -> Bytes {
 enum Proposal<'a> {
     /// A large `SET` in a buffer of its own. It has no turn, so it is never postponed.
     Large(Commands),
-    /// Commands that get the turn which their payer has when they leave.
-    InTurn(&'a Bytes),
+    /// Commands that get the turn which their payer has when they leave, and how often they were
+    /// postponed.
+    InTurn { commands: &'a Bytes, repeats: u32 },
 }
 
 /// What the commands of a call are.
@@ -102,12 +103,13 @@ where
         }
 
         let id = self.batch.payer.map_or(0, |payer| payer.id);
+        let mut repeats = 0;
         loop {
             let mut outcome = if call == Call::Reads {
                 self.session.statistics.shares.wait(id).await;
                 self.read(count, commands).await?
             } else {
-                self.write(call, count, Proposal::InTurn(commands)).await?
+                self.write(call, count, Proposal::InTurn { commands, repeats }).await?
             };
 
             // A command that was postponed counts as not answered, and is sent again: queues take
@@ -123,6 +125,7 @@ where
                 outcome.replies.truncate(offset);
                 return Ok(outcome);
             }
+            repeats += 1;
         }
     }
 
@@ -143,17 +146,19 @@ where
         let (backend, shares) = (&self.backend, &self.session.statistics.shares);
         let id = self.batch.payer.map_or(0, |payer| payer.id);
         let mut written = pin!(async {
-            let bytes = match &proposal {
-                Proposal::Large(commands) => commands.len(),
-                Proposal::InTurn(commands) => commands.len(),
+            let (bytes, repeats) = match &proposal {
+                Proposal::Large(commands) => (commands.len(), 0),
+                Proposal::InTurn { commands, repeats } => (commands.len(), *repeats),
             };
             // A replica that cannot serve takes a moment to reject a call. The calls behind a full
             // window must not each wait for that, so the window is passed on at once then.
             let _in_flight =
-                shares.admit(id, count, bytes).await.filter(|_| !backend.is_unavailable());
+                shares.admit(id, count, bytes, repeats).await.filter(|_| !backend.is_unavailable());
             let commands = match proposal {
                 Proposal::Large(commands) => commands,
-                Proposal::InTurn(commands) => in_turn(commands, shares.payer(id).turn).into(),
+                Proposal::InTurn { commands, .. } => {
+                    in_turn(commands, shares.payer(id).turn).into()
+                }
             };
             backend.write(count, commands).await
         });

@@ -54,6 +54,8 @@ struct Inner {
     /// Reads wait for these locks, before and after they are executed.
     before_reads: tokio::sync::Mutex<()>,
     after_reads: tokio::sync::Mutex<()>,
+    /// The time that a write is on its way, so that several can be in flight.
+    write_delay_ms: AtomicU64,
     /// Number of commands that one call answers. The replies to others are empty.
     replies_max: AtomicUsize,
     /// The error of the next calls.
@@ -82,6 +84,7 @@ impl Single {
             freshness: Mutex::default(),
             before_reads: tokio::sync::Mutex::default(),
             after_reads: tokio::sync::Mutex::default(),
+            write_delay_ms: AtomicU64::new(0),
             replies_max: AtomicUsize::new(usize::MAX),
             failure: Mutex::new(None),
             cluster_protocol: Mutex::new(ClusterProtocol { active: 1, supported: Vec::new() }),
@@ -160,6 +163,9 @@ impl Backend for Single {
 
     async fn write(&self, count: usize, commands: Commands) -> Result<Bytes, SubmitError> {
         self.0.writes.fetch_add(1, Ordering::SeqCst);
+        if let delay_ms @ 1.. = self.0.write_delay_ms.load(Ordering::SeqCst) {
+            tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+        }
         self.run(count, &commands, |store, now, command, out| {
             let mut runner = self.0.runner.lock().expect("not poisoned");
             let effects = store.resolve(now, &[command], 8 << 20, &mut *runner).pop().flatten();

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::users::Users;
+use quorate_support_server::client::encode;
 
 const FILE: &str = "\
 # Comment
@@ -320,4 +321,40 @@ async fn the_first_subscription_of_a_connection_waits_for_the_debt_of_its_user()
     let started = tokio::time::Instant::now();
     only(&mut c, "SUBSCRIBE c", "*3\r\n$9\r\nsubscribe\r\n$1\r\nc\r\n:1\r\n").await;
     assert!(started.elapsed() > Duration::from_millis(1_900));
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_transactions_of_one_user_are_not_all_repeated_after_each_of_them() {
+    const CONNECTIONS: usize = 30;
+    let server = Server::new(FILE);
+    let statistics = Arc::<Statistics>::default();
+    let mut clients = Vec::new();
+    for id in 1..=CONNECTIONS as u64 {
+        let settings = server.settings.clone().into();
+        let session = Session::new(id, None, Arc::clone(&statistics), settings);
+        let mut c = Client::connect_as(&server.backend, session, 1 << 20);
+        only(&mut c, "AUTH app secret", "+OK\r\n").await;
+        clients.push(c);
+    }
+    let push: Vec<&str> = ["RPUSH", "list"].into_iter().chain(vec!["x"; 50_000]).collect();
+    clients[0].send(&encode(&push)).await;
+    clients[0].expect(":50000\r\n").await;
+
+    // Each search counts as 1.5 ms, so each transaction ends the turn of its user.
+    for c in &mut clients {
+        only(c, "MULTI", "+OK\r\n").await;
+        c.send(&encode(&["SETNX", "list", &"x".repeat(140_000)])).await;
+        c.send(&b"LREM list 0 absent\r\n".repeat(30)).await;
+        c.expect(&"+QUEUED\r\n".repeat(31)).await;
+    }
+    server.backend.take_calls();
+    server.backend.0.write_delay_ms.store(1, Ordering::SeqCst);
+    for c in &mut clients {
+        c.send(b"EXEC\r\n").await;
+    }
+    for c in &mut clients {
+        c.expect(&format!("*31\r\n{}", ":0\r\n".repeat(31))).await;
+    }
+    let (writes, _) = server.backend.take_calls();
+    assert!((CONNECTIONS + 1..=5 * CONNECTIONS).contains(&writes), "{writes} calls");
 }
