@@ -5,9 +5,11 @@ use quorate::Slot;
 use quorate::status::{Problem, Status};
 use std::time::Duration;
 
-/// A commit counts as evidence for this long.
+/// A commit counts as evidence for this long. So frequent checks of an idle cluster share their
+/// probes, and a cluster that has stopped committing is noticed within a second.
 pub const RECENT_MS: u64 = 1_000;
-/// How long a check waits for its evidence.
+/// How long a check waits for its evidence. That allows for a slow fsync, and is half of the
+/// timeout of the chart's readiness probe, which should get a reason and not a silence.
 pub const EVIDENCE_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Interval at which a check looks at the status.
 pub const EVIDENCE_INTERVAL: Duration = Duration::from_millis(25);
@@ -22,6 +24,7 @@ pub fn evidence_slot(status: &Status) -> Slot {
 
 /// What keeps `status` from showing that `slot` is committed, and durable at every voter.
 pub fn missing_evidence(status: &Status, slot: Slot) -> Vec<Problem> {
+    // A slot stays committed, so here the report of a peer counts however old it is.
     let commits = status.peers.iter().map(|peer| peer.commit_slot);
     if commits.fold(status.commit_slot, Slot::max) < slot {
         return vec![Problem::NoCommit { seconds: EVIDENCE_TIMEOUT.as_secs() }];
@@ -30,8 +33,11 @@ pub fn missing_evidence(status: &Status, slot: Slot) -> Vec<Problem> {
     let has_slot = |node| match status.peers.iter().find(|peer| peer.node == node) {
         Some(peer) => {
             let is_up = peer.link.data_up && peer.votes && !peer.log_failed;
-            // A vote is a ballot and a slot. A peer votes only for what is durable in its log.
-            is_up && peer.vote.1 >= slot
+            // A peer votes only for what is durable in its log. But under an earlier ballot that
+            // may be another value than the committed one, such as a former leader still holds.
+            let (ballot, voted_slot) = peer.vote;
+            let has_same_value = ballot >= status.ballot || peer.commit_slot >= slot;
+            is_up && voted_slot >= slot && has_same_value
         }
         None => node == status.node && status.durable_slot >= slot,
     };

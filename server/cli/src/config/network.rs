@@ -39,6 +39,7 @@ pub(crate) fn replicate_over(
 fn shared_memory_file() -> std::path::PathBuf {
     use std::os::unix::fs::MetadataExt;
     let user = rustix::process::getuid().as_raw();
+    // Without `/proc` the name does not matter: opening the file reads the same link, and fails.
     let namespace = std::fs::metadata("/proc/self/ns/pid").map_or(0, |file| file.ino());
     format!("/dev/shm/quorate-{user}-{namespace}-{}", quorate_transport_rdma::shm::FORMAT).into()
 }
