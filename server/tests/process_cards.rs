@@ -337,7 +337,7 @@ fn long_service_continues_during_every_fault_of_mlx5() {
 }
 
 #[test]
-#[ignore = "five minutes; before a release: cargo test -p quorate-server -- --ignored all_cards"]
+#[ignore = "five minutes: `.ci/run cards`"]
 fn service_continues_during_every_fault_of_all_cards() {
     for name in ["mlx5-infiniband", "irdma", "bnxt_re", "qedr", "mana", "rxe"] {
         survives_all_faults(name);

@@ -89,7 +89,7 @@ fn long_fixed_seeds_pass_and_cover_most_faults() {
         coverage.add(&outcome.coverage);
     }
     assert!(committed > 5_000, "only {committed} slots were committed");
-    // The two thousand seeds of `.ci/run sim` cover all rows.
+    // The ten thousand seeds of `.ci/run sim` cover all rows.
     let simulated = Row::ALL.iter().filter(|row| row.covered_by() == CoveredBy::Simulated).count();
     let missed = coverage.missed();
     assert!(missed.len() * 5 < simulated, "missed {missed:?} of {simulated}");
