@@ -37,7 +37,9 @@ impl Disk {
 
         let Err(why) = mounted else { return Some(disk) };
 
-        quorate_support_checks::skip(format!("no {file_system} on a loop device here ({why})"));
+        quorate_support_checks::skip(format!(
+            "this needs root, loop devices and mkfs.{file_system} ({why})"
+        ));
         None
     }
 

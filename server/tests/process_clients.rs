@@ -25,7 +25,10 @@ pub(crate) fn run(
         .stderr(Stdio::piped())
         .spawn();
     let Ok(mut child) = child else {
-        quorate_support_checks::skip(format!("{interpreter:?} is not installed"));
+        quorate_support_checks::skip(format!(
+            "{} is not installed",
+            interpreter.get_program().display()
+        ));
         return;
     };
 

@@ -24,10 +24,15 @@ type Connection = BufReader<StreamOwned<ClientConnection, TcpStream>>;
 struct Certificates(Directory);
 
 impl Certificates {
-    fn create() -> Self {
+    /// Returns `None`, and reports a skip, without the program that the page uses.
+    fn create() -> Option<Self> {
+        if Command::new("openssl").arg("version").output().is_err() {
+            quorate_support_checks::skip("openssl is not installed");
+            return None;
+        }
         let certificates = Self(Directory::new("tls"));
         certificates.renew();
-        certificates
+        Some(certificates)
     }
 
     /// Replaces all files, also the CA.
@@ -117,7 +122,7 @@ fn start_one(certificates: &Certificates, adjust: impl Fn(&mut Config)) -> Clust
 #[test]
 #[ignore = "a search, or slow: `.ci/run long`"]
 fn long_one_port_serves_clients_with_and_without_tls() {
-    let certificates = Certificates::create();
+    let Some(certificates) = Certificates::create() else { return };
     let mut cluster = Cluster::prepare("tls", "file", |config| {
         certificates.configure(config);
         config.client.tls_only = false;
@@ -140,7 +145,7 @@ fn long_one_port_serves_clients_with_and_without_tls() {
         }
     }
 
-    let error = Certificates::create().connect(&cluster.address(1), false).unwrap_err();
+    let error = Certificates::create().unwrap().connect(&cluster.address(1), false).unwrap_err();
     assert!(error.to_string().contains("invalid peer certificate"), "{error}");
     redis_cli(&cluster, &certificates);
     let mut python = Command::new("python3");
@@ -162,7 +167,7 @@ fn redis_cli(cluster: &Cluster, certificates: &Certificates) {
 
 #[test]
 fn administrative_commands_use_tls() {
-    let certificates = Certificates::create();
+    let Some(certificates) = Certificates::create() else { return };
     let mut cluster =
         Cluster::prepare("tls-admin", "file", |config| certificates.configure(config));
     cluster.spawn_all();
@@ -216,7 +221,7 @@ fn administrative_commands_use_tls() {
 #[test]
 #[ignore = "a search, or slow: `.ci/run long`"]
 fn long_plaintext_and_silent_clients_are_rejected_without_delay_for_others() {
-    let certificates = Certificates::create();
+    let Some(certificates) = Certificates::create() else { return };
     let cluster = start_one(&certificates, |config| config.client.connections_max = Some(40));
     let address = cluster.address(1);
 
@@ -254,7 +259,7 @@ fn long_plaintext_and_silent_clients_are_rejected_without_delay_for_others() {
 
 #[test]
 fn client_certificate_is_required() {
-    let certificates = Certificates::create();
+    let Some(certificates) = Certificates::create() else { return };
     let cluster = start_one(&certificates, |config| {
         config.client.tls_ca = Some(certificates.path(CA));
     });
@@ -280,7 +285,7 @@ fn client_certificate_is_required() {
 #[test]
 #[ignore = "a search, or slow: `.ci/run long`"]
 fn long_changed_certificate_is_used_without_a_restart() {
-    let certificates = Certificates::create();
+    let Some(certificates) = Certificates::create() else { return };
     let cluster = start_one(&certificates, |_| {});
     let address = cluster.address(1);
     let mut old = certificates.connect(&address, false).unwrap();
@@ -300,7 +305,7 @@ fn long_changed_certificate_is_used_without_a_restart() {
 
 #[test]
 fn start_fails_with_the_name_of_an_unusable_file() {
-    let certificates = Certificates::create();
+    let Some(certificates) = Certificates::create() else { return };
     let error = |adjust: &dyn Fn(&mut Config)| {
         let cluster = Cluster::prepare_of(1, "tls-files", "memory", |config| {
             certificates.configure(config);
@@ -323,7 +328,7 @@ fn start_fails_with_the_name_of_an_unusable_file() {
 
 #[test]
 fn replicas_encrypt_their_connections() {
-    let certificates = Certificates::create();
+    let Some(certificates) = Certificates::create() else { return };
     let mut cluster = Cluster::prepare("tls-peers", "file", |config| {
         config.replica.tls_certificate = Some(certificates.path(CERTIFICATE));
         config.replica.tls_key = Some(certificates.path(KEY));
@@ -357,7 +362,7 @@ fn replicas_encrypt_their_connections() {
 // Rule N10.
 #[test]
 fn a_stranger_with_only_a_certificate_prevents_a_new_cluster_and_is_no_peer() {
-    let certificates = Certificates::create();
+    let Some(certificates) = Certificates::create() else { return };
     let mut cluster = Cluster::prepare("tls-stranger", "memory", |config| {
         config.replica.secret_file = None;
         config.replica.tls_certificate = Some(certificates.path(CERTIFICATE));

@@ -38,9 +38,10 @@ impl Drop for KillOnDrop {
 
 /// Waits until all three processes of `program` have printed `success`.
 fn run(program: &str, success: &str) {
-    let namespaces = Command::new("unshare").args(NAMESPACES).arg("true").status();
+    let namespaces =
+        Command::new("unshare").args(NAMESPACES).args(["ip", "link", "set", "lo", "up"]).status();
     if !namespaces.is_ok_and(|status| status.success()) {
-        quorate_support_checks::skip("no namespaces here");
+        quorate_support_checks::skip("this needs user namespaces, and `ip` of iproute2");
         return;
     }
 
