@@ -36,7 +36,9 @@ pub(crate) fn run(args: &OverloadArgs) -> Result<()> {
     let mut slow = args.clone();
     slow.cluster.program = Some(with_slow_disk(args, wrappers.path())?);
 
-    println!("| values, disk | peak | 0.5 × | 1 × | 2 × | 10 × | ballot | drained | normal |");
+    println!(
+        "| values, disk | peak | offered 0.5 × | 1 × | 2 × | 10 × | elections | drained | normal |"
+    );
     println!("| --- | --- | --- | --- | --- | --- | --- | --- | --- |");
     let mut runs = Vec::new();
     for (args, disk) in [(args, "local".into()), (&slow, format!("{SLOW_DISK_MB_PER_SECOND} MB/s"))]
@@ -146,11 +148,11 @@ impl Run {
         let peak = self.peak();
         let share = |index| format!("{:.0} %", 100.0 * self.goodput(self.phase(index)) / peak);
         let shares: Vec<String> = (0..FACTORS.len()).map(share).collect();
-        let ballot = if self.has_kept_ballot { "same" } else { "changed" };
+        let elections = if self.has_kept_ballot { "none" } else { "some" };
         let (drained, normal) = self.recovery();
         let normal = normal.map_or("never".into(), |seconds| format!("{seconds:.1} s"));
         let title = &self.title;
         let shares = shares.join(" | ");
-        format!("| {title} | {peak:.0}/s | {shares} | {ballot} | {drained:.1} s | {normal} |")
+        format!("| {title} | {peak:.0}/s | {shares} | {elections} | {drained:.1} s | {normal} |")
     }
 }

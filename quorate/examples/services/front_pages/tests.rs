@@ -65,7 +65,7 @@ fn run(program: &str, success: &str) {
 
 #[test]
 fn example_of_the_readme_runs_as_printed() {
-    run(env!("CARGO_BIN_EXE_readme"), "Ok(");
+    run(env!("CARGO_BIN_EXE_readme"), "the sum is");
 }
 
 #[test]

@@ -143,7 +143,10 @@ fn media(parent: Option<&Path>, found: &mut Findings) -> Result<Vec<String>> {
     ];
     let mut supported = Vec::new();
     for (kind, result) in results {
-        let survives = kind.durability();
+        let survives = match kind {
+            MediumKind::Memory => "no restart".to_string(),
+            _ => kind.durability().to_string(),
+        };
         match result {
             Ok(()) => {
                 found.good(&format!(
