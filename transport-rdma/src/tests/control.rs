@@ -41,13 +41,14 @@ impl Running {
     }
 
     /// Drops all that arrives on the TCP connections to `peer`.
-    fn cut_tcp(&self, peer: NodeId) {
+    fn cut_tcp(&self, peer: NodeId) -> std::io::Result<()> {
         for channel in [Channel::Control, Channel::Data] {
             let stream = self.transport.tcp.stream(peer, channel).unwrap() as &dyn Any;
             if let Some(socket) = stream.downcast_ref::<TcpStream>() {
-                SockRef::from(socket).attach_filter(&[DROP]).unwrap();
+                SockRef::from(socket).attach_filter(&[DROP])?;
             }
         }
+        Ok(())
     }
 }
 
@@ -77,16 +78,18 @@ impl Pair {
         self.a.ended_epochs(channel) + self.b.ended_epochs(channel)
     }
 
-    fn cut_tcp(&self) {
-        self.a.cut_tcp(B);
-        self.b.cut_tcp(A);
+    fn cut_tcp(&self) -> std::io::Result<()> {
+        self.a.cut_tcp(B)?;
+        self.b.cut_tcp(A)
     }
 }
 
 #[test]
 fn messages_of_any_size_arrive_in_order_without_tcp() {
     let mut pair = Pair::with_stream();
-    pair.cut_tcp();
+    if let Err(error) = pair.cut_tcp() {
+        return quorate_support_checks::skip(format!("socket filters need root here: {error}"));
+    }
 
     let message = |length: usize| (0..length).map(|at| (at % 251) as u8).collect::<Bytes>();
     let sent = [1, 3 << 20, 0, 70_000, 2].map(message);
@@ -131,7 +134,7 @@ fn a_failed_stream_is_replaced_by_tcp_and_then_by_another_stream() {
 #[ignore = "a search, or slow: `.ci/run long`"]
 fn long_loss_of_tcp_ends_no_channel_over_rdma() {
     let mut pair = Pair::with_stream();
-    pair.cut_tcp();
+    pair.cut_tcp().unwrap();
 
     let start = Instant::now();
     pair.until("TCP would have timed out", |_| start.elapsed() > 2 * PEER_TIMEOUT);
@@ -149,7 +152,7 @@ fn long_loss_of_tcp_ends_the_data_channel_if_messages_need_tcp() {
     pair.until_messages_use("tcp");
     assert_eq!(pair.a.carrier(B), "rdma");
 
-    pair.cut_tcp();
+    pair.cut_tcp().unwrap();
     pair.until("the data channel is down", |pair| pair.ended_epochs(Channel::Data) > 0);
 }
 
