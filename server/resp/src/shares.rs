@@ -31,7 +31,8 @@
 //! (`server/store/src/limits/turns.rs`). If all of them returned at once, one would run and the
 //! rest would be postponed again, so the log would grow with the square of their number. A call
 //! that was postponed therefore goes through the window, also without a competitor, and takes twice
-//! as much of it with each further attempt.
+//! as much of it with each further attempt. New calls wait behind it. Nothing orders the calls of
+//! one user at different replicas, so those at the leader can keep the others waiting.
 
 use quorate_store::{Address, Cost, Payer, TURN_SLOTS};
 use sha2::{Digest, Sha256};
@@ -298,13 +299,22 @@ impl Shares {
         bytes: usize,
         repeats: u32,
     ) -> Option<InFlight<'_>> {
-        self.wait(id).await;
         // A payer that is one connection has only one call in flight anyway.
-        if id & CONNECTION_BIT != 0 || (repeats == 0 && !self.has_competitor(id, Instant::now())) {
+        if id & CONNECTION_BIT != 0 {
+            self.wait(id).await;
             return None;
         }
         let size = bytes.max(count * COMMAND_BYTES_MIN);
         let taken = size.saturating_mul(2_usize.saturating_pow(repeats)).min(WINDOW_BYTES);
+
+        // A repeated call takes its place in the queue at once, and so ahead of the new ones.
+        if repeats == 0 {
+            self.wait(id).await;
+            if !self.has_competitor(id, Instant::now()) {
+                self.follow_queue(id, taken).await;
+                return None;
+            }
+        }
         // Fails only for a semaphore that is closed, and none ever is.
         let permit = self.window(id).acquire_many_owned(taken as u32).await.ok()?;
         // The calls that held the window until now have been charged meanwhile.
@@ -314,8 +324,20 @@ impl Shares {
         Some(InFlight { shares: self, id, bytes, started, was_paying, _permit: permit })
     }
 
+    /// Waits behind the calls that are queued for the window of this user, if it has one. It keeps
+    /// no part of the window, which would otherwise last for as long as the user is busy.
+    async fn follow_queue(&self, id: u32, bytes: usize) {
+        let Some(window) = self.windows().get(&id).and_then(Weak::upgrade) else { return };
+        drop(window.acquire_many_owned(bytes as u32).await);
+        self.wait(id).await;
+    }
+
+    fn windows(&self) -> MutexGuard<'_, BTreeMap<u32, Weak<Semaphore>>> {
+        self.windows.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn window(&self, id: u32) -> Arc<Semaphore> {
-        let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut windows = self.windows();
         if let Some(window) = windows.get(&id).and_then(Weak::upgrade) {
             return window;
         }
@@ -513,6 +535,16 @@ mod tests {
             drop(in_flight);
             assert_eq!((shares.waits_until(id).unwrap() - Instant::now()).as_millis(), wait_ms);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_call_does_not_overtake_one_that_was_postponed() {
+        let shares = Shares::default();
+        let admit = |repeats| timeout(Duration::ZERO, shares.admit(1, 1, 600_000, repeats));
+        let repeated = admit(1).await.unwrap();
+        assert!(admit(0).await.is_err());
+        drop(repeated);
+        assert!(matches!(admit(0).await, Ok(None)));
     }
 
     #[tokio::test(start_paused = true)]
