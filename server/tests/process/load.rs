@@ -95,7 +95,7 @@ fn run(
     stop: &AtomicBool,
     acknowledged: &AtomicU64,
 ) -> Results {
-    let mut client = Client::new(address);
+    let mut client = Client::new(address).timeout(super::client::TIMEOUT);
     let mut results = Results::default();
     let keys = (0..KEYS_EACH).map(|key| Key {
         name: format!("key-{round}-{index}-{key}"),

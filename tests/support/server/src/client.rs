@@ -4,7 +4,9 @@ use std::io::{self, BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// Default timeout. After it the outcome is unknown.
+/// Twice the server's request timeout, so that on a busy machine a test gets the server's verdict.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout of clients that run during faults, and move on with an unknown outcome.
 pub const TIMEOUT: Duration = Duration::from_secs(2);
 /// Prefixes of errors that guarantee that nothing was executed.
 const REJECTIONS: [&str; 6] = [
@@ -78,7 +80,7 @@ impl Client {
     /// A client of `HOST:PORT`. It connects with its first command.
     pub fn new(address: &str) -> Self {
         let address = address.parse().expect("an address");
-        Self { address, timeout: TIMEOUT, stream: None }
+        Self { address, timeout: DEFAULT_TIMEOUT, stream: None }
     }
 
     /// Sets the timeout.
