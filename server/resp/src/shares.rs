@@ -182,7 +182,7 @@ impl Shares {
     pub(crate) fn charge(&self, payer: Payer, time: Duration, price: Duration) {
         self.learn_turn(payer);
         // A debt that has ended during this work begins again. Its payer may have sent its next
-        // command by now, and then carries the rest on behind that.
+        // command by now, and `add_debt` then adds the renewed debt to the price of that command.
         let now = Instant::now();
         for (_, debt) in self.debts().iter_mut().filter(|(id, _)| **id != payer.id) {
             if debt.end + time > now {
@@ -219,8 +219,8 @@ impl Shares {
         self.has_competitor_within(COMPETITION_MS, id, at)
     }
 
-    /// Whether this user has a competitor that has sent a command in the last part of the latest
-    /// wait, or since. Every wait is at least as long as that part.
+    /// Whether this user has a competitor that has sent a command in the last [`ALLOWANCE`] of the
+    /// latest wait, or since. Every wait is at least that long.
     fn pays_for_small_work(&self, id: u32, at: Instant) -> bool {
         // A wait may have ended after `at`, on another thread.
         let distance_ms = self.time_ms(at).wrapping_sub(self.waited_ms.load(Ordering::Relaxed));
@@ -423,7 +423,8 @@ impl Stopwatch {
 
         // The leader has run a script before it entered the log, where this clock did not see it.
         // That time counts once: it is the same stretch for all replicas, and it is most of what a
-        // queue costs, which should keep half of a cluster beside another user.
+        // job queue's scripts cost. Waiting as long as it has worked leaves such an application
+        // half of a cluster beside another user, where the multiple would leave it a quarter.
         let price = cost.ahead + if is_competing { COMPETING_MULTIPLE * time } else { time };
         if cost.is_large {
             self.shares.charge(payer, cost.ahead + time, price);
