@@ -29,9 +29,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-/// Time limit for an invitation, and for connecting a stream. The control channel waits for the
-/// first attempt of an epoch, so that it does not change its carrier just after it has come up.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the control channel waits for an invitation before it uses TCP. A later one counts.
+const INVITATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Where the receiver may connect a stream, in this epoch of the data channel.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -76,8 +75,11 @@ struct Dialer {
     /// select another one.
     from: Option<IpAddr>,
     attempt: Attempt,
-    /// Whether the first attempt has ended. From then on the channel does not wait for one.
+    /// Whether the first attempt has ended. The channel waits for that one alone, so that it does
+    /// not change its carrier just after it has come up.
     allows_tcp: bool,
+    /// The time from the start of an attempt to the next, and also its time limit. Since it grows,
+    /// a host that is too busy for the first attempt succeeds in a later one.
     retry_after: Duration,
 }
 
@@ -85,7 +87,8 @@ struct Dialer {
 enum Attempt {
     None,
     Due(Instant),
-    Connecting(Connecting),
+    /// With the time of its start.
+    Connecting(Connecting, Instant),
     /// The stream waits for the next call of [`Connector::connect`].
     Connected(Box<Stream>),
 }
@@ -101,8 +104,8 @@ impl Dialer {
         }
     }
 
-    fn retry_later(&mut self, now: Instant) {
-        self.attempt = Attempt::Due(now + self.retry_after);
+    fn retry_later(&mut self, since: Instant) {
+        self.attempt = Attempt::Due(since + self.retry_after);
         self.retry_after = (self.retry_after * 2).min(RETRY_MAX);
     }
 
@@ -110,10 +113,12 @@ impl Dialer {
     fn poll(&mut self, endpoint: &Endpoint, waker: &Waker, now: Instant) -> Poll<io::Result<()>> {
         if matches!(self.attempt, Attempt::Due(at) if at <= now) {
             let Invitation { address, token } = self.invitation;
-            let connecting = endpoint.connect(self.from, address, &token, CONNECT_TIMEOUT);
-            self.attempt = Attempt::Connecting(connecting);
+            let connecting = endpoint.connect(self.from, address, &token, self.retry_after);
+            self.attempt = Attempt::Connecting(connecting, now);
         }
-        let Attempt::Connecting(connecting) = &mut self.attempt else { return Poll::Pending };
+        let Attempt::Connecting(ref mut connecting, started_at) = self.attempt else {
+            return Poll::Pending;
+        };
         let connected =
             std::task::ready!(Pin::new(connecting).poll(&mut Context::from_waker(waker)));
 
@@ -124,7 +129,7 @@ impl Dialer {
                 Ok(())
             }
             Err(error) => {
-                self.retry_later(now);
+                self.retry_later(started_at);
                 Err(error)
             }
         })
@@ -280,7 +285,7 @@ impl RdmaTransport {
         } else if self.local > peer {
             // The invitation may have arrived in this poll.
             let route = self.tcp.connector_mut().routes.entry(peer);
-            route.or_insert(Route::Uninvited(now + CONNECT_TIMEOUT));
+            route.or_insert(Route::Uninvited(now + INVITATION_TIMEOUT));
         } else {
             match self.start_binding() {
                 Ok(task) => self.tcp.connector_mut().set_route(peer, Route::Binding(task)),
