@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-/// Timeout of an operation, so that a paused replica does not block the test.
+/// Timeout of an operation, so that a paused replica does not block the test. A client that meets
+/// it gives its next connection twice the time, or it would never get a reply on a starved machine.
 const TIMEOUT: Duration = Duration::from_millis(1_500);
 /// Number of keys of each of the three kinds in use at the same time.
 const KEYS_OF_A_KIND: u64 = 5;
@@ -117,7 +118,7 @@ impl<'a> Worker<'a> {
     fn run(mut self) -> Vec<Log> {
         while !self.shared.stop.load(Ordering::Relaxed) {
             if self.random.below(MOVE_ONE_IN) == 0 {
-                self.move_on();
+                self.move_on(TIMEOUT);
             }
             let input = self.choose();
             self.perform(input);
@@ -129,9 +130,9 @@ impl<'a> Worker<'a> {
     }
 
     /// Switches to the next replica.
-    fn move_on(&mut self) {
+    fn move_on(&mut self, timeout: Duration) {
         self.at = (self.at + 1) % self.addresses.len();
-        self.client = Client::new(&self.addresses[self.at]).timeout(TIMEOUT);
+        self.client = Client::new(&self.addresses[self.at]).timeout(timeout);
         self.shared.moved.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -178,6 +179,7 @@ impl<'a> Worker<'a> {
         let arguments: Vec<&[u8]> = command.iter().map(Vec::as_slice).collect();
         let is_read = matches!(input, KvInput::Get { .. });
         let ticket = self.log.call(input.clone());
+        let called_at = Instant::now();
         match self.client.call(&arguments) {
             Outcome::Reply(reply) => {
                 let output = output(&input, &reply);
@@ -188,7 +190,7 @@ impl<'a> Worker<'a> {
             Outcome::Rejected(_) => {
                 self.log.rejected(ticket);
                 self.shared.rejected.fetch_add(1, Ordering::Relaxed);
-                self.move_on();
+                self.move_on(TIMEOUT);
             }
             Outcome::Unknown(_) => {
                 self.log.unknown(ticket);
@@ -196,7 +198,7 @@ impl<'a> Worker<'a> {
                 // The command may still be executed: continue with a new client identity.
                 let log = std::mem::replace(&mut self.log, new_log(self.shared));
                 self.logs.push(log);
-                self.move_on();
+                self.move_on((2 * called_at.elapsed()).clamp(TIMEOUT, 8 * TIMEOUT));
             }
         }
     }
