@@ -3,8 +3,9 @@
 use crate::process::client::Client;
 use crate::process::{self, Cluster, quorate};
 use quorate::Slot;
-use quorate::status::{RoleName, Status};
+use quorate::status::{Problem, RoleName, Status};
 use quorate_cli::admin::{Poll, status};
+use quorate_cli::evidence::missing_evidence;
 use serde_json::Value;
 use std::process::Output;
 
@@ -205,4 +206,25 @@ fn unreachable_replicas_and_missing_addresses_are_different_errors() {
     assert_eq!(output.status.code(), Some(2), "{printed}");
     assert!(printed.contains("there is no cluster in"), "{printed}");
     assert!(printed.contains("--addr HOST:PORT"), "{printed}");
+}
+
+#[test]
+fn vote_of_an_earlier_ballot_is_no_evidence_unless_the_voter_knows_the_commit() {
+    let cluster = Cluster::start("status-earlier-ballot", "file");
+    Client::new(&cluster.address(1)).insist("SET key value");
+    let mut leader = cluster.wait("evidence at the leader", || {
+        let report = cluster.report(cluster.leader())?;
+        let has_evidence = missing_evidence(&report, report.commit_slot).is_empty();
+        (has_evidence && report.commit_slot > Slot::ZERO).then_some(report)
+    });
+    let slot = leader.commit_slot;
+    let node = leader.peers[0].node;
+
+    leader.ballot.round += 1;
+    leader.peers[0].commit_slot = Slot::ZERO;
+    leader.peers[1].commit_slot = slot;
+    assert_eq!(missing_evidence(&leader, slot), [Problem::VoterBehind { node, slot }]);
+
+    leader.peers[0].vote = (leader.ballot, slot);
+    assert_eq!(missing_evidence(&leader, slot), []);
 }
