@@ -74,7 +74,7 @@ impl FromStr for MediumKind {
 impl fmt::Display for Durability {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Volatile => "volatile (lost with the process)",
+            Self::Volatile => "no crash (lost with the process)",
             Self::ProcessCrash => "process crash (lost with the machine)",
             Self::PowerFailure => "power failure",
         })

@@ -200,7 +200,10 @@ where
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         // A program such as `nc` closes its half at once, and still expects the reply. It gets it,
-        // however slow the command is, unless that blocks or has no leader to go to.
+        // however slow the command is, unless that blocks or has no leader to go to. Those waits
+        // may be long, and a closed half looks like a client that has left: during an outage, the
+        // sockets of such clients would pile up. The requests behind this call are dropped then,
+        // of which none was acknowledged.
         loop {
             let grace = if is_held_pop() { Duration::ZERO } else { WATCH_INTERVAL };
             if let Ok(result) = timeout(grace, &mut written).await {
