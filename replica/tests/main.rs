@@ -13,6 +13,7 @@ mod large_values;
 mod new_leader;
 mod passive;
 mod recovery;
+mod removal;
 mod replies;
 mod stranger;
 mod threads;

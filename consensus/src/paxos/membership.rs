@@ -12,7 +12,8 @@ use crate::{
 use alloc::vec::Vec;
 
 /// Number of election timeouts for which a removed peer is still sent records, so that it learns of
-/// its removal.
+/// its removal. That it has learned is no reason to drop it sooner: the commands that it forwarded
+/// just before come later in the log, and their callers would wait in vain for the replies.
 const REMOVAL_TIMEOUTS: u64 = 10;
 
 /// Follows the configurations as the commit slot moves.
@@ -108,8 +109,8 @@ impl State {
         self.peers.mark_rows_due();
     }
 
-    /// Makes every member of a relevant configuration a peer. Removed members remain peers until
-    /// they learn of their removal, or for a limited time (rule C8).
+    /// Makes every member of a relevant configuration a peer. Removed members remain peers for a
+    /// limited time (rule C8).
     pub(super) fn refresh_peers(&mut self) {
         let own = self.settings.node;
         let known = self.configurations.deciding(self.commit_slot.next());
@@ -167,12 +168,7 @@ impl State {
         let Some(deadline) = peer.removal_deadline else { return false };
         // A peer ahead of us may have been added again by a change that we have not learned yet.
         // Keep it: it may be the only source of that change.
-        if peer.row.commit_slot > self.commit_slot {
-            return false;
-        }
-        let knows_removal = self.configurations.is_final(self.commit_slot)
-            && peer.row.commit_slot >= self.configurations.latest_slot();
-        knows_removal || self.now >= deadline
+        self.now >= deadline && peer.row.commit_slot <= self.commit_slot
     }
 
     /// The peers that this replica should connect to, in order of their IDs. They change with

@@ -33,7 +33,7 @@ pub(super) struct Peer {
     /// The lease granted with that answer, in microseconds.
     pub(super) lease_granted: u32,
     pub(super) heartbeat_rate: HeartbeatRate,
-    /// When this removed peer is dropped, unless it learns of its removal before.
+    /// When this removed peer is dropped.
     pub(super) removal_deadline: Option<Nanos>,
     /// The first slot of its log, as of its last catch-up reply.
     pub(super) log_first: Slot,

@@ -110,6 +110,8 @@ impl Idleness<'_> {
                 .leader()
                 .is_none_or(|leader| leader.barrier <= self.state.commit_slot)
             && self.state.configurations.latest().finalized
+            // A timer drops a removed peer.
+            && self.state.peers.iter().all(|peer| peer.removal_deadline.is_none())
             && self.state.acceptor.vote().1 >= self.state.commit_slot
             && self.state.outbox.is_idle()
             && !self.reads.is_pending()
