@@ -9,8 +9,10 @@ use quorate_pmem_log::{
     CheckpointId, CheckpointStore, Log, LogOptions, LogReader, MediumKind, Record, open_medium,
 };
 use quorate_replica::{RecoverError, Recovery};
+use quorate_support_disk::{Disk, Image, PAGED};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 const LOST: u64 = 77;
 
@@ -44,7 +46,7 @@ fn write(
 fn write_entries(home: &Path, node: u16, count: u16, commit: u64, entries: &[Entry]) -> PathBuf {
     let options = LogOptions {
         directory: home.join(node.to_string()),
-        medium: MediumKind::Emulated,
+        medium: MediumKind::File,
         node: NodeId(node),
         segment_bytes: 64 << 10,
     };
@@ -177,7 +179,7 @@ fn a_survivor_with_a_gap_does_not_decide_who_is_a_member() {
 fn a_log_that_a_lost_snapshot_has_replaced_is_not_recovered() {
     let home = tempfile::tempdir().unwrap();
     let directory = write(home.path(), 1, 3, 0, &[(1, ballot(1, 1), "a")]);
-    let medium = open_medium(MediumKind::Emulated, &directory).unwrap();
+    let medium = open_medium(MediumKind::File, &directory).unwrap();
     let mut store = CheckpointStore::open(medium, 2).unwrap();
     let id = CheckpointId { slot: Slot(9), digest: 1, cluster: LOST };
     let mut writer = store.create(id).unwrap();
@@ -262,7 +264,7 @@ fn an_interrupted_recovery_is_repeated_with_the_same_survivors() {
     // The first step of a recovery, and no other.
     let options = LogOptions {
         directory: one.clone(),
-        medium: MediumKind::Emulated,
+        medium: MediumKind::File,
         node: NodeId(1),
         segment_bytes: 64 << 10,
     };
@@ -277,4 +279,41 @@ fn an_interrupted_recovery_is_repeated_with_the_same_survivors() {
     let plan = Recovery::plan(&one, &[two]).unwrap();
     assert_eq!((plan.cluster(), plan.last()), (LOST, Slot(2)));
     assert_eq!(plan.carry_out(79).unwrap().through, Slot(3));
+}
+
+// Rules C7, N7.
+#[test]
+fn no_interruption_loses_the_proof_that_slots_are_chosen() {
+    let home = tempfile::tempdir().unwrap();
+    let change = Configuration { id: 2, finalized: false, ..voters(5) };
+    let finalized = Configuration { finalized: true, change_slot: Slot(2), ..change.clone() };
+    let entries = entries_of([value("a"), change.to_value(), finalized.to_value(), value("b")]);
+    // Only the finalizing entry connects the commit slot of the first log to the other log.
+    let first = write_entries(home.path(), 1, 3, 0, &entries[..3]);
+    let others = [write_entries(home.path(), 2, 3, 4, &entries[2..])];
+    let files = std::fs::read_dir(&first).unwrap().map(Result::unwrap);
+    let image: Image = files
+        .map(|file| (file.file_name().into_string().unwrap(), std::fs::read(file.path()).unwrap()))
+        .collect();
+    let plan = |disk: &Arc<Disk>| {
+        Recovery::plan_with(&first, &others, |directory| match directory == first {
+            true => LogReader::open_on(disk.copy()),
+            false => LogReader::open(directory),
+        })
+    };
+
+    for operations in 0..1_000 {
+        let disk = Disk::holding(PAGED, &image);
+        disk.control.crash_at.store(operations, Ordering::SeqCst);
+        let _ = plan(&disk).unwrap().carry_out_with(78, |options| {
+            Log::open_on(Arc::<Disk>::clone(&disk), options, Incarnation(0), Arc::new(|| {}))
+        });
+
+        let disk = disk.crashed(|| false);
+        if LogReader::open_on(disk.copy()).unwrap().recovered().commit_slot == Slot(5) {
+            return;
+        }
+        assert_eq!(plan(&disk).unwrap().certain(), Slot(4), "after {operations} operations");
+    }
+    panic!("no recovery was completed");
 }

@@ -423,6 +423,7 @@ impl Recovery {
         let Survivor { directory, log: reader, certain, origin, .. } = first;
         let identity = reader.recovered().identity.clone();
         let last_slot = reader.recovered().last_slot;
+        let own_promise = Record::Promise(reader.recovered().promised);
         let kind = reader.kind();
         let Identity { node, incarnation, .. } = identity.clone();
         drop(reader);
@@ -433,8 +434,13 @@ impl Recovery {
             return Err(RecoverError::Unfit { directory, what });
         }
 
-        // Rule N7: the new cluster ID comes first. Without the steps below, the replica does not
-        // start.
+        // An open entry may be the only proof of `certain` (rule C7), and is overwritten below. A
+        // repetition must begin at the same slot: the other logs may not reach back further.
+        writer.append(&own_promise, certain)?;
+        writer.sync()?;
+
+        // Rule N7: the new cluster ID comes before any value. Without the steps below, the replica
+        // does not start.
         let voters = vec![Member { node, incarnation }];
         let record = BootstrapRecord {
             cluster,
