@@ -102,7 +102,7 @@ def start_quorate(machines):
 def prepare(packages):
     """Builds and installs what is missing, and starts this program again in its own network.
 
-    `packages` are those of Node, as `NAME@VERSION`."""
+    `packages` are those of Node. `.ci/install` has their versions."""
     if "IN_NAMESPACES" in os.environ:
         return create_network()
     missing = [package for program, package in PACKAGES.items() if not shutil.which(program)]
@@ -112,7 +112,7 @@ def prepare(packages):
         subprocess.run(["cargo", "build", "--release"], cwd=ROOT, check=True)
         os.environ["QUORATE"] = str(ROOT / "target/release/quorate")
     modules = ROOT / "target/tools/node_modules"
-    if not all((modules / package.split("@")[0]).exists() for package in packages):
+    if not all((modules / package).exists() for package in packages):
         fail("packages of Node are missing: run `.ci/install`")
 
     # With a namespace for processes, none of them outlasts this program.
