@@ -14,6 +14,10 @@ use core::ops::RangeInclusive;
 /// measured rate times the target. Only time with work in flight counts: an idle receiver is not a
 /// slow one. Completed bytes raise the limit at once, which doubles it with each round trip, as in
 /// the slow start of TCP (RFC 5681, section 3.1).
+///
+/// If several senders share a receiver, each waits for the work of the others, and then sees its
+/// own completed at the receiver's full rate. That rate is not its share. So bytes raise the limit
+/// as if they had taken as long as the previous period, which includes such a wait.
 #[derive(Clone, Debug)]
 pub struct FlowWindow {
     limit: usize,
@@ -23,6 +27,8 @@ pub struct FlowWindow {
     completed: usize,
     /// Time with work in flight in this period.
     busy: Nanos,
+    /// The length of the previous period. It is at least `target`: only a completion ends one.
+    period: Nanos,
     /// The last completion, or the end of the last idle time.
     progressed_at: Nanos,
 }
@@ -32,7 +38,15 @@ impl FlowWindow {
     #[must_use]
     pub fn new(initial: usize, range: RangeInclusive<usize>, target: Nanos) -> Self {
         let limit = initial.clamp(*range.start(), *range.end());
-        Self { limit, range, target, completed: 0, busy: Nanos(0), progressed_at: Nanos(0) }
+        Self {
+            limit,
+            range,
+            target,
+            completed: 0,
+            busy: Nanos(0),
+            period: target,
+            progressed_at: Nanos(0),
+        }
     }
 
     /// More work is admitted while fewer bytes than this are in flight. An item of any size
@@ -53,15 +67,20 @@ impl FlowWindow {
         self.busy = self.busy + now.since(self.progressed_at);
         self.progressed_at = now;
 
-        let limit = if self.busy <= self.target {
-            self.limit.max(self.completed)
-        } else {
-            let completed = core::mem::take(&mut self.completed) as u64;
-            let busy = core::mem::take(&mut self.busy);
-            // In units of about a microsecond, so that the product fits.
-            (completed.saturating_mul(self.target.0 >> 10) / (busy.0 >> 10).max(1)) as usize
-        };
-        self.limit = limit.clamp(*self.range.start(), *self.range.end());
+        if self.busy > self.target {
+            self.period = core::mem::take(&mut self.busy);
+            self.limit = self.measured_limit();
+            self.completed = 0;
+        } else if self.completed > self.limit {
+            self.limit = self.limit.max(self.measured_limit());
+        }
+    }
+
+    fn measured_limit(&self) -> usize {
+        // In units of about a microsecond, so that the product fits.
+        let product = (self.completed as u64).saturating_mul(self.target.0 >> 10);
+        let limit = (product / (self.period.0 >> 10).max(1)) as usize;
+        limit.clamp(*self.range.start(), *self.range.end())
     }
 
     /// The work in flight is given up. It may be too much to ever arrive, so the limit is halved.
@@ -143,6 +162,21 @@ mod tests {
         for bytes_per_ms in [1_000_000, 100, 20_000] {
             let delay_ms = saturate(&mut window, &mut now, bytes_per_ms, 20);
             assert!((90..=110).contains(&delay_ms), "{delay_ms} ms at {bytes_per_ms} bytes per ms");
+        }
+    }
+
+    #[test]
+    fn senders_that_share_a_receiver_share_the_target() {
+        // The receiver completes a byte per millisecond. Each sender begins with nearly all of it.
+        let mut windows = [(); 5].map(|()| FlowWindow::new(90, 1..=1 << 30, MS(100)));
+        let mut queue = alloc::collections::VecDeque::new();
+        for ms in 1..5_000 {
+            for (sender, window) in windows.iter().enumerate() {
+                let in_flight = queue.iter().filter(|it| **it == sender).count();
+                queue.extend((in_flight..window.limit()).map(|_| sender));
+            }
+            assert!(ms < 1_500 || queue.len() <= 150, "a delay of {} ms at {ms} ms", queue.len());
+            windows[queue.pop_front().expect("all send")].on_completed(1, MS(ms));
         }
     }
 
