@@ -45,12 +45,14 @@ pub(crate) fn is_majority(configuration: &Configuration, has: impl Fn(Member) ->
 
 /// Whether a replica can notice `kind` after `stop`. A power failure takes the watermark back, so
 /// that an older file then looks like an unfinished write. So does any file that is lost while an
-/// older superblock has not been noticed yet: together they are an old copy of the directory.
+/// older superblock has not been noticed yet: together they are an old copy of the directory. The
+/// same holds in the other order, until the repair. `docs/guarantees.md` states these limits.
 pub(crate) fn is_detectable(kind: FileDamage, stop: Stop, replica: &Replica) -> bool {
     if replica.process.is_none() {
         return kind != FileDamage::Older && !replica.lost_data;
     }
-    kind != FileDamage::Older || stop != Stop::PowerFailure
+    let has_lost_end = || replica.medium.read_log().is_some_and(|log| log.recovered().end_lost);
+    kind != FileDamage::Older || stop != Stop::PowerFailure && !has_lost_end()
 }
 
 impl World {
