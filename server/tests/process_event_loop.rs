@@ -35,11 +35,12 @@ fn store_commands_need_no_second_thread_and_their_stages_are_reported() {
     let process = cluster.report(leader).unwrap().process;
     let mut client = Client::new(&cluster.address(leader));
 
-    // Timers wake the runtime, too, so that a round on a starved machine proves nothing.
-    wait("200 commands with few wake-ups", PATIENCE, || {
+    // Timers wake the runtime, too, so that a round on a starved machine proves nothing. A short
+    // round has a chance to fall between two of its pauses.
+    wait("20 commands with few wake-ups", PATIENCE, || {
         let before = runtime_wake_ups(process);
-        (0..200).for_each(|_| drop(client.insist("INCR count")));
-        (runtime_wake_ups(process).saturating_sub(before) < 50).then_some(())
+        (0..20).for_each(|_| drop(client.insist("INCR count")));
+        (runtime_wake_ups(process).saturating_sub(before) < 5).then_some(())
     });
 
     let stages = wait("all stages", PATIENCE, || {

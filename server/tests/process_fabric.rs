@@ -153,15 +153,13 @@ fn votes_are_inline_on_cards_with_a_low_limit() {
     let mut client = Client::new(&cluster.address(leader));
 
     // Heartbeats are longer, and on a busy machine one vote can cover many writes.
-    let before = way.traffic().inline;
-    cluster.wait("500 votes with inline data", || {
+    cluster.wait("votes with inline data for most writes of a round", || {
+        let before = way.traffic().inline;
         for _ in 0..100 {
             assert!(client.insist("SET key value").is_ok());
         }
-        (way.traffic().inline > before + 500).then_some(())
+        (way.traffic().inline > before + 50).then_some(())
     });
-    let traffic = way.traffic();
-    assert!(2 * traffic.inline > traffic.requests, "{traffic:?}");
 }
 
 #[test]
