@@ -37,8 +37,10 @@ pub(crate) struct Batcher {
     was_held: bool,
     /// Whether the last batch held commands of the `Leadership`.
     was_of_epoch: bool,
-    /// Number of batches for which sources have competed.
-    turns: usize,
+    /// Number of batches in a row in which the followers came first.
+    turns_of_followers: usize,
+    /// Whether remote clients come before the local session.
+    is_proxy_first: bool,
 }
 
 /// What the next batch may contain.
@@ -48,6 +50,8 @@ pub(super) struct Allowance<'a> {
     pub(super) leads: Option<Ballot>,
     /// The batch is about this long at most. With 0 it has only its time stamp.
     pub(super) bytes_max: usize,
+    /// Number of other replicas, which may all forward commands.
+    pub(super) followers: usize,
     /// Groups that precede all others.
     pub(super) prefix: &'a [u8],
 }
@@ -135,7 +139,7 @@ impl Batcher {
             session.on_sent(taken, at.now);
             (self.finish(), taken.commands.into())
         } else {
-            self.gather(sessions, allowed.bytes_max, at)
+            self.gather(sessions, allowed, at)
         };
         if !allowed.prefix.is_empty() {
             let (stamp, groups) = bytes.split_at(BATCH_HEADER_BYTES);
@@ -151,18 +155,36 @@ impl Batcher {
         Batch { value: Some(value), commands }
     }
 
-    /// Collects groups of the local session, of followers and of remote clients. The three take
-    /// turns to be first, so that none starves. Returns the batch and its number of commands.
-    #[inline]
-    fn gather(&mut self, sessions: &mut Sessions, bytes_max: usize, at: Moment) -> (Payload, u64) {
-        let Sessions { local, proxy, .. } = sessions;
-        let mut all = [Source::Local, Source::Followers, Source::Proxy];
-        let mut sources = &all[..1];
-        if self.has_forwarded() || proxy.is_due() {
-            self.turns += 1;
-            all.rotate_left(self.turns % 3);
-            sources = &all;
+    /// The order for the next batch. Often only the first source fits, so they take turns. All
+    /// followers share one queue, which therefore gets a turn for each of them.
+    fn next_order(&mut self, followers: usize) -> [Source; 3] {
+        let [first, second] = match self.is_proxy_first {
+            true => [Source::Proxy, Source::Local],
+            false => [Source::Local, Source::Proxy],
+        };
+        if self.has_forwarded() && self.turns_of_followers < followers {
+            self.turns_of_followers += 1;
+            return [Source::Followers, first, second];
         }
+        self.turns_of_followers = 0;
+        self.is_proxy_first = !self.is_proxy_first;
+        [first, second, Source::Followers]
+    }
+
+    /// Collects groups of the local session, of followers and of remote clients. Returns the batch
+    /// and its number of commands.
+    #[inline]
+    fn gather(
+        &mut self,
+        sessions: &mut Sessions,
+        allowed: &Allowance<'_>,
+        at: Moment,
+    ) -> (Payload, u64) {
+        let Sessions { local, proxy, .. } = sessions;
+        let bytes_max = allowed.bytes_max;
+        let order =
+            (self.has_forwarded() || proxy.is_due()).then(|| self.next_order(allowed.followers));
+        let sources = order.as_ref().map_or(&[Source::Local][..], |order| order);
 
         let mut commands = 0;
         for source in sources {
@@ -344,8 +366,20 @@ mod tests {
     fn next(batcher: &mut Batcher, ms: u64, bytes_max: usize) -> Option<Value> {
         let mut sessions = fixtures::sessions();
         sessions.local.on_opened(Nanos(0));
-        let allowed = Allowance { at: at(ms), leads: None, bytes_max, prefix: &[] };
+        let allowed = Allowance { at: at(ms), leads: None, bytes_max, followers: 2, prefix: &[] };
         batcher.next(&mut sessions, &allowed).value
+    }
+
+    #[test]
+    fn each_follower_gets_as_many_turns_as_the_leader() {
+        let mut batcher = Batcher::default();
+        batcher.take_forwarded(group("a"));
+        let mut turns = [0; 3];
+        for _ in 0..100 {
+            turns[batcher.next_order(4)[0] as usize] += 1;
+        }
+        let sources = [Source::Local, Source::Proxy, Source::Followers];
+        assert_eq!(sources.map(|source| turns[source as usize]), [10, 10, 80]);
     }
 
     // Rule T1.

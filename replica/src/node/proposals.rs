@@ -113,8 +113,13 @@ impl Running<'_> {
             // The turn may have begun long before these commands arrived.
             let now = if self.parts.has_late_arrivals { env.precise_now() } else { env.now() };
             let at = Moment { now: env.now(), stamp_ms: time.at(now) };
-            let allowed =
-                Allowance { at, leads: self.core.own_ballot(), bytes_max, prefix: &prefix };
+            let allowed = Allowance {
+                at,
+                leads: self.core.own_ballot(),
+                bytes_max,
+                followers: self.core.peer_nodes().count(),
+                prefix: &prefix,
+            };
 
             let received_at = clients.sessions.local.due_since().unwrap_or(env.now());
             let batch = batcher.next(&mut clients.sessions, &allowed);
