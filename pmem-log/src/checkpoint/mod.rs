@@ -236,7 +236,7 @@ impl CheckpointStore {
     fn read_certificate(&self, slot: Slot) -> io::Result<Checkpoint> {
         let area = self.medium.open(&certificate_name(slot))?;
         let mut bytes = [0; block::CERTIFICATE_BYTES];
-        area.read(0, &mut bytes)?;
+        reader::read_with_retry(area.as_ref(), 0, &mut bytes)?;
         Certificate::decode(&bytes)
             .filter(|checkpoint| checkpoint.id.slot == slot)
             .ok_or_else(|| io::ErrorKind::InvalidData.into())

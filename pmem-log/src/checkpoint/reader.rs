@@ -31,8 +31,14 @@ impl<'a> Source<'a> {
             *into = vec![0; BLOCK_BYTES];
         }
         let Some((_, area)) = &self.current else { return Ok(()) };
-        area.read(offset, into)
+        read_with_retry(area.as_ref(), offset, into)
     }
+}
+
+/// Callers give up a checkpoint that they cannot read. It may be the only one, so a single failed
+/// read must not decide that.
+pub(super) fn read_with_retry(area: &dyn Area, offset: u64, into: &mut [u8]) -> io::Result<()> {
+    area.read(offset, into).or_else(|_| area.read(offset, into))
 }
 
 /// A stream of a checkpoint's image. Errors of [`Read`] contain a [`CheckpointError`].

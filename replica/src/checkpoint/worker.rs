@@ -468,9 +468,7 @@ impl Worker {
         let slot = found.id.slot;
 
         let mut is_damaged = false;
-        // One failed read does not condemn what may be the only checkpoint.
-        let read = || self.store.blocks(&found, first, IMAGE_PIECE_BYTES);
-        let end = match read().or_else(|_| read()) {
+        let end = match self.store.blocks(&found, first, IMAGE_PIECE_BYTES) {
             Ok(bytes) => first + bytes.len().div_ceil(BLOCK_BYTES).max(1) as u64,
             // The next pass reads it again.
             Err(CheckpointError::Full { .. }) => found.blocks,
