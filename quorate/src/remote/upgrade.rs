@@ -18,8 +18,6 @@ use std::net::IpAddr;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// Timeout for opening a stream, and again for its greeting.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause after the first failed attempt. It doubles up to [`RETRY_MAX`].
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(30);
@@ -102,7 +100,10 @@ impl Dialer {
     ) -> (Box<dyn Duplex>, &'static str) {
         let mut pause = RETRY_MIN;
         loop {
-            match self.open(&address, (ip, offer), &options).await {
+            // Later attempts get more time, so that a slow host does not stay on TCP for good. No
+            // request waits for them.
+            let limit = 2 * pause;
+            match self.open(&address, (ip, offer), &options, limit).await {
                 Ok(stream) => return (stream, self.carrier),
                 Err(error) if pause == RETRY_MIN => {
                     tracing::warn!(%error, address, "the client stays on TCP, and will retry");
@@ -114,17 +115,19 @@ impl Dialer {
         }
     }
 
+    /// `limit` is the time for opening the stream, and again for its greeting.
     async fn open(
         &self,
         address: &str,
         (ip, offer): (IpAddr, StreamOffer),
         options: &ClientOptions,
+        limit: Duration,
     ) -> io::Result<Box<dyn Duplex>> {
         let token = offer.token.to_le_bytes();
-        let stream = self.endpoint.connect(None, (ip, offer.port).into(), &token, CONNECT_TIMEOUT);
+        let stream = self.endpoint.connect(None, (ip, offer.port).into(), &token, limit);
         let stream = Box::new(TokioStream::new(stream.await?, Some(self.tasks.poller()))?);
         let destination = (address, Destination::Stream(offer.token));
-        match timeout(CONNECT_TIMEOUT, Greeting::open(stream, destination, options)).await?? {
+        match timeout(limit, Greeting::open(stream, destination, options)).await?? {
             (stream, ReplicaMessage::Welcome { streams, .. }) if streams == Some(offer) => {
                 Ok(stream)
             }
