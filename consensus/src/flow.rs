@@ -97,7 +97,8 @@ impl FlowWindow {
     }
 }
 
-/// A timeout grows to at most this multiple of its minimum.
+/// A timeout grows to at most this multiple of its minimum. Without a limit, a long outage would
+/// delay the first repetition after its end by as long again.
 const BACK_OFF_MAX: u64 = 32;
 
 /// The time after which a request is repeated. It follows the measured time of a reply, and doubles
@@ -126,7 +127,8 @@ impl RetryTimeout {
         self.set(self.current.0.saturating_mul(2));
     }
 
-    /// A reply took this long.
+    /// A reply took this long. The timeout becomes four times that, since the next reply may wait
+    /// behind more work, and a repetition that comes too early adds to that work.
     pub fn on_reply(&mut self, delay: Nanos) {
         self.set(delay.0.saturating_mul(4));
     }

@@ -29,7 +29,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-/// How long the control channel waits for an invitation before it uses TCP. A later one counts.
+/// How long the control channel waits for an invitation before it uses TCP. If the invitation
+/// arrives afterwards, the channel still changes to RDMA.
 const INVITATION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Where the receiver may connect a stream, in this epoch of the data channel.
@@ -79,7 +80,9 @@ struct Dialer {
     /// not change its carrier just after it has come up.
     allows_tcp: bool,
     /// The time from the start of an attempt to the next, and also its time limit. Since it grows,
-    /// a host that is too busy for the first attempt succeeds in a later one.
+    /// a host that is too busy for the first attempt succeeds in a later one. A stream does not
+    /// reset it, or one that connects and then fails would interrupt the messages every second.
+    /// Each epoch of the data channel has a new dialer.
     retry_after: Duration,
 }
 
@@ -214,6 +217,7 @@ impl Connector for Carriers {
         for route in self.routes.values_mut() {
             let Route::Listening(acceptor, invitation) = route else { continue };
             while let Poll::Ready(stream) = acceptor.poll_accept(&mut context) {
+                // The connection manager may pad private data with zeros (rdma_get_cm_event(3)).
                 if stream.private_data().starts_with(&invitation.token) {
                     return Ok(Box::new(stream));
                 }
@@ -302,6 +306,7 @@ impl RdmaTransport {
     fn end_stream(&mut self, peer: NodeId) {
         if self.messages_use_rdma(peer) {
             self.tcp.reset_channel(peer, Channel::Control, "the data channel no longer uses RDMA");
+            // Only a full poll runs the inner transport, which reports the end and dials again.
             self.full_poll = true;
         }
     }
@@ -330,6 +335,8 @@ impl RdmaTransport {
         let endpoint = self.tcp.connector().endpoint.clone();
         self.tasks.start(move || {
             let token = (u128::from(nonce()?) << 64 | u128::from(nonce()?)).to_le_bytes();
+            // The first listener only finds an address of the device that works now. The endpoint
+            // has to own the one that accepts streams, since it reopens that after a failure.
             let address = adapter.listen().map_err(io::Error::other)?.local_addr().ip();
             let acceptor = endpoint.listen((address, 0).into()).map_err(io::Error::other)?;
             let invitation = Invitation { address: acceptor.local_addr(), token };

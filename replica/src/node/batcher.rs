@@ -125,6 +125,7 @@ impl Batcher {
         self.stamp_ms = self.stamp_ms.max(allowed.at.stamp_ms);
         let at = Moment { stamp_ms: self.stamp_ms, ..allowed.at };
         // The commands of a `Leadership` have batches of their own, and take turns with the others.
+        // That keeps a source which few applications have out of `gather`, which every commit runs.
         let has_others =
             || sessions.local.is_due() || sessions.proxy.is_due() || self.has_forwarded();
         self.was_of_epoch = sessions.epochs.is_due() && !(self.was_of_epoch && has_others());
@@ -291,7 +292,8 @@ impl Batcher {
     }
 
     /// The state machine has resolved the batch for `slot`. If that has grown by more than
-    /// `growth_max`, it spans entries.
+    /// `growth_max`, it spans entries. That is the cluster's limit for one command, so a short
+    /// command with large effects adds no more to an entry than the longest command could.
     pub(super) fn on_resolved(&mut self, resolved: Value, slot: Slot, growth_max: usize) {
         // A change of the leader has dropped it otherwise.
         let Some(Held::Resolving(original)) = &self.held else { return };
@@ -321,6 +323,8 @@ impl Batcher {
                 (None, Some(Held::Waiting(original)))
             }
             Held::Resolved { resolved, .. } => (Some(resolved), None),
+            // The original comes last. A replica that applies it then has all parts, or some never
+            // reached the log, and readers of the log find its commands where they took effect.
             Held::Spanning { original, resolved, sent, .. } if sent == resolved.bytes.len() => {
                 (Some(original), None)
             }
