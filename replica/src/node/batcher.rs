@@ -137,7 +137,7 @@ impl Batcher {
         {
             self.put(&[]);
             let taken = session.take_due(&mut self.buffer, allowed.bytes_max, at);
-            session.on_sent(taken, at.now);
+            session.on_sent(taken, at);
             (self.finish(), taken.commands.into())
         } else {
             self.gather(sessions, allowed, at)
@@ -197,14 +197,14 @@ impl Batcher {
                     if self.buffer.is_empty()
                         && let Some((bytes, taken)) = local.take_in_place(at)
                     {
-                        local.on_sent(taken, at.now);
+                        local.on_sent(taken, at);
                         return (bytes.into(), taken.commands.into());
                     }
                     if self.has_room(local.due_bytes(), bytes_max) {
                         let room = bytes_max.saturating_sub(self.buffer.len());
                         self.put(&[]);
                         let taken = local.take_due(&mut self.buffer, room, at);
-                        local.on_sent(taken, at.now);
+                        local.on_sent(taken, at);
                         commands += u64::from(taken.commands);
                     }
                 }

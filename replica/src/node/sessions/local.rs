@@ -138,6 +138,9 @@ pub(crate) struct LocalSession {
     /// provisional: they change when a command before them is rejected.
     sent_below: u64,
     delivery: Delivery,
+    /// The earliest deadline of the probes that were sent behind the last commands, or `u64::MAX`.
+    /// A probe with an earlier one was sent before those commands, and shows nothing about them.
+    probes_from_ms: u64,
     /// Whether commands wait for a probe to come back, even if none was sent before them.
     is_doubted: bool,
     /// The length of the commands that were sent and given up since the last answer.
@@ -168,6 +171,7 @@ impl LocalSession {
             sent_max: usize::MAX,
             sent_below: 1,
             delivery: Delivery::Trusted,
+            probes_from_ms: u64::MAX,
             is_doubted: false,
             lost_bytes: 0,
             silent_since: None,
@@ -277,9 +281,7 @@ impl LocalSession {
             return Taken { submissions: 0, commands: 1 };
         }
         if self.delivery == Delivery::ProbeDue {
-            // The deadline of a probe only shows later whether it has come back in time.
-            let deadline_ms = at.deadline_ms(at.now + self.request_timeout);
-            self.put_probe(deadline_ms, out);
+            self.put_probe(self.probe_deadline_ms(at), out);
             return Taken::default();
         }
 
@@ -369,6 +371,11 @@ impl LocalSession {
         }
     }
 
+    /// The deadline of a probe shows later whether it has come back in time, and when it was sent.
+    fn probe_deadline_ms(&self, at: Moment) -> u64 {
+        at.deadline_ms(at.now + self.request_timeout)
+    }
+
     /// A probe is as long as the commands that did not come back. A short one would pass a network
     /// with a wrong MTU, and prove nothing.
     #[cold]
@@ -384,13 +391,17 @@ impl LocalSession {
         out.extend_from_slice(&SessionCommand::Open { session, owner, idle_ms }.to_group());
     }
 
-    /// The groups from [`LocalSession::take_due`] were sent.
-    pub(crate) fn on_sent(&mut self, taken: Taken, now: Nanos) {
+    /// The groups that [`LocalSession::take_due`] has built for `at` were sent.
+    pub(crate) fn on_sent(&mut self, taken: Taken, at: Moment) {
         if !self.open {
             self.open_sent = true;
-            self.progressed_at = now;
+            self.progressed_at = at.now;
         } else if self.delivery == Delivery::ProbeDue {
             self.delivery = Delivery::ProbeSent;
+            // Replicated time can be set back, so the first probe may not have the earliest one.
+            self.probes_from_ms = self.probes_from_ms.min(self.probe_deadline_ms(at));
+        } else {
+            self.probes_from_ms = u64::MAX;
         }
         self.sent += taken.submissions;
         self.sent_below = self.sent_below.max(self.sent_end());
@@ -462,9 +473,12 @@ impl LocalSession {
     }
 
     /// A group of this session was rejected, since an earlier one is missing. That may be old news:
-    /// only the probe comes behind everything that was sent.
+    /// only a probe that was sent after all commands comes behind them. A slow log holds several
+    /// probes for one loss, and the commands must be sent again only for the first.
     pub(crate) fn on_gap(&mut self, group: &GroupHeader, now: Nanos) {
-        let is_probe = group.count == 0 && group.first_sequence == self.sent_end();
+        let is_probe = group.count == 0
+            && group.first_sequence == self.sent_end()
+            && group.deadline_ms >= self.probes_from_ms;
         self.is_doubted &= !is_probe;
         match self.delivery {
             Delivery::Trusted => self.probe(now),

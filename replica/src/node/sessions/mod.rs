@@ -159,7 +159,7 @@ impl Sessions {
             if !send(arena::take(&mut self.buffer)) {
                 return;
             }
-            self.local.on_sent(taken, at.now);
+            self.local.on_sent(taken, at);
         }
         while self.proxy.next_due().is_some_and(|(group, _)| send(group)) {
             self.proxy.on_sent();

@@ -24,7 +24,7 @@ fn send(session: &mut LocalSession, ms: u64) -> Vec<GroupHeader> {
     let mut out = BytesMut::new();
     if session.is_due() {
         let taken = session.take_due(&mut out, 1 << 20, at(ms));
-        session.on_sent(taken, at(ms).now);
+        session.on_sent(taken, at(ms));
     }
     let mut rest = &out[..];
     std::iter::from_fn(|| Some(take_group(&mut rest)?.header)).collect()
@@ -77,7 +77,7 @@ fn large_submission_becomes_a_batch_in_its_own_buffer() {
     assert_eq!(batch.as_ptr_range().end, end);
 
     // A proposed value never changes.
-    session.on_sent(in_place, Nanos(0));
+    session.on_sent(in_place, at(7));
     session.resend(Nanos(0));
     assert!(session.take_in_place(at(8)).is_none() && batch == copied);
     drop(batch);
@@ -101,12 +101,33 @@ fn only_a_rejected_probe_causes_a_resend() {
     }
     assert!(probes.len() < 15 && probes.iter().all(|probe| probe.count == 0), "{probes:?}");
 
-    session.on_gap(&commands[0], Nanos(0));
-    assert_eq!(send(&mut session, 0), [], "a gap from before the probe");
-    session.on_gap(&probes[0], Nanos(0));
-    assert_eq!(numbers(&send(&mut session, 0)), [(2, 2)]);
-    session.on_gap(&probes[1], Nanos(0));
-    assert_eq!(numbers(&send(&mut session, 0)), [(4, 0)], "a late probe repeats no resend");
+    let mut reject = |group: &GroupHeader, ms| {
+        session.on_gap(group, at(ms).now);
+        send(&mut session, ms)
+    };
+    assert_eq!(reject(&commands[0], 60_000), [], "a gap from before the probe");
+    assert_eq!(numbers(&reject(&probes[0], 60_000)), [(2, 2)]);
+    let newer = reject(&probes[1], 60_000);
+    assert_eq!(numbers(&newer), [(4, 0)]);
+    for late in &probes[2..] {
+        assert_eq!(reject(late, 60_000), [], "a probe from before the resend");
+    }
+    assert_eq!(numbers(&reject(&newer[0], 60_000)), [(2, 2)], "the second copy was lost, too");
+}
+
+// Rule S3.
+#[test]
+fn a_probe_counts_after_replicated_time_was_set_back() {
+    let mut session = open_session();
+    submit(&mut session, &["a"], 100_000);
+    send(&mut session, 0);
+    session.on_new_route(Nanos(0));
+    send(&mut session, 9_000);
+
+    session.on_new_route(Nanos(0));
+    let probe = send(&mut session, 10)[0];
+    session.on_gap(&probe, Nanos(0));
+    assert_eq!(numbers(&send(&mut session, 10)), [(1, 1)]);
 }
 
 // Rules S4, S6.
