@@ -7,6 +7,7 @@
 mod bandwidth;
 mod diagnostics;
 mod granting;
+mod inbox;
 mod landing;
 mod noise;
 mod partition;
@@ -26,8 +27,6 @@ use std::collections::VecDeque;
 
 /// Byte limit of the queue of one direction of a channel.
 pub(crate) const QUEUE_BYTES_MAX: usize = 1 << 20;
-/// Event limit of an endpoint that is not polled. Further events stay in the network.
-const INBOX_MAX: usize = 4096;
 
 /// Network parameters of a run. Times in nanoseconds.
 #[derive(Clone, Debug)]
@@ -586,20 +585,12 @@ impl Net {
         }
     }
 
-    fn notify(&mut self, node: usize, event: Event) {
-        self.endpoints[node].inbox.push(event);
-        self.wakes.push(node);
-    }
-
     /// Delivers the operations that have arrived.
     fn pump(&mut self, from: usize, to: usize, channel: usize) {
         let side = usize::from(from > to);
         loop {
             let now = self.now;
-            if self.is_blocked(from, to)
-                || !self.endpoints[to].alive
-                || self.endpoints[to].inbox.len() >= INBOX_MAX
-            {
+            if self.is_blocked(from, to) || !self.endpoints[to].alive || self.is_inbox_full(to) {
                 return;
             }
 
@@ -749,16 +740,6 @@ impl Net {
         bytes: Vec<u8>,
     ) -> Result<OpNumber, PostError> {
         self.post(from, to, 1, Operation::Write(Write { region, offset, bytes }))
-    }
-
-    /// Moves the events of `node` to `events`.
-    pub(crate) fn take_inbox(&mut self, node: usize, events: &mut Vec<Event>) {
-        events.append(&mut self.endpoints[node].inbox);
-    }
-
-    /// Whether events wait for `node`.
-    pub(crate) fn has_events(&self, node: usize) -> bool {
-        !self.endpoints[node].inbox.is_empty()
     }
 
     /// Registered memory of `node`.

@@ -2,6 +2,7 @@
 
 use crate::transport::lock;
 use crate::world::World;
+use quorate_replica::Node;
 
 /// Number of trace lines kept.
 const TRACE_LINES: usize = 200_000;
@@ -38,29 +39,32 @@ impl World {
                 self.log(|| format!("replica {} is offline", node + 1));
                 continue;
             };
-            let status = process.node.status();
-            let links: Vec<_> = status
-                .peers
-                .iter()
-                .map(|peer| {
-                    (peer.node.0, peer.link.control_up, peer.link.data_up, peer.last_contact_ms)
-                })
-                .collect();
-            let line = format!(
-                "replica {} is {:?} of {:?} under {}, commit {}, applied {}, last {}, \
-                 votes {}, {}; {:?}; peers (control, data, last contact in ms) {links:?}",
-                status.node,
-                status.role,
-                status.leader,
-                status.ballot,
-                status.commit_slot,
-                status.applied_slot,
-                status.last_slot,
-                status.votes,
-                status.unhealthy_reason(),
-                status.checkpoints,
-            );
+            let line = describe(&process.node);
             self.log(|| line);
         }
     }
+}
+
+/// The state of a replica in one line.
+pub(crate) fn describe(node: &Node) -> String {
+    let status = node.status();
+    let links: Vec<_> = status
+        .peers
+        .iter()
+        .map(|peer| (peer.node.0, peer.link.control_up, peer.link.data_up, peer.last_contact_ms))
+        .collect();
+    format!(
+        "replica {} is {:?} of {:?} under {}, commit {}, applied {}, last {}, \
+         votes {}, {}; {:?}; peers (control, data, last contact in ms) {links:?}",
+        status.node,
+        status.role,
+        status.leader,
+        status.ballot,
+        status.commit_slot,
+        status.applied_slot,
+        status.last_slot,
+        status.votes,
+        status.unhealthy_reason(),
+        status.checkpoints,
+    )
 }

@@ -7,6 +7,7 @@ use crate::medium::{SimMedium, Survival};
 use crate::process::{Replica, options};
 use crate::shape::{MS, Shape};
 use crate::spy::Spy;
+use crate::trace::describe;
 use crate::transport::{SimTransport, lock};
 use quorate_consensus::Incarnation;
 use quorate_pmem_log::{MediumKind, SyncSteps};
@@ -323,6 +324,18 @@ impl World {
             let core = host.node(shard).and_then(Node::core);
             core.is_some_and(|core| core.is_quiescent() && core.applied_slot().0 == committed)
         })
+    }
+
+    /// Adds the state of all channels and replicas to the trace.
+    pub(super) fn log_states(&mut self) {
+        let mut lines = lock(&self.net).describe();
+        for shard in 0..self.shards.len() {
+            let nodes = self.hosts.iter().filter_map(|host| host.node(shard));
+            lines.extend(nodes.map(|node| format!("shard {shard}: {}", describe(node))));
+        }
+        for line in lines {
+            self.log(|| line);
+        }
     }
 
     fn log_change(&mut self, host: usize, shard: usize) {

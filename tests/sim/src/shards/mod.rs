@@ -69,6 +69,9 @@ pub(crate) fn draw_shape(seed: u64) -> Shape {
 pub(crate) fn run(seed: u64, shape: Shape, trace: bool) -> Outcome {
     let mut world = World::new(seed, shape, trace);
     let result = attempt(|| world.run()).unwrap_or_else(|panic| Err(format!("panic: {panic}")));
+    if trace && result.is_err() {
+        world.log_states();
+    }
 
     let net = lock(&world.net);
     let shards = || world.shards.iter();
