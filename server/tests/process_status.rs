@@ -163,6 +163,7 @@ fn current_members_are_judged_whichever_replicas_are_asked() {
         });
         assert!(printed.contains("All replicas are up"), "{printed}");
         assert!(printed.contains(&client), "the new member is polled: {printed}");
+        assert!(!printed.contains("unreachable"), "{printed}");
     }
 
     cluster.kill(four);
@@ -188,6 +189,18 @@ fn quorum_loss_is_reported_with_the_number_of_missing_replicas() {
     assert!(printed.contains("NO LEADER: 1 of 3 replicas are up"), "{printed}");
     assert!(printed.contains("2 are needed"), "{printed}");
     assert!(printed.contains("Start the missing replicas with their own data"), "{printed}");
+    assert!(!printed.contains("The others continue"), "{printed}");
+}
+
+#[test]
+fn a_write_from_before_a_majority_hung_is_no_evidence() {
+    let mut cluster = Cluster::start("status-hung", "file");
+    let leader = cluster.leader();
+    Client::new(&cluster.address(leader)).insist("SET key value");
+    (1..=3).filter(|node| *node != leader).for_each(|node| cluster.pause(node));
+
+    let printed = text(&cluster.status(false));
+    assert!(printed.contains("is unreachable (no reply in time)"), "{printed}");
     assert!(!printed.contains("The others continue"), "{printed}");
 }
 

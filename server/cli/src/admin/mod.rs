@@ -93,9 +93,13 @@ impl AdminError {
 
 impl From<io::Error> for AdminError {
     fn from(error: io::Error) -> Self {
-        match client::is_certificate_missing(&error) {
-            true => Self::NoCertificate,
-            false => Self::Io(error),
+        match error.kind() {
+            _ if client::is_certificate_missing(&error) => Self::NoCertificate,
+            // Linux reports the timeout of a socket as "Resource temporarily unavailable".
+            io::ErrorKind::WouldBlock => {
+                Self::Io(io::Error::new(io::ErrorKind::TimedOut, "no reply in time"))
+            }
+            _ => Self::Io(error),
         }
     }
 }

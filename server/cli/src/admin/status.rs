@@ -38,7 +38,11 @@ fn poll_with_evidence(addresses: &[String]) -> (Vec<Poll>, Vec<Problem>) {
     let mut polls = admin::poll_members(addresses);
     let Some((address, leader)) = admin::leader(&polls) else { return (polls, Vec::new()) };
     let address = address.to_owned();
-    let slot = evidence::evidence_slot(leader);
+    // A member that does not reply may have voted for the last write, and stopped just afterwards.
+    // Only a later write shows that the others continue without it.
+    let is_complete = admin::unreached(&polls, leader).next().is_none();
+    let slot =
+        if is_complete { evidence::evidence_slot(leader) } else { leader.commit_slot.next() };
 
     // A voter that is down, or reports a problem, has a line of its own.
     let is_running = |node| {
@@ -95,9 +99,14 @@ pub fn text(polls: &[Poll], missing: &[Problem]) -> String {
         "address", "node", "role", "ballot", "commit", "applied", "lag"
     );
     let leader = admin::leader(polls).map(|(_, status)| status);
+    let newest = admin::newest(polls);
     for poll in polls {
         let _ = match &poll.status {
             Ok(status) => writeln!(out, "{:<width$} {}", poll.address, row(status, leader)),
+            // A configuration file may still list a replica that was removed and shut down.
+            Err(error) if !is_member(poll, newest) => {
+                writeln!(out, "{:<width$}    - not the address of a member: {error}", poll.address)
+            }
             Err(error) => writeln!(out, "{:<width$}    - unreachable: {error}", poll.address),
         };
     }
