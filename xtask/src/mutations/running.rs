@@ -36,9 +36,10 @@ const SEED_MAX: u64 = 3_000;
 /// The same for the simulator of Redis clients, whose runs are ten times as long.
 const REDIS_SEED_MAX: u64 = 100;
 
-/// Time limits. A suite that exceeds its limit counts as failed. The simulator searches many seeds,
-/// and ends by itself.
+/// Time limit of a test with a mutation, which may make it hang. It then counts as failed.
 const TIMEOUT: Duration = Duration::from_secs(300);
+/// The limit for searches, and for all runs without a mutation. They end by themselves, and a busy
+/// machine must not make them look like a failure.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Which mutations to run.
@@ -261,14 +262,15 @@ impl Suites {
         }
         let mut passed = self.passed.lock().unwrap_or_else(PoisonError::into_inner);
         if !passed.contains_key(command) {
-            let failure = fails(program, &options, None, TIMEOUT)?;
+            let failure = fails(program, &options, None, SEARCH_TIMEOUT)?;
             passed.insert(command.to_owned(), failure.is_none());
         }
         if !passed[command] {
             return Err("fails without a mutation, too".into());
         }
         drop(passed);
-        let printed = fails(program, &options, Some(name), TIMEOUT)?.ok_or("passes")?;
+        let timeout = if suite == "conform" { SEARCH_TIMEOUT } else { TIMEOUT };
+        let printed = fails(program, &options, Some(name), timeout)?.ok_or("passes")?;
         Ok(what_failed(&printed))
     }
 }
