@@ -20,6 +20,9 @@ use std::time::{Duration, Instant};
 pub const HOSTS_MAX: u16 = 9;
 /// Time limit from power-on until the setup of a machine is complete.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(240);
+/// How often a host is started again whose emulator crashes during the boot. QEMU 7.2 does that now
+/// and then if it emulates two processors on a busy machine, even twice in a row.
+const BOOT_RETRIES: u32 = 5;
 /// Time limit for a clean power-off.
 const POWER_OFF_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time limit for a command that reconfigures a guest.
@@ -349,9 +352,23 @@ impl Lab {
         }
 
         let deadline = Instant::now() + BOOT_TIMEOUT;
-        for (host, listener) in hosts.iter().zip(&listeners) {
-            host.wait_until_ready(listener, deadline)
+        for (host, listener) in hosts.iter().zip(listeners) {
+            self.await_boot(host, listener, deadline)
                 .with_context(|| format!("host {}:\n{}", host.number, host.console_end()))?;
+        }
+        Ok(())
+    }
+
+    fn await_boot(&self, host: &Host, mut listener: UnixListener, deadline: Instant) -> Result<()> {
+        let mut retries = 0;
+        while let Err(error) = host.wait_until_ready(&listener, deadline) {
+            let signal = host.machine().as_mut().and_then(Machine::fatal_signal);
+            let Some(signal) = signal else { return Err(error) };
+            if retries == BOOT_RETRIES {
+                return Err(error.context(format!("the emulator was ended by signal {signal}")));
+            }
+            retries += 1;
+            listener = host.power_on(&self.shared, self.switch.as_ref())?;
         }
         Ok(())
     }

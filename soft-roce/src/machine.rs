@@ -8,7 +8,7 @@ use rustix::process::{
     Pid, PidfdFlags, PidfdGetfdFlags, Signal, kill_process, pidfd_getfd, pidfd_open,
 };
 use std::ffi::OsString;
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Sender, channel};
@@ -331,6 +331,13 @@ impl Machine {
 
     pub(crate) fn has_ended(&mut self) -> bool {
         !matches!(self.child.try_wait(), Ok(None))
+    }
+
+    /// The signal that has ended the emulator, if one has. Its connections close a moment before
+    /// its status is known, so this waits up to a second.
+    pub(crate) fn fatal_signal(&mut self) -> Option<i32> {
+        self.wait(Duration::from_secs(1));
+        self.child.try_wait().ok()??.signal()
     }
 
     /// Waits until the machine ends by itself. Returns whether it did.

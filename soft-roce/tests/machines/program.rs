@@ -2,16 +2,18 @@
 
 use crate::{AGENT, STEP_TIMEOUT};
 use anyhow::{Context, Result, ensure};
+use rustix::process::{Pid, Signal, kill_process};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
 type Test = (&'static str, fn() -> Result<()>);
 
-pub(crate) const TESTS: [Test; 4] = [
+pub(crate) const TESTS: [Test; 5] = [
     ("requirements: a missing emulator is named", missing_emulator),
     ("run: faults while the command runs", faults),
     ("run: two hosts, output by lines, the worst exit code", two_hosts),
     ("run: killed, no emulator is left", killed),
+    ("run: an emulator that crashes during the boot is started again", crashed_emulator),
 ];
 
 fn two_hosts() -> Result<()> {
@@ -98,6 +100,26 @@ fn killed() -> Result<()> {
         matches!(state, None | Some('Z' | 'X')).then_some(())
     });
     ensure!(emulator_of(program.id()).is_none(), "an emulator is still running");
+    Ok(())
+}
+
+fn crashed_emulator() -> Result<()> {
+    let program = Command::new(AGENT)
+        .args(["run", "--in", "vm", "--quiet", "--", "echo", "booted"])
+        .stdout(Stdio::piped())
+        .spawn()?;
+
+    let mut crashed = None;
+    for _ in 0..2 {
+        let find = || emulator_of(program.id()).filter(|emulator| Some(*emulator) != crashed);
+        let emulator = crate::wait_for("an emulator", STEP_TIMEOUT, find);
+        let process = Pid::from_raw(emulator.try_into()?).context("invalid process ID")?;
+        kill_process(process, Signal::KILL)?;
+        crashed = Some(emulator);
+    }
+
+    let output = program.wait_with_output()?;
+    ensure!(output.status.success() && output.stdout == b"booted\n", "{output:?}");
     Ok(())
 }
 
