@@ -35,7 +35,7 @@ pub(crate) struct Batcher {
     held: Option<Held>,
     /// Whether the last batch was held.
     was_held: bool,
-    /// Whether the last batch held commands of the `Leadership`.
+    /// Whether the newest batch was the turn of the `Leadership`, whose session is in `epochs`.
     was_of_epoch: bool,
     /// Number of batches in a row in which the followers came first.
     turns_of_followers: usize,
@@ -270,8 +270,8 @@ impl Batcher {
         self.held.is_some()
     }
 
-    /// Whether a batch may be built. One held batch is usually followed by another, which would
-    /// wait for the earlier slots anyway, and could take no later commands.
+    /// Whether a batch may be built. One held batch is usually followed by another, which cannot
+    /// be resolved before the earlier slots are applied. Built only then, it takes more commands.
     #[inline]
     pub(super) fn can_build(&self, is_caught_up: bool) -> bool {
         self.held.is_none() && (!self.was_held || is_caught_up)
@@ -323,8 +323,8 @@ impl Batcher {
                 (None, Some(Held::Waiting(original)))
             }
             Held::Resolved { resolved, .. } => (Some(resolved), None),
-            // The original comes last. A replica that applies it then has all parts, or some never
-            // reached the log, and readers of the log find its commands where they took effect.
+            // The original comes last, and marks the slot at which the joined parts are applied in
+            // its place. Parts that anything else follows are dropped (`state/parts.rs`).
             Held::Spanning { original, resolved, sent, .. } if sent == resolved.bytes.len() => {
                 (Some(original), None)
             }

@@ -138,8 +138,10 @@ pub(crate) struct LocalSession {
     /// provisional: they change when a command before them is rejected.
     sent_below: u64,
     delivery: Delivery,
-    /// The earliest deadline of the probes that were sent behind the last commands, or `u64::MAX`.
-    /// A probe with an earlier one was sent before those commands, and shows nothing about them.
+    /// The earliest deadline of the probes that were sent behind the last commands; `u64::MAX` if
+    /// none was. A deadline shows when its probe was sent, so one with an earlier deadline precedes
+    /// those commands. An old probe passes if it has the same millisecond, or if time was set back
+    /// since. That only costs a resend.
     probes_from_ms: u64,
     /// Whether commands wait for a probe to come back, even if none was sent before them.
     is_doubted: bool,
@@ -443,6 +445,7 @@ impl LocalSession {
     #[inline]
     fn end_doubt(&mut self) {
         self.is_doubted = false;
+        // While commands that were sent lack their replies, a gap may still follow for them.
         if self.sent == 0 {
             self.delivery = Delivery::Trusted;
         }
@@ -454,6 +457,7 @@ impl LocalSession {
         if at.stamp_ms <= probe.deadline_ms {
             self.on_answer(at.now);
         } else if self.submissions.is_empty() {
+            // The way to the leader works, so the next probe need not wait for the back-off.
             self.on_new_route(at.now);
         } else {
             self.end_doubt();
