@@ -36,6 +36,16 @@ const FIRST_REQUEST_BYTES: usize = 256 << 10;
 /// Size of the smallest request.
 const REQUEST_BYTES_MIN: usize = 64 << 10;
 
+/// The request whose reply is awaited.
+#[derive(Clone, Copy, Debug)]
+struct Request {
+    source: NodeId,
+    /// The first slot, which the reply repeats.
+    first: Slot,
+    /// The time at which the request is given up.
+    deadline: Nanos,
+}
+
 /// Catch-up state. At most one request is outstanding, so that the size of the answer limits the
 /// rate.
 #[derive(Clone, Debug)]
@@ -44,8 +54,9 @@ pub(super) struct CatchUp {
     pub(super) log_first: Slot,
     /// The highest commit slot of any peer.
     target: Slot,
-    /// The source of the outstanding request, and the time at which it is given up.
-    requested: Option<(NodeId, Nanos)>,
+    requested: Option<Request>,
+    /// The deadline of the last request that was given up. Until then its reply may only be slow.
+    abandoned_until: Nanos,
     /// The source to use when the state machine and the log have freed memory.
     paused: Option<NodeId>,
     /// When the commit slot last advanced, or this replica last had nothing to catch up.
@@ -65,6 +76,7 @@ impl CatchUp {
             log_first,
             target: Slot::ZERO,
             requested: None,
+            abandoned_until: Nanos(0),
             paused: None,
             progressed_at: Nanos(0),
             window: FlowWindow::new(FIRST_REQUEST_BYTES, sizes, REQUEST_TIME),
@@ -91,27 +103,26 @@ impl CatchUp {
         commit_slot < self.target
     }
 
-    /// Whether the outstanding request went to `peer`.
-    pub(super) fn awaits(&self, peer: NodeId) -> bool {
-        self.requested.is_some_and(|(source, _)| source == peer)
+    /// Whether a reply of `peer` that begins at `first` answers the outstanding request.
+    ///
+    /// A request that was repeated may be answered twice. If the second reply also caused a
+    /// request, two would be outstanding from then on, and one more after each timeout.
+    pub(super) fn awaits(&self, peer: NodeId, first: Slot) -> bool {
+        self.requested.is_some_and(|request| request.source == peer && request.first == first)
     }
 
     /// `peer` is unreachable: requests the next values from another source at once.
     pub(super) fn give_up(&mut self, peer: NodeId, now: Nanos) {
-        if let Some((source, deadline)) = &mut self.requested
-            && *source == peer
-        {
-            *deadline = now;
+        if let Some(request) = self.requested.as_mut().filter(|it| it.source == peer) {
+            request.deadline = now;
         }
     }
 
     /// A part of a message of `peer` arrived. If that may be the reply, the link is slow, and to
     /// ask again would only make it slower.
     pub(super) fn on_receiving(&mut self, peer: NodeId, now: Nanos) {
-        if let Some((source, deadline)) = &mut self.requested
-            && *source == peer
-        {
-            *deadline = now + self.timeout.get();
+        if let Some(request) = self.requested.as_mut().filter(|it| it.source == peer) {
+            request.deadline = now + self.timeout.get();
         }
     }
 
@@ -173,8 +184,9 @@ impl CatchUp {
         }
 
         match self.requested {
-            Some((source, deadline)) if state.now < deadline && !self.is_gone(state, source) => {}
-            Some((failed, _)) => {
+            Some(it) if state.now < it.deadline && !self.should_replace(state, it.source) => {}
+            Some(Request { source: failed, deadline, .. }) => {
+                self.abandoned_until = deadline;
                 if self.window.stalled_for(state.now) >= self.timeout.get() {
                     self.timeout.back_off();
                     self.window.on_timeout();
@@ -198,12 +210,18 @@ impl CatchUp {
         }
     }
 
-    /// Whether neither the reply nor anything else has arrived from `source` for an election
-    /// timeout. A timeout that has grown is for slow sources only.
-    fn is_gone(&self, state: &State, source: NodeId) -> bool {
+    /// Whether to ask another peer before the deadline, since neither the reply nor anything else
+    /// has arrived from `source` for an election timeout. A timeout that has grown is for slow
+    /// sources only.
+    ///
+    /// A congested link falls silent too, again and again, and still delivers every reply. So this
+    /// never asks the same source again, and happens only once per timeout.
+    fn should_replace(&self, state: &State, source: NodeId) -> bool {
         let within = state.settings.election_timeout_min;
-        self.window.stalled_for(state.now) >= within
+        state.now >= self.abandoned_until
+            && self.window.stalled_for(state.now) >= within
             && !state.peers.get(source).is_some_and(|peer| peer.is_alive(state.now, within))
+            && self.catch_up_source(state, Some(source)).is_some()
     }
 
     /// A reachable peer whose log has the next slot. Prefers followers to the leader, which has
@@ -229,9 +247,9 @@ impl CatchUp {
         }
         self.paused = None;
         self.persists_before = state.acceptor.emitted();
-        self.requested = Some((source, state.now + self.timeout.get()));
-        self.window.begin(state.now);
         let first = state.commit_slot.next();
+        self.requested = Some(Request { source, first, deadline: state.now + self.timeout.get() });
+        self.window.begin(state.now);
         let bytes_max = self.window.limit() as u32;
         state.outbox.send(source, Message::CatchUpRequest { first, bytes_max });
     }
@@ -321,8 +339,9 @@ impl CatchUp {
             // Without progress the timer repeats the request, to avoid a busy loop.
             source => {
                 let source = source.or_else(|| self.source_if_able(state, from));
-                let retry_at = state.now + state.settings.heartbeat_interval;
-                self.requested = source.map(|source| (source, retry_at));
+                let first = state.commit_slot.next();
+                let deadline = state.now + state.settings.heartbeat_interval;
+                self.requested = source.map(|source| Request { source, first, deadline });
             }
         }
     }
@@ -396,6 +415,28 @@ mod tests {
             assert_eq!(state.outbox.poll_message().map(|(to, _)| to), Some(NodeId(source)));
             catch_up.on_catch_up_timer(&mut state);
             assert_eq!(state.outbox.poll_message(), None, "one request at a time");
+        }
+    }
+
+    #[test]
+    fn sources_that_fall_silent_again_and_again_are_not_asked_each_time() {
+        // In the first case the two peers are heard in turns, in the second neither is heard.
+        for (is_heard, expected) in [(true, 2), (false, 1)] {
+            let mut state = State::of_three();
+            let mut catch_up = CatchUp::new(Slot(1), &state.settings);
+            let silence = state.settings.election_timeout_min;
+            catch_up.timeout.on_reply(Nanos(8 * silence.0));
+            catch_up.catch_up_from(&mut state, NodeId(2), Slot(9));
+
+            for heard in [NodeId(3), NodeId(2)].repeat(10) {
+                state.now = state.now + silence + Nanos(1);
+                for peer in state.peers.iter_mut().filter(|peer| is_heard && peer.node == heard) {
+                    peer.row.commit_slot = Slot(9);
+                    peer.last_contact = Some(state.now);
+                }
+                catch_up.on_catch_up_timer(&mut state);
+            }
+            assert_eq!(core::iter::from_fn(|| state.outbox.poll_message()).count(), expected);
         }
     }
 

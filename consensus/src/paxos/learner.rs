@@ -64,7 +64,7 @@ impl Learner<'_> {
         if !advanced && answers_next {
             self.state.note_lacking(from, first);
         }
-        if self.catch_up.awaits(from) {
+        if self.catch_up.awaits(from, first) {
             if advanced {
                 self.catch_up.on_values(bytes, self.state.now);
             }
