@@ -4,7 +4,8 @@
 use crate::process::{Directory, quorate};
 use quorate_consensus::{Ballot, Entry, Incarnation, NodeId, Slot, Value, ValueKind};
 use quorate_pmem_log::{
-    Boot, Log, LogOptions, MappedMedium, Medium, MediumKind, Record, open_medium,
+    Boot, CheckpointId, CheckpointStore, Log, LogOptions, MappedMedium, Medium, MediumKind, Record,
+    open_medium,
 };
 use serde_json::Value as Json;
 use std::collections::BTreeMap;
@@ -161,6 +162,50 @@ fn torn_tail_and_damage_are_distinguished() {
     let (output, printed) = log("verify", &directory);
     assert_eq!(output.status.code(), Some(0), "{printed}");
     assert!(printed.contains("repaired: ") && !printed.contains("DAMAGED"), "{printed}");
+}
+
+#[test]
+fn verify_reports_a_checkpoint_that_is_damaged_or_missing() {
+    const CERTIFICATE: &str = "checkpoint-0000000000000009";
+    const PART: &str = "checkpoint-0000000000000009-00000000";
+    for (file, flipped_byte, expected) in [
+        (PART, Some(70), "DAMAGED: the checkpoint at slot 9 is damaged in block 0"),
+        (PART, None, "DAMAGED: the checkpoint at slot 9"),
+        (CERTIFICATE, Some(20), "DAMAGED: the certificate of the checkpoint at slot 9"),
+        (CERTIFICATE, None, "MISSING: slots 1 to 9"),
+    ] {
+        let root = Directory::new("log-checkpoint");
+        let directory = root.path().join("log");
+        with_received_checkpoint(&directory, Slot(9));
+        let (output, printed) = log("verify", &directory);
+        assert_eq!(output.status.code(), Some(0), "{printed}");
+        assert!(printed.contains("the checkpoint at slot 9 is intact"), "{printed}");
+
+        let path = directory.join(file);
+        if let Some(byte) = flipped_byte {
+            let mut bytes = fs::read(&path).expect("it reads");
+            bytes[byte] ^= 1;
+            fs::write(&path, bytes).expect("room");
+        } else {
+            fs::remove_file(&path).expect("it is there");
+        }
+        // A damaged certificate is also logged, on standard error.
+        let output = quorate(&["log", "verify", &directory.to_string_lossy()]);
+        let printed = String::from_utf8_lossy(&output.stdout);
+        assert_eq!(output.status.code(), Some(1), "{printed}");
+        assert!(printed.contains(expected), "{printed}");
+    }
+}
+
+/// A log that a checkpoint at `slot` has replaced.
+fn with_received_checkpoint(directory: &Path, slot: Slot) {
+    let mut log = write(open_medium(MediumKind::File, directory).expect("a disk"), &records(2));
+    let mut store = CheckpointStore::open(log.shared_medium(), 1).expect("it reads");
+    let mut writer = store.create(CheckpointId { slot, digest: 1, cluster: 1 }).expect("room");
+    writer.write(b"the state of a peer").expect("room");
+    store.install(writer.finish().expect("room"), slot.next()).expect("room");
+    log.supersede_below(slot.next()).expect("room");
+    log.close().expect("the disk works");
 }
 
 #[test]

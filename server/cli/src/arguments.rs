@@ -486,7 +486,7 @@ pub struct DoctorArgs {
 pub enum LogCommand {
     /// Print the records.
     Inspect(LogArgs),
-    /// Verify all checksums. Exit code 0: the log is intact; 1: it is damaged.
+    /// Verify all checksums of the log and the checkpoints. Exit code 0: intact; 1: damaged.
     Verify(LogArgs),
     /// Print all records with their values, one JSON object per line. Exit codes as for verify.
     Export(LogArgs),

@@ -7,7 +7,7 @@ use quorate_cli::arguments::{LogCommand, SkipArgs};
 use quorate_cli::{print, println};
 use quorate_consensus::ValueKind;
 use quorate_pmem_log::{
-    Damage, End, RecordSummary, Report, Truncation, export, inspect, truncation, verify,
+    Damage, End, LogReader, RecordSummary, Report, Truncation, export, inspect, truncation, verify,
 };
 use quorate_resp::hex;
 use serde_json::json;
@@ -25,7 +25,8 @@ pub fn run(command: &LogCommand) -> Result<ExitCode> {
         LogCommand::Verify(args) => {
             let report = verify(&args.directory)?;
             print!("{}", summary(&report));
-            Ok(verdict(&report))
+            let are_intact = verify_checkpoints(&args.directory)?;
+            Ok(if are_intact { verdict(&report) } else { ExitCode::from(1) })
         }
         LogCommand::Export(args) => export_records(&args.directory),
         LogCommand::TruncateReport(args) => {
@@ -35,6 +36,42 @@ pub fn run(command: &LogCommand) -> Result<ExitCode> {
         }
         LogCommand::Skip(args) => skip(args),
     }
+}
+
+/// Reads every checkpoint, and prints its condition. Returns whether all are intact, and one of
+/// them reaches the beginning of the log.
+fn verify_checkpoints(directory: &Path) -> Result<bool> {
+    let log = LogReader::open(directory)?;
+    let store = log.checkpoints().context("cannot list the checkpoints")?;
+    let mut problems = Vec::new();
+    for slot in store.damaged() {
+        problems.push(format!("DAMAGED: the certificate of the checkpoint at slot {slot}"));
+    }
+
+    let mut covered = Slot::ZERO;
+    for checkpoint in store.installed() {
+        match store.verify(checkpoint) {
+            Ok(()) => {
+                covered = checkpoint.id.slot;
+                println!("the checkpoint at slot {covered} is intact");
+            }
+            Err(error) => problems.push(format!("DAMAGED: {error}")),
+        }
+    }
+
+    let first = log.recovered().first_slot.max(log.recovered().valid_from).max(store.log_from());
+    if first > covered.next() {
+        problems.push(format!(
+            "MISSING: slots {} to {} are neither in the usable log nor in an intact checkpoint. A \
+             replica with this directory fetches the state from the others",
+            covered.next(),
+            first.previous()
+        ));
+    }
+    for problem in &problems {
+        println!("{problem}");
+    }
+    Ok(problems.is_empty())
 }
 
 fn skip(args: &SkipArgs) -> Result<ExitCode> {
@@ -309,7 +346,7 @@ fn summary(report: &Report) -> String {
                  directory does not vote; start it with an empty one\n";
     }
     text += if report.damaged.is_empty() {
-        "all checksums match\n"
+        "in the log, all checksums match\n"
     } else if report.is_whole() {
         "a part of the log was damaged, and nothing is missing: the replica has written it again. \
          Replace the disk if this repeats\n"
