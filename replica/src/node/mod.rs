@@ -362,11 +362,7 @@ impl Node {
             }
             Event::LinkUp { peer, channel: Channel::Control, .. } => {
                 links.on_control_channel_up(now, peer);
-                // Commands that were forwarded over the previous connection may be lost.
-                let route = clients.sessions.route();
-                if route.target == Some(peer) {
-                    clients.sessions.on_new_route(route, now);
-                }
+                clients.sessions.on_new_connection(peer, now);
             }
             Event::LinkDown { peer, channel, reason } => {
                 tracing::info!(%peer, ?channel, reason, "channel down");

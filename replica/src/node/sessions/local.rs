@@ -143,6 +143,8 @@ pub(crate) struct LocalSession {
     /// those commands. An old probe passes if it has the same millisecond, or if time was set back
     /// since. That only costs a resend.
     probes_from_ms: u64,
+    /// The deadline of the newest probe, by which it is recognized.
+    newest_probe_ms: u64,
     /// Whether commands wait for a probe to come back, even if none was sent before them.
     is_doubted: bool,
     /// The length of the commands that were sent and given up since the last answer.
@@ -174,6 +176,7 @@ impl LocalSession {
             sent_below: 1,
             delivery: Delivery::Trusted,
             probes_from_ms: u64::MAX,
+            newest_probe_ms: 0,
             is_doubted: false,
             lost_bytes: 0,
             silent_since: None,
@@ -400,8 +403,9 @@ impl LocalSession {
             self.progressed_at = at.now;
         } else if self.delivery == Delivery::ProbeDue {
             self.delivery = Delivery::ProbeSent;
+            self.newest_probe_ms = self.probe_deadline_ms(at);
             // Replicated time can be set back, so the first probe may not have the earliest one.
-            self.probes_from_ms = self.probes_from_ms.min(self.probe_deadline_ms(at));
+            self.probes_from_ms = self.probes_from_ms.min(self.newest_probe_ms);
         } else {
             self.probes_from_ms = u64::MAX;
         }
@@ -456,11 +460,13 @@ impl LocalSession {
     pub(crate) fn on_probe(&mut self, probe: &GroupHeader, at: Moment) {
         if at.stamp_ms <= probe.deadline_ms {
             self.on_answer(at.now);
-        } else if self.submissions.is_empty() {
-            // The way to the leader works, so the next probe need not wait for the back-off.
-            self.on_new_route(at.now);
-        } else {
+        } else if !self.submissions.is_empty() {
             self.end_doubt();
+        } else if probe.deadline_ms == self.newest_probe_ms {
+            // The way to the leader works and is empty, so the next probe need not wait for the
+            // back-off. If each late probe had a successor, their number would only grow: the
+            // timer adds more, and they make each other late.
+            self.probe(at.now);
         }
     }
 

@@ -58,6 +58,8 @@ pub(crate) struct Sessions {
     /// The local session admits no command while it has this many bytes in flight.
     bytes_max: usize,
     route: Route,
+    /// The last route that led anywhere. What is in flight has taken it.
+    used_route: Route,
     /// For the groups that are forwarded.
     buffer: BytesMut,
 }
@@ -79,6 +81,7 @@ impl Sessions {
             // option also bounds the memory of the commands that wait there.
             bytes_max: (window_bytes_max / 2).max(IN_FLIGHT_BYTES_MIN),
             route: Route::default(),
+            used_route: Route::default(),
             buffer: BytesMut::new(),
         }
     }
@@ -139,9 +142,26 @@ impl Sessions {
         self.route
     }
 
-    /// The leader, or the connection to it, has changed: commands in flight may be lost.
+    /// The leader has changed, or the replica that receives the commands.
+    ///
+    /// On a congested link a follower loses its leader and finds it again several times a second.
+    /// No command is lost by that, and to send something each time would congest the link further.
     pub(super) fn on_new_route(&mut self, route: Route, now: Nanos) {
         self.route = route;
+        if route != Route::default() && route != self.used_route {
+            self.used_route = route;
+            self.on_possible_loss(now);
+        }
+    }
+
+    /// There is a new connection to `peer`. What was forwarded over the previous one may be lost.
+    pub(super) fn on_new_connection(&mut self, peer: NodeId, now: Nanos) {
+        if self.used_route.target == Some(peer) {
+            self.on_possible_loss(now);
+        }
+    }
+
+    fn on_possible_loss(&mut self, now: Nanos) {
         self.local.on_new_route(now);
         self.proxy.resend();
     }

@@ -191,6 +191,33 @@ fn a_probe_is_as_long_as_the_command_that_did_not_come_back() {
     assert_eq!(send(&mut session, 60).len(), 1);
 }
 
+// Rule S3.
+#[test]
+fn probes_that_all_come_back_late_do_not_multiply() {
+    const DELAY_MS: u64 = 10_000;
+    let mut session = open_session();
+    session.expect_answer(Nanos(0));
+    let mut under_way = VecDeque::new();
+    for ms in (0..6 * DELAY_MS).step_by(10) {
+        pass(&mut session, ms);
+        under_way.extend(send(&mut session, ms).pop().map(|probe| (ms + DELAY_MS, probe)));
+        if let Some((_, probe)) = under_way.pop_front_if(|(back_at, _)| *back_at <= ms) {
+            session.on_probe(&probe, at(ms));
+        }
+    }
+    assert!((1..=2).contains(&under_way.len()), "{}", under_way.len());
+}
+
+// Rule S16.
+#[test]
+fn the_newest_probe_has_a_successor_at_once_if_it_is_late() {
+    let mut session = open_session();
+    session.expect_answer(Nanos(0));
+    let [probe] = send(&mut session, 0)[..] else { panic!("one probe") };
+    session.on_probe(&probe, at(200));
+    assert!(session.is_due());
+}
+
 // Rule S15.
 #[test]
 fn each_copy_ends_before_its_caller_does() {
