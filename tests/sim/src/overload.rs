@@ -28,8 +28,9 @@ const STREAM: u64 = 27;
 const BURST_KEY: u8 = 253;
 const BURST_AT: u64 = 1_500 * MS;
 const REQUEST_TIMEOUT: u64 = 5_000 * MS;
-/// Time after the burst until service is normal. Requests wait for up to half of their timeout.
-const RECOVERY_NANOS: u64 = REQUEST_TIMEOUT / 2 + 2_000 * MS;
+/// Time after the burst until service is normal. Requests wait for up to half of their timeout,
+/// and those that are admitted then have the other half.
+const RECOVERY_NANOS: u64 = REQUEST_TIMEOUT;
 /// Latency of a small write that counts as normal. At 1 Mbit/s it may wait for 16 KiB of an
 /// ordinary client, on the way to the leader and back.
 const NORMAL_NANOS: u64 = 500 * MS;
