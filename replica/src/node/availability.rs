@@ -30,6 +30,8 @@ pub(super) struct Observation {
     pub(super) is_hopeless: bool,
     /// Something suggests that commands would not come back.
     pub(super) is_suspect: bool,
+    /// Its log has made nothing durable for seconds.
+    pub(super) is_disk_stalled: bool,
     pub(super) has_cluster: bool,
     pub(super) has_leader: bool,
     /// Since when its session has waited without an answer, and when it last had one.
@@ -143,7 +145,10 @@ impl Monitor {
             leaderless >= self.silent_max
         };
 
-        if seen.is_hopeless || has_waited_too_long {
+        // A follower whose disk hangs may still apply a few slots now and then. If such an answer
+        // ended the outage, it would take clients back, only to hold them for another timeout.
+        let is_still_out = seen.is_disk_stalled && self.availability == Availability::Unavailable;
+        if seen.is_hopeless || has_waited_too_long || is_still_out {
             self.availability = Availability::Unavailable;
             self.failed_at = Some(now);
         } else if seen.answered_at > self.failed_at {
@@ -233,6 +238,20 @@ mod tests {
         assert_eq!(monitor.reason(), Reason::Unavailable);
         (seen.silent_since, seen.answered_at) = (None, Some(MS(4_000)));
         assert_eq!(run(&mut monitor, &mut seen, 4_000..4_020), Serving);
+    }
+
+    // Rule S16.
+    #[test]
+    fn an_answer_ends_no_outage_while_the_disk_hangs() {
+        let (mut monitor, mut seen) = serving();
+        (seen.is_suspect, seen.is_disk_stalled) = (true, true);
+        assert_eq!(run(&mut monitor, &mut seen, 0..6_020), Unavailable);
+        (seen.silent_since, seen.answered_at) = (None, Some(MS(6_020)));
+        assert_eq!(run(&mut monitor, &mut seen, 6_020..6_040), Unavailable);
+
+        (seen.is_disk_stalled, seen.silent_since) = (false, None);
+        seen.answered_at = Some(MS(6_040));
+        assert_eq!(run(&mut monitor, &mut seen, 6_040..6_060), Serving);
     }
 
     // Rule S16.

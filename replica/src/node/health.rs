@@ -11,7 +11,7 @@ use quorate_consensus::{Nanos, Paxos};
 const CLOCK_SKEW_MS_MAX: u64 = 5_000;
 
 /// Work that makes no progress for this long is reported.
-const STALL_MAX: Nanos = Nanos::from_millis(2_000);
+pub(super) const STALL_MAX: Nanos = Nanos::from_millis(2_000);
 
 impl Parts {
     /// The most important problem. Causes come before their effects: a replica with a failed log

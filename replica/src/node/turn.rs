@@ -8,7 +8,7 @@
 
 use super::availability::Observation;
 use super::divergence::Agreement;
-use super::health::may_stop_commands;
+use super::health::{STALL_MAX, may_stop_commands};
 use super::log_reads::Readable;
 use super::parts::{Parts, Running};
 use super::report::REPORT_AGE_MAX;
@@ -416,6 +416,7 @@ impl Parts {
             is_suspect: self.metrics.problem.as_ref().is_some_and(may_stop_commands)
                 || sessions.proxy.waiting_since().is_some_and(is_delayed)
                 || self.clients.reads.unconfirmed_since().is_some_and(is_delayed),
+            is_disk_stalled: self.log.stalled_for(self.env.now()) >= STALL_MAX,
             has_cluster: core.is_some(),
             has_leader: core.is_some_and(|core| core.leader().is_some()),
             silent_since: sessions.local.silent_since(),

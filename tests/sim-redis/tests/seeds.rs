@@ -25,3 +25,12 @@ fn a_pop_that_does_not_block_is_withdrawn_with_its_client() {
     let output = Command::new(program).args(["--seeds", "5028..5029"]).output().expect("it starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
 }
+
+/// A follower whose disk hung applied a few slots, and took back a client that it had sent away.
+#[test]
+fn a_replica_whose_disk_hangs_does_not_take_its_clients_back() {
+    let program = env!("CARGO_BIN_EXE_quorate-sim-redis");
+    let seeds = "830211099638..830211099639";
+    let output = Command::new(program).args(["--seeds", seeds]).output().expect("it starts");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
+}
