@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-type Excuse = (usize, usize, (usize, u64));
+type Excuse = (usize, usize, (usize, u64), u64);
 
 /// The jobs of one list.
 pub(crate) struct Queue {
@@ -22,7 +22,8 @@ pub(crate) struct Queue {
     received: RefCell<BTreeSet<i64>>,
     /// When a worker last received one.
     received_at: Cell<Duration>,
-    /// The workers that may have lost a job, each with the outage and its [`Client::asked`].
+    /// The workers that may have lost a job, each with the outage, its [`Client::asked`], and the
+    /// [`World::results`] of that replica when the worker gave up.
     excuses: RefCell<BTreeSet<Excuse>>,
 }
 
@@ -58,7 +59,11 @@ impl Queue {
     }
 
     fn excuse(&self, world: &World, worker: usize, client: &Client) {
-        self.excuses.borrow_mut().insert((worker, world.outages.borrow().len(), client.asked));
+        // A replica that answers others while it holds a pop back passes that pop on. It may do so
+        // just before the worker gives up, so that is a new occasion to lose a job.
+        let results = world.results[client.asked.0].get();
+        let outage = world.outages.borrow().len();
+        self.excuses.borrow_mut().insert((worker, outage, client.asked, results));
     }
 
     /// Keeps a backlog, so that every pop finds a job.

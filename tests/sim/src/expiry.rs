@@ -122,6 +122,17 @@ pub(crate) fn check_lock(world: &mut World) {
     }
 }
 
+/// Whether the healed replicas whose clocks are not far ahead of that of `node` are a majority.
+/// Otherwise rule T6 can set time back only to a clock that is.
+fn is_majority_as_early(world: &World, node: usize) -> bool {
+    let lead_ms =
+        |other: usize| world.replicas[other].wall_off_ms - world.replicas[node].wall_off_ms;
+    world.is_majority_of_all(|voter| {
+        let other = index_of(voter.node);
+        world.core.contains(&other) && lead_ms(other) <= LEAD_MS_MAX
+    })
+}
+
 /// Resets the time, again in each election timeout, until `node` is no longer far ahead.
 fn check_reset(world: &mut World, node: usize) {
     let limit = world.now + 10_000 * MS + 60 * world.shape.election_max;
@@ -131,6 +142,9 @@ fn check_reset(world: &mut World, node: usize) {
         let process = world.replicas[node].process.as_ref();
         let lead_ms = process.map_or(0, |process| process.node.status().time_skew_ms);
         if lead_ms <= LEAD_MS_MAX || world.violation.is_some() {
+            return;
+        }
+        if world.now >= limit && !is_majority_as_early(world, node) {
             return;
         }
         if world.now >= limit {
