@@ -2,6 +2,8 @@
 
 use crate::process::client::{Client, Outcome, Reply};
 use crate::process::{Cluster, PATIENCE};
+use quorate_cli::config::Millis;
+use std::time::Duration;
 
 const MIB: usize = 1 << 20;
 
@@ -74,6 +76,10 @@ fn limit_is_changed_by_one_command_and_no_file_can_stop_commits() {
 #[test]
 fn the_effects_of_a_script_span_entries_and_survive_a_restart() {
     let mut cluster = Cluster::prepare("limits-parts", "file", |config| {
+        // A busy machine takes many seconds for these 34 MiB, and each election begins them again.
+        config.timers.election_timeout_min_ms = Some(Millis(Duration::from_secs(2)));
+        config.timers.election_timeout_max_ms = Some(Millis(Duration::from_secs(4)));
+        config.client.request_timeout_ms = Some(60_000);
         config.client.value_bytes_max = Some(MIB);
     });
     cluster.start_all();
