@@ -64,7 +64,8 @@ pub(super) struct CatchUp {
     /// The size of a request.
     window: FlowWindow,
     timeout: RetryTimeout,
-    /// The last persist before the previous request: that of the reply before the last one.
+    /// The last persist before the previous request. The next request waits until it is durable,
+    /// so that at most two replies wait for the disk.
     persists_before: PersistNumber,
 }
 
@@ -192,6 +193,7 @@ impl CatchUp {
                     self.window.on_timeout();
                 }
                 self.requested = None;
+                // It may be asked again, but a snapshot no longer has to wait for it (rule K6).
                 state.note_lacking(failed, state.commit_slot.next());
                 let source = self.catch_up_source(state, Some(failed));
                 if let Some(source) = source.or_else(|| self.source_if_able(state, failed)) {

@@ -59,6 +59,8 @@ fn verify_checkpoints(directory: &Path) -> Result<bool> {
         }
     }
 
+    // The log is trimmed below `first_slot`. Its entries are also useless where a checkpoint has
+    // replaced them, which the certificate states first and the superblock later (rule K4).
     let first = log.recovered().first_slot.max(log.recovered().valid_from).max(store.log_from());
     if first > covered.next() {
         problems.push(format!(
