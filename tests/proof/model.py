@@ -369,6 +369,9 @@ def storage(system, y):
         do.put("disk_promised", (n,), y.promised(n))
         do.put("disk_entry", (n,), lambda s: y.entry(n, s))
         do.put("marked", (n,), lambda s: If(is_marked(s), y.entry(n, s), y.marked(n, s)))
+        # A chosen value on the disk accounts for a lost entry for good (A10), even if its ballot is
+        # lower. The repair may end in a later process, which does not know that it is chosen.
+        do.put("lost", (n,), lambda s: If(s <= y.commit_slot(n), NONE, y.lost(n, s)))
 
     @system.action
     def take_checkpoint(do, n, k):
