@@ -404,6 +404,15 @@ impl World {
             }
 
             let InFlight { asked, call, deadline, .. } = request;
+            // Unlike other unknown outcomes, this one says that the command has been executed. Most
+            // commands are executed in the end, so only a check at this moment finds a false claim.
+            if let Asked::Write(Command { number, .. }) = asked
+                && outcome == Err(Failure::Unknown(Reason::ReplyDropped))
+                && !lock(&self.ledger).applied.contains_key(&number)
+            {
+                self.fail(format!("S9: command {number} is reported as executed, and is not"));
+            }
+
             let clients = &mut self.clients;
             let name = clients.next_name();
             clients.log(|| format!("remote client {name} receives {outcome:?}"));
