@@ -323,7 +323,9 @@ impl CatchUp {
         state.outbox.send(to, Message::CatchUpReply { first, commit_slot, log_first, entries });
     }
 
-    /// The outstanding request was answered by `from`.
+    /// The outstanding request was answered by `from`. The reply has `advanced` the commit slot or
+    /// not. Its sender `is_useful` also without that, if its log is not trimmed beyond the next
+    /// slot: it may have that slot soon, but asking again at once would get the same reply.
     pub(super) fn continue_catch_up(
         &mut self,
         state: &mut State,
@@ -338,7 +340,8 @@ impl CatchUp {
         let next = if is_useful { Some(from) } else { self.catch_up_source(state, Some(from)) };
         match next {
             Some(source) if advanced => self.request_values(state, source),
-            // Without progress the timer repeats the request, to avoid a busy loop.
+            // Without progress nothing is sent for a heartbeat, to avoid a busy loop. The pause is
+            // kept as a request that runs out, so the timer then asks another peer if there is one.
             source => {
                 let source = source.or_else(|| self.source_if_able(state, from));
                 let first = state.commit_slot.next();

@@ -138,6 +138,7 @@ impl Monitor {
         // probe halfway, so that an ordinary election costs no probe.
         let halfway = Nanos(self.leaderless_max.0 / 2);
         let unserved = seen.answered_at.map_or(leaderless, |at| leaderless.min(now.since(at)));
+        // Having no answer proves nothing until a probe or a command has had time to come back.
         let is_cut_off = unserved >= self.leaderless_max && silent >= Nanos(halfway.0 / 2);
         let has_waited_too_long = if seen.has_cluster {
             is_cut_off || silent >= self.silent_max

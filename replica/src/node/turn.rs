@@ -198,7 +198,8 @@ impl Running<'_> {
             busy |= self.append();
             busy |= self.flush();
         } else {
-            // The next record may carry the commit slot of this turn.
+            // A settled log has no persist to poll. Finding none lets the core raise its
+            // `log_commit_slot`, so that the next record may carry the commit slot of this turn.
             self.core.poll_persist();
         }
 
@@ -431,6 +432,8 @@ impl Parts {
         let now = self.env.now();
         if channel == Channel::Control {
             self.checkpoints.fetch.on_receiving(peer, now);
+            // A message is decoded only when it is whole, so this part may be of any kind. It
+            // therefore only prolongs a catch-up, whose replies can be slow, and never begins one.
             if self.throttle.is_catching_up(now) {
                 self.throttle.on_own_progress(now);
             }
