@@ -145,13 +145,16 @@ pub(crate) struct LocalSession {
     probes_from_ms: u64,
     /// The deadline of the newest probe, by which it is recognized.
     newest_probe_ms: u64,
+    /// The deadline of the padded probe that may still be on its way. A short probe of the same
+    /// millisecond passes for it, which at worst ends an outage too early.
+    padded_probe_ms: Option<u64>,
     /// Whether commands wait for a probe to come back, even if none was sent before them.
     is_doubted: bool,
     /// The length of the commands that were sent and given up since the last answer.
     lost_bytes: usize,
-    /// Since when the session has waited, without anything coming back in time.
+    /// Since when the session has waited, without an answer (rule S16).
     silent_since: Option<Nanos>,
-    /// When something last came back in time.
+    /// The time of the last answer.
     answered_at: Option<Nanos>,
     /// The last reply, probe or resend.
     progressed_at: Nanos,
@@ -177,6 +180,7 @@ impl LocalSession {
             delivery: Delivery::Trusted,
             probes_from_ms: u64::MAX,
             newest_probe_ms: 0,
+            padded_probe_ms: None,
             is_doubted: false,
             lost_bytes: 0,
             silent_since: None,
@@ -381,11 +385,19 @@ impl LocalSession {
         at.deadline_ms(at.now + self.request_timeout)
     }
 
-    /// A probe is as long as the commands that did not come back. A short one would pass a network
-    /// with a wrong MTU, and prove nothing.
+    /// Whether the next probe is as long as the commands that did not come back. A short one would
+    /// pass a network with a wrong MTU, and prove nothing.
+    ///
+    /// Only one padded probe is on its way at a time. Congestion causes probes in several ways, by
+    /// timeouts and by changes of the route, and if each had 10 KiB, they alone could keep a slow
+    /// link congested. The short ones behind it only find out whether it was lost.
+    fn pads_next_probe(&self) -> bool {
+        self.lost_bytes > 0 && self.padded_probe_ms.is_none()
+    }
+
     #[cold]
     fn put_probe(&self, deadline_ms: u64, out: &mut BytesMut) {
-        if self.lost_bytes > 0 {
+        if self.pads_next_probe() {
             out.extend_from_slice(&padding(self.lost_bytes.min(PROBE_BYTES_MAX)));
         }
         self.header(self.sent_end(), deadline_ms).encode(out);
@@ -404,6 +416,9 @@ impl LocalSession {
         } else if self.delivery == Delivery::ProbeDue {
             self.delivery = Delivery::ProbeSent;
             self.newest_probe_ms = self.probe_deadline_ms(at);
+            if self.pads_next_probe() {
+                self.padded_probe_ms = Some(self.newest_probe_ms);
+            }
             // Replicated time can be set back, so the first probe may not have the earliest one.
             self.probes_from_ms = self.probes_from_ms.min(self.newest_probe_ms);
         } else {
@@ -437,11 +452,12 @@ impl LocalSession {
         self.delivery = if is_needed { Delivery::ProbeDue } else { Delivery::Trusted };
     }
 
-    /// Something has come back in time.
+    /// A command, or a probe that is long enough, has come back in time.
     #[inline]
     fn on_answer(&mut self, now: Nanos) {
         self.answered_at = Some(now);
         self.lost_bytes = 0;
+        self.padded_probe_ms = None;
         self.silent_since = if self.submissions.is_empty() { None } else { Some(now) };
         self.end_doubt();
     }
@@ -458,11 +474,25 @@ impl LocalSession {
     /// A probe has come back. A late one lets commands through, since their callers may be more
     /// patient. But it does not end the silence: a replica that is far behind gets them all.
     pub(crate) fn on_probe(&mut self, probe: &GroupHeader, at: Moment) {
-        if at.stamp_ms <= probe.deadline_ms {
+        let is_in_time = at.stamp_ms <= probe.deadline_ms;
+        let is_newest = probe.deadline_ms == self.newest_probe_ms;
+        let is_long_enough =
+            self.lost_bytes == 0 || self.padded_probe_ms == Some(probe.deadline_ms);
+        // What was sent before this probe has arrived or is lost. The newest probe has an earlier
+        // deadline than the padded one if replicated time was set back between them.
+        self.padded_probe_ms.take_if(|padded_ms| *padded_ms <= probe.deadline_ms || is_newest);
+
+        if is_in_time && is_long_enough {
             self.on_answer(at.now);
+        } else if is_in_time {
+            // Short groups pass again. Commands wait for a padded probe to show that long ones do,
+            // which takes only one more round trip on a way that is this quick.
+            if self.pads_next_probe() {
+                self.probe(at.now);
+            }
         } else if !self.submissions.is_empty() {
             self.end_doubt();
-        } else if probe.deadline_ms == self.newest_probe_ms {
+        } else if is_newest {
             // The way to the leader works and is empty, so the next probe need not wait for the
             // back-off. If each late probe had a successor, their number would only grow: the
             // timer adds more, and they make each other late.

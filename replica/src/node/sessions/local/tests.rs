@@ -191,6 +191,33 @@ fn a_probe_is_as_long_as_the_command_that_did_not_come_back() {
     assert_eq!(send(&mut session, 60).len(), 1);
 }
 
+// Rule S16.
+#[test]
+fn one_padded_probe_is_on_its_way_however_often_the_route_changes() {
+    let mut session = open_session();
+    submit(&mut session, &[&"a".repeat(4_000)], 50);
+    send(&mut session, 0);
+    pass(&mut session, 50);
+    assert_eq!(send(&mut session, 50).len(), 2, "padding and a probe, which are lost");
+
+    let short = [51, 52, 53].map(|ms| {
+        session.on_new_route(at(ms).now);
+        let [probe] = send(&mut session, ms)[..] else { panic!("a probe without padding") };
+        probe
+    });
+
+    // The first of them shows the loss. None is an answer, since long groups may still not pass.
+    session.on_probe(&short[0], at(60));
+    let [_padding, padded] = send(&mut session, 60)[..] else { panic!("a padded probe") };
+    for probe in &short[1..] {
+        session.on_probe(probe, at(61));
+        assert!(!session.is_due() && session.silent_since().is_some());
+    }
+
+    session.on_probe(&padded, at(70));
+    assert_eq!(session.silent_since(), None);
+}
+
 // Rule S3.
 #[test]
 fn probes_that_all_come_back_late_do_not_multiply() {
