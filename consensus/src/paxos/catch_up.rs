@@ -44,6 +44,8 @@ struct Request {
     first: Slot,
     /// The time at which the request is given up.
     deadline: Nanos,
+    /// False for the pause after a reply without progress, in which `source` was asked nothing.
+    is_sent: bool,
 }
 
 /// Catch-up state. At most one request is outstanding, so that the size of the answer limits the
@@ -186,7 +188,7 @@ impl CatchUp {
 
         match self.requested {
             Some(it) if state.now < it.deadline && !self.should_replace(state, it.source) => {}
-            Some(Request { source: failed, deadline, .. }) => {
+            Some(Request { source: failed, deadline, is_sent, .. }) => {
                 self.abandoned_until = deadline;
                 if self.window.stalled_for(state.now) >= self.timeout.get() {
                     self.timeout.back_off();
@@ -194,7 +196,9 @@ impl CatchUp {
                 }
                 self.requested = None;
                 // It may be asked again, but a snapshot no longer has to wait for it (rule K6).
-                state.note_lacking(failed, state.commit_slot.next());
+                if is_sent {
+                    state.note_lacking(failed, state.commit_slot.next());
+                }
                 let source = self.catch_up_source(state, Some(failed));
                 if let Some(source) = source.or_else(|| self.source_if_able(state, failed)) {
                     self.request_values(state, source);
@@ -250,7 +254,8 @@ impl CatchUp {
         self.paused = None;
         self.persists_before = state.acceptor.emitted();
         let first = state.commit_slot.next();
-        self.requested = Some(Request { source, first, deadline: state.now + self.timeout.get() });
+        let deadline = state.now + self.timeout.get();
+        self.requested = Some(Request { source, first, deadline, is_sent: true });
         self.window.begin(state.now);
         let bytes_max = self.window.limit() as u32;
         state.outbox.send(source, Message::CatchUpRequest { first, bytes_max });
@@ -346,7 +351,8 @@ impl CatchUp {
                 let source = source.or_else(|| self.source_if_able(state, from));
                 let first = state.commit_slot.next();
                 let deadline = state.now + state.settings.heartbeat_interval;
-                self.requested = source.map(|source| Request { source, first, deadline });
+                self.requested =
+                    source.map(|source| Request { source, first, deadline, is_sent: false });
             }
         }
     }
@@ -420,6 +426,34 @@ mod tests {
             assert_eq!(state.outbox.poll_message().map(|(to, _)| to), Some(NodeId(source)));
             catch_up.on_catch_up_timer(&mut state);
             assert_eq!(state.outbox.poll_message(), None, "one request at a time");
+        }
+    }
+
+    // Rule K6.
+    #[test]
+    fn a_snapshot_waits_for_the_reply_of_a_peer_that_may_have_the_log() {
+        let mut state = State::of_three();
+        let mut catch_up = CatchUp::new(Slot(1), &state.settings);
+        catch_up.catch_up_from(&mut state, NodeId(2), Slot(9));
+        state.outbox.poll_message();
+        // The first source replies that its log is trimmed.
+        state.peers.get_mut(NodeId(2)).expect("a peer").log_first = Slot(5);
+        let hear_all = |state: &mut State| {
+            for peer in state.peers.iter_mut() {
+                peer.row.commit_slot = Slot(9);
+                peer.last_contact = Some(state.now);
+            }
+        };
+        hear_all(&mut state);
+        catch_up.continue_catch_up(&mut state, NodeId(2), false, false);
+
+        let pause = state.settings.heartbeat_interval;
+        for (wait, needed) in [(pause, None), (catch_up.timeout.get(), Some(Slot(1)))] {
+            state.now = state.now + wait;
+            hear_all(&mut state);
+            catch_up.on_catch_up_timer(&mut state);
+            assert_eq!(state.outbox.poll_message().map(|(to, _)| to), Some(NodeId(3)));
+            assert_eq!(catch_up.snapshot_needed(&state), needed);
         }
     }
 
