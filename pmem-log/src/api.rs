@@ -186,7 +186,7 @@ pub struct Damage {
     /// damage. Otherwise `slots` and `ballot` are bounds that follow from the records around it.
     pub exact: bool,
     /// Whether entries are missing. They are not if the damage contained none, if they were written
-    /// again, or if a checkpoint covers them.
+    /// again, or if a checkpoint has replaced them.
     pub missing: bool,
     /// A description of the damage.
     pub what: String,

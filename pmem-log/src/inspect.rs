@@ -6,7 +6,7 @@ use crate::checkpoint::CheckpointStore;
 use crate::error::OpenError;
 use crate::format::{Geometry, Header, Kind, WORD_BYTES};
 use crate::medium::{Medium, open_read_only};
-use crate::recovery::{Gather, is_empty_segment, list};
+use crate::recovery::{Gather, check_unused, is_empty_segment, list};
 use crate::scan::{Event, Gap, Lost, Present, Tail, read_padded, scan};
 use crate::segments::segment_name;
 use crate::superblock::{self, Superblock, SuperblockStore};
@@ -229,6 +229,8 @@ impl Reading {
         let io_error = |source| OpenError::Io { action: "read", path: directory.clone(), source };
         let names = medium.names().map_err(io_error)?;
         if !names.iter().any(|name| name == superblock::NAME) {
+            // This names the cause if the directory has other parts of a log.
+            check_unused(medium, &names)?;
             let found = names.first().map_or("no superblock", String::as_str).to_owned();
             return Err(OpenError::NotALog { directory, found });
         }
@@ -255,7 +257,10 @@ impl Reading {
         (report.ends_at, report.end) = (tail.end, tail.verdict());
         let checkpoints = CheckpointStore::open_read_only(Arc::clone(medium)).map_err(io_error)?;
         let covered = checkpoints.installed().last().map_or(Slot::ZERO, |newest| newest.id.slot);
-        report.damaged.extend(gather.finish(covered).damaged);
+        // Damage below the newest checkpoint still counts until the next start gives up those
+        // entries: peers catch up from them, and the older checkpoint needs them.
+        let replaced = checkpoints.log_from().max(superblock.valid_from).previous();
+        report.damaged.extend(gather.finish(covered.min(replaced)).damaged);
         Ok(Self { report, tail, geometry, segments, retired })
     }
 }

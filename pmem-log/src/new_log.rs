@@ -5,7 +5,7 @@ use crate::checkpoint::CheckpointStore;
 use crate::error::OpenError;
 use crate::medium::{Medium, open_medium};
 use crate::recovery::{check_unused, create_superblock};
-use quorate_consensus::Incarnation;
+use quorate_consensus::{Incarnation, Slot};
 use std::sync::Arc;
 
 /// A log under construction, for the restore of a backup.
@@ -54,10 +54,13 @@ impl NewLog {
 
     /// Completes the log. It belongs to no cluster yet. Durable when this returns.
     ///
+    /// `first` is the slot after the checkpoint. The superblock records it, so that a directory
+    /// that loses the checkpoint is not taken for an empty one.
+    ///
     /// # Errors
     /// As [`crate::Log::open`].
-    pub fn finish(&self, incarnation: Incarnation) -> Result<(), OpenError> {
-        create_superblock(&self.medium, &self.options, incarnation).map(drop)
+    pub fn finish(&self, incarnation: Incarnation, first: Slot) -> Result<(), OpenError> {
+        create_superblock(&self.medium, &self.options, incarnation, first).map(drop)
     }
 
     /// Removes everything from the directory, complete or not.

@@ -101,6 +101,8 @@ pub(crate) fn read_contents(
 ) -> Result<Contents, OpenError> {
     let names = medium.names().map_err(|source| io_error(medium, "list", "", source))?;
     if !names.iter().any(|name| name == superblock::NAME) {
+        // This names the cause if the directory has other parts of a log.
+        check_unused(medium, &names)?;
         let found = names.first().map_or("no superblock", String::as_str).to_owned();
         return Err(OpenError::NotALog { directory: medium.path(""), found });
     }
@@ -152,7 +154,7 @@ fn format(
     names: &[String],
 ) -> Result<SuperblockStore, OpenError> {
     check_unused(medium, names)?;
-    create_superblock(medium, options, fresh)
+    create_superblock(medium, options, fresh, Slot::ZERO)
 }
 
 /// Checks that the medium has no log, nor parts of one, nor other files.
@@ -187,6 +189,7 @@ pub(crate) fn create_superblock(
     medium: &Arc<dyn Medium>,
     options: &LogOptions,
     incarnation: Incarnation,
+    valid_from: Slot,
 ) -> Result<SuperblockStore, OpenError> {
     let profile = medium.profile();
     let bytes = options.segment_bytes;
@@ -217,7 +220,7 @@ pub(crate) fn create_superblock(
         repaired: 0,
         last_segment: 0,
         promised: Ballot::ZERO,
-        valid_from: Slot::ZERO,
+        valid_from,
         end_lost: false,
         is_cut_short: false,
         diverged: false,
@@ -491,7 +494,7 @@ impl<'a> Gather<'a> {
     }
 
     /// The result, without the tail. Entries that were written again later are not missing, nor are
-    /// those up to `covered`, the slot of a checkpoint.
+    /// those up to `covered`, which a checkpoint has replaced.
     pub(crate) fn finish(mut self, covered: Slot) -> Found {
         let at_the_end = self.open_gaps.clone();
         // Even below the last repair: the records of that repair may be among the lost ones.

@@ -466,6 +466,7 @@ fn a_new_log_with_a_checkpoint_is_usable_only_when_it_is_complete() {
     // An interrupted restore.
     drop(begin());
     let error = open().unwrap_err().to_string();
+    assert_eq!(quorate_pmem_log::verify(directory.path()).unwrap_err().to_string(), error);
     assert!(error.contains("interrupted restore"), "{error}");
     assert!(NewLog::create(options.clone()).is_err());
 
@@ -473,7 +474,7 @@ fn a_new_log_with_a_checkpoint_is_usable_only_when_it_is_complete() {
         std::fs::remove_file(name.path()).unwrap();
     }
     begin().remove();
-    begin().finish(Incarnation(7)).unwrap();
+    begin().finish(Incarnation(7), Slot(13)).unwrap();
     let (log, recovered) = Log::open(&options, Incarnation(1), Arc::new(|| {})).unwrap();
     assert_eq!(recovered.identity.incarnation, Incarnation(7));
     let store = CheckpointStore::open(log.shared_medium(), 1).unwrap();

@@ -367,6 +367,9 @@ fn bootstrap_record_is_set_once() {
         assert!(matches!(refused, LogError::OtherBootstrapRecord));
         let refused = log.set_bootstrap_record(vec![0; 40_000].into()).unwrap_err();
         assert!(matches!(refused, LogError::BootstrapRecordTooLarge { .. }));
+        log.replace_bootstrap_record(vec![0; 1 << 20].into()).unwrap_err();
+        // This writes the superblock.
+        log.supersede_below(Slot(1)).unwrap();
         drop(log);
         let (_log, recovered) = place.open();
         assert_eq!(

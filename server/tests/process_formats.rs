@@ -38,7 +38,7 @@ fn replay(directory: &Path) -> (String, String) {
 }
 
 /// Starts the replica, lets it commit, and compares all its keys with the recorded ones.
-fn assert_serves_the_keys(mut cluster: Cluster, directory: &Path) {
+fn assert_serves_the_keys(cluster: &mut Cluster, directory: &Path) {
     cluster.start_all();
     let mut client = Client::new(&cluster.address(1));
     assert_eq!(client.insist("DEL absent"), Reply::Integer(0));
@@ -49,20 +49,69 @@ fn assert_serves_the_keys(mut cluster: Cluster, directory: &Path) {
 
 #[test]
 fn the_data_directory_of_the_release_is_replayed_and_served() {
-    let (cluster, directory) = replica();
+    let (mut cluster, directory) = replica();
     copy_files(&recorded("directory"), &directory);
     ran(&["log", "verify", &text(&directory)], 0);
     assert_eq!(replay(&directory), (read("digests.txt"), read("keys.jsonl")));
-    assert_serves_the_keys(cluster, &directory);
+    assert_serves_the_keys(&mut cluster, &directory);
 }
 
 #[test]
-fn the_backup_of_the_release_is_restored() {
+fn damage_below_the_checkpoint_is_reported_and_costs_a_replay_nothing() {
+    let (mut cluster, directory) = replica();
+    copy_files(&recorded("directory"), &directory);
+    fs::remove_file(directory.join("segment-0000000000000001")).unwrap();
+    let printed = ran(&["log", "verify", &text(&directory)], 1);
+    assert!(printed.contains("DAMAGED: ") && !printed.contains("repaired"), "{printed}");
+    assert_eq!(replay(&directory), (read("digests.txt"), read("keys.jsonl")));
+
+    // The replica gives up these entries.
+    assert_serves_the_keys(&mut cluster, &directory);
+    ran(&["log", "verify", &text(&directory)], 0);
+}
+
+#[test]
+fn a_replay_does_not_stop_silently_at_damage() {
+    for (segment, expected) in [(5, "the log is damaged there"), (6, "the end of the log")] {
+        let (_cluster, directory) = replica();
+        copy_files(&recorded("directory"), &directory);
+        fs::remove_file(directory.join(format!("segment-{segment:016}"))).unwrap();
+        let printed = ran(&["replay", &text(&directory)], 2);
+        assert!(printed.contains(expected), "{printed}");
+
+        let last_offered = printed.split_whitespace().last().unwrap();
+        ran(&["replay", &text(&directory), "--to", last_offered], 0);
+    }
+}
+
+/// As [`replica`], with the backup of the release in its directory.
+fn restored_replica() -> (Cluster, PathBuf) {
     let (mut cluster, directory) = replica();
     let replica = cluster.replica(1);
     fs::write(&replica.file, toml::to_string(&replica.config).unwrap()).unwrap();
     ran(&["restore", &text(&recorded("backup")), "--config", &text(&replica.file)], 0);
-    assert_serves_the_keys(cluster, &directory);
+    (cluster, directory)
+}
+
+#[test]
+fn the_backup_of_the_release_is_restored() {
+    let (mut cluster, directory) = restored_replica();
+    ran(&["log", "verify", &text(&directory)], 0);
+    assert_serves_the_keys(&mut cluster, &directory);
+}
+
+#[test]
+fn a_restored_directory_without_its_checkpoint_is_not_taken_for_an_empty_one() {
+    let (mut cluster, directory) = restored_replica();
+    for file in fs::read_dir(&directory).unwrap().map(Result::unwrap) {
+        if file.file_name().to_string_lossy().starts_with("checkpoint-") {
+            fs::remove_file(file.path()).unwrap();
+        }
+    }
+    let printed = ran(&["log", "verify", &text(&directory)], 1);
+    assert!(printed.contains("MISSING: slots 1 to "), "{printed}");
+    let printed = ran(&["serve", "--config", &text(&cluster.replica(1).file)], 2);
+    assert!(printed.contains("restore it again"), "{printed}");
 }
 
 #[test]

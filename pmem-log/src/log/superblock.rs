@@ -42,8 +42,10 @@ impl Log {
     /// As [`Log::set_bootstrap_record`].
     pub fn replace_bootstrap_record(&mut self, record: Bytes) -> Result<(), LogError> {
         self.check()?;
-        self.allocator.superblock().current.bootstrap_record = None;
+        let former = self.allocator.superblock().current.bootstrap_record.take();
+        // After a refusal, the next write of the superblock must still have the former record.
         self.set_bootstrap_record(record)
+            .inspect_err(|_| self.allocator.superblock().current.bootstrap_record = former)
     }
 
     /// Records that a checkpoint replaced the entries below `first`, so that this is known even if

@@ -8,7 +8,7 @@ use crate::checkpoint::read_preamble;
 use crate::state::replicated_state::{AppliedCommands, Outcomes, ReplicatedState, is_supported};
 use crate::state::state_machine::StateMachine;
 use quorate_consensus::{BootstrapRecord, NodeId, PROTOCOL_NEWEST, Slot, ValueKind};
-use quorate_pmem_log::{Checkpoint, CheckpointStore, LogError, LogReader, OpenError, Recovered};
+use quorate_pmem_log::{Checkpoint, CheckpointStore, LogError, LogReader, OpenError};
 use std::io::{self, BufReader};
 use std::path::Path;
 
@@ -72,6 +72,15 @@ pub enum ReplayError {
         /// Slots that a replay can reach.
         reachable: String,
     },
+    /// No slot was requested, and the log may have lost its newest committed slots.
+    #[error(
+        "the end of the log may be lost, and committed slots with it: use the directory of another \
+         replica, or name the slot to replay to. Reachable slots: {reachable}"
+    )]
+    EndLost {
+        /// Slots that a replay can reach.
+        reachable: String,
+    },
     /// The state machine rejected a valid checkpoint.
     #[error("the state machine rejects the checkpoint at slot {slot}: {source}")]
     Restore {
@@ -132,53 +141,71 @@ struct Contents<'a> {
     checkpoints: Vec<Checkpoint>,
     /// First slot of the log that may be used.
     first: Slot,
-    /// Last slot of the log that is known to be chosen and intact.
-    last: Slot,
-    recovered: &'a Recovered,
+    /// Newest slot that is known to be chosen, whether or not a replay can reach it.
+    chosen: Slot,
+    log: &'a LogReader,
 }
 
 impl<'a> Contents<'a> {
-    fn of(store: &CheckpointStore, recovered: &'a Recovered) -> Self {
+    fn of(store: &CheckpointStore, log: &'a LogReader) -> Self {
         let is_valid = |found: &&Checkpoint| store.verify(found).is_ok();
         let checkpoints = store.installed().iter().filter(is_valid).copied().collect();
+        let recovered = log.recovered();
         let first = store.log_from().max(recovered.valid_from).max(recovered.first_slot);
-        // Above damage, the log may lack the newest accepted value of a slot.
-        let last = recovered.commit_slot.min(recovered.intact_through);
-        Self { checkpoints, first, last, recovered }
+
+        // A checkpoint covers only chosen slots, and only a checkpoint removes slots from the log.
+        // That evidence remains when the checkpoint is damaged or gone.
+        let covered = store.installed().last().map_or(Slot::ZERO, |newest| newest.id.slot);
+        let chosen =
+            recovered.commit_slot.min(recovered.last_slot).max(covered).max(first.previous());
+        Self { checkpoints, first, chosen, log }
     }
 
-    /// Newest slot that is known to be chosen.
-    fn chosen(&self) -> Slot {
-        self.last.max(self.checkpoints.last().map_or(Slot::ZERO, |newest| newest.id.slot))
+    /// The last slot that a replay reaches from the checkpoint at `from`. As at a restart, damage
+    /// that this checkpoint covers does not matter.
+    fn last_reachable(&self, from: Slot) -> Slot {
+        if from.next() < self.first {
+            return from;
+        }
+        let recovered = self.log.recovered();
+        let last = recovered.commit_slot.min(recovered.last_slot).max(from);
+        self.log.first_damaged_above(from).map_or(last, |damaged| last.min(damaged.previous()))
     }
 
     /// Checks that the log reaches from the checkpoint at `from` to `to`.
     fn check_reachable(&self, from: Slot, to: Slot) -> Result<(), ReplayError> {
-        if to > self.chosen() {
-            let accepted = self.recovered.last_slot.max(self.chosen());
-            return Err(ReplayError::NotChosen { asked: to, chosen: self.chosen(), accepted });
+        if to > self.chosen {
+            let accepted = self.log.recovered().last_slot.max(self.chosen);
+            return Err(ReplayError::NotChosen { asked: to, chosen: self.chosen, accepted });
         }
-        if to > from && from.next() < self.first {
-            let why = "the log was trimmed, or a fetched checkpoint replaced it";
-            return Err(self.missing(to, from.next(), why));
+        let missing = self.last_reachable(from).next();
+        if to < missing {
+            return Ok(());
         }
-        if to > from && to > self.last {
-            let why = "the log is damaged there";
-            return Err(self.missing(to, self.last.max(from).next(), why));
-        }
-        Ok(())
+
+        let why = match missing < self.first {
+            true => "the log was trimmed, or a checkpoint replaced it",
+            false => "the log is damaged there, or ends before it",
+        };
+        Err(ReplayError::Missing { asked: to, missing, why, reachable: self.reachable() })
     }
 
-    fn missing(&self, asked: Slot, missing: Slot, why: &'static str) -> ReplayError {
-        let slots = self.checkpoints.iter().map(|found| found.id.slot);
-        let mut reachable: Vec<String> = slots.clone().map(|slot| slot.to_string()).collect();
-
-        // The log continues the oldest checkpoint that it reaches back to.
-        let reaches = |base: &Slot| base.next() >= self.first && *base < self.last;
-        if let Some(base) = slots.chain([Slot::ZERO]).filter(reaches).min() {
-            reachable.push(format!("any slot from {base} to {}", self.last));
+    /// Describes the slots that a replay reaches from the empty state or from any checkpoint.
+    fn reachable(&self) -> String {
+        let checkpoints = self.checkpoints.iter().map(|found| found.id.slot);
+        let mut ranges = Vec::new();
+        let mut listed = Slot::ZERO;
+        for from in [Slot::ZERO].into_iter().chain(checkpoints) {
+            let last = self.last_reachable(from);
+            if last > listed {
+                listed = last;
+                ranges.push(match last > from {
+                    true => format!("any slot from {from} to {last}"),
+                    false => from.to_string(),
+                });
+            }
         }
-        ReplayError::Missing { asked, missing, why, reachable: reachable.join(", ") }
+        if ranges.is_empty() { "none".to_owned() } else { ranges.join(", ") }
     }
 }
 
@@ -187,7 +214,8 @@ impl<M: StateMachine> Replay<M> {
     /// known to be chosen. `machine` must be empty and configured like that of the replica.
     ///
     /// # Errors
-    /// [`ReplayError`].
+    /// [`ReplayError`]. Damage on the way to that slot is an error also without `to`, since an
+    /// earlier state could be taken for the whole one.
     pub fn open(directory: &Path, mut machine: M, to: Option<Slot>) -> Result<Self, ReplayError> {
         if (M::EXTENSIONS.calls.as_durable)(&mut machine).is_some() {
             return Err(ReplayError::Durable);
@@ -199,8 +227,11 @@ impl<M: StateMachine> Replay<M> {
         let record = BootstrapRecord::decode(record).ok_or(ReplayError::BootstrapRecord)?;
 
         let store = log.checkpoints().map_err(ReplayError::Checkpoints)?;
-        let contents = Contents::of(&store, recovered);
-        let chosen = contents.chosen();
+        let contents = Contents::of(&store, &log);
+        let chosen = contents.chosen;
+        if to.is_none() && (recovered.end_lost || recovered.lost_by_reboot) {
+            return Err(ReplayError::EndLost { reachable: contents.reachable() });
+        }
         let to = to.unwrap_or(chosen);
         let start = contents.checkpoints.iter().rfind(|found| found.id.slot <= to).copied();
         let from = start.map_or(Slot::ZERO, |found| found.id.slot);

@@ -173,7 +173,7 @@ fn create(
     copy_state(image, &Head { id, ..head }, logs)?;
 
     for log in logs {
-        log.finish(Incarnation(random()))?;
+        log.finish(Incarnation(random()), id.slot.next())?;
     }
     Ok(RestoredBackup { source, slot: id.slot })
 }

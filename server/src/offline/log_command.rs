@@ -98,7 +98,7 @@ fn skip(args: &SkipArgs) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints one JSON object per line; `docs/log-format.md` describes the fields.
+/// Prints one JSON object per line; `docs/log-export.md` describes the fields.
 fn export_records(directory: &Path) -> Result<ExitCode> {
     let mut out = BufWriter::new(std::io::stdout().lock());
     let mut write_error = None;
@@ -350,11 +350,12 @@ fn summary(report: &Report) -> String {
     text += if report.damaged.is_empty() {
         "in the log, all checksums match\n"
     } else if report.is_whole() {
-        "a part of the log was damaged, and nothing is missing: the replica has written it again. \
-         Replace the disk if this repeats\n"
+        "a part of the log was damaged, and nothing is missing: it held no entries, or they \
+         were written again, or a checkpoint has replaced them. Replace the disk if this repeats\n"
     } else {
-        "acknowledged data is damaged: check the disk. A replica with this directory fetches the \
-         damaged entries from the others, and does not vote until then\n"
+        "acknowledged data is damaged: check the disk. At its next start the replica drops the \
+         entries that its checkpoint covers. It fetches any others from its peers, and does not \
+         vote until then\n"
     };
     text
 }
