@@ -35,12 +35,15 @@ fn store_commands_need_no_second_thread_and_their_stages_are_reported() {
     let process = cluster.report(leader).unwrap().process;
     let mut client = Client::new(&cluster.address(leader));
 
-    // Timers wake the runtime, too, so that a round on a starved machine proves nothing. A short
-    // round has a chance to fall between two of its pauses.
-    wait("20 commands with few wake-ups", PATIENCE, || {
-        let before = runtime_wake_ups(process);
-        (0..20).for_each(|_| drop(client.insist("INCR count")));
-        (runtime_wake_ups(process).saturating_sub(before) < 5).then_some(())
+    // If commands needed the runtime, each one would wake it. Timers do so, too, and more often the
+    // longer a starved machine takes. So this counts the commands without a wake-up.
+    wait("that 8 of 20 commands wake no other thread", PATIENCE, || {
+        let undisturbed = (0..20).filter(|_| {
+            let before = runtime_wake_ups(process);
+            client.insist("INCR count");
+            runtime_wake_ups(process) == before
+        });
+        (undisturbed.count() >= 8).then_some(())
     });
 
     let stages = wait("all stages", PATIENCE, || {
