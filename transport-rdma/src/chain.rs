@@ -273,7 +273,8 @@ impl Planner<'_> {
             let Some(staged) = self.staging.stage(piece, cursor.done, limit) else { break };
 
             // Only the copy shows whether it needs another source. If the request has none left,
-            // the next request finds this copy, or repeats it if it is short.
+            // the next request stages the same part again. `Staging::stage` then returns this copy,
+            // unless the part is so short that its copies are not remembered.
             match &mut last {
                 // Adjacent pieces become one source.
                 Some(last) if last.precedes(&staged) => {

@@ -31,7 +31,7 @@ pub(crate) struct StreamPort {
 }
 
 impl StreamPort {
-    /// Listens on a free port of `ip`. After an error, which is logged, clients use TCP.
+    /// Listens on a free port of `ip`. After an error clients use TCP; one of RDMA is logged.
     pub(crate) fn bind(library: &Library, ip: IpAddr, spin: Duration) -> Option<Self> {
         let options =
             EndpointOptions { descriptors_max: descriptors_for_clients(), ..Default::default() };

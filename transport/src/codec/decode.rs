@@ -42,7 +42,7 @@ pub enum DecodeError {
     Malformed(&'static str),
 }
 
-/// Decodes one message. Values are slices of `message`, and their checksums are verified.
+/// Decodes one message. Most values are slices of `message`. Their checksums are verified.
 ///
 /// # Errors
 /// [`DecodeError`]: the caller must drop the link.
@@ -311,9 +311,10 @@ impl Cursor {
                 return Err(DecodeError::ValueChecksum(slot));
             }
 
-            // A large value must not keep the whole message in memory.
-            let is_shared = length >= Value::LARGE_BYTES && self.message.len() > 2 * length;
-            let bytes = if is_shared { Bytes::copy_from_slice(&bytes) } else { bytes };
+            // A state machine may keep a large value for good (`Value::LARGE_BYTES`), which must
+            // not keep the whole message in memory. It copies a small one.
+            let needs_copy = length >= Value::LARGE_BYTES && self.message.len() > 2 * length;
+            let bytes = if needs_copy { Bytes::copy_from_slice(&bytes) } else { bytes };
             entries.push(Entry {
                 slot,
                 ballot,

@@ -173,7 +173,7 @@ pub struct Spec {
 /// Whether a rule of a user may name this command, and this subcommand of it.
 pub fn exists(command: &str, subcommand: Option<&str>) -> bool {
     // Common files of users deny these. Any other unknown name is an error, since it may be a
-    // misspelled denial.
+    // misspelled denial. `CLUSTER` has a row, but not the subcommands that such files name.
     const ONLY_IN_REDIS: &str = "bgrewriteaof bgsave cluster debug failover function lastsave \
                                  latency migrate module monitor object psync replconf replicaof \
                                  save shutdown slaveof swapdb sync";
@@ -411,6 +411,7 @@ pub fn resolve(args: Args<'_>) -> Result<&'static Spec, ErrorText> {
         _ if known.is_empty() => Ok(spec),
         Some((name, arity)) if accepts(*arity, args.len()) => Ok(match (spec.name, *name) {
             ("client", "kill") => &CLIENT_KILL,
+            // The handler refuses further settings beside one of the store.
             ("config", "set") if arguments::is_of_store(args.at(2)) => &CONFIG_SET,
             ("acl", "cat" | "help" | "whoami") => &ACL_ANY,
             ("quorate", "help" | "probe" | "read" | "slot" | "status") => &QUORATE_ANY,

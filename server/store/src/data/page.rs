@@ -194,6 +194,8 @@ impl Page {
     }
 
     /// A page with these entries and their hashes; `None` if a key occurs twice.
+    ///
+    /// Only for the restore of a checkpoint: each entry must have its whole value as bytes.
     pub(crate) fn of(entries: &[(u64, Entry<'_>)]) -> Option<Self> {
         let lengths = entries.iter().map(|(_, entry)| entry.key.len() + entry.value.len());
         let small = lengths.filter(|length| *length <= SMALL_MAX);
