@@ -28,7 +28,10 @@ use tokio::time::timeout;
 const DEADLINE: Duration = Duration::from_secs(100);
 
 /// The arguments with which this program runs scripts.
-const WORKER: &[&str] = &["--ignored", "--exact", "tests::worker"];
+///
+/// With several threads, the test harness reports a test that has run for a minute. The confined
+/// process may not write, so the harness would then end it, possibly in the middle of a script.
+const WORKER: &[&str] = &["--ignored", "--test-threads=1", "--exact", "tests::worker"];
 
 #[test]
 #[ignore = "the child process of the tests with scripts"]
