@@ -30,8 +30,9 @@ use std::sync::{Arc, Mutex};
 
 pub(crate) use crate::event::WorldEvent;
 
-/// Event limit of a run. A run with more events does not terminate.
-pub(crate) const EVENTS_MAX: u64 = 3_000_000;
+/// Event limit of a run. A run with more events does not terminate. Where writes land a few bytes
+/// at a time, twenty shards or seven replicas with short timers need more than three million.
+pub(crate) const EVENTS_MAX: u64 = 10_000_000;
 /// Mean number of turns between two disk checks.
 const PROBE_EVERY: u64 = 400;
 

@@ -26,6 +26,7 @@ use crate::random::{Random, mix};
 use crate::run::Outcome;
 use crate::shape::{MS, Shape};
 use crate::transport::{SharedNet, lock};
+use crate::world::EVENTS_MAX;
 use client::Client;
 use host::Host;
 use quorate_consensus::Buggify;
@@ -37,9 +38,6 @@ const HOSTS: usize = 3;
 /// Time limit for each condition of the liveness phase. Less than the timer of a quiescent
 /// replica, which would hide a lost wake-up.
 const LIVENESS_NANOS: u64 = 30_000 * MS;
-/// Event limit of a run. A run with more events does not terminate. Twenty shards whose writes land
-/// byte by byte need up to three million.
-const EVENTS_MAX: u64 = 10_000_000;
 
 /// Draws the options of the replicas, the network and the disks.
 pub(crate) fn draw_shape(seed: u64) -> Shape {
