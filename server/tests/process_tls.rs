@@ -172,7 +172,16 @@ fn administrative_commands_use_tls() {
         Cluster::prepare("tls-admin", "file", |config| certificates.configure(config));
     cluster.spawn_all();
     let addresses = cluster.addresses().join(",");
-    assert!(certificates.quorate(&["init", "--addr", &addresses]).status.success());
+
+    // A handshake without a reply is no rejection, so the command waits for that replica.
+    cluster.wait("an open port", || TcpStream::connect(cluster.address(3)).ok());
+    cluster.pause(3);
+    let output = certificates.quorate(&["init", "--addr", &cluster.address(3), "--timeout", "0"]);
+    assert!(text(&output).contains("timed out (--timeout)"), "{}", text(&output));
+    cluster.resume(3);
+
+    let output = certificates.quorate(&["init", "--addr", &addresses]);
+    assert!(output.status.success(), "{}", text(&output));
     wait("a healthy cluster", PATIENCE, || {
         certificates.quorate(&["status", "--addr", &addresses]).status.success().then_some(())
     });
@@ -210,12 +219,15 @@ fn administrative_commands_use_tls() {
 
     // A replica that does not answer the question may be running.
     cluster.kill(1);
-    let output = quorate(&["recover", "--config", cluster.replicas[0].file.to_str().unwrap()]);
-    assert!(
-        text(&output).contains("cannot check that all replicas are stopped"),
-        "{}",
-        text(&output)
-    );
+    let config = cluster.replicas[0].file.clone();
+    let recover = ["recover", "--config", config.to_str().unwrap()];
+    let rejected = quorate(&recover);
+    cluster.kill(2);
+    cluster.pause(3);
+    for output in [rejected, quorate(&recover), certificates.quorate(&recover)] {
+        let text = text(&output);
+        assert!(text.contains("cannot check that all replicas are stopped"), "{text}");
+    }
 }
 
 #[test]

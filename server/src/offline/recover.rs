@@ -3,7 +3,7 @@
 use anyhow::{Context, Result, bail};
 use quorate::NodeId;
 use quorate::repair::Recovery;
-use quorate_cli::admin;
+use quorate_cli::admin::{self, AdminError};
 use quorate_cli::arguments::RecoverArgs;
 use quorate_cli::config::Config;
 use quorate_cli::shell::quoted;
@@ -70,6 +70,13 @@ fn check_stopped(config: &Config, plan: &Recovery) -> Result<()> {
         bail!("cannot check that all replicas are stopped: {rejection}");
     }
     for poll in &polls {
+        if let Err(error @ AdminError::NoReply(_)) = &poll.status {
+            bail!(
+                "cannot check that all replicas are stopped: {} accepts connections ({error}). \
+                 Stop its process, or cut its machine off: a frozen replica can continue later",
+                poll.address
+            );
+        }
         let Some(status) = poll.reachable() else { continue };
         if status.cluster != Some(cluster) {
             continue;

@@ -30,7 +30,7 @@ pub fn run(args: &CheckpointArgs) -> Result<ExitCode> {
 pub fn take(addresses: &[String], timeout: Duration) -> Result<Vec<Status>> {
     let mut before = Vec::new();
     for address in addresses {
-        let status = request(address, admin::status)?;
+        let status = request(address, admin::required_status)?;
         if !status.checkpoints.supported {
             bail!("{address}: its state machine does not support checkpoints");
         }
@@ -45,7 +45,7 @@ pub fn take(addresses: &[String], timeout: Duration) -> Result<Vec<Status>> {
 /// Waits for a checkpoint that covers all slots applied at the time of the request.
 fn wait(address: &str, before: &Status, deadline: Instant) -> Result<Status> {
     loop {
-        let status = request(address, admin::status)?;
+        let status = request(address, admin::required_status)?;
         let checkpoints = &status.checkpoints;
         if checkpoints.newest_slot >= before.applied_slot {
             return Ok(status);

@@ -1,6 +1,6 @@
 //! `quorate init`: creates a new cluster of running replicas.
 
-use crate::admin::{self, AdminError, Poll, code};
+use crate::admin::{self, AdminError, Poll, REPLY_TIMEOUT, code};
 use crate::arguments::InitArgs;
 use anyhow::{Result, bail};
 use quorate::status::{Problem, Status};
@@ -9,8 +9,6 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
-/// Timeout for the reply to one request. The replica ends it after 3 s.
-const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The reply to `QUORATE INIT`.
@@ -93,7 +91,10 @@ fn attempt(addresses: &[String]) -> Result<InitReply> {
     }
     let mut reachable = polls.iter().filter_map(|poll| Some((&poll.address, poll.reachable()?)));
     let Some((address, status)) = reachable.next() else {
-        let reason = format!("no replica replies at {}: start all members", addresses.join(", "));
+        let errors = polls.iter().filter_map(|it| Some((&it.address, it.status.as_ref().err()?)));
+        let errors: Vec<_> =
+            errors.map(|(address, error)| format!("{address} ({error})")).collect();
+        let reason = format!("no replica replies at {}: start all members", errors.join(", "));
         return Ok(InitReply::TryAgain(reason));
     };
     // A replica compares its members only with those that it lists. One that lists too few would
@@ -111,7 +112,9 @@ fn attempt(addresses: &[String]) -> Result<InitReply> {
     }
     match request(address, Grace::Wait) {
         Ok(reply) => Ok(reply),
-        Err(AdminError::Io(error)) => Ok(InitReply::TryAgain(format!("{address}: {error}"))),
+        Err(error @ (AdminError::Io(_) | AdminError::NoReply(_))) => {
+            Ok(InitReply::TryAgain(format!("{address}: {error}")))
+        }
         Err(error) => bail!("{address}: {error}"),
     }
 }

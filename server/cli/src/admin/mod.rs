@@ -14,7 +14,7 @@ use quorate::members::MemberChange;
 use quorate::status::{RoleName, Status};
 use quorate_resp::TLS_REQUIRED;
 use quorate_resp::tls::client::{
-    self, CA_VARIABLE, CERTIFICATE_VARIABLE, KEY_VARIABLE, LOGIN_VARIABLE, Stream,
+    self, CA_VARIABLE, CERTIFICATE_VARIABLE, HandshakeError, KEY_VARIABLE, LOGIN_VARIABLE, Stream,
 };
 use quorate_resp::users::DEFAULT_USER;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -22,8 +22,12 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-/// Timeout for connecting, and for each read and write.
+/// Timeout for connecting, for each write, and for a reply that a command can do without. It is
+/// short, so that one frozen replica does not hold up the report on the others.
 const TIMEOUT: Duration = Duration::from_millis(1_000);
+/// Timeout for a reply without which a command fails. It allows for a busy machine, and for the 3 s
+/// that a replica works on `QUORATE INIT`.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How much longer than the first replica another one may take to reply to a poll.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Timeout for the next part of a backup. The replica reports its progress every second.
@@ -60,6 +64,9 @@ pub enum AdminError {
     /// The connection could not be opened, or it broke.
     #[error("{0}")]
     Io(#[source] io::Error),
+    /// A process has accepted the connection, but has not replied. It may be slow or frozen.
+    #[error("{0}")]
+    NoReply(String),
     /// The replica has users.
     #[error("the replica requires a login: set {LOGIN_VARIABLE}=USER:PASSWORD")]
     NoLogin,
@@ -87,7 +94,7 @@ impl AdminError {
     /// Whether a replica is running, but does not accept this client.
     #[must_use]
     pub fn is_rejection(&self) -> bool {
-        !matches!(self, Self::Io(_) | Self::Reply(_))
+        !matches!(self, Self::Io(_) | Self::NoReply(_) | Self::Reply(_))
     }
 }
 
@@ -96,10 +103,17 @@ impl From<io::Error> for AdminError {
         match error.kind() {
             _ if client::is_certificate_missing(&error) => Self::NoCertificate,
             // Linux reports the timeout of a socket as "Resource temporarily unavailable".
-            io::ErrorKind::WouldBlock => {
-                Self::Io(io::Error::new(io::ErrorKind::TimedOut, "no reply in time"))
-            }
+            io::ErrorKind::WouldBlock => Self::NoReply("no reply in time".into()),
             _ => Self::Io(error),
+        }
+    }
+}
+
+impl From<HandshakeError> for AdminError {
+    fn from(error: HandshakeError) -> Self {
+        match error {
+            HandshakeError::Rejected(reason) => Self::Tls(reason),
+            HandshakeError::NoReply(reason) => Self::NoReply(reason),
         }
     }
 }
@@ -153,7 +167,7 @@ fn request(address: &str, words: &[&str], timeout: Duration) -> Result<Reply, Ad
     let login = std::env::var(LOGIN_VARIABLE).ok();
     stream.set_read_timeout(Some(if login.is_some() { timeout + TIMEOUT } else { timeout }))?;
     stream.set_write_timeout(Some(TIMEOUT))?;
-    let mut stream = client::secure(stream, address).map_err(AdminError::Tls)?;
+    let mut stream = client::secure(stream, address)?;
 
     if let Some(login) = &login {
         let (user, password) = login.split_once(':').unwrap_or((DEFAULT_USER, login));
@@ -173,7 +187,9 @@ fn request(address: &str, words: &[&str], timeout: Duration) -> Result<Reply, Ad
 
 fn read_line(reader: &mut impl BufRead) -> Result<String, AdminError> {
     let mut line = String::new();
-    reader.take(LINE_BYTES_MAX).read_line(&mut line)?;
+    if reader.take(LINE_BYTES_MAX).read_line(&mut line)? == 0 {
+        return Err(AdminError::Io(io::Error::other("the connection ended without a reply")));
+    }
     if line.starts_with("-NOAUTH") {
         return Err(AdminError::NoLogin);
     }
@@ -191,14 +207,9 @@ fn encode(words: &[&str]) -> String {
     words.iter().fold(length, |text, word| format!("{text}${}\r\n{word}\r\n", word.len()))
 }
 
-/// Sends one request and returns the first line of the reply.
-fn request_line(address: &str, words: &[&str]) -> Result<String, AdminError> {
-    read_line(&mut request(address, words, TIMEOUT)?)
-}
-
 /// Accepts `+…` as success.
-fn request_ok(address: &str, words: &[&str]) -> Result<(), AdminError> {
-    let line = request_line(address, words)?;
+fn request_ok(address: &str, words: &[&str], timeout: Duration) -> Result<(), AdminError> {
+    let line = read_line(&mut request(address, words, timeout)?)?;
     if line.starts_with('+') {
         return Ok(());
     }
@@ -214,7 +225,7 @@ pub fn transfer(address: &str, to: Option<u16>) -> Result<(), AdminError> {
     let node = to.map(|node| node.to_string());
     let mut words = vec!["QUORATE", "TRANSFER"];
     words.extend(node.as_deref());
-    request_ok(address, &words)
+    request_ok(address, &words, REPLY_TIMEOUT)
 }
 
 /// Has the replica at `address` work on a membership change, for at most [`CHANGE_TIME_MAX`].
@@ -231,7 +242,7 @@ pub fn change_member(address: &str, change: &MemberChange) -> Result<ChangeReply
 /// # Errors
 /// [`AdminError`].
 pub fn begin_checkpoint(address: &str) -> Result<(), AdminError> {
-    request_ok(address, &["QUORATE", "CHECKPOINT"])
+    request_ok(address, &["QUORATE", "CHECKPOINT"], REPLY_TIMEOUT)
 }
 
 /// Starts a write without effect at the replica at `address`.
@@ -239,7 +250,7 @@ pub fn begin_checkpoint(address: &str) -> Result<(), AdminError> {
 /// # Errors
 /// [`AdminError`].
 pub fn probe(address: &str) -> Result<(), AdminError> {
-    request_ok(address, &["QUORATE", "PROBE"])
+    request_ok(address, &["QUORATE", "PROBE"], TIMEOUT)
 }
 
 /// Starts the rebuild of the replica at `address`.
@@ -247,7 +258,7 @@ pub fn probe(address: &str) -> Result<(), AdminError> {
 /// # Errors
 /// [`AdminError`].
 pub fn begin_rebuild(address: &str) -> Result<(), AdminError> {
-    request_ok(address, &["QUORATE", "REBUILD"])
+    request_ok(address, &["QUORATE", "REBUILD"], REPLY_TIMEOUT)
 }
 
 /// Asks the leader at `address` to set replicated time back to the clocks of a majority.
@@ -255,7 +266,7 @@ pub fn begin_rebuild(address: &str) -> Result<(), AdminError> {
 /// # Errors
 /// [`AdminError`].
 pub fn begin_time_reset(address: &str) -> Result<(), AdminError> {
-    request_ok(address, &["QUORATE", "RESETTIME"])
+    request_ok(address, &["QUORATE", "RESETTIME"], REPLY_TIMEOUT)
 }
 
 /// Requests a backup from the replica at `address`. `backup.rs` describes the reply.
@@ -264,7 +275,7 @@ pub fn begin_time_reset(address: &str) -> Result<(), AdminError> {
 /// [`AdminError`].
 pub fn backup(address: &str) -> Result<impl BufRead, AdminError> {
     // Its error explains a missing login or missing TLS.
-    status(address)?;
+    required_status(address)?;
     request(address, &["QUORATE", "BACKUP"], BACKUP_TIMEOUT)
 }
 
@@ -273,7 +284,16 @@ pub fn backup(address: &str) -> Result<impl BufRead, AdminError> {
 /// # Errors
 /// [`AdminError`].
 pub fn status(address: &str) -> Result<Status, AdminError> {
-    let mut reader = request(address, &["QUORATE", "STATUS"], TIMEOUT)?;
+    status_within(address, TIMEOUT)
+}
+
+/// [`status`] for a command that cannot go on without this replica, and so waits longer.
+fn required_status(address: &str) -> Result<Status, AdminError> {
+    status_within(address, REPLY_TIMEOUT)
+}
+
+fn status_within(address: &str, timeout: Duration) -> Result<Status, AdminError> {
+    let mut reader = request(address, &["QUORATE", "STATUS"], timeout)?;
     let line = read_line(&mut reader)?;
     let length: usize = line
         .strip_prefix('$')
@@ -403,6 +423,28 @@ pub fn wait_for_leader(addresses: &[String], timeout: Duration) -> Result<String
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_end_of_a_connection_is_no_reply_of_an_incompatible_replica() {
+        assert!(matches!(read_line(&mut io::empty()), Err(AdminError::Io(_))));
+    }
+
+    #[test]
+    fn a_command_waits_longer_for_its_replica_than_a_poll_does() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        std::thread::scope(|scope| {
+            let command =
+                scope.spawn(|| checkpoint::take(std::slice::from_ref(&address), Duration::ZERO));
+            let (mut connection, _) = listener.accept().unwrap();
+            for _ in 0..2 {
+                assert!(matches!(status(&address), Err(AdminError::NoReply(_))));
+            }
+            connection.write_all(b"-ERR a late reply\r\n").unwrap();
+            let error = format!("{:#}", command.join().unwrap().unwrap_err());
+            assert!(error.contains("a late reply"), "{error}");
+        });
+    }
 
     #[test]
     fn membership_replies_are_classified_by_their_code_alone() {

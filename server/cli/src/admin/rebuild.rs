@@ -17,7 +17,7 @@ pub fn run(args: &RebuildArgs) -> Result<ExitCode> {
     let address = &args.addr;
     let failed = || format!("the request to {address} failed");
     let deadline = Instant::now() + Duration::from_secs(args.timeout);
-    let before = admin::status(address).with_context(failed)?;
+    let before = admin::required_status(address).with_context(failed)?;
     if !before.diverged {
         bail!("replica {} is not known to differ from a majority: nothing to rebuild", before.node);
     }
@@ -25,7 +25,7 @@ pub fn run(args: &RebuildArgs) -> Result<ExitCode> {
 
     loop {
         std::thread::sleep(POLL_INTERVAL);
-        let status = admin::status(address).with_context(failed)?;
+        let status = admin::required_status(address).with_context(failed)?;
         if !status.diverged {
             let slot = status.checkpoints.newest_slot;
             println!("replica {} is rebuilt from a peer's checkpoint at slot {slot}", status.node);

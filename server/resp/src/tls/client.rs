@@ -62,29 +62,48 @@ fn config() -> Result<Option<ClientConfig>, String> {
     Ok(Some(config))
 }
 
+/// Why there is no TLS connection, as a text with what to do.
+#[derive(Debug)]
+pub enum HandshakeError {
+    /// The settings of the two sides do not fit, so another attempt would fail, too.
+    Rejected(String),
+    /// The connection timed out or ended: the replica may be slow, or about to restart.
+    NoReply(String),
+}
+
 /// Makes the TLS handshake with the replica at `address`, if the environment enables TLS.
 ///
 /// # Errors
-/// A text with what to do.
-pub fn secure(mut stream: TcpStream, address: &str) -> Result<Box<dyn Stream>, String> {
-    let Some(config) = config()? else { return Ok(Box::new(stream)) };
+/// [`HandshakeError`].
+pub fn secure(mut stream: TcpStream, address: &str) -> Result<Box<dyn Stream>, HandshakeError> {
+    let Some(config) = config().map_err(HandshakeError::Rejected)? else {
+        return Ok(Box::new(stream));
+    };
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())
-        .map_err(|error| format!("{host}: {error}"))?;
+        .map_err(|error| HandshakeError::Rejected(format!("{host}: {error}")))?;
 
     let mut connection = ClientConnection::new(Arc::new(config), name)
-        .map_err(|error| format!("cannot start TLS: {error}"))?;
+        .map_err(|error| HandshakeError::Rejected(format!("cannot start TLS: {error}")))?;
     while connection.is_handshaking() {
         connection.complete_io(&mut stream).map_err(|error| handshake_error(&error))?;
     }
     Ok(Box::new(StreamOwned::new(connection, stream)))
 }
 
-fn handshake_error(error: &io::Error) -> String {
-    format!(
+fn handshake_error(error: &io::Error) -> HandshakeError {
+    // rustls reports its own errors as invalid data, and passes on those of the socket.
+    if error.kind() != io::ErrorKind::InvalidData {
+        // A replica without TLS can be silent, too: it waits for the rest of a request.
+        return HandshakeError::NoReply(format!(
+            "no reply to the TLS handshake; if the replica has no client.tls_certificate, unset \
+             {CA_VARIABLE}"
+        ));
+    }
+    HandshakeError::Rejected(format!(
         "the TLS handshake failed: {error}. Check that the replica has client.tls_certificate, \
          that it names this address, and that {CA_VARIABLE} is its CA"
-    )
+    ))
 }
 
 /// Whether the replica ended the connection because the client presented no certificate.
