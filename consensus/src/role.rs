@@ -66,6 +66,8 @@ pub(crate) struct Adopting {
     pub(crate) chosen_source: NodeId,
     /// The value to propose for each slot above `chosen_through`.
     pub(crate) plan: Vec<Adoption>,
+    /// When a missing value last arrived, or a part of a long message (rule E2).
+    pub(crate) received_at: Option<Nanos>,
 }
 
 /// What a new leader proposes for a slot above the commit slot.

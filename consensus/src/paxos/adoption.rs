@@ -161,6 +161,7 @@ impl Adopter<'_> {
             chosen_through,
             chosen_source,
             plan,
+            received_at: previous.and_then(|previous| previous.received_at),
         });
         self.continue_adoption();
     }
@@ -368,6 +369,7 @@ impl Adopter<'_> {
         // Without progress the next request waits for the timer, since it would get the same
         // answer.
         if adopted {
+            adopting.received_at = Some(self.state.now);
             self.timers.restart_election_timer(self.state);
             self.continue_adoption();
         }

@@ -129,7 +129,8 @@ impl Election<'_> {
             self.timers.election.refused = Some(RefusedPreVote { from, ballot, commit_slot, at });
         }
 
-        let granted = counts && ballot > promised && !has_leader && !is_late && !is_bound;
+        let needs_election = !has_leader && !self.is_fetching();
+        let granted = counts && ballot > promised && needs_election && !is_late && !is_bound;
         let incarnation = self.state.me().incarnation;
         self.state
             .outbox
@@ -143,6 +144,18 @@ impl Election<'_> {
         }
         let timeout = self.state.settings.election_timeout_min;
         self.state.leader.last_contact.is_some_and(|at| self.state.now.since(at) < timeout)
+    }
+
+    /// Whether this replica has a quorum of promises, and is receiving the values to adopt.
+    ///
+    /// If that takes longer than an election timeout, its voters ask for pre-votes. Another ballot
+    /// would discard the fetched values, and its candidate could meet the same end, forever. A
+    /// catch-up needs no such protection, since what it has learned stays in the log.
+    fn is_fetching(&self) -> bool {
+        let Role::Adopting(adopting) = &self.state.role else { return false };
+        let timeout = self.state.settings.election_timeout_min;
+        self.state.commit_slot >= adopting.chosen_through
+            && adopting.received_at.is_some_and(|at| self.state.now.since(at) < timeout)
     }
 
     pub(super) fn on_pre_vote_reply(

@@ -193,9 +193,10 @@ impl Paxos {
         let is_followed = is_leader && self.state.leader.node() == Some(peer);
         if is_followed {
             self.state.leader.last_contact = Some(now);
+            self.timers.restart_election_timer(&self.state);
         }
-        let is_fetching = is_message && matches!(self.state.role, Role::Adopting(_));
-        if is_followed || is_fetching {
+        if is_message && let Role::Adopting(adopting) = &mut self.state.role {
+            adopting.received_at = Some(now);
             self.timers.restart_election_timer(&self.state);
         }
         if is_message {
