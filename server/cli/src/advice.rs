@@ -13,7 +13,7 @@ const REMEDIES: [(&str, &str); 12] = [
     ("initialize one", "`quorate init`"),
     ("must be added first", "`quorate member add`"),
     ("skip the slot on all replicas", "`quorate log skip`"),
-    ("export its data by a replay", "`quorate replay --export`"),
+    ("export its data by a replay", "`quorate replay --to SLOT --export`"),
     ("name the other one as a further survivor", "`--merge`"),
     ("remove the limit on its protocol version", "`protocol_max` in the configuration"),
     ("keep the log in memory", "durability = \"memory\""),

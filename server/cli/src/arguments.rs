@@ -488,7 +488,7 @@ pub enum LogCommand {
     Inspect(LogArgs),
     /// Verify all checksums of the log and the checkpoints. Exit code 0: intact; 1: damaged.
     Verify(LogArgs),
-    /// Print all records with their values, one JSON object per line. Exit codes as for verify.
+    /// Print all records with their values, one JSON object per line. Exit code 1: a damaged log.
     Export(LogArgs),
     /// Show what the next start would truncate, and why.
     TruncateReport(LogArgs),
