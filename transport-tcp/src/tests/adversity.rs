@@ -316,8 +316,9 @@ fn a_restarted_replica_is_reconnected_with_new_incarnations() {
         until("both channels are up again", || {
             a.turn();
             b.turn();
-            let both = a.epochs().len() >= 2 && b.epochs().len() >= 2;
-            both && a.transport.status(B).data_up && b.transport.status(A).data_up
+            // The survivor also remembers the two epochs from before the restart.
+            let (new, survivor) = if restarted == A { (&a, &b) } else { (&b, &a) };
+            new.epochs().len() >= 2 && survivor.epochs().len() >= 4
         });
 
         let now = if restarted == A { a.epochs() } else { b.epochs() };
