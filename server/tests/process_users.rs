@@ -45,7 +45,9 @@ fn administration_needs_a_login() {
             (run(Some("ops:key"), &["status"]).0 == Some(0)).then_some(())
         });
         let mut ops = Client::new(&cluster.address(node));
-        assert!(ops.insist("AUTH ops key").is_ok() && ops.reply("ACL SETUSER new on").is_ok());
+        // The digest of the previous change may still be on its way, and must not match this one.
+        let change = format!("ACL SETUSER new-{node} on");
+        assert!(ops.insist("AUTH ops key").is_ok() && ops.reply(&change).is_ok());
         let (code, text) = run(Some("ops:key"), &["status"]);
         assert!(code == Some(1) && text.contains("users"), "{text}");
         assert!(ops.reply("ACL LOAD").is_ok());
