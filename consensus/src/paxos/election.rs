@@ -119,6 +119,7 @@ impl Election<'_> {
             && self.state.eligibility.may_lead
             && self.state.is_quorum_connected()
             && !matches!(self.state.role, Role::Leader(_));
+        // `None` means that this replica may have lost votes, and must not answer this candidate.
         let counts =
             self.state.doubt_towards(from).is_some() && !self.state.is_obsolete_for(commit_slot);
         let is_bound = self.reads.lease.binds(self.state.now, ballot, Ballot::ZERO);
@@ -238,6 +239,7 @@ impl Election<'_> {
     /// Counts a candidate's own promise, once it is durable.
     pub(super) fn on_own_promise_durable(&mut self) {
         let is_synced = self.state.acceptor.durable_through() >= self.state.acceptor.emitted();
+        // Under a leader the election is over, and its records may keep the log busy for good.
         if is_synced || self.state.leader.ballot.is_some() {
             let is_candidate = matches!(self.state.role, Role::Candidate(_));
             self.timers.election.on_promise_durable(self.state, is_candidate);
@@ -280,8 +282,9 @@ impl Election<'_> {
             return;
         }
 
-        // Also if the ballot is promised already: a snapshot may have implied that promise (rule
-        // L7), and only the reply helps a candidate.
+        // A lease withholds the reply (rule R7), unless the leader of `released` gave it up (R13).
+        // That holds also if a snapshot has implied this promise already (rule L7), since it is the
+        // reply that would let the candidate lead.
         if self.reads.lease.binds(self.state.now, ballot, released) {
             return;
         }
@@ -358,7 +361,8 @@ impl Election<'_> {
         nodes
     }
 
-    /// The leader of `ballot` asks this replica to take over.
+    /// The leader of `ballot` asks this replica to take over. `newest` was its last slot then: a
+    /// later one shows that it has given up the transfer, and the request is stale (rule E9).
     pub(super) fn on_lead(&mut self, from: NodeId, ballot: Ballot, newest: Slot) {
         let is_follower = self.state.leader.ballot == Some(ballot)
             && ballot.node == from

@@ -373,6 +373,7 @@ pub fn poll_members(addresses: &[String]) -> Vec<Poll> {
         if unseen.is_empty() {
             return polls;
         }
+        // The lookup of these names may be as slow as that of the earlier ones.
         let deadline = Instant::now() + started.elapsed() + STRAGGLER_TIMEOUT;
         polls.extend(poll_until(&unseen, Some(deadline)));
     }

@@ -18,7 +18,8 @@ pub const KEY_VARIABLE: &str = "QUORATE_TLS_KEY";
 /// Environment variable with `USER:PASSWORD`, or the password of the user `default`.
 pub const LOGIN_VARIABLE: &str = "QUORATE_AUTH";
 
-/// Checks that no password would go in plaintext to a replica that is known to have TLS.
+/// Checks that no password would go in plaintext to a replica that is known to have TLS. Only a
+/// command that reads the replica's configuration knows that; a bare address does not tell.
 ///
 /// # Errors
 /// A text with what to do.
