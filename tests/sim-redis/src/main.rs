@@ -57,6 +57,9 @@ fn main() -> ExitCode {
     let mut hash = 0;
     let mut counts = BTreeMap::<_, u64>::new();
     for seed in arguments.seeds.clone() {
+        // If this run panics or never ends, nothing else names its seed, which may be from the
+        // clock.
+        println!("running seed {seed}");
         let outcome = run::run(seed, arguments.trace);
         hash ^= outcome.hash;
         for (name, count) in outcome.counts {
