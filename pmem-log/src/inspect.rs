@@ -9,7 +9,7 @@ use crate::medium::{Medium, open_read_only};
 use crate::recovery::{Gather, check_unused, is_empty_segment, list};
 use crate::scan::{Event, Gap, Lost, Present, Tail, read_padded, scan};
 use crate::segments::segment_name;
-use crate::superblock::{self, Superblock, SuperblockStore};
+use crate::superblock::{self, SuperblockStore};
 use quorate_consensus::{Ballot, Slot, ValueKind};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -75,6 +75,9 @@ pub struct Report {
     pub end: End,
     /// Damaged ranges that had been durable, including those that a later record repaired.
     pub damaged: Vec<Damage>,
+    /// Whether one of the superblock's two copies is invalid. This is not among `damaged`, since a
+    /// crash during a write has the same result. The next opening writes both copies again.
+    pub superblock_copy_invalid: bool,
     /// Whether the machine was restarted since the log was formatted, on a medium that does not
     /// survive that. Records may be missing at the end, without a trace.
     pub lost_by_reboot: bool,
@@ -239,7 +242,7 @@ impl Reading {
         let superblock = &store.current;
         let (segments, retired) = list(medium, superblock, &names)?;
         let geometry = superblock.geometry();
-        let mut report = Report::before_reading(superblock, segments.len() as u64);
+        let mut report = Report::before_reading(&store, segments.len() as u64);
         let mut gather = Gather::new(medium, superblock);
         let tail = scan(geometry, superblock, &segments, &mut |event| match event {
             // No record is lost.
@@ -266,7 +269,8 @@ impl Reading {
 }
 
 impl Report {
-    fn before_reading(superblock: &Superblock, segments: u64) -> Self {
+    fn before_reading(store: &SuperblockStore, segments: u64) -> Self {
+        let superblock = &store.current;
         Self {
             identity: superblock.identity(),
             medium: superblock.kind,
@@ -283,6 +287,7 @@ impl Report {
             durable: superblock.durable,
             end: End::Clean,
             damaged: Vec::new(),
+            superblock_copy_invalid: store.found_invalid_copy,
 
             // Without a boot ID, assume a restart.
             lost_by_reboot: superblock.kind == MediumKind::Emulated

@@ -264,6 +264,8 @@ pub(crate) struct SuperblockStore {
     area: Arc<dyn Area>,
     /// The index of a valid copy. The other copy may be damaged.
     whole_copy: u64,
+    /// Whether one of the copies was invalid when they were read.
+    pub(crate) found_invalid_copy: bool,
     pub(crate) current: Superblock,
 }
 
@@ -271,7 +273,8 @@ impl SuperblockStore {
     /// Writes the first superblock of a log. The area gets its name after the write.
     pub(crate) fn create(medium: &dyn Medium, superblock: Superblock) -> io::Result<Self> {
         let area = medium.create(NAME_UNFINISHED, AREA_BYTES)?;
-        let mut store = Self { area, whole_copy: 1, current: superblock };
+        let mut store =
+            Self { area, whole_copy: 1, found_invalid_copy: false, current: superblock };
         store.write()?;
         medium.rename(NAME_UNFINISHED, NAME)?;
         Ok(store)
@@ -284,6 +287,7 @@ impl SuperblockStore {
         let area = medium.open(NAME).map_err(io_error)?;
         let mut newest: Option<(u64, Superblock)> = None;
         let mut version = None;
+        let mut valid_copies = 0;
         for copy in 0..COPIES {
             let start = copy * COPY_BYTES as u64;
             let length = area.bytes().saturating_sub(start).min(COPY_BYTES as u64);
@@ -297,12 +301,13 @@ impl SuperblockStore {
                 read => read.map_err(io_error)?,
             }
             match Superblock::decode(&bytes) {
-                Ok(found)
-                    if newest.as_ref().is_none_or(|(_, n)| n.generation < found.generation) =>
-                {
-                    newest = Some((copy, found));
+                Ok(found) => {
+                    valid_copies += 1;
+                    if newest.as_ref().is_none_or(|(_, n)| n.generation < found.generation) {
+                        newest = Some((copy, found));
+                    }
                 }
-                Ok(_) | Err(Unreadable::Damaged) => {}
+                Err(Unreadable::Damaged) => {}
                 Err(Unreadable::Version(found)) => version = Some(found),
             }
         }
@@ -310,7 +315,8 @@ impl SuperblockStore {
         let directory = path.parent().unwrap_or(Path::new("")).to_owned();
         match (newest, version) {
             (Some((whole_copy, current)), _) => {
-                let mut store = Self { area, whole_copy, current };
+                let found_invalid_copy = valid_copies < COPIES;
+                let mut store = Self { area, whole_copy, found_invalid_copy, current };
                 let durable = store.watermark().read().map_err(io_error)?;
                 store.current.durable = store.current.durable.max(durable);
                 // No crash shortens the file, and only the watermark vouches for the last batches.

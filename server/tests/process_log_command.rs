@@ -165,6 +165,36 @@ fn torn_tail_and_damage_are_distinguished() {
 }
 
 #[test]
+fn an_invalid_copy_of_the_superblock_is_reported_until_the_next_start() {
+    const COPY_BYTES: usize = 32 << 10;
+    const GENERATION_OFFSET: usize = 16;
+    let root = Directory::new("log-superblock");
+    let directory = on_file(&root, 5, true);
+    let assert_reported = |is_invalid: bool| {
+        let (output, printed) = log("verify", &directory);
+        assert_eq!(output.status.code(), Some(0), "nothing is lost: {printed}");
+        assert_eq!(printed.contains("superblock is invalid"), is_invalid, "{printed}");
+        let (_, printed) = log("export", &directory);
+        assert!(
+            printed.contains(&format!("\"superblock_copy_invalid\":{is_invalid}")),
+            "{printed}"
+        );
+    };
+
+    for copy in 0..2 {
+        let file = directory.join("superblock");
+        let mut bytes = fs::read(&file).expect("it reads");
+        bytes[copy * COPY_BYTES + GENERATION_OFFSET] ^= 1;
+        fs::write(&file, bytes).expect("it writes");
+        assert_reported(true);
+
+        let medium = open_medium(MediumKind::File, &directory).expect("a disk");
+        drop(write(medium, &[]));
+        assert_reported(false);
+    }
+}
+
+#[test]
 fn verify_reports_a_checkpoint_that_is_damaged_or_missing() {
     const CERTIFICATE: &str = "checkpoint-0000000000000009";
     const PART: &str = "checkpoint-0000000000000009-00000000";

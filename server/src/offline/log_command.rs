@@ -172,6 +172,7 @@ fn report_json(report: &Report) -> serde_json::Value {
         "ends_at": report.ends_at,
         "torn_bytes": torn_bytes,
         "damaged": report.damaged.len(),
+        "superblock_copy_invalid": report.superblock_copy_invalid,
         "lost_by_reboot": report.lost_by_reboot,
     })
 }
@@ -342,13 +343,17 @@ fn summary(report: &Report) -> String {
             damage.what
         );
     }
+    if report.superblock_copy_invalid {
+        text += "one of the two copies of the superblock is invalid; the next start writes it \
+                 again. A crash can cause this. If there was none, check the disk\n";
+    }
     if report.lost_by_reboot {
         text += "LOST BY REBOOT: the machine was rebooted after this log was written, which its \
                  medium does not survive: the last records may be missing. A replica with this \
                  directory does not vote; start it with an empty one\n";
     }
     text += if report.damaged.is_empty() {
-        "in the log, all checksums match\n"
+        "in the segments, all checksums match\n"
     } else if report.is_whole() {
         "a part of the log was damaged, and nothing is missing: it held no entries, or they \
          were written again, or a checkpoint has replaced them. Replace the disk if this repeats\n"
