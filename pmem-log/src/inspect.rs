@@ -61,7 +61,8 @@ pub struct Report {
     pub entries: u64,
     /// The total size of their values.
     pub payload_bytes: u64,
-    /// The highest ballot promised or accepted.
+    /// The highest ballot promised or accepted in the valid records. If records are lost, recovery
+    /// may find a higher one in the superblock.
     pub promised: Ballot,
     /// The highest slot known to be chosen.
     pub commit_slot: Slot,
@@ -84,7 +85,8 @@ pub struct Report {
 }
 
 impl Report {
-    /// Whether no durable data is missing.
+    /// Whether no durable data is known to be missing. A loss by a reboot leaves no trace in the
+    /// log, so check [`Report::lost_by_reboot`] as well.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         self.damaged.iter().all(|damage| !damage.missing)
@@ -132,7 +134,8 @@ pub fn inspect_on(
     Ok(Reading::new(medium, each)?.report)
 }
 
-/// The changes that recovery would make to a log. None of the removed data was acknowledged.
+/// The changes that recovery would make to a log. It removes only what was trimmed, or is not known
+/// to have been durable.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Truncation {
     /// The current contents of the log.

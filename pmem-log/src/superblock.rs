@@ -296,7 +296,8 @@ impl SuperblockStore {
             }
             let mut bytes = vec![0; length as usize];
             match area.read(start, &mut bytes) {
-                // Use the other copy.
+                // Use the other copy. The range of the second one includes the watermark's page, so
+                // it is also given up if only that page is unreadable.
                 Err(error) if is_lost(&error) => bytes.fill(0),
                 read => read.map_err(io_error)?,
             }

@@ -334,6 +334,7 @@ fn summary(report: &Report) -> String {
         let slots = damage
             .slots
             .map_or_else(String::new, |(first, last)| format!(", slots {first} to {last}"));
+        // "Repaired" refers to the contents, which exist elsewhere. The bad bytes may remain.
         let state = if damage.missing { "DAMAGED" } else { "repaired" };
         text += &format!(
             "{state}: {} at byte {}, {} bytes{slots}: {}\n",
