@@ -27,7 +27,7 @@ struct Cli {
     #[command(subcommand)]
     command: Command,
     /// Log level or filter, for replicas and clients in this process.
-    #[arg(long, global = true, default_value = "warn,openraft=error", value_name = "FILTER")]
+    #[arg(long, global = true, default_value = "warn", value_name = "FILTER")]
     log: String,
 }
 

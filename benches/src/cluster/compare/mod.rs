@@ -105,7 +105,7 @@ use cores::measure as libraries;
 
 #[cfg(not(feature = "peers"))]
 fn libraries(_: &mut Comparison) -> Result<()> {
-    let peer = "omnipaxos, raft-rs and openraft";
+    let peer = "omnipaxos and raft-rs";
     Err(Missing { peer, remedy: "pass `--features peers` to cargo".into() }.into())
 }
 

@@ -1,7 +1,6 @@
 //! Row 13: CPU time of consensus libraries, with three replicas on one thread and no I/O.
 
 mod omnipaxos;
-mod openraft;
 mod raft_rs;
 
 use super::Comparison;
@@ -44,8 +43,7 @@ impl Cores for CorePump {
 pub(super) fn measure(run: &mut Comparison) -> Result<()> {
     compare::<omnipaxos::Replicas>(run, "omnipaxos", 1)?;
     compare::<omnipaxos::Replicas>(run, "omnipaxos", 64)?;
-    compare::<raft_rs::Replicas>(run, "raft-rs", 64)?;
-    compare::<openraft::Replicas>(run, "openraft", 64)
+    compare::<raft_rs::Replicas>(run, "raft-rs", 64)
 }
 
 fn compare<Peer: Cores>(run: &mut Comparison, against: &'static str, in_flight: u64) -> Result<()> {
