@@ -52,7 +52,7 @@ impl CorePump {
     /// replica has applied them.
     pub fn run(&mut self, batches: u64, commands: usize, bytes: usize) {
         let payload = Bytes::from(vec![7u8; commands * bytes]);
-        let checksum = crc32c::crc32c(&payload);
+        let checksum = quorate_consensus::checksum::of(&payload);
         let goal = self.cores[0].last_slot().0 + batches;
         let mut remaining = batches;
 

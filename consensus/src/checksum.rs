@@ -1,25 +1,80 @@
-//! CRC-32C for the few values that the core creates itself.
+//! The checksum of values, records, rows, messages, checkpoints and states: 64-bit XXH3.
+//!
+//! Segments and rings are reused without being zeroed, so a checksum decides whether all new bytes
+//! have arrived. A CRC cannot do that, because it is linear: if a value consists of blocks that end
+//! in their own CRC, every mix of old and new blocks has the same CRC, whatever the seed.
+//!
+//! XXH3 is not cryptographic. `docs/checksums.md` states what we assume of it. The algorithm is
+//! specified in `doc/xxhash_spec.md` of the xxHash project, and has been frozen since version 0.8.
 
-/// CRC-32C (RFC 3720, appendix B.4), bit by bit: configurations and digests are short and rare.
-pub(crate) fn crc32c(bytes: &[u8]) -> u32 {
-    let mut crc = u32::MAX;
-    for byte in bytes {
-        crc ^= u32::from(*byte);
-        for _ in 0..8 {
-            crc = (crc >> 1) ^ (0x82f6_3b78 & 0u32.wrapping_sub(crc & 1));
-        }
+use core::fmt;
+use core::hash::Hasher;
+use twox_hash::XxHash3_64;
+
+/// The checksum of no bytes.
+pub(crate) const EMPTY: u64 = 0x2d06_8005_38d3_94c2;
+
+/// Returns the checksum of `bytes`.
+#[inline(never)]
+#[must_use]
+pub fn of(bytes: &[u8]) -> u64 {
+    XxHash3_64::oneshot(bytes)
+}
+
+/// Returns a checksum of `bytes` that also depends on `seed`. The seed ties the bytes to a place or
+/// an epoch. Pass another checksum as the seed to cover several slices.
+#[inline(never)]
+#[must_use]
+pub fn seeded(seed: u64, bytes: &[u8]) -> u64 {
+    XxHash3_64::oneshot_with_seed(seed, bytes)
+}
+
+/// Computes [`seeded`] incrementally. The result does not depend on how the input is split.
+pub struct Stream(XxHash3_64);
+
+impl Stream {
+    /// Starts a checksum of no bytes.
+    #[must_use]
+    pub fn new(seed: u64) -> Self {
+        Self(XxHash3_64::with_seed(seed))
     }
-    !crc
+
+    /// Appends `bytes` to the input.
+    pub fn update(&mut self, bytes: &[u8]) {
+        self.0.write(bytes);
+    }
+
+    /// Returns the checksum of the input so far.
+    #[must_use]
+    pub fn finish(&self) -> u64 {
+        self.0.finish()
+    }
+}
+
+impl fmt::Debug for Stream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Stream({:016x})", self.finish())
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use alloc::vec::Vec;
 
+    /// The expected values come from the C reference implementation.
     #[test]
-    fn checksums_match_the_examples_of_the_standard() {
-        // RFC 3720, appendix B.4: 32 bytes of zeros, and of ones.
-        assert_eq!(crc32c(&[0; 32]), 0x8a91_36aa);
-        assert_eq!(crc32c(&[0xff; 32]), 0x62a8_ab43);
+    fn checksums_match_the_reference_implementation_however_the_input_is_split() {
+        let bytes: Vec<u8> = (0..=250).cycle().take(5000).collect();
+        assert_eq!(of(&[]), EMPTY);
+        assert_eq!(of(&bytes[..64]), 0x6187_eb90_89b0_ed55);
+        assert_eq!(of(&bytes), 0xb418_500f_c423_20ee);
+        assert_eq!(seeded(7, &bytes), 0x6f33_6db1_7454_6637);
+
+        for length in [1, 63, 256, 1025] {
+            let mut stream = Stream::new(7);
+            bytes.chunks(length).for_each(|piece| stream.update(piece));
+            assert_eq!(stream.finish(), seeded(7, &bytes), "{length}");
+        }
     }
 }

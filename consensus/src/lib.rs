@@ -66,7 +66,7 @@ mod acceptor;
 pub mod batch;
 mod bootstrap_record;
 pub mod buggify;
-mod checksum;
+pub mod checksum;
 mod configuration;
 pub mod contract;
 mod fence;

@@ -366,6 +366,8 @@ pub enum Message {
         confirmed_digest: u64,
         /// The newest slot after which the sender has read its whole state (rule D4); 0 for none.
         state_slot: Slot,
+        /// The format in which that state was serialized. Only equal formats are comparable.
+        state_format: u32,
         /// The digest of that state.
         state_digest: u64,
     },

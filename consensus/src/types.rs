@@ -100,7 +100,7 @@ impl ValueKind {
     }
 }
 
-/// A proposed value: opaque bytes and their CRC-32C.
+/// A proposed value: opaque bytes and their checksum.
 ///
 /// The proposer computes the checksum once. Links, logs and replicas verify it, and never compute
 /// another one.
@@ -108,8 +108,8 @@ impl ValueKind {
 pub struct Value {
     /// The format of `bytes`.
     pub kind: ValueKind,
-    /// CRC-32C (RFC 3720, appendix B.4) of `bytes`.
-    pub checksum: u32,
+    /// The [checksum](crate::checksum::of) of `bytes`.
+    pub checksum: u64,
     /// The payload.
     pub bytes: Payload,
 }
@@ -119,10 +119,18 @@ impl Value {
     /// memory and a state machine may keep such a payload instead of a copy (decision 40).
     pub const LARGE_BYTES: usize = 256 << 10;
 
-    /// A value without content. The CRC-32C of no bytes is 0.
+    /// Creates a value, and computes its checksum.
+    #[inline]
+    #[must_use]
+    pub fn new(kind: ValueKind, bytes: impl Into<Payload>) -> Self {
+        let bytes = bytes.into();
+        Self { kind, checksum: crate::checksum::of(&bytes), bytes }
+    }
+
+    /// A value without content.
     #[must_use]
     pub const fn noop() -> Self {
-        Self { kind: ValueKind::Noop, checksum: 0, bytes: Payload::new() }
+        Self { kind: ValueKind::Noop, checksum: crate::checksum::EMPTY, bytes: Payload::new() }
     }
 }
 
@@ -226,7 +234,7 @@ impl fmt::Debug for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.kind {
             ValueKind::Noop => write!(f, "noop"),
-            kind => write!(f, "{kind:?}[{} B, {:08x}]", self.bytes.len(), self.checksum),
+            kind => write!(f, "{kind:?}[{} B, {:016x}]", self.bytes.len(), self.checksum),
         }
     }
 }

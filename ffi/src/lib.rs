@@ -2,7 +2,6 @@
 //!
 //! * [`cache`]: stores that bypass the CPU cache, for persistent memory. The standard library has
 //!   no intrinsic for them.
-//! * [`crc`]: short checksums without a call.
 //! * `memory` (feature `memory`): memory that others may write while this process reads it.
 //! * `pool` (the same feature): buffers from which a device sends without a copy.
 //! * `verbs` (feature `rdma`): safe objects over libibverbs and librdmacm, which are loaded at run
@@ -14,7 +13,6 @@
 //! `AUDIT.md` lists the obligations, with the tests that would notice a breach.
 
 pub mod cache;
-pub mod crc;
 #[cfg(feature = "memory")]
 pub mod memory;
 #[cfg(feature = "memory")]

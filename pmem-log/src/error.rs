@@ -90,6 +90,19 @@ pub enum OpenError {
         /// The requested medium.
         asked: MediumKind,
     },
+    /// A pre-release build wrote the log. The directory was not changed.
+    #[error(
+        "{} was written by a pre-release build (log format {found}) and was left unchanged. To \
+         keep its data, start the old build, take a backup, and restore that backup into an empty \
+         directory with this version",
+        directory.display()
+    )]
+    ObsoleteVersion {
+        /// The directory.
+        directory: PathBuf,
+        /// The version in the superblock.
+        found: u32,
+    },
     /// A newer program wrote the log.
     #[error(
         "{} has log format {found}; this program reads formats up to {readable}: use the version \

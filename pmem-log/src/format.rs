@@ -1,15 +1,14 @@
 //! The encoding of records and segment headers, and their positions. Described in
 //! `docs/log-format.md`.
 
-use quorate_consensus::{Ballot, Incarnation, Slot, ValueKind};
-use quorate_ffi::crc::crc32c_append;
+use quorate_consensus::{Ballot, Incarnation, Slot, ValueKind, checksum, prng};
 
 /// The format version that this program writes and reads. It is stored in the superblock.
-pub(crate) const FORMAT_VERSION: u32 = 3;
-/// The version of the segment header. All format versions use the same one.
-const SEGMENT_VERSION: u32 = 1;
+pub(crate) const FORMAT_VERSION: u32 = 4;
 /// The size of a record header, and of a segment header.
-pub(crate) const HEADER_BYTES: usize = 64;
+pub(crate) const HEADER_BYTES: usize = 72;
+/// Both headers end in the checksum of their other bytes.
+const CHECKSUM_OFFSET: usize = 64;
 /// The alignment of records, and of stores to a mapped medium.
 pub(crate) const WORD_BYTES: u64 = 8;
 /// The largest segment. Recovery reads one segment at a time into memory.
@@ -82,12 +81,22 @@ impl Geometry {
         offset + bytes <= if offset == self.first_offset() { extent } else { self.segment_bytes }
     }
 
-    /// CRC-32C of the log's incarnation, the position and `bytes`. Bytes that were written for
-    /// another log or position are never valid here.
-    #[inline(always)]
-    pub(crate) fn checksum(&self, position: u64, bytes: &[u8]) -> u32 {
-        let seed = [self.incarnation.0, position].map(u64::to_le_bytes);
-        crc32c_append(crc32c_append(0, seed.as_flattened()), bytes)
+    /// The checksum of `bytes`, seeded with the log's incarnation and the position. Bytes that were
+    /// written for another log or position are not valid here.
+    #[inline]
+    pub(crate) fn checksum(&self, position: u64, bytes: &[u8]) -> u64 {
+        checksum::seeded(self.incarnation.0 ^ prng::mix(position), bytes)
+    }
+
+    /// Stores the checksum of a header.
+    #[inline]
+    fn seal(&self, position: u64, header: &mut [u8; HEADER_BYTES]) {
+        let (fields, checksum) = header.split_at_mut(CHECKSUM_OFFSET);
+        checksum.copy_from_slice(&self.checksum(position, fields).to_le_bytes());
+    }
+
+    fn is_sealed(&self, position: u64, header: &[u8; HEADER_BYTES]) -> bool {
+        u64_at(header, CHECKSUM_OFFSET) == self.checksum(position, &header[..CHECKSUM_OFFSET])
     }
 }
 
@@ -125,8 +134,8 @@ pub(crate) struct Header {
     /// The end of the previous batch. Everything below it was durable before this batch was
     /// written.
     pub(crate) durable: u64,
-    /// CRC-32C of the payload, computed by the proposer.
-    pub(crate) value_checksum: u32,
+    /// The checksum of the payload, computed by the proposer.
+    pub(crate) value_checksum: u64,
     /// The number of the opening that wrote the record. Distinguishes it from truncated records.
     pub(crate) epoch: u32,
 }
@@ -156,6 +165,7 @@ impl Header {
 
         let mut bytes = [0; HEADER_BYTES];
         bytes[0..4].copy_from_slice(&RECORD_MAGIC);
+        bytes[4..8].copy_from_slice(&self.epoch.to_le_bytes());
         bytes[8] = kind;
         bytes[9] = value_kind;
         bytes[10..12].copy_from_slice(&self.overlap.to_le_bytes());
@@ -165,21 +175,15 @@ impl Header {
         bytes[32..40].copy_from_slice(&self.commit_slot.0.to_le_bytes());
         bytes[40..48].copy_from_slice(&self.promised.pack().to_le_bytes());
         bytes[48..56].copy_from_slice(&self.durable.to_le_bytes());
-        bytes[56..60].copy_from_slice(&self.value_checksum.to_le_bytes());
-        bytes[60..64].copy_from_slice(&self.epoch.to_le_bytes());
-        let checksum = geometry.checksum(position, &bytes[8..]);
-        bytes[4..8].copy_from_slice(&checksum.to_le_bytes());
+        bytes[56..64].copy_from_slice(&self.value_checksum.to_le_bytes());
+        geometry.seal(position, &mut bytes);
         bytes
     }
 
     /// Decodes the header at `position`; `None` if the bytes are not a valid header.
     pub(crate) fn decode(bytes: &[u8], geometry: &Geometry, position: u64) -> Option<Self> {
         let bytes: &[u8; HEADER_BYTES] = bytes.first_chunk()?;
-        if bytes[0..4] != RECORD_MAGIC {
-            return None;
-        }
-
-        if u32_at(bytes, 4) != geometry.checksum(position, &bytes[8..]) {
+        if bytes[0..4] != RECORD_MAGIC || !geometry.is_sealed(position, bytes) {
             return None;
         }
 
@@ -198,8 +202,8 @@ impl Header {
             commit_slot: Slot(u64_at(bytes, 32)),
             promised: Ballot::unpack(u64_at(bytes, 40)),
             durable: u64_at(bytes, 48),
-            value_checksum: u32_at(bytes, 56),
-            epoch: u32_at(bytes, 60),
+            value_checksum: u64_at(bytes, 56),
+            epoch: u32_at(bytes, 4),
         };
 
         header.is_plausible_at(position).then_some(header)
@@ -216,7 +220,7 @@ impl Header {
     }
 }
 
-/// The header of a segment: its first 64 bytes.
+/// The header of a segment, at its start.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct SegmentHeader {
     pub(crate) number: u64,
@@ -230,24 +234,20 @@ impl SegmentHeader {
     pub(crate) fn encode(&self, geometry: &Geometry) -> [u8; HEADER_BYTES] {
         let mut bytes = [0; HEADER_BYTES];
         bytes[0..8].copy_from_slice(&SEGMENT_MAGIC);
-        bytes[8..12].copy_from_slice(&SEGMENT_VERSION.to_le_bytes());
         bytes[16..24].copy_from_slice(&self.number.to_le_bytes());
         bytes[24..32].copy_from_slice(&self.previous_end.to_le_bytes());
         bytes[32] = u8::from(self.recycled);
-        let checksum = geometry.checksum(geometry.position(self.number, 0), &bytes[16..]);
-        bytes[12..16].copy_from_slice(&checksum.to_le_bytes());
+        geometry.seal(geometry.position(self.number, 0), &mut bytes);
         bytes
     }
 
     /// Decodes the header of segment `number`; `None` if the bytes are not that header.
     pub(crate) fn decode(bytes: &[u8], geometry: &Geometry, number: u64) -> Option<Self> {
         let bytes: &[u8; HEADER_BYTES] = bytes.first_chunk()?;
-        let version = u32_at(bytes, 8);
-        if bytes[0..8] != SEGMENT_MAGIC || version != SEGMENT_VERSION {
-            return None;
-        }
-        let checksum = geometry.checksum(geometry.position(number, 0), &bytes[16..]);
-        if u32_at(bytes, 12) != checksum || u64_at(bytes, 16) != number {
+        if bytes[0..8] != SEGMENT_MAGIC
+            || !geometry.is_sealed(geometry.position(number, 0), bytes)
+            || u64_at(bytes, 16) != number
+        {
             return None;
         }
         let previous_end = u64_at(bytes, 24);
@@ -301,7 +301,7 @@ mod tests {
         assert_eq!(Header::decode(&bytes, &GEOMETRY, 65_608), None);
         let other = Geometry { incarnation: Incarnation(78), ..GEOMETRY };
         assert_eq!(Header::decode(&bytes, &other, 65_600), None);
-        assert_eq!(Header::decode(&bytes[..63], &GEOMETRY, 65_600), None);
+        assert_eq!(Header::decode(&bytes[..HEADER_BYTES - 1], &GEOMETRY, 65_600), None);
     }
 
     #[test]

@@ -5,9 +5,9 @@ use crate::boot::Boot;
 use crate::checkpoint::CheckpointStore;
 use crate::error::OpenError;
 use crate::format::{Geometry, Header, Kind, WORD_BYTES};
-use crate::medium::{Medium, open_read_only};
+use crate::medium::{Medium, open_read_only, read_padded};
 use crate::recovery::{Gather, check_unused, is_empty_segment, list};
-use crate::scan::{Event, Gap, Lost, Present, Tail, read_padded, scan};
+use crate::scan::{Event, Gap, Lost, Present, Tail, scan};
 use crate::segments::segment_name;
 use crate::superblock::{self, SuperblockStore};
 use quorate_consensus::{Ballot, Slot, ValueKind};
@@ -36,8 +36,8 @@ pub struct RecordSummary {
     pub durable: u64,
     /// The size of the value.
     pub payload_bytes: usize,
-    /// CRC-32C of the value.
-    pub value_checksum: u32,
+    /// The checksum of the value.
+    pub value_checksum: u64,
     /// The number of the opening that wrote the record.
     pub epoch: u32,
 }
@@ -79,6 +79,12 @@ pub struct Report {
     /// Whether one of the superblock's two copies is invalid. This is not among `damaged`, since a
     /// crash during a write has the same result. The next opening writes both copies again.
     pub superblock_copy_invalid: bool,
+    /// Whether a copy of the watermark is corrupt. The next opening rewrites it. If both copies
+    /// are, the end of the log is unknown, and `damaged` reports that.
+    pub watermark_copy_invalid: bool,
+    /// Whether the unsafe shutdown count of the persistent memory has changed since the last
+    /// opening. Flushed writes may be lost, so `identity` has a new storage incarnation.
+    pub unsafe_shutdown: bool,
     /// Whether the machine was restarted since the log was formatted, on a medium that does not
     /// survive that. Records may be missing at the end, without a trace.
     pub lost_by_reboot: bool,
@@ -290,7 +296,9 @@ impl Report {
             durable: superblock.durable,
             end: End::Clean,
             damaged: Vec::new(),
-            superblock_copy_invalid: store.found_invalid_copy,
+            superblock_copy_invalid: store.findings.invalid_copy,
+            watermark_copy_invalid: store.findings.invalid_watermark,
+            unsafe_shutdown: store.findings.unsafe_shutdown,
 
             // Without a boot ID, assume a restart.
             lost_by_reboot: superblock.kind == MediumKind::Emulated

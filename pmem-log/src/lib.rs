@@ -66,8 +66,10 @@ mod recovery;
 mod scan;
 mod scrub;
 mod segments;
+mod shutdowns;
 mod superblock;
 mod sync;
+mod watermark;
 
 pub use api::{
     Damage, Durability, End, Identity, LogOptions, LogStatistics, Lsn, MediumKind, Record,
@@ -89,5 +91,6 @@ pub use maintenance::Maintenance;
 pub use medium::{Area, FileMedium, MappedMedium, Medium, Profile, open_medium};
 pub use new_log::NewLog;
 pub use scrub::ScrubPiece;
+pub use shutdowns::UnsafeShutdowns;
 pub use sync::executor::{SyncExecutor, SyncWorker};
 pub use sync::sync_thread::SyncSteps;

@@ -3,7 +3,7 @@
 mod properties;
 mod superblock;
 
-use crate::api::{LogOptions, LogStatistics, Lsn, Record, Recovered};
+use crate::api::{Durability, LogOptions, LogStatistics, Lsn, Record, Recovered};
 use crate::error::{LogError, OpenError};
 use crate::format::{Geometry, Header, Kind, record_bytes};
 use crate::index::Index;
@@ -18,7 +18,7 @@ use crate::sync::staging::Staging;
 use crate::sync::sync_thread::{Driver, SyncSteps, SyncThread};
 use crate::sync::worker::Wake;
 use quorate_consensus::buggify::Point;
-use quorate_consensus::{Ballot, Buggify, Incarnation, Payload, Slot, ensures, requires};
+use quorate_consensus::{Ballot, Buggify, Entry, Incarnation, Slot, Value, ensures, requires};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -28,7 +28,7 @@ use std::time::Instant;
 /// clock reads.
 const FLUSHES_PER_SAMPLE: u64 = 16;
 
-static NO_PAYLOAD: Payload = Payload::new();
+static NO_VALUE: Value = Value::noop();
 
 /// The durable log of one replica, for use by one thread. See the crate documentation.
 #[derive(Debug)]
@@ -208,16 +208,14 @@ impl Log {
     /// [`LogError::TooLarge`]. [`LogError::Poisoned`]: permanent.
     pub fn append(&mut self, record: &Record, commit_slot: Slot) -> Result<Lsn, LogError> {
         self.check()?;
-        let (kind, slot, ballot, checksum, payload) = match record {
-            Record::Promise(ballot) => (Kind::Promise, self.last_slot, *ballot, 0, &NO_PAYLOAD),
-            Record::Entry(entry) => {
-                let value = &entry.value;
-                let kind = Kind::Entry(value.kind);
-                (kind, entry.slot, entry.ballot, value.checksum, &value.bytes)
+        let (kind, slot, ballot, value) = match record {
+            Record::Promise(ballot) => (Kind::Promise, self.last_slot, *ballot, &NO_VALUE),
+            Record::Entry(Entry { slot, ballot, value }) => {
+                (Kind::Entry(value.kind), *slot, *ballot, value)
             }
         };
 
-        let bytes = payload.len();
+        let bytes = value.bytes.len();
         let bytes_max = self.value_bytes_max();
         if bytes > bytes_max {
             return Err(LogError::TooLarge { bytes, bytes_max });
@@ -226,7 +224,7 @@ impl Log {
         self.make_room(record_bytes(bytes as u64))?;
         self.commit_slot = self.commit_slot.max(commit_slot);
         self.promised = self.promised.max(ballot);
-        let position = self.put(kind, slot, ballot, checksum, payload)?;
+        let position = self.put(kind, slot, ballot, value)?;
         if let Kind::Entry(_) = kind {
             self.index.insert(slot, position);
             self.last_slot = self.last_slot.max(slot);
@@ -275,7 +273,7 @@ impl Log {
     fn repeat_promise(&mut self) -> Result<(), LogError> {
         let written = self
             .make_room(record_bytes(0))
-            .and_then(|()| self.put(Kind::Promise, self.last_slot, self.promised, 0, &NO_PAYLOAD));
+            .and_then(|()| self.put(Kind::Promise, self.last_slot, self.promised, &NO_VALUE));
         match written {
             Ok(_) => self.describe_staged(),
             // A start without this record finds the old damage and repairs it again, which is safe.
@@ -538,9 +536,9 @@ impl Log {
         kind: Kind,
         slot: Slot,
         ballot: Ballot,
-        value_checksum: u32,
-        payload: &Payload,
+        value: &Value,
     ) -> Result<u64, LogError> {
+        let payload = &value.bytes;
         let number = self.current().number;
         let begins = self.batch.is_none();
         let batch =
@@ -556,7 +554,7 @@ impl Log {
             commit_slot: self.commit_slot,
             promised: self.promised,
             durable: batch.previous_end,
-            value_checksum,
+            value_checksum: value.checksum,
             epoch: self.epoch,
         };
 
@@ -708,7 +706,7 @@ impl Log {
 
     /// Whether read-ahead pays: where each read is a system call.
     pub(crate) fn reads_ahead(&self) -> bool {
-        matches!(self.writer, Writer::Grouped(_))
+        self.medium.durability() > Durability::Volatile
     }
 }
 

@@ -17,16 +17,19 @@
 //!    the same time. The log never reads a range that another thread is writing.
 //! 6. The process that opened the medium is the only writer.
 
+mod backing;
 mod directory;
 mod file;
 mod mapped;
 mod mapping;
 mod payloads;
 mod prefill;
+mod reading;
 
 use crate::api::{Durability, MediumKind};
 use crate::boot::Boot;
 use crate::error::OpenError;
+use crate::shutdowns::UnsafeShutdowns;
 use bytes::Bytes;
 use std::fmt::Debug;
 use std::io;
@@ -35,6 +38,7 @@ use std::sync::Arc;
 
 pub use file::FileMedium;
 pub use mapped::MappedMedium;
+pub(crate) use reading::{pad, read_around_errors, read_or_zero, read_padded};
 
 /// How the log must use a medium.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -64,6 +68,14 @@ pub trait Medium: Send + Sync + Debug {
     /// otherwise zero.
     fn boot(&self) -> Boot {
         Boot::default()
+    }
+
+    /// The unsafe shutdowns of the persistent memory under this medium, if it counts them.
+    ///
+    /// # Errors
+    /// If the counter exists but cannot be read.
+    fn unsafe_shutdowns(&self) -> io::Result<Option<UnsafeShutdowns>> {
+        Ok(None)
     }
 
     /// The path of `name`, for messages.
@@ -115,6 +127,12 @@ pub trait Area: Send + Sync + Debug {
     /// Prepares the bytes from this offset on for fast writes, for example by taking their page
     /// faults. Their contents do not change.
     fn touch(&self, _from: u64) {}
+
+    /// Whether the area has a bad block that would fail a write, so that it must not be reused.
+    /// The first call may read the whole area.
+    fn has_bad_block(&self) -> bool {
+        false
+    }
 
     /// Reads from `offset` until `into` is full.
     ///

@@ -2,10 +2,9 @@
 //!
 //! The number of copies of a value depends on its source:
 //!
-//! - A file: one copy, by the kernel, into a read-ahead window. Entries share slices of the window.
-//!   A value larger than half a window is read into its own buffer.
-//! - A mapping: one copy, word by word. Other processes can write to mapped memory at any time, and
-//!   a trimmed segment is reused. So entries never borrow it, and the checksum covers the copy.
+//! - A file, mapped or not: one copy, by the kernel, into a read-ahead window. Entries share slices
+//!   of the window. A value larger than half a window is read into its own buffer.
+//! - Process memory: one copy, because a trimmed segment is reused.
 //! - Staged records and records in flight: one copy, since their buffer is reused.
 //!
 //! The core's cache and the state machine then share the value (decision 8).
@@ -14,11 +13,11 @@ use crate::error::LogError;
 use crate::format::{Geometry, HEADER_BYTES, Header, Kind};
 use crate::index::{Index, Place};
 use crate::log::Log;
+use crate::medium::pad;
 use crate::recovery::Segment;
-use crate::scan::pad;
 use bytes::Bytes;
+use quorate_consensus::checksum;
 use quorate_consensus::{Entry, Slot, Value};
-use quorate_ffi::crc::crc32c;
 use std::collections::VecDeque;
 use std::io;
 
@@ -164,7 +163,7 @@ impl Reader<'_> {
                 continue;
             }
             let bytes = self.payload(at + HEADER_BYTES as u64, header.payload_bytes as usize)?;
-            if crc32c(&bytes) != header.value_checksum {
+            if checksum::of(&bytes) != header.value_checksum {
                 return Err(damaged("the value does not match its checksum"));
             }
             let value = Value { kind, checksum: header.value_checksum, bytes: bytes.into() };

@@ -51,6 +51,7 @@ pub(crate) fn open(
     let names = medium.names().map_err(|source| io_error(medium, "list", "", source))?;
     let store = if names.iter().any(|name| name == superblock::NAME) {
         let store = SuperblockStore::open(medium.as_ref())?;
+        check(medium, options, &store.current)?;
         store
             .make_durable(medium.as_ref())
             .map_err(|source| io_error(medium, "sync", superblock::NAME, source))?
@@ -58,7 +59,6 @@ pub(crate) fn open(
         format(medium, options, fresh, &names)?
     };
 
-    check(medium, options, &store.current)?;
     let lost_by_reboot = lost_by_reboot(medium.as_ref(), &store.current);
     let geometry = store.current.geometry();
     let (mut segments, trimmed) = list(medium, &store.current, &names)?;
@@ -222,7 +222,8 @@ pub(crate) fn create_superblock(
         promised: Ballot::ZERO,
         valid_from,
         end_lost: false,
-        is_cut_short: false,
+        watermark_lost: false,
+        unsafe_shutdowns: superblock::unsafe_shutdowns(medium.as_ref(), profile.kind)?,
         diverged: false,
         renewals: 0,
         bootstrap_record: None,

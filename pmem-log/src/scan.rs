@@ -28,11 +28,10 @@
 //! position where the last opening began to write.
 
 use crate::api::End;
-use crate::error::is_lost;
 use crate::format::{Geometry, HEADER_BYTES, Header, Kind, SegmentHeader, WORD_BYTES};
-use crate::medium::Area;
+use crate::medium::{Area, read_around_errors, read_or_zero};
 use crate::superblock::Superblock;
-use quorate_ffi::crc::crc32c;
+use quorate_consensus::checksum;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
@@ -131,13 +130,12 @@ pub(crate) fn scan(
         // It may have been full.
         let end = geometry.position(scanner.newest + 1, 0);
         scanner.report_gap(end, "the newest segment is missing, cut short or replaced");
-    } else if scanner.newest >= superblock.first_segment && superblock.is_cut_short {
-        let end = geometry.position(scanner.newest + 1, 0);
-        scanner.report_gap(end, "the superblock is cut short: the durable end is unknown");
     }
-    if superblock.durable > scanner.tail.end {
-        scanner.report_gap(superblock.durable, "records that were durable are missing");
-    }
+    let what = match superblock.watermark_lost {
+        true => "the watermark is corrupt, so acknowledged records may be missing from here on",
+        false => "records that were durable are missing",
+    };
+    scanner.report_gap(superblock.durable, what);
 
     Ok(scanner.tail)
 }
@@ -385,8 +383,13 @@ impl Scanner<'_> {
         let Some(header) = self.header(number, offset) else { return Found::Nothing };
         let from = offset as usize + HEADER_BYTES;
         let payload = self.buffer.get(from..from + header.payload_bytes as usize);
+        // The buffer has zeros in place of unreadable bytes. They match the checksum if the value
+        // has zeros there too, but the record still cannot be read back.
+        let overlaps =
+            |lost: &Range<u64>| lost.start < offset + header.bytes() && offset < lost.end;
         match payload {
-            Some(payload) if crc32c(payload) == header.value_checksum => Found::Whole(header),
+            _ if self.lost.iter().any(overlaps) => Found::BadPayload(header),
+            Some(payload) if checksum::of(payload) == header.value_checksum => Found::Whole(header),
             _ => Found::BadPayload(header),
         }
     }
@@ -524,49 +527,16 @@ fn load(
     if buffer.len() != bytes {
         *buffer = vec![0; bytes];
     }
-    if !read_or_zero(area, 0, buffer)? {
-        return Ok(Vec::new());
+    let lost = read_around_errors(area, buffer)?;
+    if !lost.is_empty() {
+        tracing::error!(
+            segment = segment.number,
+            ?lost,
+            "the device could not read a part of the log"
+        );
     }
-
-    let mut lost: Vec<Range<u64>> = Vec::new();
-    for (piece, from) in buffer.chunks_mut(PIECE_BYTES).zip((0..).step_by(PIECE_BYTES)) {
-        if read_or_zero(area, from, piece)? {
-            let to = from + piece.len() as u64;
-            match lost.last_mut().filter(|last| last.end == from) {
-                Some(last) => last.end = to,
-                None => lost.push(from..to),
-            }
-        }
-    }
-
-    tracing::error!(segment = segment.number, ?lost, "the device could not read a part of the log");
     Ok(lost)
 }
 
-/// The unit of retries after a read error. The page cache and most devices lose at least this much.
-const PIECE_BYTES: usize = 4096;
 /// The description of damage in an unreadable range.
 const UNREADABLE: &str = "the device cannot read it";
-
-/// As [`read_padded`]. If the device cannot read, fills `into` with zeros and returns `true`.
-fn read_or_zero(area: &dyn Area, offset: u64, into: &mut [u8]) -> io::Result<bool> {
-    match read_padded(area, offset, into) {
-        Err(error) if is_lost(&error) => {
-            into.fill(0);
-            Ok(true)
-        }
-        read => read.map(|()| false),
-    }
-}
-
-/// Reads from a segment file. Bytes behind the end of a short file are zero.
-pub(crate) fn read_padded(area: &dyn Area, offset: u64, into: &mut [u8]) -> io::Result<()> {
-    pad(area, offset, into).map_or(Ok(()), |into| area.read(offset, into))
-}
-
-/// Zeroes the part of `into` that lies behind the end of the file. Returns the rest, if any.
-pub(crate) fn pad<'a>(area: &dyn Area, offset: u64, into: &'a mut [u8]) -> Option<&'a mut [u8]> {
-    let there = area.bytes().saturating_sub(offset).min(into.len() as u64) as usize;
-    into[there..].fill(0);
-    (there > 0).then(|| &mut into[..there])
-}

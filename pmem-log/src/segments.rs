@@ -4,9 +4,10 @@ use crate::api::Durability;
 use crate::error::is_shortage;
 use crate::format::{Geometry, STATED_MAX, SegmentHeader};
 use crate::medium::{Area, Medium};
-use crate::superblock::{SuperblockStore, Watermark};
+use crate::superblock::SuperblockStore;
 use crate::sync::group::Failure;
 use crate::sync::pending::{PendingWork, Retired};
+use crate::watermark::Watermark;
 use quorate_consensus::Ballot;
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -100,7 +101,7 @@ impl SegmentAllocator {
             let number = u64::from_str_radix(&name[SPARE_PREFIX.len()..], 16).unwrap_or(u64::MAX);
             let area = medium.open(name)?;
             let usable = area.bytes() == geometry.segment_bytes && number < STATED_MAX;
-            if usable && spares.ready.len() < SPARES_MAX {
+            if usable && spares.ready.len() < SPARES_MAX && !area.has_bad_block() {
                 spares.next_number = spares.next_number.max(number + 1);
                 // An earlier process created it: its contents are unknown.
                 spares.ready.push(Spare { name: name.clone(), area, recycled: true });
@@ -129,6 +130,11 @@ impl SegmentAllocator {
 
     fn spares(&self) -> MutexGuard<'_, Spares> {
         self.spares.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the next segment's file exists. Says no rather than wait for another thread.
+    pub(crate) fn has_spare(&self) -> bool {
+        self.spares.try_lock().is_ok_and(|it| !it.ready.is_empty() || it.filling.is_some())
     }
 
     pub(crate) fn pending(&self) -> MutexGuard<'_, PendingWork> {
@@ -335,7 +341,8 @@ impl SegmentAllocator {
 
     fn recycle(&self, segment: Retired) -> io::Result<()> {
         let mut spares = self.spares();
-        if spares.ready.len() >= SPARES_MAX || segment.area.bytes() != self.geometry.segment_bytes {
+        let usable = segment.area.bytes() == self.geometry.segment_bytes;
+        if !usable || spares.ready.len() >= SPARES_MAX || segment.area.has_bad_block() {
             drop(spares);
             return self.discard(segment);
         }

@@ -11,15 +11,16 @@
 
 use crate::api::{Identity, MediumKind};
 use crate::boot::Boot;
-use crate::error::{OpenError, is_lost};
+use crate::error::OpenError;
 use crate::format::{
     FORMAT_VERSION, Geometry, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, STATED_MAX, WORD_BYTES, u32_at,
     u64_at,
 };
-use crate::medium::{Area, Medium};
+use crate::medium::{Area, Medium, read_around_errors};
+use crate::shutdowns::UnsafeShutdowns;
+use crate::watermark::{self, Watermark};
 use bytes::Bytes;
-use quorate_consensus::{Ballot, Incarnation, NodeId, Slot};
-use quorate_ffi::crc::crc32c;
+use quorate_consensus::{Ballot, Incarnation, NodeId, Slot, checksum};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -32,16 +33,14 @@ pub(crate) const NAME_UNFINISHED: &str = "superblock.new";
 const COPY_BYTES: usize = 32 << 10;
 const COPIES: u64 = 2;
 /// Offset of the bootstrap record in a copy.
-const BOOTSTRAP_RECORD_OFFSET: usize = 136;
+const BOOTSTRAP_RECORD_OFFSET: usize = 160;
+/// Offset of the checksum, which covers the fields before it and the bootstrap record.
+const CHECKSUM_OFFSET: usize = 152;
 /// The size of the area.
 const AREA_BYTES: u64 = COPY_BYTES as u64 * COPIES;
-/// The watermark has the last page of the area for itself: a torn write of it damages no copy.
-const WATERMARK_PAGE_BYTES: usize = 4096;
-const WATERMARK_OFFSET: u64 = AREA_BYTES - WATERMARK_PAGE_BYTES as u64;
-const WATERMARK_BYTES: usize = 16;
 /// The largest bootstrap record.
 pub(crate) const BOOTSTRAP_RECORD_BYTES_MAX: usize =
-    COPY_BYTES - BOOTSTRAP_RECORD_OFFSET - WATERMARK_PAGE_BYTES;
+    watermark::OFFSETS[0] - BOOTSTRAP_RECORD_OFFSET;
 
 const MAGIC: [u8; 8] = *b"QUORLOG\0";
 
@@ -77,8 +76,11 @@ pub(crate) struct Superblock {
     /// Whether an opening found the end of the log lost, and no repair has completed since. Later
     /// records would otherwise hide that the extent of the loss is unknown.
     pub(crate) end_lost: bool,
-    /// Whether the file was found cut short, without its watermark. Not stored.
-    pub(crate) is_cut_short: bool,
+    /// Whether this opening found no valid watermark, so that `durable` is an upper bound. Only for
+    /// messages, and not stored.
+    pub(crate) watermark_lost: bool,
+    /// The device's counter at the last opening, on persistent memory that has one.
+    pub(crate) unsafe_shutdowns: Option<UnsafeShutdowns>,
     /// Whether the state of the replica was found to differ from that of a majority.
     pub(crate) diverged: bool,
     /// Not 0 if the replica has given up its votes and kept its data. The storage incarnation that
@@ -143,9 +145,14 @@ impl Superblock {
         bytes[128..132].copy_from_slice(&self.renewals.to_le_bytes());
         bytes[132] = u8::from(self.end_lost);
         bytes[133] = u8::from(self.diverged);
+        if let Some(UnsafeShutdowns { dimms, count }) = self.unsafe_shutdowns {
+            bytes[134] = 1;
+            bytes[136..144].copy_from_slice(&dimms.to_le_bytes());
+            bytes[144..152].copy_from_slice(&count.to_le_bytes());
+        }
         bytes[BOOTSTRAP_RECORD_OFFSET..].copy_from_slice(bootstrap_record);
-        let checksum = crc32c(&bytes[16..]);
-        bytes[12..16].copy_from_slice(&checksum.to_le_bytes());
+        let checksum = checksum_of(&bytes);
+        bytes[CHECKSUM_OFFSET..BOOTSTRAP_RECORD_OFFSET].copy_from_slice(&checksum.to_le_bytes());
         bytes
     }
 
@@ -156,14 +163,13 @@ impl Superblock {
 
         let bootstrap_record_bytes = u32_at(bytes, 76) as usize;
         let used = bytes.get(
-            16..BOOTSTRAP_RECORD_OFFSET + bootstrap_record_bytes.min(BOOTSTRAP_RECORD_BYTES_MAX),
+            ..BOOTSTRAP_RECORD_OFFSET + bootstrap_record_bytes.min(BOOTSTRAP_RECORD_BYTES_MAX),
         );
-        let whole = used.is_some_and(|used| crc32c(used) == u32_at(bytes, 12));
+        let whole = used.is_some_and(|used| checksum_of(used) == u64_at(bytes, CHECKSUM_OFFSET));
         let version = u32_at(bytes, 8);
 
-        // All versions have the magic number, the version and the checksum at the same offsets. A
-        // later version may have its length elsewhere, so that the checksum fails here: a version
-        // number in a plausible range is reported even then.
+        // All versions have the magic number and the version at the same offsets. Another version's
+        // checksum may fail here, so a version number in a plausible range is reported even then.
         if version != FORMAT_VERSION && (whole || version.abs_diff(FORMAT_VERSION) < 1000) {
             return Err(Unreadable::Version(version));
         }
@@ -201,7 +207,9 @@ impl Superblock {
             valid_from: Slot(u64_at(bytes, 120)),
             renewals: u32_at(bytes, 128),
             end_lost: bytes[132] == 1,
-            is_cut_short: false,
+            watermark_lost: false,
+            unsafe_shutdowns: (bytes[134] == 1)
+                .then(|| UnsafeShutdowns { dimms: u64_at(bytes, 136), count: u64_at(bytes, 144) }),
             diverged: bytes[133] == 1,
             bootstrap_record: (bytes[27] == 1).then(|| Bytes::copy_from_slice(bootstrap_record)),
         };
@@ -222,40 +230,51 @@ impl Superblock {
             && self.durable < STATED_MAX
             && self.opened_at < STATED_MAX
     }
-}
 
-/// The durable end of the log, written after each sync and before its records are acknowledged.
-///
-/// The watermark itself is not synced, which would double the cost of a batch. It is exact after a
-/// crash of the process. After a power failure it is as old as the kernel's write-back of its page,
-/// or torn and ignored. It never names a position that was not durable.
-#[derive(Debug)]
-pub(crate) struct Watermark {
-    area: Arc<dyn Area>,
-    geometry: Geometry,
-}
-
-impl Watermark {
-    pub(crate) fn write(&self, durable: u64) -> io::Result<()> {
-        let mut bytes = [0; WATERMARK_BYTES];
-        bytes[..8].copy_from_slice(&durable.to_le_bytes());
-        bytes[8..12].copy_from_slice(&self.geometry.checksum(durable, &[]).to_le_bytes());
-        self.area.write(WATERMARK_OFFSET, &bytes)
+    /// Raises `durable` to the watermark. An unknown watermark could have had any value, so we
+    /// assume the worst: that the newest segment was full of acknowledged records.
+    fn apply_watermark(&mut self, watermark: Option<u64>) {
+        let upper_bound = self.geometry().position(self.last_segment + 1, 0);
+        self.durable = self.durable.max(watermark.unwrap_or(upper_bound));
+        self.watermark_lost = watermark.is_none();
     }
 
-    /// The position; 0 if it is missing or invalid.
-    fn read(&self) -> io::Result<u64> {
-        let mut bytes = [0; WATERMARK_BYTES];
-        if self.area.bytes() >= AREA_BYTES {
-            match self.area.read(WATERMARK_OFFSET, &mut bytes) {
-                Err(error) if is_lost(&error) => return Ok(0),
-                read => read?,
-            }
+    /// Takes a new storage incarnation unless the device's counter rules out an unsafe shutdown
+    /// since the last opening. Returns whether it did.
+    ///
+    /// Such a shutdown can lose promises as well as entries, and no repair brings a promise back.
+    /// So the log counts as rolled back (rule A11). The new incarnation follows from the old state,
+    /// so that read-only tools see the same one as the next opening.
+    fn apply_unsafe_shutdowns(&mut self, now: Option<UnsafeShutdowns>) -> bool {
+        let before = std::mem::replace(&mut self.unsafe_shutdowns, now);
+        let has_changed = before.is_some() && before != now;
+        if has_changed {
+            self.renewals = self.renewals.wrapping_add(checksum::of(&self.encode()) as u32 | 1);
         }
-        let durable = u64_at(&bytes, 0);
-        let is_valid = u32_at(&bytes, 8) == self.geometry.checksum(durable, &[]);
-        Ok(if is_valid && durable < STATED_MAX { durable } else { 0 })
+        has_changed
     }
+}
+
+/// The checksum of a copy that ends with its bootstrap record.
+fn checksum_of(copy: &[u8]) -> u64 {
+    checksum::seeded(checksum::of(&copy[..CHECKSUM_OFFSET]), &copy[BOOTSTRAP_RECORD_OFFSET..])
+}
+
+/// The unsafe shutdowns that matter to a log of this kind. On `file`, a sync also drains the memory
+/// controller, so none do.
+pub(crate) fn unsafe_shutdowns(
+    medium: &dyn Medium,
+    kind: MediumKind,
+) -> Result<Option<UnsafeShutdowns>, OpenError> {
+    if kind != MediumKind::Dax {
+        return Ok(None);
+    }
+    let action = "read the unsafe shutdown count of the persistent memory under";
+    medium.unsafe_shutdowns().map_err(|source| OpenError::Io {
+        action,
+        path: medium.path(""),
+        source,
+    })
 }
 
 /// The superblock and its area.
@@ -264,9 +283,21 @@ pub(crate) struct SuperblockStore {
     area: Arc<dyn Area>,
     /// The index of a valid copy. The other copy may be damaged.
     whole_copy: u64,
-    /// Whether one of the copies was invalid when they were read.
-    pub(crate) found_invalid_copy: bool,
+    pub(crate) findings: Findings,
     pub(crate) current: Superblock,
+}
+
+/// What was wrong with the superblock's file when it was read.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Findings {
+    /// One of the superblock's copies was invalid. A crash can cause this.
+    pub(crate) invalid_copy: bool,
+    /// At least one of the watermark's copies was invalid. Only corruption causes this.
+    pub(crate) invalid_watermark: bool,
+    /// The device's unsafe shutdown count has changed.
+    pub(crate) unsafe_shutdown: bool,
+    /// The file is truncated or has a bad block, so it cannot be repaired in place.
+    needs_new_file: bool,
 }
 
 impl SuperblockStore {
@@ -274,7 +305,8 @@ impl SuperblockStore {
     pub(crate) fn create(medium: &dyn Medium, superblock: Superblock) -> io::Result<Self> {
         let area = medium.create(NAME_UNFINISHED, AREA_BYTES)?;
         let mut store =
-            Self { area, whole_copy: 1, found_invalid_copy: false, current: superblock };
+            Self { area, whole_copy: 1, findings: Findings::default(), current: superblock };
+        store.reset_watermark()?;
         store.write()?;
         medium.rename(NAME_UNFINISHED, NAME)?;
         Ok(store)
@@ -285,23 +317,14 @@ impl SuperblockStore {
         let path = medium.path(NAME);
         let io_error = |source| OpenError::Io { action: "read", path: path.clone(), source };
         let area = medium.open(NAME).map_err(io_error)?;
+        let mut file = vec![0; AREA_BYTES as usize];
+        let unreadable = read_around_errors(area.as_ref(), &mut file).map_err(io_error)?;
+
         let mut newest: Option<(u64, Superblock)> = None;
         let mut version = None;
         let mut valid_copies = 0;
-        for copy in 0..COPIES {
-            let start = copy * COPY_BYTES as u64;
-            let length = area.bytes().saturating_sub(start).min(COPY_BYTES as u64);
-            if length == 0 {
-                continue;
-            }
-            let mut bytes = vec![0; length as usize];
-            match area.read(start, &mut bytes) {
-                // Use the other copy. The range of the second one includes the watermark's page, so
-                // it is also given up if only that page is unreadable.
-                Err(error) if is_lost(&error) => bytes.fill(0),
-                read => read.map_err(io_error)?,
-            }
-            match Superblock::decode(&bytes) {
+        for (copy, bytes) in (0..).zip(file.chunks(COPY_BYTES)) {
+            match Superblock::decode(bytes) {
                 Ok(found) => {
                     valid_copies += 1;
                     if newest.as_ref().is_none_or(|(_, n)| n.generation < found.generation) {
@@ -315,15 +338,21 @@ impl SuperblockStore {
 
         let directory = path.parent().unwrap_or(Path::new("")).to_owned();
         match (newest, version) {
-            (Some((whole_copy, current)), _) => {
-                let found_invalid_copy = valid_copies < COPIES;
-                let mut store = Self { area, whole_copy, found_invalid_copy, current };
-                let durable = store.watermark().read().map_err(io_error)?;
-                store.current.durable = store.current.durable.max(durable);
-                // No crash shortens the file, and only the watermark vouches for the last batches.
-                store.current.is_cut_short = store.area.bytes() < AREA_BYTES;
-                store.current.end_lost |= store.current.is_cut_short;
-                Ok(store)
+            (Some((whole_copy, mut current)), _) => {
+                let watermark = Watermark::new(Arc::clone(&area), current.geometry());
+                let watermarks = watermark.decode(&file, current.durable);
+                current.apply_watermark(watermarks.into_iter().flatten().max());
+                let shutdowns = unsafe_shutdowns(medium, current.kind)?;
+                let findings = Findings {
+                    invalid_copy: valid_copies < COPIES,
+                    invalid_watermark: watermarks.contains(&None),
+                    unsafe_shutdown: current.apply_unsafe_shutdowns(shutdowns),
+                    needs_new_file: area.bytes() < AREA_BYTES || !unreadable.is_empty(),
+                };
+                Ok(Self { area, whole_copy, findings, current })
+            }
+            (None, Some(found)) if found < FORMAT_VERSION => {
+                Err(OpenError::ObsoleteVersion { directory, found })
             }
             (None, Some(found)) => {
                 Err(OpenError::UnknownVersion { directory, found, readable: FORMAT_VERSION })
@@ -337,17 +366,41 @@ impl SuperblockStore {
 
     /// Persists what was read. A crashed process may have left it visible but not durable, and
     /// recovery removes files and overwrites the other copy because of it.
-    /// A file that was cut short is replaced, so that it has two copies again.
+    /// Also repairs the file, so that everything in it has two copies again.
     pub(crate) fn make_durable(self, medium: &dyn Medium) -> io::Result<Self> {
-        if self.area.bytes() < AREA_BYTES {
+        let Findings { invalid_watermark, needs_new_file, unsafe_shutdown, .. } = self.findings;
+        let path = medium.path(NAME);
+        if invalid_watermark || needs_new_file {
+            tracing::warn!(?path, "the superblock file is corrupt; rewriting it. Check the disk");
+        }
+        if unsafe_shutdown {
+            tracing::error!(
+                ?path,
+                "the unsafe shutdown count of the persistent memory has changed or is no longer \
+                 available, so flushed writes may be lost; this replica keeps its data, but cannot \
+                 vote until you re-add it under the same ID"
+            );
+        }
+
+        if needs_new_file {
             return Self::create(medium, self.current);
         }
         self.area.adopt(0, AREA_BYTES)?;
+        if invalid_watermark {
+            self.reset_watermark()?;
+        }
         Ok(self)
     }
 
     pub(crate) fn watermark(&self) -> Watermark {
-        Watermark { area: Arc::clone(&self.area), geometry: self.current.geometry() }
+        Watermark::new(Arc::clone(&self.area), self.current.geometry())
+    }
+
+    /// Writes and persists a valid watermark, so that no later crash can leave an invalid one.
+    fn reset_watermark(&self) -> io::Result<()> {
+        self.watermark().write(self.current.durable)?;
+        let first = watermark::OFFSETS[0] as u64;
+        self.area.persist(first, AREA_BYTES - first)
     }
 
     /// Writes and persists `current`: one copy after the other, the valid one last.
@@ -390,7 +443,8 @@ mod tests {
             promised: Ballot { round: 9, node: NodeId(2) },
             valid_from: Slot(77),
             end_lost: true,
-            is_cut_short: false,
+            watermark_lost: false,
+            unsafe_shutdowns: Some(UnsafeShutdowns { dimms: 12, count: 13 }),
             diverged: true,
             renewals: 2,
             bootstrap_record: Some(Bytes::from_static(b"bootstrapped by three")),
@@ -439,7 +493,8 @@ mod tests {
     #[test]
     fn one_damaged_copy_is_tolerated_and_two_are_not() {
         let medium = MappedMedium::memory();
-        let mut store = SuperblockStore::create(&medium, superblock()).unwrap();
+        let superblock = Superblock { unsafe_shutdowns: None, ..superblock() };
+        let mut store = SuperblockStore::create(&medium, superblock).unwrap();
         store.current.durable += 1;
         store.write().unwrap();
         let expected = store.current.clone();

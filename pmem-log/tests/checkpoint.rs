@@ -403,14 +403,14 @@ fn a_pinned_checkpoint_is_not_pruned() {
 }
 
 fn fixture() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/checkpoint-1")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/checkpoint-2")
 }
 
 const FIXTURE_BYTES: usize = 300;
 
 /// `write_the_fixture` wrote the fixture. Every later version must open it.
 #[test]
-fn a_checkpoint_of_format_1_opens() {
+fn a_checkpoint_of_format_2_opens() {
     let directory = tempfile::tempdir().unwrap();
     for file in std::fs::read_dir(fixture()).unwrap() {
         let file = file.unwrap();

@@ -1,7 +1,7 @@
 //! Regression tests for recovery from damage that fuzzing found.
 
 use crate::support::*;
-use quorate_consensus::Slot;
+use quorate_consensus::{Entry, Slot, Value, ValueKind};
 use quorate_pmem_log::{End, Log, Medium, Record};
 
 const FIRST_SEGMENT: &str = "segment-0000000000000001";
@@ -12,12 +12,12 @@ fn append(log: &mut Log, slot: u64, round: u64, bytes: usize) {
 
 /// Offset of a record in the first batch of the first segment, behind entries of these sizes.
 fn offset_after(payloads: &[usize]) -> usize {
-    payloads.iter().fold(64, |offset, payload| offset + 64 + payload.next_multiple_of(8))
+    payloads.iter().fold(HEADER, |offset, payload| offset + HEADER + payload.next_multiple_of(8))
 }
 
 #[test]
 fn records_after_a_truncated_tail_replace_it() {
-    for (profile, first_offset) in [(DIRECT, 64), (PAGED, 4096)] {
+    for (profile, first_offset) in [(DIRECT, HEADER), (PAGED, 4096)] {
         let medium = Disk::new(profile);
         let (mut log, _) = open(&medium).unwrap();
         for slot in 1..=4 {
@@ -28,7 +28,7 @@ fn records_after_a_truncated_tail_replace_it() {
 
         // With pages, the truncated bytes remain up to the next page.
         let crashed = medium.unacknowledged();
-        let torn = first_offset - 64 + offset_after(&[100, 100]) + 70;
+        let torn = first_offset - HEADER + offset_after(&[100, 100]) + HEADER;
         crashed.area(FIRST_SEGMENT).tamper(|bytes| bytes[torn] ^= 1);
         let (mut log, recovered) = open(&crashed).unwrap();
         assert!(matches!(recovered.end, End::TornTail { .. }), "{recovered:?}");
@@ -81,7 +81,7 @@ fn records_behind_a_short_segment_without_a_header_survive_another_opening() {
 fn an_empty_value_is_readable_at_the_end_of_its_segment() {
     let medium = Disk::new(DIRECT);
     let (mut log, _) = open(&medium).unwrap();
-    let filler = SEGMENT as usize - 64 - 64 - 64;
+    let filler = SEGMENT as usize - HEADER - HEADER - HEADER;
     append(&mut log, 1, 1, filler);
     append(&mut log, 2, 1, 0);
     assert_eq!(read_all(&log, 2), [entry(2, 1, 0)]);
@@ -102,8 +102,8 @@ fn a_damaged_promise_before_a_torn_record_is_kept() {
     let crashed = medium.copy();
     crashed.area(FIRST_SEGMENT).tamper(|bytes| {
         bytes[..offset_after(&[100])].fill(0);
-        bytes[offset_after(&[100])..][..64].fill(0);
-        bytes[offset_after(&[100, 0]) + 64] ^= 1;
+        bytes[offset_after(&[100])..][..HEADER].fill(0);
+        bytes[offset_after(&[100, 0]) + HEADER] ^= 1;
     });
 
     let (_, recovered) = open(&crashed).unwrap();
@@ -116,14 +116,17 @@ fn a_record_without_its_trailing_zeros_in_a_short_file_is_readable() {
     let medium = Disk::new(DIRECT);
     let (mut log, _) = open(&medium).unwrap();
     append(&mut log, 1, 1, 40);
-    append(&mut log, 2, 1, 0);
+    let zeros = Entry {
+        value: Value::new(ValueKind::Commands, bytes::Bytes::from(vec![0; 8])),
+        ..entry(2, 1, 0)
+    };
+    log.append(&Record::Entry(zeros.clone()), Slot::ZERO).unwrap();
     log.flush().unwrap();
     let crashed = medium.copy();
-    // The last bytes of the header are the upper half of the opening number.
-    crashed.area(FIRST_SEGMENT).shorten(offset_after(&[40, 0]) - 2);
+    crashed.area(FIRST_SEGMENT).shorten(offset_after(&[40, 8]) - 2);
     let (log, recovered) = open(&crashed).unwrap();
     assert_eq!((recovered.last_slot, recovered.end_lost), (Slot(2), true));
-    assert_eq!(read_all(&log, 1), [entry(1, 1, 40), entry(2, 1, 0)]);
+    assert_eq!(read_all(&log, 1), [entry(1, 1, 40), zeros]);
 }
 
 #[test]
@@ -134,19 +137,19 @@ fn the_scrub_finds_a_damaged_entry() {
     log.flush().unwrap();
     let scrub = |log: &Log| log.scrub_piece(Slot(1), Slot(3)).unwrap().verify();
     assert_eq!(scrub(&log), Ok(Slot(4)));
-    medium.area(FIRST_SEGMENT).tamper(|bytes| bytes[offset_after(&[100]) + 70] ^= 1);
+    medium.area(FIRST_SEGMENT).tamper(|bytes| bytes[offset_after(&[100]) + HEADER] ^= 1);
     assert_eq!(scrub(&log), Ok(Slot(2)));
     assert_eq!(log.scrub_piece(Slot(2), Slot(3)).unwrap().verify(), Err(Slot(2)));
 }
 
 #[test]
-fn a_short_superblock_leaves_the_end_unknown() {
+fn a_superblock_truncated_before_both_watermarks_leaves_the_end_unknown() {
     let medium = Disk::new(DIRECT);
     let (mut log, _) = open(&medium).unwrap();
     append(&mut log, 1, 1, 100);
     log.flush().unwrap();
     let crashed = medium.copy();
-    crashed.area("superblock").shorten(60_000);
+    crashed.area("superblock").shorten(20_000);
     for _ in 0..2 {
         assert!(open(&crashed).unwrap().1.end_lost);
     }
@@ -154,13 +157,13 @@ fn a_short_superblock_leaves_the_end_unknown() {
 
 #[test]
 fn entries_above_the_end_of_a_repair_stay_away() {
-    for (profile, first_offset) in [(DIRECT, 64), (PAGED, 4096)] {
+    for (profile, first_offset) in [(DIRECT, HEADER), (PAGED, 4096)] {
         let medium = Disk::new(profile);
         let (mut log, _) = open(&medium).unwrap();
         (1..=6).for_each(|slot| append(&mut log, slot, 1, 100));
         log.close().unwrap();
-        let fourth = first_offset - 64 + offset_after(&[100; 3]);
-        medium.area(FIRST_SEGMENT).tamper(|bytes| bytes[fourth + 70] ^= 1);
+        let fourth = first_offset - HEADER + offset_after(&[100; 3]);
+        medium.area(FIRST_SEGMENT).tamper(|bytes| bytes[fourth + HEADER] ^= 1);
 
         // A new leader has proposed nothing above slot 2, so slot 4 is never written again.
         let (mut log, recovered) = open(&medium).unwrap();

@@ -44,7 +44,7 @@ fn a_flush_needs_one_persist_and_few_extra_bytes() {
     assert_eq!(medium.control.persists.load(Ordering::SeqCst), persists + 2);
     let after = log.statistics();
     assert_eq!(after.flushes - before.flushes, 2);
-    assert_eq!(after.bytes_written - before.bytes_written, 3 * (1024 + 64));
+    assert_eq!(after.bytes_written - before.bytes_written, 3 * (1024 + HEADER as u64));
     assert_eq!(log.durable().unwrap(), Lsn(4));
 }
 
@@ -256,7 +256,7 @@ fn a_tail_torn_at_any_byte_is_truncated_and_the_log_continues() {
             let whole = check_prefix(&log, &recovered, 3, &format!("{profile:?} cut at {cut}"));
             let attempted = after[begin..cut].iter().any(|byte| *byte != 0);
             let kept = (4..=whole)
-                .map(|slot| 64 + (40 + slot as usize).next_multiple_of(8))
+                .map(|slot| HEADER + (40 + slot as usize).next_multiple_of(8))
                 .sum::<usize>();
             let rest = after[begin + kept..].iter().take(cut.saturating_sub(begin + kept));
             let expected = attempted && rest.copied().any(|byte| byte != 0);

@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 const FIXTURE_SEGMENT: u64 = 16 << 10;
 /// All format versions and their media.
-const FIXTURES: [(u32, &[MediumKind]); 1] = [(3, &[MediumKind::File, MediumKind::Emulated])];
+const FIXTURES: [(u32, &[MediumKind]); 1] = [(4, &[MediumKind::File, MediumKind::Emulated])];
 /// The boot ID in the fixtures.
 const FIXTURE_BOOT: Boot = Boot(0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10);
 
@@ -93,19 +93,19 @@ fn verify_reports_the_file_and_offset_of_damage() {
     write_history(directory.path(), MediumKind::Emulated);
     let file = directory.path().join("segment-0000000000000001");
     let mut bytes = fs::read(&file).unwrap();
-    bytes[64 + 64 + 64 + 700] ^= 1; // In the value of slot 1.
+    bytes[3 * HEADER + 700] ^= 1; // In the value of slot 1.
     fs::write(&file, bytes).unwrap();
     let report = verify(directory.path()).unwrap();
     assert!(!report.is_whole());
     assert_eq!(report.damaged[0].file, file);
-    assert_eq!(report.damaged[0].offset, 128);
+    assert_eq!(report.damaged[0].offset, 2 * HEADER as u64);
     assert_eq!(report.damaged[0].slots, Some((Slot(1), Slot(1))));
 }
 
 #[test]
 fn verify_distinguishes_damage_that_was_repaired() {
     // In the header and in the value of slot 1.
-    for offset in [128 + 8, 128 + 64 + 100] {
+    for offset in [2 * HEADER + 8, 3 * HEADER + 100] {
         let directory = disk();
         write_history(directory.path(), MediumKind::Emulated);
         let file = directory.path().join("segment-0000000000000001");
@@ -131,7 +131,7 @@ fn damage_is_not_reported_again_after_its_repair() {
     let file = directory.path().join("segment-0000000000000001");
     let mut bytes = fs::read(&file).unwrap();
     // The header of slot 1.
-    bytes[128 + 8] ^= 1;
+    bytes[2 * HEADER + 8] ^= 1;
     fs::write(&file, bytes).unwrap();
     let open = || open_in(directory.path(), MediumKind::Emulated, FIXTURE_BOOT);
     let (mut log, recovered) = open();
@@ -226,7 +226,7 @@ fn every_format_version_opens() {
 #[test]
 fn an_emulated_log_is_intact_only_in_its_boot() {
     for (boot, lost_by_reboot) in [(FIXTURE_BOOT, false), (Boot(7), true)] {
-        let directory = copy_of_fixture(3, MediumKind::Emulated);
+        let directory = copy_of_fixture(4, MediumKind::Emulated);
         let (_, recovered) = open_in(directory.path(), MediumKind::Emulated, boot);
         assert_eq!(recovered.lost_by_reboot, lost_by_reboot);
     }
@@ -241,7 +241,7 @@ fn write_the_fixtures() {
         write_history(directory.path(), kind);
         fs::create_dir_all(fixture(*format, kind)).unwrap();
         for (name, bytes) in contents(directory.path()) {
-            if name != "LOCK" && !name.starts_with("spare-") {
+            if !name.starts_with("spare-") {
                 fs::write(fixture(*format, kind).join(name), bytes).unwrap();
             }
         }
@@ -256,7 +256,7 @@ fn export_returns_the_appended_records() {
     let mut values = 0;
     let mut payload = 0;
     let report = export(disk.path(), &mut |record, value| {
-        assert_eq!(crc32c::crc32c(value), record.value_checksum);
+        assert_eq!(quorate_consensus::checksum::of(value), record.value_checksum);
         assert_eq!(value.len(), record.payload_bytes);
         assert!(record.promised >= record.ballot && record.durable <= report_position(record));
         values += u64::from(record.value_kind.is_some());
@@ -297,7 +297,7 @@ fn truncation_predicts_what_opening_removes() {
         fs::write(disk.path().join("superblock"), superblock).unwrap();
         let mut segment = fs::read(disk.path().join(name)).unwrap();
         let slot_4 = find_record(&segment, 4);
-        segment[slot_4 + 70] ^= 1;
+        segment[slot_4 + HEADER] ^= 1;
         fs::write(disk.path().join(name), &segment).unwrap();
         let before = contents(disk.path());
         let told = truncation(disk.path()).unwrap();
@@ -321,5 +321,5 @@ fn find_record(segment: &[u8], slot: u64) -> usize {
     let is_it = |at: &usize| {
         segment[*at..].starts_with(b"QREC") && segment[at + 16..at + 24] == slot.to_le_bytes()
     };
-    (64..segment.len() - 64).step_by(8).find(is_it).unwrap()
+    (HEADER..segment.len() - HEADER).step_by(8).find(is_it).unwrap()
 }

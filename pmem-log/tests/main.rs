@@ -5,9 +5,11 @@
 mod allocations;
 mod checkpoint;
 mod damage;
+mod dax;
 mod faults;
 mod full_disk;
 mod inspect;
 mod media;
+mod metadata;
 mod support;
 mod unreadable;

@@ -147,7 +147,7 @@ fn values_from_a_file_share_the_read_ahead_window() {
     log.wait_durable(log.appended()).unwrap();
     let entries = read_all(&log, 1);
     let places: Vec<_> = entries.iter().map(|it| it.value.bytes.as_ptr() as usize).collect();
-    assert!(places.windows(2).all(|two| two[1] == two[0] + 64 + 104), "{places:x?}");
+    assert!(places.windows(2).all(|two| two[1] == two[0] + HEADER + 104), "{places:x?}");
 
     // They do not change when the log continues.
     for slot in 21..=40 {
@@ -181,8 +181,9 @@ fn segments_roll_over_and_reopen() {
 fn values_larger_than_a_segment_are_stored_and_trimmed() {
     let segment = SEGMENT as usize;
     // Around the sizes at which a record needs one, two and three segments, with either alignment.
-    let edges =
-        [128, 4160].into_iter().flat_map(|headers| [segment - headers, 2 * segment - headers]);
+    let edges = [2 * HEADER, 4096 + HEADER]
+        .into_iter()
+        .flat_map(|headers| [segment - headers, 2 * segment - headers]);
     let lengths = edges.flat_map(|edge| [edge + 1, edge, 7]).chain([9 * segment]);
     let entries: Vec<_> = lengths.zip(1..).map(|(bytes, slot)| entry(slot, 1, bytes)).collect();
     for place in Place::all() {
@@ -463,7 +464,7 @@ fn dax_without_persistent_memory_fails_with_advice() {
         // The directory is unlocked and empty, so that another medium can use it.
         let names: Vec<_> =
             std::fs::read_dir(place).unwrap().map(|it| it.unwrap().file_name()).collect();
-        assert!(names.iter().all(|name| name == "LOCK"), "{names:?}");
+        assert!(names.is_empty(), "{names:?}");
         open_medium(MediumKind::Emulated, place).unwrap();
     }
 }

@@ -19,8 +19,7 @@ fn options(directory: PathBuf) -> LogOptions {
 
 fn entry(slot: u64, length: usize) -> Record {
     let bytes = Bytes::from(vec![slot as u8; length]);
-    let value =
-        Value { kind: ValueKind::Commands, checksum: crc32c::crc32c(&bytes), bytes: bytes.into() };
+    let value = Value::new(ValueKind::Commands, bytes);
     Record::Entry(Entry { slot: Slot(slot), ballot: Ballot { round: 1, node: NodeId(1) }, value })
 }
 

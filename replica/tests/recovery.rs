@@ -18,7 +18,7 @@ const LOST: u64 = 77;
 
 fn value(text: &str) -> Value {
     let bytes = Bytes::copy_from_slice(text.as_bytes());
-    Value { kind: ValueKind::Commands, checksum: crc32c::crc32c(&bytes), bytes: bytes.into() }
+    Value::new(ValueKind::Commands, bytes)
 }
 
 fn voters(count: u16) -> Configuration {
@@ -212,7 +212,7 @@ fn a_damaged_log_is_rejected() {
     let one = write(home.path(), 1, 3, 10, &slots);
     damage(&one, b"something");
     let message = error(Recovery::plan(&one, &[]));
-    assert!(message.contains("its log lost something"), "{message}");
+    assert!(message.contains("its log may have lost"), "{message}");
 }
 
 /// Entries of one ballot, from slot 1 on.

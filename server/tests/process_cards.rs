@@ -80,6 +80,32 @@ fn clients_over_rdma_are_served_again_after_a_reset_of_the_card() {
     assert_eq!(Client::new(&addresses[0]).insist("GET long"), Reply::text(&long));
 }
 
+#[test]
+fn a_late_packet_does_not_corrupt_a_value_that_contains_checksums() {
+    // A polling follower reads the ring while the packet is missing.
+    let (mut cluster, cards) =
+        prepare_with("mlx5-infiniband", "file", |config| config.replica.spin_us = 5_000);
+    cluster.start_all();
+    cluster.carried_by("rdma");
+    let leader = cluster.leader();
+    cards.card(leader.into()).reorder_packets(Duration::from_millis(2));
+
+    let value = |version| quorate_linearizability::values::table(version, 32 << 10, 0);
+    let mut client = Client::new(&cluster.address(leader)).timeout(PATIENCE);
+    for version in 1..=40 {
+        assert!(
+            client.call(&[b"SET", format!("key-{version}").as_bytes(), &value(version)]).is_ok()
+        );
+    }
+    for node in 1..=3 {
+        let mut client = Client::new(&cluster.address(node));
+        for version in 1..=40 {
+            let found = client.insist(&format!("GET key-{version}"));
+            assert!(found == Reply::Bulk(Some(value(version))), "key {version} at replica {node}");
+        }
+    }
+}
+
 /// What `quorate doctor` reports on a machine with this card.
 fn doctor(cluster: &Cluster) -> String {
     let environment = cluster.replicas[0].environment.iter().cloned();

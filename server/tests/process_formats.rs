@@ -84,25 +84,68 @@ fn a_replay_does_not_stop_silently_at_damage() {
     }
 }
 
-/// As [`replica`], with the backup of the release in its directory.
-fn restored_replica() -> (Cluster, PathBuf) {
+/// As [`replica`], with a recorded backup in its directory.
+fn restored_replica(backup: &str) -> (Cluster, PathBuf) {
     let (mut cluster, directory) = replica();
     let replica = cluster.replica(1);
     fs::write(&replica.file, toml::to_string(&replica.config).unwrap()).unwrap();
-    ran(&["restore", &text(&recorded("backup")), "--config", &text(&replica.file)], 0);
+    ran(&["restore", &text(&recorded(backup)), "--config", &text(&replica.file)], 0);
     (cluster, directory)
 }
 
 #[test]
 fn the_backup_of_the_release_is_restored() {
-    let (mut cluster, directory) = restored_replica();
+    let (mut cluster, directory) = restored_replica("backup");
     ran(&["log", "verify", &text(&directory)], 0);
     assert_serves_the_keys(&mut cluster, &directory);
 }
 
 #[test]
+fn backups_of_commit_99dbfce0_restore_with_identical_contents() {
+    let (mut cluster, directory) = restored_replica("../99dbfce0/backup");
+    cluster.start_all();
+    assert_eq!(Client::new(&cluster.address(1)).insist("DEL absent"), Reply::Integer(0));
+    cluster.kill_all();
+    assert_eq!(replay(&directory).1, read("../99dbfce0/keys.jsonl"));
+
+    // This one has three blocks.
+    let (mut cluster, _) = restored_replica("../99dbfce0/backup-large");
+    cluster.start_all();
+    let value = Client::new(&cluster.address(1)).insist("GET large");
+    assert!(value == Reply::text(&"0123456789".repeat(14_000)));
+}
+
+#[test]
+fn a_corrupt_backup_of_commit_99dbfce0_is_refused() {
+    let (mut cluster, directory) = replica();
+    let replica = cluster.replica(1);
+    fs::write(&replica.file, toml::to_string(&replica.config).unwrap()).unwrap();
+    let mut backup = fs::read(recorded("../99dbfce0/backup-large")).unwrap();
+    backup[100_000] ^= 1;
+    let file = directory.with_file_name("backup");
+    fs::write(&file, backup).unwrap();
+    let printed = ran(&["restore", &text(&file), "--config", &text(&replica.file)], 2);
+    assert!(printed.contains("damaged in block 1"), "{printed}");
+}
+
+#[test]
+fn a_directory_of_commit_99dbfce0_is_refused_and_left_unchanged() {
+    let (mut cluster, directory) = replica();
+    let superblock = fs::read(recorded("../99dbfce0/superblock")).unwrap();
+    fs::create_dir(&directory).unwrap();
+    fs::write(directory.join("superblock"), &superblock).unwrap();
+    let replica = cluster.replica(1);
+    fs::write(&replica.file, toml::to_string(&replica.config).unwrap()).unwrap();
+
+    let printed = ran(&["serve", "--config", &text(&replica.file)], 2);
+    assert!(printed.contains("take a backup, and restore"), "{printed}");
+    assert_eq!(fs::read_dir(&directory).unwrap().count(), 1);
+    assert!(fs::read(directory.join("superblock")).unwrap() == superblock);
+}
+
+#[test]
 fn a_restored_directory_without_its_checkpoint_is_not_taken_for_an_empty_one() {
-    let (mut cluster, directory) = restored_replica();
+    let (mut cluster, directory) = restored_replica("backup");
     for file in fs::read_dir(&directory).unwrap().map(Result::unwrap) {
         if file.file_name().to_string_lossy().starts_with("checkpoint-") {
             fs::remove_file(file.path()).unwrap();

@@ -40,18 +40,10 @@ const BALLOT: Ballot = Ballot { round: 7, node: NodeId(3) };
 fn records(last: u64) -> Vec<Record> {
     let entry = |slot: u64| {
         let bytes: bytes::Bytes = format!("value {slot}").into_bytes().into();
-        let checksum = crc32c_of(&bytes);
-        let value = Value { kind: ValueKind::Commands, checksum, bytes: bytes.into() };
+        let value = Value::new(ValueKind::Commands, bytes);
         Record::Entry(Entry { slot: Slot(slot), ballot: BALLOT, value })
     };
     [Record::Promise(BALLOT)].into_iter().chain((1..=last).map(entry)).collect()
-}
-
-/// CRC-32C, bit by bit (RFC 3720, B.4).
-fn crc32c_of(bytes: &[u8]) -> u32 {
-    !bytes.iter().fold(!0u32, |sum, byte| {
-        (0..8).fold(sum ^ u32::from(*byte), |sum, _| (sum >> 1) ^ (0x82f6_3b78 * (sum & 1)))
-    })
 }
 
 fn image(directory: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
@@ -101,8 +93,8 @@ fn export_prints_one_line_per_record_and_a_summary() {
         assert_eq!((&line["record"], &line["slot"]), (&"commands".into(), &slot.into()), "{line}");
         assert_eq!(line["value"], Json::from(hex), "{line}");
         assert_eq!(line["offset"], Json::from((slot + 1) * PAGE as u64), "{line}");
-        let checksum = format!("{:08x}", crc32c_of(value.as_bytes()));
-        assert_eq!(line["crc32c"], Json::from(checksum), "{line}");
+        let checksum = format!("{:016x}", quorate_consensus::checksum::of(value.as_bytes()));
+        assert_eq!(line["xxh3"], Json::from(checksum), "{line}");
     }
     let last = &lines[6];
     assert_eq!((&last["log"], &last["records"]), (&3.into(), &6.into()), "{last}");
@@ -121,13 +113,13 @@ fn torn_tail_and_damage_are_distinguished() {
     // The last batch is incomplete: its value does not match its checksum.
     let mut bytes = fs::read(&segment).expect("it reads");
     let whole = bytes.clone();
-    bytes[6 * PAGE + 64] ^= 1;
+    bytes[6 * PAGE + 72] ^= 1;
     fs::write(&segment, &bytes).expect("it writes");
     let (output, printed) = log("truncate-report", &directory);
     assert_eq!(output.status.code(), Some(1), "the watermark covers it: {printed}");
-    let mut superblock = fs::read(directory.join("superblock")).expect("it reads");
-    superblock[15 * PAGE..].fill(0);
-    fs::write(directory.join("superblock"), superblock).expect("it writes");
+    let earlier = Directory::new("log-truncate-earlier");
+    let superblock = on_file(&earlier, 4, false).join("superblock");
+    fs::copy(superblock, directory.join("superblock")).expect("it writes");
     let (output, printed) = log("truncate-report", &directory);
     assert_eq!(output.status.code(), Some(0), "nothing acknowledged is lost: {printed}");
     let from = 6 * PAGE;
@@ -138,7 +130,7 @@ fn torn_tail_and_damage_are_distinguished() {
     assert!(printed.contains("slot 5, ballot 7.3, 7 bytes"), "{printed}");
     // The same in the batch before it is damage, since the last batch confirms that it was durable.
     let mut bytes = whole;
-    bytes[5 * PAGE + 64] ^= 1;
+    bytes[5 * PAGE + 72] ^= 1;
     fs::write(&segment, &bytes).expect("it writes");
     let (output, printed) = log("truncate-report", &directory);
     assert_eq!(output.status.code(), Some(1), "{printed}");

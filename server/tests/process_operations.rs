@@ -310,19 +310,16 @@ fn cluster_command_prints_short_lines_and_no_transient_problems() {
 
 /// As the first process of a container, a replica ignores signals that it does not handle.
 #[test]
-fn replica_handles_a_signal_while_its_log_is_being_opened() {
+fn replica_handles_a_signal_while_its_start_is_blocked() {
     let root = Directory::new("operations-signal");
     let ports = process::Ports::reserve();
-    let config = process::config(&ports, root.path(), 1, "file");
+    let mut config = process::config(&ports, root.path(), 1, "file");
+    let secret = root.path().join("pipe");
+    config.replica.secret_file = Some(secret.clone());
     let file = root.path().join("replica.toml");
     fs::write(&file, toml::to_string(&config).expect("a configuration")).expect("a file");
-    // The replica finds the log locked, and waits for the process ID of the holder in this pipe.
-    fs::create_dir_all(&config.replica.directory).expect("a directory");
-    let lock = config.replica.directory.join("LOCK");
-    let made = Command::new("mkfifo").arg(&lock).status().expect("coreutils");
-    assert!(made.success());
-    let held = File::options().read(true).write(true).open(&lock).expect("the pipe opens");
-    held.lock().expect("nothing else locks it");
+    // The replica opens its ports first, and then blocks while it opens this pipe.
+    assert!(Command::new("mkfifo").arg(&secret).status().expect("coreutils").success());
 
     let mut command = Command::new(QUORATE);
     command.args(["serve", "--config"]).arg(&file);

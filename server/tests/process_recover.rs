@@ -160,3 +160,30 @@ fn new_cluster_starts_from_two_of_five_replicas_and_rejects_the_old_one() {
     let mut client = Client::new(&cluster.address(survivor));
     assert_eq!(client.insist("GET after"), Reply::Bulk(Some(b"recovery".to_vec())));
 }
+
+#[test]
+fn status_names_the_survivor_and_recover_refuses_a_replacement_disk() {
+    let mut cluster = Cluster::start("recover-replaced", "file");
+    assert!(Client::new(&cluster.address(3)).insist("SET key value").is_ok());
+    cluster.converged();
+    cluster.kill_all();
+    for node in [1, 2] {
+        fs::remove_dir_all(&cluster.replica(node).config.replica.directory).unwrap();
+    }
+    cluster.start_all();
+    for node in [1, 2] {
+        cluster.wait("it joins", || cluster.report(node)?.cluster);
+    }
+    let printed = ran(&["status", "--addr", &cluster.addresses().join(",")], 1);
+    assert!(printed.contains("recover from replica 3"), "{printed}");
+    assert!(!printed.contains("member replace"), "{printed}");
+    cluster.kill_all();
+
+    let [new, old] = [1, 3].map(|node| cluster.replica(node).file.to_string_lossy().into_owned());
+    let printed = ran(&["recover", "--config", &new], 2);
+    assert!(printed.contains("is not a voter's directory"), "{printed}");
+    let printed = ran(&["recover", "--config", &new, "--from-non-voter"], 1);
+    assert!(printed.contains("surviving: no voter; missing: 1, 2, 3"), "{printed}");
+    let printed = ran(&["recover", "--config", &old], 1);
+    assert!(printed.contains("surviving: replica 3; missing: 1, 2."), "{printed}");
+}

@@ -8,6 +8,10 @@ use mio::Token;
 use std::io::{self, Read, Write};
 use std::time::Instant;
 
+/// A peer closes the connection without a reason if it cannot decode our greeting.
+const CLOSED: &str = "connection closed during the greeting; see the peer's log. If it runs a \
+    pre-release build, take a backup there and restore it with this version";
+
 /// A connection whose greeting is incomplete.
 #[derive(Debug)]
 pub(crate) struct Greeting {
@@ -107,7 +111,7 @@ impl Greeting {
             let mut buffer = [0; HELLO_BYTES];
             let missing = (wanted - self.received.len()).min(buffer.len());
             match self.stream.read(&mut buffer[..missing]) {
-                Ok(0) => return Err("connection closed during the greeting".into()),
+                Ok(0) => return Err(CLOSED.into()),
                 Ok(length) => self.received.extend_from_slice(&buffer[..length]),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     self.ready = false;

@@ -1,7 +1,7 @@
 //! Wire format: the greeting that opens a connection, and the header of each frame.
 
-use quorate_consensus::{Incarnation, NodeId};
-use quorate_transport::integrity::{mix, seeded_crc};
+use quorate_consensus::{Incarnation, NodeId, checksum};
+use quorate_transport::integrity::mix;
 use quorate_transport::{Channel, RegionId};
 
 /// Length of a greeting. A rejection is followed by its reason, any other by the address of
@@ -19,7 +19,7 @@ pub(crate) const SIDE_MESSAGE_BYTES_MAX: usize = 64 << 10;
 pub(crate) const HEADER_BYTES: usize = 48;
 
 const HELLO_MAGIC: [u8; 8] = *b"QUORATE\0";
-const WIRE_VERSION: u16 = 2;
+const WIRE_VERSION: u16 = 3;
 const FRAME_MAGIC: u16 = 0x5146;
 const FRAME_VERSION: u8 = 1;
 
@@ -48,6 +48,12 @@ pub(crate) enum HelloError {
     Magic,
     #[error("the peer uses wire version {0}, which this replica does not support ({WIRE_VERSION})")]
     Version(u16),
+    #[error(
+        "the peer runs a pre-release build (wire version {0}), so a rolling upgrade is not \
+         possible: take a backup of the old cluster, and restore it into empty directories with \
+         this version"
+    )]
+    Obsolete(u16),
     #[error("checksum mismatch in the greeting")]
     Checksum,
     #[error("malformed greeting")]
@@ -69,8 +75,8 @@ impl Hello {
         bytes[40..56].copy_from_slice(&self.proof);
         bytes[56..58].copy_from_slice(&self.address_bytes.to_le_bytes());
         bytes[58..60].copy_from_slice(&self.rejection.unwrap_or(0).to_le_bytes());
-        let crc = crc(Incarnation(0), &bytes[..60]);
-        bytes[60..64].copy_from_slice(&crc.to_le_bytes());
+        let checksum = checksum(Incarnation(0), &bytes[..60]);
+        bytes[60..64].copy_from_slice(&checksum.to_le_bytes());
         bytes
     }
 
@@ -80,11 +86,14 @@ impl Hello {
         }
 
         let version = u16_at(bytes, 8);
-        if version != WIRE_VERSION {
+        if version < WIRE_VERSION {
+            return Err(HelloError::Obsolete(version));
+        }
+        if version > WIRE_VERSION {
             return Err(HelloError::Version(version));
         }
 
-        if u32_at(bytes, 60) != crc(Incarnation(0), &bytes[..60]) {
+        if u32_at(bytes, 60) != checksum(Incarnation(0), &bytes[..60]) {
             return Err(HelloError::Checksum);
         }
 
@@ -183,8 +192,8 @@ impl Header {
         bytes[16..24].copy_from_slice(&self.offset.to_le_bytes());
         bytes[24..32].copy_from_slice(&self.number.to_le_bytes());
         bytes[32..40].copy_from_slice(&self.ack.to_le_bytes());
-        let crc = crc(epoch, &bytes[..44]);
-        bytes[44..48].copy_from_slice(&crc.to_le_bytes());
+        let checksum = checksum(epoch, &bytes[..44]);
+        bytes[44..48].copy_from_slice(&checksum.to_le_bytes());
         bytes
     }
 
@@ -195,7 +204,7 @@ impl Header {
         if bytes[2] != FRAME_VERSION {
             return Err(HeaderError::Version(bytes[2]));
         }
-        if u32_at(bytes, 44) != crc(epoch, &bytes[..44]) {
+        if u32_at(bytes, 44) != checksum(epoch, &bytes[..44]) {
             return Err(HeaderError::Checksum);
         }
 
@@ -218,8 +227,9 @@ impl Header {
     }
 }
 
-fn crc(epoch: Incarnation, bytes: &[u8]) -> u32 {
-    seeded_crc(epoch, &[bytes])
+/// 32 bits suffice here: a byte stream has no stale bytes, so this only detects lost framing.
+fn checksum(epoch: Incarnation, bytes: &[u8]) -> u32 {
+    checksum::seeded(epoch.0, bytes) as u32
 }
 
 const fn channel_byte(channel: Channel) -> u8 {

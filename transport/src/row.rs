@@ -4,12 +4,11 @@
 //!
 //! | offset | content |
 //! | --- | --- |
-//! | 0 | CRC-32C of the incarnation of the channel and all that follows (u32) |
-//! | 4 | low half of the sender's wall clock (u32) |
-//! | 8 | sequence |
+//! | 0 | checksum of all that follows, seeded with the channel's incarnation |
+//! | 8 | low halves of the sequence and of the sender's wall clock (two u32) |
 //! | 16 | promised ballot, accepted ballot, accepted slot, ring credit, commit slot, applied slot |
 //! | 64 | heartbeat, ping, pong, the granted and the requested lease (two u32) |
-//! | 96 | flags, storage incarnation, high half of the clock |
+//! | 96 | flags, storage incarnation, high halves of the sequence and of the clock (two u32) |
 //!
 //! A row is valid if its checksum matches and its sequence is higher than the last one. A torn or
 //! old row is ignored, and the next one overwrites it.
@@ -18,15 +17,18 @@
 //! by Intel's, Broadcom's and Alibaba's cards. Each heartbeat includes it, since a late write of an
 //! earlier epoch may have overwritten it (contract TC5).
 
-use crate::integrity::{seeded_crc, word32, word64};
+use crate::integrity::{word32, word64};
 use crate::{OpNumber, PostError, RegionId, Signaling, Transport};
 use quorate_consensus::buggify::Point;
-use quorate_consensus::{Ballot, Buggify, Incarnation, NodeId, Row, RowFlags, Slot};
+use quorate_consensus::{Ballot, Buggify, Incarnation, NodeId, Row, RowFlags, Slot, checksum};
 
 /// The size of a row, and of the region [`RegionId::row`].
 pub const ROW_BYTES: usize = 120;
 /// The size of a row without the part that changes rarely.
 pub const VOTE_BYTES: usize = 96;
+/// The sequence and the clock are split, so that a vote has room for a 64-bit checksum.
+const LOW_HALVES: usize = 8;
+const HIGH_HALVES: usize = 112;
 
 /// Publishes this replica's row to one peer.
 #[derive(Debug)]
@@ -81,9 +83,10 @@ impl RowWriter {
         }
 
         let sequence = self.sequence + 1;
+        let high_halves = row.clock_ms >> 32 << 32 | sequence >> 32;
         let words = [
-            row.clock_ms << 32,
-            sequence,
+            0,
+            row.clock_ms << 32 | u64::from(sequence as u32),
             row.promised.pack(),
             row.accepted_ballot.pack(),
             row.accepted_slot.0,
@@ -96,14 +99,14 @@ impl RowWriter {
             u64::from(row.lease_asked) << 32 | u64::from(row.lease_granted),
             row.flags.0,
             row.incarnation.0,
-            row.clock_ms >> 32,
+            high_halves,
         ];
         let mut words = words.map(u64::to_le_bytes);
         let bytes = words.as_flattened_mut();
-        let crc = seeded_crc(self.incarnation, &[&bytes[4..]]);
-        bytes[..4].copy_from_slice(&crc.to_le_bytes());
+        let checksum = checksum::seeded(self.incarnation.0, &bytes[8..]);
+        bytes[..8].copy_from_slice(&checksum.to_le_bytes());
 
-        let rare = Some([row.heartbeat, row.flags.0, row.incarnation.0, row.clock_ms >> 32]);
+        let rare = Some([row.heartbeat, row.flags.0, row.incarnation.0, high_halves]);
         let length = if rare == self.posted { VOTE_BYTES } else { ROW_BYTES };
         let op = transport.write_inline(peer, self.region, 0, &bytes[..length], Signaling::Lazy)?;
         self.sequence = sequence;
@@ -134,11 +137,13 @@ impl RowReader {
         self.sequence = 0;
     }
 
-    /// Whether a new row may have arrived. Reads one word.
+    /// Whether a new row may have arrived. Reads one word while the row is unchanged.
     #[inline]
     #[must_use]
     pub fn is_ready(&self, transport: &dyn Transport) -> bool {
-        transport.load(self.region, 8) > self.sequence
+        let low = transport.load(self.region, LOW_HALVES) as u32;
+        low != self.sequence as u32
+            && transport.load(self.region, HIGH_HALVES) << 32 | u64::from(low) > self.sequence
     }
 
     /// Returns the row and the credit for the ring at the peer, if the row is valid and new.
@@ -150,11 +155,14 @@ impl RowReader {
     fn read(&mut self, transport: &dyn Transport) -> Option<(Row, u64)> {
         let mut bytes = [0; ROW_BYTES];
         transport.copy_out(self.region, 0, &mut bytes);
-        let sequence = word64(&bytes, 8);
+        let [sequence, clock_ms] = [0, 4].map(|at| {
+            u64::from(word32(&bytes, HIGH_HALVES + at)) << 32
+                | u64::from(word32(&bytes, LOW_HALVES + at))
+        });
         if sequence <= self.sequence {
             return None;
         }
-        if seeded_crc(self.incarnation, &[&bytes[4..]]) != word32(&bytes, 0) {
+        if checksum::seeded(self.incarnation.0, &bytes[8..]) != word64(&bytes, 0) {
             return None;
         }
 
@@ -172,7 +180,7 @@ impl RowReader {
             lease_asked: word32(&bytes, 92),
             flags: RowFlags(word64(&bytes, 96)),
             incarnation: Incarnation(word64(&bytes, 104)),
-            clock_ms: word64(&bytes, 112) << 32 | u64::from(word32(&bytes, 4)),
+            clock_ms,
         };
         Some((row, word64(&bytes, 40)))
     }

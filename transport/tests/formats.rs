@@ -8,7 +8,6 @@ use quorate_consensus::batch::*;
 use quorate_consensus::*;
 use quorate_support_checks::assert_recorded;
 use quorate_transport::codec::{decode, encode};
-use quorate_transport::integrity::crc32c;
 
 const ORIGIN: Origin = Origin { slot: Slot(41), digest: 42, protocol: 2 };
 
@@ -34,8 +33,7 @@ fn messages() -> Vec<Message> {
     let incarnation = Incarnation(31);
     let bytes = || Bytes::from_static(b"bytes");
     let entries = || {
-        let commands =
-            Value { kind: ValueKind::Commands, checksum: crc32c(&bytes()), bytes: bytes().into() };
+        let commands = Value::new(ValueKind::Commands, bytes());
         let values = [commands, Value::noop(), configuration().to_value()];
         values.map(|value| Entry { slot, ballot: other, value }).to_vec()
     };
@@ -71,6 +69,7 @@ fn messages() -> Vec<Message> {
             confirmed_slot: first,
             confirmed_digest: 33,
             state_slot: last,
+            state_format: 35,
             state_digest: 34,
         },
         request(MemberChange::Learner(address())),

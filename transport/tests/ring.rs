@@ -123,8 +123,7 @@ impl Rig {
 
 fn value(length: usize, salt: u64) -> Value {
     let bytes: Vec<u8> = (0..length as u64).map(|i| (i * 31 + salt * 17) as u8).collect();
-    let checksum = quorate_transport::integrity::crc32c(&bytes);
-    Value { kind: ValueKind::Commands, checksum, bytes: bytes.into() }
+    Value::new(ValueKind::Commands, bytes)
 }
 
 #[test]

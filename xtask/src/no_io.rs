@@ -31,7 +31,7 @@ use crate::workspace::{cargo, output, root};
 const CORE: &str = "quorate-consensus";
 
 /// Crates that the core may link.
-const MAY_LINK: [&str; 2] = [CORE, "bytes"];
+const MAY_LINK: [&str; 3] = [CORE, "bytes", "twox-hash"];
 
 /// Foreign functions that may be called: memory operations, the entry points of the allocator
 /// (which the program provides), and unwinding.

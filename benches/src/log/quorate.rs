@@ -24,11 +24,7 @@ fn open(medium: MediumKind, directory: &Path) -> Log {
 }
 
 fn values(values: &[Bytes]) -> Vec<Value> {
-    let value = |bytes: &Bytes| Value {
-        kind: ValueKind::Commands,
-        checksum: crc32c::crc32c(bytes),
-        bytes: bytes.clone().into(),
-    };
+    let value = |bytes: &Bytes| Value::new(ValueKind::Commands, bytes.clone());
     values.iter().map(value).collect()
 }
 

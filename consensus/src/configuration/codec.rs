@@ -1,7 +1,6 @@
 //! The encoding of configurations in the log and in checkpoints.
 
 use super::{Address, Configuration, Configurations, Member};
-use crate::checksum::crc32c;
 use crate::protocol_version::{PROTOCOL_FIRST, PROTOCOL_NEWEST};
 use crate::{Incarnation, NodeId, Slot, Value, ValueKind};
 use alloc::string::String;
@@ -63,7 +62,7 @@ impl Configuration {
     #[doc(hidden)]
     pub fn to_value(&self) -> Value {
         let bytes = self.encode();
-        Value { kind: ValueKind::Configuration, checksum: crc32c(&bytes), bytes: bytes.into() }
+        Value::new(ValueKind::Configuration, bytes)
     }
 }
 

@@ -14,14 +14,15 @@
 //!
 //! A leader that read its log for one follower would slow down the whole cluster. Chosen values are
 //! equal everywhere, so any log can serve them, and a slow replica costs the leader nothing. The
-//! receiver also controls its own flow and memory. Only with two replicas is the leader the sole
-//! source, and must read its log.
+//! receiver also controls its own flow and memory. The leader reads its log only if the other
+//! sources are missing or slow (`source_rates.rs`).
 //!
 //! A read of the log waits until everything that the core emitted before it is durable. Otherwise
 //! it could return an older, different value for a slot.
 
 use super::LogRead;
 use super::peers::Peer;
+use super::source_rates::SourceRates;
 use super::state::State;
 use crate::buggify::Point;
 use crate::flow::{FlowWindow, RetryTimeout};
@@ -66,6 +67,7 @@ pub(super) struct CatchUp {
     /// The size of a request.
     window: FlowWindow,
     timeout: RetryTimeout,
+    rates: SourceRates,
     /// The last persist before the previous request. The next request waits until it is durable,
     /// so that at most two replies wait for the disk.
     persists_before: PersistNumber,
@@ -81,6 +83,7 @@ impl CatchUp {
             requested: None,
             abandoned_until: Nanos(0),
             paused: None,
+            rates: SourceRates::default(),
             progressed_at: Nanos(0),
             window: FlowWindow::new(FIRST_REQUEST_BYTES, sizes, REQUEST_TIME),
             timeout: RetryTimeout::new(settings.election_timeout_min),
@@ -91,6 +94,7 @@ impl CatchUp {
     /// A peer reports the slots up to `commit` as chosen.
     pub(super) fn raise_target(&mut self, now: Nanos, own_commit: Slot, commit: Slot) {
         if self.target <= own_commit {
+            self.rates.stop();
             self.progressed_at = now;
         }
         self.target = self.target.max(commit);
@@ -133,6 +137,7 @@ impl CatchUp {
     pub(super) fn on_values(&mut self, bytes: usize, now: Nanos) {
         self.timeout.on_reply(self.window.stalled_for(now));
         self.window.on_completed(bytes, now);
+        self.rates.on_values(bytes);
     }
 
     /// The log no longer delivers slots below `first`.
@@ -233,8 +238,7 @@ impl CatchUp {
     /// A reachable peer whose log has the next slot. Prefers followers to the leader, which has
     /// other work, and any peer to `failed`, which did not answer.
     fn catch_up_source(&self, state: &State, failed: Option<NodeId>) -> Option<NodeId> {
-        let first = state.commit_slot.next();
-        state.preferred_source(state.peers_ahead().filter(|peer| peer.log_first <= first), failed)
+        state.preferred_source(state.log_sources(), failed)
     }
 
     /// `source`, unless its log is known to start above the slots that this replica lacks.
@@ -344,7 +348,12 @@ impl CatchUp {
         }
         let next = if is_useful { Some(from) } else { self.catch_up_source(state, Some(from)) };
         match next {
-            Some(source) if advanced => self.request_values(state, source),
+            Some(source) if advanced => {
+                let lag = self.target.0 - state.commit_slot.0;
+                let candidates = state.log_sources().map(|peer| peer.node);
+                let source = self.rates.choose(source, lag, state.now, candidates);
+                self.request_values(state, source);
+            }
             // Without progress nothing is sent for a heartbeat, to avoid a busy loop. The pause is
             // kept as a request that runs out, so the timer then asks another peer if there is one.
             source => {
@@ -384,6 +393,11 @@ impl State {
         self.peers.iter().filter(move |peer| {
             peer.row.commit_slot > self.commit_slot && peer.is_reachable(self.now, within)
         })
+    }
+
+    /// Reachable peers whose logs have the next slot.
+    fn log_sources(&self) -> impl Iterator<Item = &Peer> + '_ {
+        self.peers_ahead().filter(|peer| peer.log_first <= self.commit_slot.next())
     }
 
     /// `peer` did not deliver `slot`. It remains a source, but no longer a reason to avoid a

@@ -38,6 +38,7 @@ mod reconfiguration;
 mod repair;
 mod replication;
 mod row;
+mod source_rates;
 mod state;
 mod status;
 mod timers;

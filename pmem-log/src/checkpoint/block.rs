@@ -2,8 +2,7 @@
 
 use super::{Checkpoint, CheckpointId};
 use crate::format::{u32_at, u64_at};
-use quorate_consensus::Slot;
-use quorate_ffi::crc::{crc32c, crc32c_append};
+use quorate_consensus::{Slot, checksum};
 
 /// The size of a full block, including its header.
 pub const BLOCK_BYTES: usize = 64 << 10;
@@ -16,7 +15,7 @@ pub(super) const CERTIFICATE_BYTES: usize = 128;
 
 pub(super) const BLOCK_MAGIC: [u8; 4] = *b"QCKB";
 const CERTIFICATE_MAGIC: [u8; 8] = *b"QCKPT\0\0\0";
-const VERSION: u8 = 1;
+const VERSION: u8 = 2;
 const LAST: u8 = 1;
 
 /// What is wrong with an intact block whose checksum of the image does not fit the earlier ones.
@@ -28,10 +27,10 @@ pub(super) struct BlockHeader {
     pub(super) id: CheckpointId,
     pub(super) index: u64,
     pub(super) length: u32,
-    /// CRC-32C of the payload.
-    pub(super) crc: u32,
-    /// CRC-32C of the image up to the end of this block.
-    pub(super) image_crc: u32,
+    /// The checksum of the payload.
+    pub(super) checksum: u64,
+    /// The [`chain`] of the checksums of all blocks up to this one.
+    pub(super) image_checksum: u64,
     pub(super) last: bool,
 }
 
@@ -44,22 +43,26 @@ impl BlockHeader {
         bytes[24..32].copy_from_slice(&self.id.cluster.to_le_bytes());
         bytes[32..40].copy_from_slice(&self.index.to_le_bytes());
         bytes[40..44].copy_from_slice(&self.length.to_le_bytes());
-        bytes[44..48].copy_from_slice(&self.crc.to_le_bytes());
-        bytes[48..52].copy_from_slice(&self.image_crc.to_le_bytes());
+        bytes[44..52].copy_from_slice(&self.checksum.to_le_bytes());
+        bytes[56..64].copy_from_slice(&self.image_checksum.to_le_bytes());
         bytes[52] = VERSION;
         bytes[53] = if self.last { LAST } else { 0 };
-        let crc = crc32c(&bytes[8..]);
-        bytes[4..8].copy_from_slice(&crc.to_le_bytes());
+        let checksum = checksum::of(&bytes[8..]) as u32;
+        bytes[4..8].copy_from_slice(&checksum.to_le_bytes());
         bytes
     }
 
     /// Decodes a header; `None` if it is damaged or of another version.
     pub(super) fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes = bytes.get(..HEADER_BYTES)?;
-        if bytes[0..4] != BLOCK_MAGIC || crc32c(&bytes[8..]) != u32_at(bytes, 4) {
-            return None;
-        }
+        let is_valid = bytes[0..4] == BLOCK_MAGIC
+            && bytes[52] == VERSION
+            && checksum::of(&bytes[8..]) as u32 == u32_at(bytes, 4);
+        if is_valid { Self::decode_fields(bytes) } else { None }
+    }
 
+    /// Decodes a header whose checksum the caller has verified.
+    pub(super) fn decode_fields(bytes: &[u8]) -> Option<Self> {
         let length = u32_at(bytes, 40);
         let last = bytes[53] == LAST;
 
@@ -70,7 +73,7 @@ impl BlockHeader {
             length as usize == BLOCK_PAYLOAD_BYTES
         };
 
-        if bytes[52] != VERSION || bytes[53] > LAST || !fits {
+        if bytes[53] > LAST || !fits {
             return None;
         }
 
@@ -82,8 +85,8 @@ impl BlockHeader {
             },
             index: u64_at(bytes, 32),
             length,
-            crc: u32_at(bytes, 44),
-            image_crc: u32_at(bytes, 48),
+            checksum: u64_at(bytes, 44),
+            image_checksum: u64_at(bytes, 56),
             last,
         })
     }
@@ -94,33 +97,38 @@ impl BlockHeader {
     }
 }
 
+/// Extends the checksum of an image by the checksum of its next block.
+fn chain(image: u64, block: u64) -> u64 {
+    checksum::of([image, block].map(u64::to_le_bytes).as_flattened())
+}
+
 /// The state of an image after some blocks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Progress {
     pub(super) id: CheckpointId,
     /// The index of the next block.
     pub(super) next: u64,
-    /// Size and CRC-32C of the image so far.
+    /// Size and checksum of the image so far.
     pub(super) bytes: u64,
-    pub(super) crc: u32,
+    pub(super) checksum: u64,
     /// Whether the last block was added.
     pub(super) ended: bool,
 }
 
 impl Progress {
     pub(super) fn new(id: CheckpointId) -> Self {
-        Self { id, next: 0, bytes: 0, crc: 0, ended: false }
+        Self { id, next: 0, bytes: 0, checksum: 0, ended: false }
     }
 
     /// The header of the next block, for this payload.
     pub(super) fn header(&self, payload: &[u8], last: bool) -> BlockHeader {
-        let crc = crc32c(payload);
+        let checksum = checksum::of(payload);
         BlockHeader {
             id: self.id,
             index: self.next,
             length: payload.len() as u32,
-            crc,
-            image_crc: crc32c_append(self.crc, payload),
+            checksum,
+            image_checksum: chain(self.checksum, checksum),
             last,
         }
     }
@@ -140,25 +148,24 @@ impl Progress {
         }
 
         let payload = block.get(HEADER_BYTES..header.bytes()).ok_or("it is cut off")?;
-        // A CRC is linear: the checksum of the image detects the same damage as that of the block.
-        if crc32c_append(self.crc, payload) != header.image_crc {
-            return Err(match crc32c(payload) == header.crc {
-                true => OTHER_IMAGE,
-                false => "its contents do not match their checksum",
-            });
+        if checksum::of(payload) != header.checksum {
+            return Err("its contents do not match their checksum");
+        }
+        if chain(self.checksum, header.checksum) != header.image_checksum {
+            return Err(OTHER_IMAGE);
         }
 
         self.next += 1;
         self.bytes += u64::from(header.length);
-        self.crc = header.image_crc;
+        self.checksum = header.image_checksum;
         self.ended = header.last;
         Ok(header)
     }
 
     /// The complete checkpoint, after the last block.
     pub(super) fn checkpoint(&self) -> Checkpoint {
-        let Self { id, next: blocks, bytes, crc, .. } = *self;
-        Checkpoint { id, blocks, bytes, crc, log_from: Slot::ZERO }
+        let Self { id, next: blocks, bytes, checksum, .. } = *self;
+        Checkpoint { id, blocks, bytes, checksum, log_from: Slot::ZERO }
     }
 }
 
@@ -176,11 +183,11 @@ impl Certificate {
         bytes[32..40].copy_from_slice(&checkpoint.id.cluster.to_le_bytes());
         bytes[40..48].copy_from_slice(&checkpoint.blocks.to_le_bytes());
         bytes[48..56].copy_from_slice(&checkpoint.bytes.to_le_bytes());
-        bytes[56..60].copy_from_slice(&checkpoint.crc.to_le_bytes());
-        bytes[60..64].copy_from_slice(&(BLOCK_BYTES as u32).to_le_bytes());
+        bytes[56..64].copy_from_slice(&checkpoint.checksum.to_le_bytes());
+        bytes[12..16].copy_from_slice(&(BLOCK_BYTES as u32).to_le_bytes());
         bytes[64..72].copy_from_slice(&checkpoint.log_from.0.to_le_bytes());
-        let crc = crc32c(&bytes[16..]);
-        bytes[12..16].copy_from_slice(&crc.to_le_bytes());
+        let checksum = checksum::of(&bytes[..120]);
+        bytes[120..].copy_from_slice(&checksum.to_le_bytes());
         bytes
     }
 
@@ -188,8 +195,8 @@ impl Certificate {
         let bytes = bytes.get(..CERTIFICATE_BYTES)?;
         let whole = bytes[0..8] == CERTIFICATE_MAGIC
             && u32_at(bytes, 8) == u32::from(VERSION)
-            && crc32c(&bytes[16..]) == u32_at(bytes, 12)
-            && u32_at(bytes, 60) as usize == BLOCK_BYTES;
+            && checksum::of(&bytes[..120]) == u64_at(bytes, 120)
+            && u32_at(bytes, 12) as usize == BLOCK_BYTES;
 
         let checkpoint = Checkpoint {
             id: CheckpointId {
@@ -199,7 +206,7 @@ impl Certificate {
             },
             blocks: u64_at(bytes, 40),
             bytes: u64_at(bytes, 48),
-            crc: u32_at(bytes, 56),
+            checksum: u64_at(bytes, 56),
             log_from: Slot(u64_at(bytes, 64)),
         };
 
@@ -232,7 +239,7 @@ mod tests {
         }
 
         let checkpoint =
-            Checkpoint { id: id(), blocks: 3, bytes: 140_000, crc: 5, log_from: Slot(3) };
+            Checkpoint { id: id(), blocks: 3, bytes: 140_000, checksum: 5, log_from: Slot(3) };
         let bytes = Certificate::encode(&checkpoint);
         assert_eq!(Certificate::decode(&bytes), Some(checkpoint));
         for bit in 0..bytes.len() * 8 {
@@ -250,7 +257,7 @@ mod tests {
         first.extend_from_slice(&payload);
         progress.take(&first).unwrap();
         assert_eq!(progress.take(&first), Err("its index is not the next one"));
-        let mut other = Progress { crc: 1, ..progress }.header(b"x", true).encode().to_vec();
+        let mut other = Progress { checksum: 1, ..progress }.header(b"x", true).encode().to_vec();
         other.push(b'x');
         assert_eq!(progress.take(&other), Err("it continues another image"));
         let elsewhere = CheckpointId { digest: 1, ..id() };
@@ -260,13 +267,13 @@ mod tests {
         assert_eq!(progress.take(&foreign), Err("it belongs to another checkpoint"));
     }
 
-    /// The recorded checkpoints have one block, whose two checksums are equal.
+    /// The recorded checkpoints have only one block.
     #[test]
     fn later_blocks_and_certificates_have_the_recorded_format() {
-        let progress = Progress { next: 2, crc: 5, ..Progress::new(id()) };
+        let progress = Progress { next: 2, checksum: 5, ..Progress::new(id()) };
         let header = |last| progress.header(b"payload", last).encode().to_vec();
         let checkpoint =
-            Checkpoint { id: id(), blocks: 3, bytes: 140_000, crc: 5, log_from: Slot(4) };
+            Checkpoint { id: id(), blocks: 3, bytes: 140_000, checksum: 5, log_from: Slot(4) };
         let encodings = [header(false), header(true), Certificate::encode(&checkpoint).to_vec()];
         quorate_support_checks::assert_recorded("log-checkpoints.hex", encodings);
     }

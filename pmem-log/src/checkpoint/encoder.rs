@@ -4,13 +4,13 @@ use super::CheckpointId;
 use super::block::{BLOCK_BYTES, BLOCK_PAYLOAD_BYTES, HEADER_BYTES, Progress};
 use std::io;
 
-/// Encodes the blocks of an image of known size, in any order. It keeps 4 bytes per block.
+/// Encodes the blocks of an image of known size, in any order. It keeps 8 bytes per block.
 #[derive(Debug)]
 pub struct BlockEncoder {
     id: CheckpointId,
     bytes: u64,
     /// The checksum of the image up to the end of each block that has been read.
-    checksums: Vec<u32>,
+    checksums: Vec<u64>,
 }
 
 impl BlockEncoder {
@@ -79,12 +79,12 @@ impl BlockEncoder {
         let (room, payload) = out[start..].split_at_mut(HEADER_BYTES);
         read(offset, payload)?;
 
-        let crc = self.checksums[..index as usize].last().copied().unwrap_or(0);
-        let before = Progress { next: index, crc, ..Progress::new(self.id) };
+        let checksum = self.checksums[..index as usize].last().copied().unwrap_or(0);
+        let before = Progress { next: index, checksum, ..Progress::new(self.id) };
         let header = before.header(payload, index + 1 == self.count());
         match self.checksums.get(index as usize) {
-            None => self.checksums.push(header.image_crc),
-            Some(known) if *known == header.image_crc => {}
+            None => self.checksums.push(header.image_checksum),
+            Some(known) if *known == header.image_checksum => {}
             Some(_) => return Err(io::Error::other("the files of a snapshot have changed")),
         }
         room.copy_from_slice(&header.encode());

@@ -22,6 +22,7 @@
 
 mod block;
 mod encoder;
+mod legacy;
 mod parts;
 mod reader;
 mod stream;
@@ -66,8 +67,8 @@ pub struct Checkpoint {
     pub blocks: u64,
     /// The size of the image.
     pub bytes: u64,
-    /// CRC-32C of its image.
-    pub crc: u32,
+    /// The chained checksum of all its blocks.
+    pub checksum: u64,
     /// The first slot whose log entry this replica may use. Below it, a checkpoint from a peer
     /// replaced the log: an accepted entry there may not be the chosen one. 0 if no checkpoint was
     /// received.

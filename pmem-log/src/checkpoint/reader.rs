@@ -5,7 +5,7 @@ use super::parts::{part_name, place};
 use super::{Checkpoint, CheckpointError, CheckpointId};
 use crate::medium::{Area, Medium};
 use quorate_consensus::Slot;
-use quorate_ffi::crc::crc32c;
+use quorate_consensus::checksum;
 use std::io::{self, Read};
 use std::sync::Arc;
 
@@ -134,7 +134,9 @@ pub(super) fn blocks(
             .filter(|header| header.id == checkpoint.id && header.index == index)
             .ok_or_else(|| damaged("its header does not match its checksum"))?;
         let payload = &block[HEADER_BYTES..header.bytes()];
-        if crc32c(payload) != header.crc || header.last != (index + 1 == checkpoint.blocks) {
+        if checksum::of(payload) != header.checksum
+            || header.last != (index + 1 == checkpoint.blocks)
+        {
             return Err(damaged("its contents do not match their checksum"));
         }
         out.extend_from_slice(&block[..header.bytes()]);

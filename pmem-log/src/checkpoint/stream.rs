@@ -1,7 +1,7 @@
 //! Reading a checkpoint from a stream of its blocks: a backup.
 
-use super::CheckpointId;
 use super::block::{BLOCK_MAGIC, BlockHeader, HEADER_BYTES, Progress};
+use super::{CheckpointId, legacy};
 use std::io::{self, Read};
 
 /// The image in a stream of blocks, which [`super::CheckpointStore::blocks`] returned. Every block
@@ -14,6 +14,8 @@ pub struct BlockStream<R> {
     block: Vec<u8>,
     /// Position in the current block.
     at: usize,
+    /// The running checksum of a backup in format 1.
+    legacy_crc: u32,
 }
 
 impl<R: Read> BlockStream<R> {
@@ -24,7 +26,8 @@ impl<R: Read> BlockStream<R> {
     pub fn new(mut input: R) -> io::Result<Self> {
         let mut block = Vec::new();
         let header = read_header(&mut input, &mut block)?;
-        let mut stream = Self { input, progress: Progress::new(header.id), block, at: 0 };
+        let mut stream =
+            Self { input, progress: Progress::new(header.id), block, at: 0, legacy_crc: 0 };
         stream.read_payload(&header)?;
         Ok(stream)
     }
@@ -39,8 +42,8 @@ impl<R: Read> BlockStream<R> {
     fn read_payload(&mut self, header: &BlockHeader) -> io::Result<()> {
         fill(&mut self.input, &mut self.block, header.bytes())?;
         let index = self.progress.next;
-        self.progress
-            .take(&self.block)
+        legacy::upgrade(&mut self.block, &mut self.legacy_crc, &self.progress)
+            .and_then(|()| self.progress.take(&self.block))
             .map_err(|what| invalid(format!("it is damaged in block {index}: {what}")))?;
         self.at = HEADER_BYTES;
 
@@ -74,6 +77,7 @@ fn read_header(input: &mut impl Read, block: &mut Vec<u8>) -> io::Result<BlockHe
         return Err(invalid("it is not a backup, or it is damaged".into()));
     }
     BlockHeader::decode(block)
+        .or_else(|| legacy::decode_header(block))
         .ok_or_else(|| invalid("it is damaged, or a newer version wrote it".into()))
 }
 

@@ -59,6 +59,14 @@ impl Log {
         (self.next_number() - first) * self.geometry.segment_bytes
     }
 
+    /// The bytes that can be appended even if the disk is full: the rest of the newest segment,
+    /// and the next one if its file exists already.
+    #[must_use]
+    pub fn preallocated_bytes(&self) -> u64 {
+        let end = self.next_number() + u64::from(self.allocator.has_spare());
+        self.geometry.position(end, 0).saturating_sub(self.end)
+    }
+
     /// The approximate size of the records above the first slot, up to the second one.
     #[must_use]
     pub fn bytes_between(&self, above: Slot, through: Slot) -> u64 {

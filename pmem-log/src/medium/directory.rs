@@ -2,14 +2,13 @@
 
 use crate::api::MediumKind;
 use crate::error::OpenError;
+use crate::shutdowns::UnsafeShutdowns;
 use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags};
 use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Read, Seek, Write};
+use std::io::{self, Read, Seek};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// The lock file. It is locked while a log is open, and contains the process ID of the holder.
-const LOCK: &str = "LOCK";
 /// Access modes of what this module creates: only the user of the process can read the data.
 const PRIVATE_DIRECTORY: u32 = 0o700;
 const PRIVATE_FILE: u32 = 0o600;
@@ -17,23 +16,19 @@ const PRIVATE_FILE: u32 = 0o600;
 #[derive(Debug)]
 pub(super) struct Directory {
     path: PathBuf,
-    /// For syncing directory entries.
+    /// Holds the lock, and syncs directory entries. We lock the directory itself, because a lock
+    /// file would need disk space, and would modify a directory that we may then refuse.
     handle: File,
     /// Whether files and directory entries are synced on creation. The `emulated` medium does not
     /// need it: its data is lost on a reboot anyway, and a reboot is detected.
     syncs: bool,
-    _lock: Option<Lock>,
 }
 
-/// The locked file [`LOCK`]. Dropping it releases the lock, and so does the end of the process.
-#[derive(Debug)]
-struct Lock(File);
-
-impl Drop for Lock {
+impl Drop for Directory {
     fn drop(&mut self) {
         // Not by closing the file alone: until a process that another thread has just forked
         // executes its program, it has the file open too (flock(2)).
-        let _ = rustix::fs::flock(&self.0, FlockOperation::Unlock);
+        let _ = rustix::fs::flock(&self.handle, FlockOperation::Unlock);
     }
 }
 
@@ -49,20 +44,16 @@ impl Directory {
             let directory = path.to_owned();
             return Err(OpenError::WeakFileSystem { directory, filesystem, asked: kind });
         }
-        let lock = lock(path)?;
+        lock(&handle, FlockOperation::NonBlockingLockExclusive, path)?;
         let syncs = kind != MediumKind::Emulated;
-        Ok(Self { path: path.to_owned(), handle, syncs, _lock: Some(lock) })
+        Ok(Self { path: path.to_owned(), handle, syncs })
     }
 
     /// Opens the directory for reading. Fails if a log is open in it.
     pub(super) fn open_read_only(path: &Path) -> Result<Self, OpenError> {
         let handle = File::open(path).map_err(|source| io_error("open", path, source))?;
-        let lock = match File::open(path.join(LOCK)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            Err(source) => return Err(io_error("open", &path.join(LOCK), source)),
-            Ok(file) => Some(take(file, FlockOperation::NonBlockingLockShared, path)?),
-        };
-        Ok(Self { path: path.to_owned(), handle, syncs: true, _lock: lock })
+        lock(&handle, FlockOperation::NonBlockingLockShared, path)?;
+        Ok(Self { path: path.to_owned(), handle, syncs: true })
     }
 
     pub(super) fn handle(&self) -> &File {
@@ -79,13 +70,16 @@ impl Directory {
         rustix::fs::fstatvfs(&self.handle).ok().filter(|space| space.f_blocks > 0).map(free)
     }
 
+    pub(super) fn unsafe_shutdowns(&self) -> io::Result<Option<UnsafeShutdowns>> {
+        let device = self.handle.metadata()?.dev();
+        let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+        UnsafeShutdowns::of_device(Path::new(&format!("/sys/dev/block/{major}:{minor}")))
+    }
+
     pub(super) fn names(&self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for item in fs::read_dir(&self.path)? {
-            let name = item?.file_name().to_string_lossy().into_owned();
-            if name != LOCK {
-                names.push(name);
-            }
+            names.push(item?.file_name().to_string_lossy().into_owned());
         }
         names.sort();
         Ok(names)
@@ -95,11 +89,11 @@ impl Directory {
         OpenOptions::new().read(true).write(write).open(self.path(name))
     }
 
-    /// Creates an unnamed file of `bytes` allocated zeros. It is deleted when it is closed.
+    /// Creates an unnamed file of `bytes` zeros without allocating them. It is deleted on close.
     pub(super) fn nameless_file(&self, bytes: u64) -> io::Result<File> {
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
         let file = File::from(rustix::fs::open(&self.path, flags, Mode::RUSR | Mode::WUSR)?);
-        allocate(&file, bytes)?;
+        file.set_len(bytes)?;
         Ok(file)
     }
 
@@ -163,34 +157,23 @@ fn write_zeros(mut file: &File, bytes: u64) -> io::Result<()> {
     file.rewind()
 }
 
-fn lock(directory: &Path) -> Result<Lock, OpenError> {
-    let path = directory.join(LOCK);
-    let file = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .mode(PRIVATE_FILE)
-        .open(&path)
-        .map_err(|source| io_error("open", &path, source))?;
-    let mut lock = take(file, FlockOperation::NonBlockingLockExclusive, directory)?;
-    let written = lock.0.set_len(0).and_then(|()| writeln!(lock.0, "{}", std::process::id()));
-    written.map_err(|source| io_error("write", &path, source))?;
-    Ok(lock)
+fn lock(directory: &File, operation: FlockOperation, path: &Path) -> Result<(), OpenError> {
+    rustix::fs::flock(directory, operation).map_err(|error| match error {
+        rustix::io::Errno::WOULDBLOCK => {
+            OpenError::Locked { directory: path.to_owned(), holder: lock_holder(directory) }
+        }
+        error => io_error("lock", path, error.into()),
+    })
 }
 
-fn take(mut file: File, operation: FlockOperation, directory: &Path) -> Result<Lock, OpenError> {
-    match rustix::fs::flock(&file, operation) {
-        Ok(()) => Ok(Lock(file)),
-        Err(rustix::io::Errno::WOULDBLOCK) => {
-            let mut holder = String::new();
-            // The process ID is optional.
-            let _ = file.read_to_string(&mut holder);
-            let holder = holder.trim().parse().ok();
-            Err(OpenError::Locked { directory: directory.to_owned(), holder })
-        }
-        Err(error) => Err(io_error("lock", &directory.join(LOCK), error.into())),
-    }
+/// The process that has locked `directory`, if proc_locks(5) shows it.
+fn lock_holder(directory: &File) -> Option<u32> {
+    let metadata = directory.metadata().ok()?;
+    let (major, minor) = (rustix::fs::major(metadata.dev()), rustix::fs::minor(metadata.dev()));
+    let file = format!(" {major:02x}:{minor:02x}:{} ", metadata.ino());
+    let locks = fs::read_to_string("/proc/locks").ok()?;
+    let (before, _) = locks.split_once(&file)?;
+    before.rsplit(' ').next()?.parse().ok().filter(|process| *process > 0)
 }
 
 pub(super) fn io_error(action: &'static str, path: &Path, source: io::Error) -> OpenError {
@@ -300,20 +283,20 @@ mod tests {
         directory.create_file("segment", 4096, false).expect("a file");
         let mode = |path: &Path| fs::metadata(path).expect("exists").mode() & 0o777;
         assert_eq!(mode(&path), 0o700);
-        assert_eq!((mode(&path.join("segment")), mode(&path.join(LOCK))), (0o600, 0o600));
+        assert_eq!(mode(&path.join("segment")), 0o600);
     }
 
     #[test]
     fn a_copy_of_the_descriptor_does_not_keep_the_lock() {
         let root = tempfile::tempdir().expect("a temporary directory");
-        let held = lock(root.path()).expect("locks");
+        let held = Directory::open(root.path(), MediumKind::Emulated).expect("locks");
         // As in a process that was forked meanwhile.
-        let _copy = held.0.try_clone().expect("a copy");
+        let _copy = held.handle.try_clone().expect("a copy");
 
-        let second = lock(root.path());
+        let second = Directory::open(root.path(), MediumKind::Emulated);
         assert!(matches!(second, Err(OpenError::Locked { .. })), "{second:?}");
         drop(held);
-        lock(root.path()).expect("locks again");
+        Directory::open(root.path(), MediumKind::Emulated).expect("locks again");
     }
 
     #[test]

@@ -3,7 +3,8 @@
 use super::directory::{Directory, io_error};
 use super::{Area, Medium, Profile};
 use crate::api::MediumKind;
-use crate::error::OpenError;
+use crate::error::{OpenError, is_lost};
+use crate::shutdowns::UnsafeShutdowns;
 use rustix::fs::Advice;
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
 use std::fs::File;
@@ -65,6 +66,10 @@ impl Medium for FileMedium {
         }
     }
 
+    fn unsafe_shutdowns(&self) -> io::Result<Option<UnsafeShutdowns>> {
+        self.directory.unsafe_shutdowns()
+    }
+
     fn path(&self, name: &str) -> PathBuf {
         self.directory.path(name)
     }
@@ -119,6 +124,12 @@ impl Area for FileArea {
 
     fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
         self.file.read_exact_at(into, offset)
+    }
+
+    /// Batches overwrite whole pages, which makes a disk remap a bad sector. Only the header is a
+    /// partial page, which the kernel has to read first.
+    fn has_bad_block(&self) -> bool {
+        self.read(0, &mut [0]).is_err_and(|error| is_lost(&error))
     }
 
     /// See `RWF_NOWAIT` in preadv2(2).

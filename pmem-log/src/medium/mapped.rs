@@ -1,19 +1,22 @@
 //! Media that are written by stores to memory: persistent memory, mapped files and private memory.
 
+use super::backing::BackingFile;
 use super::directory::{Directory, file_system, io_error};
 use super::mapping::Mapping;
 use super::payloads::Payloads;
 use super::prefill::Prefill;
 use super::{Area, Boot, Medium, Profile};
 use crate::api::MediumKind;
-use crate::error::OpenError;
+use crate::error::{OpenError, is_shortage};
 use crate::format::WORD_BYTES;
+use crate::shutdowns::UnsafeShutdowns;
 use bytes::Bytes;
 use quorate_consensus::Value;
 use quorate_ffi::cache;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -87,12 +90,12 @@ impl MappedMedium {
         act(&mut areas.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn map(&self, file: &File, prefill: Option<Prefill>) -> io::Result<Arc<dyn Area>> {
+    fn map(&self, backing: BackingFile, prefill: Option<Prefill>) -> io::Result<Arc<dyn Area>> {
         let map = match self.kind {
-            MediumKind::Dax => Mapping::synchronous(file)?,
-            _ => Mapping::cached(file)?,
+            MediumKind::Dax => Mapping::synchronous(backing.file())?,
+            _ => Mapping::cached(backing.file())?,
         };
-        Ok(Arc::new(MappedArea { map, payloads: None, prefill }))
+        Ok(Arc::new(MappedArea { map, backing: Some(backing), payloads: None, prefill }))
     }
 }
 
@@ -114,6 +117,8 @@ fn check_dax(path: &Path, directory: &Directory) -> Result<(), OpenError> {
     let mapped = directory.nameless_file(PROBE_BYTES).and_then(|file| Mapping::synchronous(&file));
     match mapped {
         Ok(_) => Ok(()),
+        // The probe only gives a better message. Every real mapping demands `MAP_SYNC` as well.
+        Err(error) if is_shortage(&error) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::Unsupported => {
             not_dax("it does not support MAP_SYNC".to_owned())
         }
@@ -135,6 +140,13 @@ impl Medium for MappedMedium {
 
     fn boot(&self) -> Boot {
         self.boot
+    }
+
+    fn unsafe_shutdowns(&self) -> io::Result<Option<UnsafeShutdowns>> {
+        match &self.location {
+            Location::Directory(directory) => directory.unsafe_shutdowns(),
+            Location::Memory(_) => Ok(None),
+        }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -162,7 +174,9 @@ impl Medium for MappedMedium {
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn Area>> {
         match &self.location {
-            Location::Directory(directory) => self.map(&directory.open_file(name, true)?, None),
+            Location::Directory(directory) => {
+                self.map(BackingFile::existing(directory.open_file(name, true)?)?, None)
+            }
             Location::Memory(areas) => {
                 let area = Self::with_memory(areas, |areas| areas.get(name).cloned());
                 Ok(area.ok_or(io::ErrorKind::NotFound)?)
@@ -177,15 +191,13 @@ impl Medium for MappedMedium {
                 // wait for the file system to sync its metadata.
                 let zeros = self.kind == MediumKind::Dax;
                 let file = directory.create_file(name, bytes, zeros)?;
-                // Prefilling is an optimization: without a second handle it is skipped.
-                let prefill = if zeros { None } else { file.try_clone().ok() };
-                self.map(&file, prefill.map(|file| Prefill::new(file, bytes)))
+                self.map(BackingFile::created(file, bytes), (!zeros).then(|| Prefill::new(bytes)))
             }
             Location::Memory(areas) => {
                 let length = usize::try_from(bytes).map_err(|_| io::ErrorKind::StorageFull)?;
                 let map = Mapping::anonymous(length)?;
                 let payloads = Some(Payloads::default());
-                let area = Arc::new(MappedArea { map, payloads, prefill: None });
+                let area = Arc::new(MappedArea { map, backing: None, payloads, prefill: None });
                 Self::with_memory(areas, |areas| areas.insert(name.to_owned(), Arc::clone(&area)));
                 Ok(area)
             }
@@ -217,6 +229,8 @@ impl Medium for MappedMedium {
 #[derive(Debug)]
 struct MappedArea {
     map: Mapping,
+    /// For a file.
+    backing: Option<BackingFile>,
     /// For private memory.
     payloads: Option<Payloads>,
     /// For a new file in the page cache.
@@ -227,6 +241,19 @@ impl MappedArea {
     /// Whether the contents survive the process.
     fn is_persistent(&self) -> bool {
         self.payloads.is_none()
+    }
+
+    /// The file, if it has a bad block and must therefore be written through system calls.
+    #[inline]
+    fn unmappable(&self) -> Option<&File> {
+        self.backing.as_ref().filter(|backing| backing.has_bad_block()).map(BackingFile::file)
+    }
+
+    fn prefill_to(&self, end: u64) -> io::Result<()> {
+        match (&self.prefill, &self.backing) {
+            (Some(prefill), Some(backing)) => prefill.fill_to(backing.file(), end),
+            _ => Ok(()),
+        }
     }
 
     fn range(&self, offset: u64, bytes: usize) -> io::Result<&[AtomicU64]> {
@@ -244,8 +271,15 @@ impl Area for MappedArea {
         size_of_val(self.map.words()) as u64
     }
 
+    fn has_bad_block(&self) -> bool {
+        self.unmappable().is_some()
+    }
+
     fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
         let words = self.range(offset, into.len())?;
+        if let Some(backing) = &self.backing {
+            return backing.read(offset, into);
+        }
         let read_mapped = |into: &mut [u8]| {
             for (chunk, word) in into.chunks_mut(size_of::<AtomicU64>()).zip(words) {
                 let bytes = word.load(Ordering::Relaxed).to_ne_bytes();
@@ -261,8 +295,9 @@ impl Area for MappedArea {
 
     fn write(&self, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let words = self.range(offset, bytes.len())?;
-        if let Some(prefill) = &self.prefill {
-            prefill.fill_to(offset + bytes.len() as u64)?;
+        self.prefill_to(offset + bytes.len() as u64)?;
+        if let Some(file) = self.unmappable() {
+            return file.write_all_at(bytes, offset);
         }
         if let Some(payloads) = &self.payloads {
             payloads.remove(offset, bytes.len());
@@ -295,15 +330,13 @@ impl Area for MappedArea {
         if self.is_persistent() {
             cache::fence();
         }
-        Ok(())
+        self.unmappable().map_or(Ok(()), File::sync_data)
     }
 
     fn touch(&self, from: u64) {
-        if let Some(prefill) = &self.prefill {
-            // An error occurs again, and is reported, in `write`.
-            if prefill.fill_to(self.bytes()).is_err() {
-                return;
-            }
+        // An error occurs again, and is reported, in `write`.
+        if self.has_bad_block() || self.prefill_to(self.bytes()).is_err() {
+            return;
         }
         let first = from.next_multiple_of(PAGE_BYTES as u64) / WORD_BYTES;
         let words = self.map.words().iter().skip(first as usize);
@@ -316,6 +349,9 @@ impl Area for MappedArea {
     fn adopt(&self, offset: u64, bytes: u64) -> io::Result<()> {
         let length = usize::try_from(bytes).map_err(|_| io::ErrorKind::UnexpectedEof)?;
         let words = self.range(offset, length)?;
+        if let Some(file) = self.unmappable() {
+            return file.sync_data();
+        }
         if self.is_persistent() {
             cache::write_back(words);
             cache::fence();

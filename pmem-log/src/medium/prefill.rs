@@ -21,14 +21,14 @@ pub(super) struct Prefill {
     bytes: u64,
     /// Everything below is filled. Nothing from here on was stored to.
     filled: AtomicU64,
-    /// `None` when the whole file is filled.
-    file: Mutex<Option<File>>,
+    /// Held while a thread fills.
+    filling: Mutex<()>,
 }
 
 impl Prefill {
     /// For a new file of `bytes` zeros, before the first store to it.
-    pub(super) fn new(file: File, bytes: u64) -> Self {
-        Self { bytes, filled: AtomicU64::new(0), file: Mutex::new(Some(file)) }
+    pub(super) fn new(bytes: u64) -> Self {
+        Self { bytes, filled: AtomicU64::new(0), filling: Mutex::new(()) }
     }
 
     /// Fills the file up to `end`. Each thread must call this before it stores to a byte below
@@ -36,25 +36,19 @@ impl Prefill {
     ///
     /// # Errors
     /// If a write fails.
-    pub(super) fn fill_to(&self, end: u64) -> io::Result<()> {
+    pub(super) fn fill_to(&self, file: &File, end: u64) -> io::Result<()> {
         if end <= self.filled.load(Ordering::Acquire) {
             return Ok(());
         }
 
         // Poison can be ignored: a panic cannot leave the state half-updated.
-        let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+        let _filling = self.filling.lock().unwrap_or_else(PoisonError::into_inner);
         let mut filled = self.filled.load(Ordering::Acquire);
-        while filled < end.min(self.bytes)
-            && let Some(file) = file.as_ref()
-        {
+        while filled < end.min(self.bytes) {
             let step = STEP_BYTES.min(self.bytes - filled);
             file.write_all_at(&ZEROS[..step as usize], filled)?;
             filled += step;
             self.filled.store(filled, Ordering::Release);
-        }
-
-        if filled == self.bytes {
-            *file = None;
         }
 
         Ok(())
@@ -70,26 +64,25 @@ mod tests {
         let file = tempfile::tempfile().expect("a temporary file");
         let bytes = 2 * STEP_BYTES + 4096;
         file.set_len(bytes).expect("sets");
-        let prefill = Prefill::new(file.try_clone().expect("a second handle"), bytes);
+        let prefill = Prefill::new(bytes);
         let at = |offset| {
             let mut byte = [9];
             file.read_exact_at(&mut byte, offset).expect("reads");
             byte[0]
         };
 
-        prefill.fill_to(1).expect("fills");
+        prefill.fill_to(&file, 1).expect("fills");
         file.write_all_at(&[7], STEP_BYTES - 1).expect("a store");
 
         // Only bytes behind the filled range are overwritten.
         file.write_all_at(&[8], STEP_BYTES).expect("a store without a call");
-        prefill.fill_to(STEP_BYTES).expect("fills");
+        prefill.fill_to(&file, STEP_BYTES).expect("fills");
         assert_eq!((at(STEP_BYTES - 1), at(STEP_BYTES)), (7, 8));
-        prefill.fill_to(STEP_BYTES + 1).expect("fills");
+        prefill.fill_to(&file, STEP_BYTES + 1).expect("fills");
         assert_eq!((at(STEP_BYTES - 1), at(STEP_BYTES)), (7, 0));
 
-        // Filling stops at the end of the file and drops the handle.
-        prefill.fill_to(u64::MAX).expect("fills");
+        // Filling stops at the end of the file.
+        prefill.fill_to(&file, u64::MAX).expect("fills");
         assert_eq!(file.metadata().expect("its size").len(), bytes);
-        assert!(prefill.file.lock().expect("unpoisoned").is_none());
     }
 }

@@ -17,6 +17,8 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 pub const SEGMENT: u64 = 32 << 10;
+/// The size of a record header, and of a segment header.
+pub const HEADER: usize = 72;
 pub const FRESH: Incarnation = Incarnation(0xfeed_beef_0bad_cafe);
 pub const NODE: NodeId = NodeId(3);
 
@@ -42,8 +44,7 @@ pub fn ballot(round: u64) -> Ballot {
 pub fn entry(slot: u64, round: u64, bytes: usize) -> Entry {
     let text = format!("slot {slot} under {round} ");
     let bytes: Bytes = text.bytes().cycle().take(bytes).collect::<Vec<_>>().into();
-    let checksum = crc32c::crc32c(&bytes);
-    let value = Value { kind: ValueKind::Commands, checksum, bytes: bytes.into() };
+    let value = Value::new(ValueKind::Commands, bytes);
     Entry { slot: Slot(slot), ballot: ballot(round), value }
 }
 

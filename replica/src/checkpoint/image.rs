@@ -7,11 +7,11 @@ use crate::state::dynamic::DynStateMachine;
 use crate::state::omissions::Omissions;
 use crate::state::parts::Parts;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use crc32c::crc32c;
 use quorate_consensus::batch::CommandLimit;
 use quorate_consensus::session::SessionTable;
 use quorate_consensus::{Ballot, Configurations, Slot};
 use quorate_pmem_log::CheckpointId;
-use quorate_transport::integrity::crc32c;
 use std::io::{self, Read};
 
 /// Approximate size of a piece that is serialized and written at once.
@@ -124,6 +124,9 @@ impl StoredPosition {
     }
 
     /// The ballot, the image of the preamble, and the CRC-32C of both.
+    ///
+    /// A CRC is sound here: the application commits the position atomically, so it is never a mix
+    /// of two versions. Existing backups contain positions, so the format must stay.
     pub(crate) fn encode(self) -> BytesMut {
         let mut out = BytesMut::new();
         out.put_u64_le(self.ballot.pack());

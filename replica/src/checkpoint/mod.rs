@@ -32,9 +32,9 @@ mod worker;
 use crate::checkpoint::view::CheckpointView;
 use crate::client::outcome::{Failure, Reason};
 use crate::client::pending::ReplySender;
-use crate::state::digests::Sample;
 use crate::state::durable::Snapshot;
 use crate::state::dynamic::DynStateMachine;
+use crate::state::state_digests::StateSample;
 use crate::status::CheckpointTaken;
 use bytes::Bytes;
 use quorate_consensus::{Message, Nanos, NodeId, Slot};
@@ -61,10 +61,6 @@ const READS_MAX: usize = 16;
 /// Time for which a checkpoint is kept after a peer read from it: without it the peer would have to
 /// start again. Also how long the log after it is kept for a peer that is out of contact.
 pub(crate) const READER_TIMEOUT: Nanos = Nanos::from_millis(30_000);
-
-/// By how much the priority of the worker's thread is lowered: on a busy machine it then gets about
-/// a tenth of the time of another thread.
-const NICE_INCREMENT: i32 = 10;
 
 /// Trimmed segments are removed at this multiple of the bandwidth limit, which must be faster than
 /// a log can grow.
@@ -113,7 +109,7 @@ pub(crate) enum Done {
     /// A checkpoint was taken, or failed.
     Taken(Result<Checkpoint, CheckpointError>),
     /// The digest of a state was computed.
-    Digested(Sample),
+    Digested(StateSample),
     /// Blocks were written. The result contains the checkpoint if it is complete, else `next` is
     /// the next block.
     Written { id: CheckpointId, next: u64, result: Result<Option<Checkpoint>, CheckpointError> },
@@ -314,7 +310,6 @@ impl CheckpointSteps {
 
     fn run(&self, bytes_per_second: u64) {
         crate::threads::placement::leave_dedicated_cores();
-        lower_priority();
         loop {
             let maintenance = self.shared.queue().maintenance.clone();
             maintenance.as_ref().map(Maintenance::prepare);
@@ -385,16 +380,5 @@ impl CheckpointSteps {
 
     pub(crate) fn summary(&self) -> Summary {
         self.shared.queue().summary.clone()
-    }
-}
-
-/// Lowers the priority of the current thread below that of the threads that serve clients. On
-/// Linux, the priority "of a process" is per thread (`setpriority(2)`, NOTES).
-fn lower_priority() {
-    let lowered = rustix::process::getpriority_process(None).and_then(|nice| {
-        rustix::process::setpriority_process(None, (nice + NICE_INCREMENT).min(19))
-    });
-    if let Err(error) = lowered {
-        tracing::debug!(%error, "the priority of the checkpoint thread is unchanged");
     }
 }

@@ -5,19 +5,18 @@ use super::snapshot::OpenSnapshot;
 use super::{Contents, Done, Job, Preamble, Purpose, READER_TIMEOUT, Shared, Source};
 use crate::checkpoint::view::Pieces;
 use crate::client::outcome::{Failure, Reason};
-use crate::state::digests::Sample;
 use crate::state::durable::Snapshot;
 use crate::state::dynamic::DynStateMachine;
-use crate::state::state_digests::state_digest;
+use crate::state::state_digests::StateSample;
 use crate::state::state_machine::catch_io;
 use crate::status::CheckpointTaken;
 use bytes::{Bytes, BytesMut};
+use quorate_consensus::checksum;
 use quorate_consensus::{Ballot, Message, Nanos, NodeId, Slot};
 use quorate_pmem_log::{
     BLOCK_BYTES, Checkpoint, CheckpointError, CheckpointId, CheckpointReceiver, CheckpointStore,
     CheckpointWriter, Finished,
 };
-use quorate_transport::integrity::crc32c_append;
 use std::io::{self, BufReader};
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +40,7 @@ struct Digesting {
     format: u32,
     view: Pieces,
     /// Of the pieces so far.
-    checksum: u32,
+    checksum: checksum::Stream,
 }
 
 /// The checkpoint that a peer or a backup read last. It is not removed for a while.
@@ -119,12 +118,12 @@ impl Worker {
             Err(error) => return tracing::error!(%error, "the state cannot be compared"),
         };
 
-        digesting.checksum = crc32c_append(digesting.checksum, &self.piece);
+        digesting.checksum.update(&self.piece);
         if more {
             self.digesting = Some(digesting);
         } else {
-            let digest = state_digest(digesting.format, digesting.checksum);
-            self.report(Done::Digested(Sample { slot: digesting.slot, digest }));
+            let Digesting { slot, format, checksum, .. } = digesting;
+            self.report(Done::Digested(StateSample { slot, format, digest: checksum.finish() }));
         }
     }
 
@@ -150,8 +149,10 @@ impl Worker {
                 0
             }
             Job::Digest { slot, format, view } => {
+                // With a new seed each time, a collision does not hide a difference for good.
+                let checksum = checksum::Stream::new(quorate_consensus::prng::mix(slot.0));
                 self.digesting =
-                    Some(Digesting { slot, format, view: Pieces::new(view), checksum: 0 });
+                    Some(Digesting { slot, format, view: Pieces::new(view), checksum });
                 0
             }
             Job::ScrubLog(piece) => {

@@ -104,6 +104,8 @@ pub(crate) struct Callers {
     pub(crate) outcomes: VecDeque<LocalOutcome>,
     /// Short replies for other threads, which would otherwise need an allocation each.
     copies: BytesMut,
+    /// Failures that are reported at a later time. There is at most one window of commands.
+    held: Vec<(Nanos, Caller, Failure)>,
     /// Number of requests that have failed here.
     pub(crate) failed: u64,
 }
@@ -142,6 +144,29 @@ impl Callers {
             Caller::Local { id, .. } => self.outcomes.push_back((id, Err(failure))),
             Caller::Handle(sender) => drop(sender.send(Err(failure))),
         }
+    }
+
+    /// Fails a request once `time` has come.
+    pub(crate) fn fail_at(&mut self, time: Nanos, caller: Caller, failure: Failure) {
+        self.held.push((time, caller, failure));
+    }
+
+    /// Reports the held failures that are due.
+    pub(crate) fn on_time(&mut self, now: Nanos) {
+        let due: Vec<_> = self.held.extract_if(.., |(time, ..)| *time <= now).collect();
+        due.into_iter().for_each(|(_, caller, failure)| self.fail(caller, failure));
+    }
+
+    /// A stopped replica cannot hold anything. [`Reason::Stopped`] tells the callers that their
+    /// deadlines may not have passed.
+    pub(crate) fn on_stop(&mut self) {
+        for (_, caller, _) in std::mem::take(&mut self.held) {
+            self.fail(caller, Failure::Unknown(Reason::Stopped));
+        }
+    }
+
+    pub(crate) fn is_idle(&self) -> bool {
+        self.held.is_empty()
     }
 
     fn share(&mut self, replies: &ReplyPayload, items: &[u8]) -> Bytes {

@@ -10,7 +10,6 @@ use crate::state::resolution::count_unresolved;
 use bytes::{Bytes, BytesMut};
 use quorate_consensus::batch::{BATCH_HEADER_BYTES, Part, take_group};
 use quorate_consensus::{Ballot, Payload, Slot, Value, ValueKind};
-use quorate_transport::integrity::crc32c;
 use std::collections::VecDeque;
 
 /// Maximum size of all forwarded commands: the windows of several followers. Further ones are
@@ -147,7 +146,7 @@ impl Batcher {
             bytes = [stamp, allowed.prefix, groups].concat().into();
         }
 
-        let value = Value { kind: ValueKind::Commands, checksum: crc32c(&bytes), bytes };
+        let value = Value::new(ValueKind::Commands, bytes);
         self.was_held = self.is_unresolved.is_some_and(|it| count_unresolved(&value, it) > 0);
         if self.was_held {
             self.held = Some(Held::Waiting(value));
@@ -334,11 +333,7 @@ impl Batcher {
                 let end = total.min(sent + PART_BYTES_MAX.min(total.div_ceil(2)));
                 let bytes = &resolved.bytes[sent..end];
                 let bytes = Part { total: total as u32, offset: sent as u32, bytes }.to_batch();
-                let part = Value {
-                    kind: ValueKind::Commands,
-                    checksum: crc32c(&bytes),
-                    bytes: bytes.into(),
-                };
+                let part = Value::new(ValueKind::Commands, bytes);
                 (
                     Some(part),
                     Some(Held::Spanning { original, resolved, slot: slot.next(), sent: end }),

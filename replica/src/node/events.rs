@@ -4,6 +4,7 @@ use super::parts::Running;
 use crate::client::outcome::Reason;
 use crate::client::request::Notification;
 use crate::state::digests::Sample;
+use crate::state::state_digests::StateSample;
 use quorate_consensus::{Message, NodeId, Notice};
 
 impl Running<'_> {
@@ -44,10 +45,12 @@ impl Running<'_> {
                 confirmed_slot,
                 confirmed_digest,
                 state_slot,
+                state_format,
                 state_digest,
             } => {
                 let confirmed = Sample { slot: confirmed_slot, digest: confirmed_digest };
-                let state = Sample { slot: state_slot, digest: state_digest };
+                let state =
+                    StateSample { slot: state_slot, format: state_format, digest: state_digest };
                 self.parts.divergence.digests.states.on_sample(from, state, self.parts.env.now());
                 self.on_digests(from, Sample { slot, digest }, confirmed);
             }

@@ -453,6 +453,7 @@ impl Node {
         }
         checkpoints.steps.stop();
         let callers = &mut clients.sessions.callers;
+        callers.on_stop();
         inbox.reject_where(|_| Some(Reason::Stopped), &env.shared.quota, callers);
         env.shared.reject_queued();
     }

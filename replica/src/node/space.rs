@@ -50,6 +50,8 @@ pub(super) struct Space {
 struct Usage {
     free: u64,
     segment: u64,
+    /// The unused part of the log's files.
+    preallocated: u64,
     /// The image of the newest checkpoint.
     newest: u64,
     /// The log behind that checkpoint.
@@ -65,6 +67,16 @@ impl Usage {
 
     fn spare(&self) -> u64 {
         self.free.saturating_sub(self.reserved())
+    }
+
+    /// What the log may take between two failed checkpoints.
+    ///
+    /// Its preallocated space costs the checkpoint nothing, and lets consumers drain a queue on a
+    /// full disk. A quarter of a segment remains for later deletions. If a new segment would fit
+    /// on the disk, the prepared one is not free to use, because the log would replace it.
+    fn ration(&self) -> u64 {
+        let kept = self.segment / 4 + if self.free >= self.segment { self.segment } else { 0 };
+        (self.free / RATIONS).max(self.preallocated.saturating_sub(kept)).max(RATION_BYTES_MIN)
     }
 
     /// How much the log may grow during the next checkpoint. That one does not trim these records,
@@ -93,6 +105,7 @@ impl Space {
         self.usage = log.shared_medium().free_bytes().map(|free| Usage {
             free,
             segment: log.segment_bytes(),
+            preallocated: log.preallocated_bytes(),
             newest: newest_bytes,
             behind_newest: log.bytes_between(newest, Slot(u64::MAX)),
         });
@@ -132,7 +145,7 @@ impl Space {
         let of_reserve = match &mut self.ration {
             None => usage.segment / 4,
             Some(ration) => {
-                let share = (usage.free / RATIONS).max(RATION_BYTES_MIN);
+                let share = usage.ration();
                 let end = *ration.get_or_insert(usage.behind_newest + share);
                 end.saturating_sub(usage.behind_newest)
             }
@@ -153,6 +166,7 @@ mod tests {
         let usage = Usage {
             free: free_mib * MIB,
             segment: 2 * MIB,
+            preallocated: 0,
             newest: 20 * MIB,
             behind_newest: 10 * MIB,
         };
@@ -182,6 +196,17 @@ mod tests {
             let image = usage.newest + usage.behind_newest;
             let free = usage.free + image - grown - checkpoint_disk_bytes_max(image);
             assert!(free >= checkpoint_disk_bytes_max(image + grown), "{free_mib} MiB");
+        }
+    }
+
+    // Rule K15.
+    #[test]
+    fn a_full_disk_leaves_the_preallocated_space_usable() {
+        for (free_mib, allowed) in [(0, 7 * MIB / 2), (8, 3 * MIB / 2)] {
+            let mut space = space(free_mib);
+            space.usage.iter_mut().for_each(|usage| usage.preallocated = 4 * MIB);
+            space.on_checkpoint_ended(false);
+            assert_eq!(space.allowance(Stage::NotDue, 0), allowed);
         }
     }
 

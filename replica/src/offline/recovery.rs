@@ -50,6 +50,18 @@ pub enum RecoverError {
     /// The survivors are a majority of every configuration that may still decide a slot.
     #[error("the replicas named are enough for a majority: start them, nothing is lost")]
     HasQuorum,
+    /// The directory is not a voter's, so it may hold any part of the data, or none. See
+    /// [`Recovery::plan_from_non_voter`].
+    #[error(
+        "{} is not a voter's directory: it is a replacement disk, a learner's, or was rolled back, \
+         so it may lack any amount of data. Recover from a replica that kept its original disk, and \
+         do not delete any directory before then",
+        directory.display()
+    )]
+    NotAVoter {
+        /// The directory.
+        directory: PathBuf,
+    },
     /// The directory cannot be used for this recovery.
     #[error("{}: {what}", directory.display())]
     Unfit {
@@ -108,8 +120,8 @@ impl Survivor {
         let is_damaged = recovered.end_lost || log.first_damaged_above(covered).is_some();
         if is_damaged || recovered.lost_by_reboot {
             return Err(unfit(
-                "its log lost something that it had acknowledged, so its replica could not vote. \
-                 Use another directory, or export its data by a replay",
+                "its log may have lost records that it had acknowledged, so its replica could not \
+                 vote. Use another directory, or export its data by a replay",
             ));
         }
         let mut log_from = store.log_from().max(recovered.valid_from);
@@ -230,7 +242,7 @@ fn newest_membership(store: &CheckpointStore) -> io::Result<Option<(Slot, Config
 pub struct Recovery {
     /// The survivor that becomes the new cluster.
     first: Survivor,
-    /// All survivors, `first` included.
+    /// The replicas whose given directories are voters'.
     here: Vec<NodeId>,
     /// Voters of the open configurations without a directory here.
     missing: Vec<NodeId>,
@@ -271,12 +283,26 @@ impl Recovery {
     /// Plans to recover `directory`, with the help of copies of other survivors.
     ///
     /// # Errors
-    /// [`RecoverError`], also if the survivors can serve by themselves.
+    /// [`RecoverError`], also if the survivors can serve by themselves, or if `directory` is not a
+    /// voter's.
     pub fn plan(directory: &Path, others: &[PathBuf]) -> Result<Self, RecoverError> {
+        let plan = Self::plan_from_non_voter(directory, others)?;
+        if !plan.here.contains(&plan.node()) {
+            return Err(RecoverError::NotAVoter { directory: directory.to_owned() });
+        }
+        Ok(plan)
+    }
+
+    /// As [`Recovery::plan`], but accepts a directory that is not a voter's. This is the last
+    /// resort if no voter's directory is left: it may lack any amount of acknowledged data.
+    ///
+    /// # Errors
+    /// [`RecoverError`].
+    pub fn plan_from_non_voter(directory: &Path, others: &[PathBuf]) -> Result<Self, RecoverError> {
         Self::plan_with(directory, others, LogReader::open)
     }
 
-    /// As [`Recovery::plan`], for logs on any medium, as those of the simulator.
+    /// As [`Recovery::plan_from_non_voter`], for logs on any medium, such as the simulator's.
     ///
     /// # Errors
     /// [`RecoverError`].
@@ -289,7 +315,7 @@ impl Recovery {
         let first = Survivor::open(directory, open(directory)?)?;
         let others = others.iter().map(|other| Survivor::open(other, open(other)?));
         let others = others.collect::<Result<Vec<_>, _>>()?;
-        let here = check_survivors(&first, &others)?;
+        check_survivors(&first, &others)?;
         let all = || std::iter::once(&first).chain(&others);
         let newest = all().max_by_key(|survivor| survivor.certain).unwrap_or(&first);
         let entries = surviving_entries(&first, &others, newest)?;
@@ -312,6 +338,9 @@ impl Recovery {
         let voters = known.deciding(open).flat_map(|configuration| &configuration.voters);
         let missing: BTreeSet<NodeId> =
             voters.filter(|voter| !survives(**voter)).map(|voter| voter.node).collect();
+        // Like `missing`, this counts disks and not IDs: a replacement disk has the old replica ID.
+        let was_voter = |member: &Member| known.iter().any(|(_, it)| it.voters.contains(member));
+        let here = all().map(Survivor::member).filter(was_voter).map(|it| it.node).collect();
         let holes = entries.iter().filter(|entry| entry.is_none()).count() as u64;
         let uncertain = entries.iter().skip((newest.certain.0 - first.certain.0) as usize);
         let ballots = uncertain.map(|entry| entry.as_ref().map_or(Ballot::ZERO, |it| it.ballot));
@@ -354,7 +383,7 @@ impl Recovery {
         &self.configuration
     }
 
-    /// The survivors; the first one becomes the new cluster.
+    /// The surviving voters. Other directories contribute their entries, but are not listed.
     #[must_use]
     pub fn here(&self) -> &[NodeId] {
         &self.here
@@ -469,8 +498,8 @@ impl Recovery {
     }
 }
 
-/// Checks that the survivors are different replicas of one cluster. Returns their IDs.
-fn check_survivors(first: &Survivor, others: &[Survivor]) -> Result<Vec<NodeId>, RecoverError> {
+/// Checks that the survivors are different replicas of one cluster.
+fn check_survivors(first: &Survivor, others: &[Survivor]) -> Result<(), RecoverError> {
     let mut here = vec![first.identity().node];
     for other in others {
         if other.cluster != first.cluster {
@@ -490,7 +519,7 @@ fn check_survivors(first: &Survivor, others: &[Survivor]) -> Result<Vec<NodeId>,
              state is lost: recover another directory",
         ));
     }
-    Ok(here)
+    Ok(())
 }
 
 /// The entries above the certain slots of `first`; `None` for a slot that no survivor has.

@@ -173,6 +173,7 @@ impl Digests {
             confirmed_slot: self.confirmed.slot,
             confirmed_digest: self.confirmed.digest,
             state_slot: self.states.own().slot,
+            state_format: self.states.own().format,
             state_digest: self.states.own().digest,
         })
     }

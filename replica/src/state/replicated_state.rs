@@ -18,13 +18,13 @@ use quorate_consensus::batch::{
     CONTROL_SESSION, CommandLimit, CompareStates, Group, GroupHeader, NewCluster, ResetTime,
     SessionCommand, take_group, take_item,
 };
+use quorate_consensus::checksum;
 use quorate_consensus::session::{Admission, SessionTable};
 use quorate_consensus::{
     BootstrapRecord, Configuration, Configurations, Payload, ReplyPayload, Slot, Value, ValueKind,
     prng,
 };
 use quorate_pmem_log::CheckpointId;
-use quorate_transport::integrity::crc32c;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -222,7 +222,7 @@ impl<M: DynStateMachine + ?Sized> ReplicatedState<M> {
 
     /// Applies the committed value of `slot`.
     pub(crate) fn apply(&mut self, slot: Slot, value: &Value, outcomes: &mut impl Outcomes) {
-        self.extend_digest(slot.0 << 32 | u64::from(value.checksum));
+        self.extend_digest(slot.0 ^ value.checksum);
         self.position.set(0);
         self.is_compared = false;
         self.sessions.shrink();
@@ -316,7 +316,7 @@ impl<M: DynStateMachine + ?Sized> ReplicatedState<M> {
         }
         // The rest of one request is skipped. Other requests are deferred.
         let count = if header.is_one_request { header.count } else { end } - duplicates;
-        self.extend_digest(u64::from(crc32c(&replies)));
+        self.extend_digest(checksum::of(&replies));
         self.room = self.room.saturating_sub(spent);
 
         let commands = AppliedCommands { session, first, count, duplicates, replies: &replies };
@@ -468,7 +468,7 @@ mod tests {
         header.encode(&mut bytes);
         put_item(&mut bytes, b"+");
         let bytes = bytes.freeze();
-        Value { kind: ValueKind::Commands, checksum: crc32c(&bytes), bytes: bytes.into() }
+        Value::new(ValueKind::Commands, bytes)
     }
 
     // Rule S13.

@@ -27,7 +27,6 @@ use quorate_consensus::batch::{
     take_group, take_item,
 };
 use quorate_consensus::{Slot, Value, ValueKind};
-use quorate_transport::integrity::crc32c;
 use std::io;
 use std::iter::from_fn;
 
@@ -141,7 +140,7 @@ impl<M: DynStateMachine + ?Sized> ReplicatedState<M> {
             // replica.
             return batch.clone();
         }
-        Value { kind: ValueKind::Commands, checksum: crc32c(&bytes), bytes: bytes.freeze().into() }
+        Value::new(ValueKind::Commands, bytes.freeze())
     }
 
     /// Returns the [`Position`] of each command of `batch` that would reach the state machine if no

@@ -15,7 +15,7 @@
 //! Only the leader's checkpoints cause the command by themselves. Otherwise each replica would read
 //! its whole state once for each checkpoint of each of its peers.
 
-use super::digests::{SETTLE_TIMEOUT, Sample};
+use super::digests::SETTLE_TIMEOUT;
 use quorate_consensus::{Configuration, Nanos, NodeId, Slot};
 use std::collections::BTreeMap;
 
@@ -25,23 +25,27 @@ const REQUEST_DELAY: Nanos = Nanos::from_millis(250);
 /// Time after which a replica that waits for a verdict on its state requests another comparison.
 const RETRY_DELAY: Nanos = Nanos::from_millis(10_000);
 
-/// The digest of a state: its [`crate::Inspection::checkpoint_format`], and the checksum of its
-/// view.
-pub(crate) fn state_digest(format: u32, checksum: u32) -> u64 {
-    u64::from(format) << 32 | u64::from(checksum)
+/// The digest of the whole state after a slot.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) struct StateSample {
+    pub(crate) slot: Slot,
+    /// See [`crate::Inspection::checkpoint_format`].
+    pub(crate) format: u32,
+    /// The checksum of the state's view.
+    pub(crate) digest: u64,
 }
 
 /// Whether two samples prove that the states differ. Those of different formats prove nothing: they
 /// meet during a rolling upgrade.
-fn contradict(one: Sample, other: Sample) -> bool {
-    one.slot == other.slot && one.digest >> 32 == other.digest >> 32 && one.digest != other.digest
+fn contradict(one: StateSample, other: StateSample) -> bool {
+    one.slot == other.slot && one.format == other.format && one.digest != other.digest
 }
 
 /// The newest digest of the state at each replica. The default sample stands for none.
 #[derive(Debug, Default)]
 pub(crate) struct StateDigests {
-    own: Sample,
-    peers: BTreeMap<NodeId, Sample>,
+    own: StateSample,
+    peers: BTreeMap<NodeId, StateSample>,
     /// The slot of the newest view. It is above that of `own` while the worker reads the view.
     begun: Slot,
     /// The last new sample or request.
@@ -56,7 +60,7 @@ pub(crate) struct StateDigests {
 }
 
 impl StateDigests {
-    pub(crate) fn own(&self) -> Sample {
+    pub(crate) fn own(&self) -> StateSample {
         self.own
     }
 
@@ -76,7 +80,7 @@ impl StateDigests {
     /// A rebuild (rule D3) has taken that checkpoint from a peer, so the verdict on the old state
     /// no longer applies. An own checkpoint may contain the difference, and the verdict remains.
     pub(crate) fn on_state_replaced(&mut self, is_rebuilt: bool) {
-        self.own = Sample::default();
+        self.own = StateSample::default();
         self.begun = Slot::ZERO;
         self.diverged_at.take_if(|_| is_rebuilt);
     }
@@ -119,12 +123,12 @@ impl StateDigests {
         self.begun = slot;
     }
 
-    pub(crate) fn on_computed(&mut self, sample: Sample, now: Nanos) {
+    pub(crate) fn on_computed(&mut self, sample: StateSample, now: Nanos) {
         self.own = sample;
         self.changed_at = now;
     }
 
-    pub(crate) fn on_sample(&mut self, from: NodeId, sample: Sample, now: Nanos) {
+    pub(crate) fn on_sample(&mut self, from: NodeId, sample: StateSample, now: Nanos) {
         if self.peers.insert(from, sample) != Some(sample) {
             self.changed_at = now;
         }
@@ -133,14 +137,14 @@ impl StateDigests {
     /// Decides by the present samples whether this replica, `own`, has diverged.
     pub(crate) fn compare(&mut self, own: NodeId, members: &Configuration) {
         self.peers.retain(|node, _| members.names(*node));
-        let has_majority = |sample: Sample| {
+        let has_majority = |sample: StateSample| {
             let has_it = |node: NodeId| {
                 // This counts without a digest, too. It then is a majority only as the sole voter,
                 // whose state is by definition that of the cluster.
                 if node == own {
                     return self.own == sample;
                 }
-                sample != Sample::default() && self.peers.get(&node) == Some(&sample)
+                sample != StateSample::default() && self.peers.get(&node) == Some(&sample)
             };
             let voters = &members.voters;
             2 * voters.iter().filter(|voter| has_it(voter.node)).count() > voters.len()
@@ -169,12 +173,12 @@ mod tests {
     use super::*;
     use quorate_consensus::{Incarnation, Member};
 
-    fn sample(slot: u64, format: u32, checksum: u32) -> Sample {
-        Sample { slot: Slot(slot), digest: state_digest(format, checksum) }
+    fn sample(slot: u64, format: u32, digest: u64) -> StateSample {
+        StateSample { slot: Slot(slot), format, digest }
     }
 
     /// Replica 1 of as many voters as there are samples gets them.
-    fn compare(digests: &mut StateDigests, samples: &[Sample]) {
+    fn compare(digests: &mut StateDigests, samples: &[StateSample]) {
         let member = |node| Member { node: NodeId(node), incarnation: Incarnation(1) };
         let members = Configuration::of_voters(1, (1..=samples.len() as u16).map(member).collect());
         digests.on_begun(samples[0].slot);
@@ -210,7 +214,7 @@ mod tests {
     fn a_suspect_requests_comparisons_until_it_has_a_verdict() {
         let mut digests = StateDigests::default();
         digests.suspect(Slot(5));
-        compare(&mut digests, &[Sample::default(); 3]);
+        compare(&mut digests, &[StateSample::default(); 3]);
         assert!(digests.diverged_at().is_some() && digests.is_request_due(REQUEST_DELAY));
         digests.on_requested(Nanos(0));
         assert!(!digests.is_request_due(REQUEST_DELAY) && digests.is_request_due(RETRY_DELAY));
@@ -219,13 +223,5 @@ mod tests {
         assert!(digests.diverged_at().is_some() && digests.is_idle());
         compare(&mut digests, &[sample(12, 1, 3), sample(12, 1, 3), sample(9, 1, 2)]);
         assert!(digests.diverged_at().is_none() && digests.is_idle());
-    }
-
-    #[test]
-    fn a_digest_has_the_recorded_format() {
-        quorate_support_checks::assert_recorded(
-            "digest-state.hex",
-            [state_digest(1, 2).to_le_bytes()],
-        );
     }
 }

@@ -549,6 +549,10 @@ pub struct RecoverArgs {
     /// directory is not changed. Can be repeated.
     #[arg(long, value_name = "DIR")]
     pub merge: Vec<PathBuf>,
+    /// Recover from a learner's directory or a replacement disk, which may lack any amount of data.
+    /// Use this only if no voter's directory is left.
+    #[arg(long)]
+    pub from_non_voter: bool,
     /// Proceed despite possible data loss. Pass the cluster ID printed by the dry run.
     #[arg(long, value_name = "CLUSTER")]
     pub accept_loss: Option<String>,

@@ -284,6 +284,11 @@ impl Backend for ReplicaBackend {
             Box::pin(self.check_disk()).await?;
         }
         let outcome = self.relay.propose_items(count as u32, commands).await;
+        if let Err(Failure::Unknown(Reason::Stopped)) = outcome {
+            // `-UNKNOWN` promises that the command's deadline has passed, and here it may not have.
+            // The process is exiting, so the client sees its connection close instead.
+            return std::future::pending().await;
+        }
         outcome.map_err(Self::submit_error)
     }
 

@@ -204,7 +204,7 @@ mod tests {
         for size in (4..200).map(|step: u64| (step * step) << 20) {
             let empty = Disk { size, free: size, segment: 2 << 20, ..Disk::default() };
             let limit = empty.data_bytes_max();
-            let ceiling = limit + limit / quorate_store::DISK_LIMIT_MARGIN;
+            let ceiling = quorate_store::Resource::Disk.ceiling_above(limit);
             let needed =
                 2 * checkpoint_disk_bytes_max(ceiling) + limit / 2 + LOG_SEGMENTS * empty.segment;
             assert!(limit >= size / 10 && needed <= size, "{limit} of {size}");

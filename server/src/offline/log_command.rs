@@ -134,7 +134,7 @@ fn record_json(record: &RecordSummary, value: &[u8]) -> serde_json::Value {
         "promised": record.promised.to_string(),
         "commit_slot": record.commit_slot.0,
         "durable": record.durable,
-        "crc32c": format!("{:08x}", record.value_checksum),
+        "xxh3": format!("{:016x}", record.value_checksum),
         "value": hex::encode(value),
     })
 }
@@ -348,6 +348,15 @@ fn summary(report: &Report) -> String {
         text += "one of the two copies of the superblock is invalid; the next start writes it \
                  again. A crash can cause this. If there was none, check the disk\n";
     }
+    if report.watermark_copy_invalid {
+        text += "CORRUPT: a copy of the watermark in the superblock file is invalid or unreadable. \
+                 The next start rewrites it. Check the disk\n";
+    }
+    if report.unsafe_shutdown {
+        text += "UNSAFE SHUTDOWN: the persistent memory's unsafe shutdown count has changed or is \
+                 no longer available, so flushed writes may be lost. This replica cannot vote \
+                 until you re-add it under the same ID\n";
+    }
     if report.lost_by_reboot {
         text += "LOST BY REBOOT: the machine was rebooted after this log was written, which its \
                  medium does not survive: the last records may be missing. A replica with this \
@@ -367,5 +376,7 @@ fn summary(report: &Report) -> String {
 }
 
 fn verdict(report: &Report) -> ExitCode {
-    if report.is_whole() && !report.lost_by_reboot { ExitCode::SUCCESS } else { ExitCode::from(1) }
+    let is_suspect =
+        report.lost_by_reboot || report.unsafe_shutdown || report.watermark_copy_invalid;
+    if report.is_whole() && !is_suspect { ExitCode::SUCCESS } else { ExitCode::from(1) }
 }

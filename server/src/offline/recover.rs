@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, bail};
 use quorate::NodeId;
-use quorate::repair::Recovery;
+use quorate::repair::{RecoverError, Recovery};
 use quorate_cli::admin::{self, AdminError};
 use quorate_cli::arguments::RecoverArgs;
 use quorate_cli::config::Config;
@@ -19,7 +19,14 @@ use std::process::ExitCode;
 pub fn run(args: &RecoverArgs) -> Result<ExitCode> {
     let config = Config::read(&args.config)?;
     let directory = &config.replica.directory;
-    let plan = Recovery::plan(directory, &args.merge)?;
+    let plan = if args.from_non_voter { Recovery::plan_from_non_voter } else { Recovery::plan };
+    let plan = match plan(directory, &args.merge) {
+        Err(error @ RecoverError::NotAVoter { .. }) => bail!(
+            "{error}. While the replicas run, `quorate status` names the one to recover from. If no \
+             voter's directory is left, restore a backup or pass --from-non-voter"
+        ),
+        plan => plan?,
+    };
     check_stopped(&config, &plan)?;
 
     let cluster = format!("{:016x}", plan.cluster());
@@ -28,8 +35,9 @@ pub fn run(args: &RecoverArgs) -> Result<ExitCode> {
         None => {
             let others: String =
                 args.merge.iter().map(|other| format!(" --merge {}", quoted(other))).collect();
+            let flag = if args.from_non_voter { " --from-non-voter" } else { "" };
             println!(
-                "Nothing was changed. To proceed:\n  quorate recover --config {}{others} \
+                "Nothing was changed. To proceed:\n  quorate recover --config {}{others}{flag} \
                  --accept-loss {cluster}",
                 quoted(&args.config)
             );
@@ -119,8 +127,11 @@ fn text(plan: &Recovery, directory: &str, cluster: &str) -> String {
     );
     let _ = writeln!(
         text,
-        "surviving: replica {}; missing: {}. The new cluster starts from replica {} in {directory}",
-        list(plan.here()),
+        "surviving: {}; missing: {}. The new cluster starts from replica {} in {directory}",
+        match plan.here() {
+            [] => "no voter".to_owned(),
+            voters => format!("replica {}", list(voters)),
+        },
         list(plan.missing()),
         plan.node()
     );

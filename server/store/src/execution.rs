@@ -40,7 +40,7 @@ impl Store {
     pub fn apply(&mut self, now_ms: u64, encoded: &[u8], reply: &mut BytesMut) -> Cost {
         self.advance(now_ms);
         self.sequence += 1;
-        self.lower_memory_ceiling();
+        self.update_ceilings();
         self.events.earn(encoded.len());
         let (address, encoded) = Address::split(encoded);
         if let Some(turn) = self.missed_turn(address) {

@@ -47,8 +47,8 @@ pub(crate) const MODIFICATIONS_MAX: u64 = 1 << 62;
 pub(crate) struct Settings {
     /// Limit of [`Store::memory_bytes`]; 0 for none. `None` until it was set for the first time.
     pub(crate) memory_max: Option<u64>,
-    /// The ceiling above that limit (`limits/room.rs`).
-    pub(crate) memory_ceiling: u64,
+    /// The ceiling of each [`crate::Resource`]; `u64::MAX` without a limit.
+    pub(crate) ceilings: [u64; 2],
     /// See [`Store::time_limit`].
     pub(crate) time_limit_ms: u64,
 }
@@ -117,7 +117,7 @@ impl Store {
             selected: 0,
             settings: Settings {
                 memory_max: None,
-                memory_ceiling: u64::MAX,
+                ceilings: [u64::MAX; 2],
                 time_limit_ms: TIME_LIMIT_DEFAULT_MS,
             },
             turns: Turns::default(),

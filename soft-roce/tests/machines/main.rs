@@ -9,6 +9,7 @@
 #![forbid(unsafe_code)]
 
 mod cluster;
+mod dax;
 mod linearizable;
 mod measured;
 mod members;
@@ -59,7 +60,7 @@ enum Hosts {
     Installed,
 }
 
-const TESTS: [Test; 43] = [
+const TESTS: [Test; 45] = [
     (
         "program: output and exit code are passed through",
         Hosts::One,
@@ -69,6 +70,7 @@ const TESTS: [Test; 43] = [
     ("forwarded ports: many simultaneous connections", Hosts::One, one_host::forwarded),
     ("verbs: two processes on one device", Hosts::One, one_host::ping_pong),
     ("pmem: MAP_SYNC works, and fails elsewhere", Hosts::One, one_host::map_sync),
+    ("dax: the log's tests, bad blocks and a full device", Hosts::One, dax::suite),
     ("transport: conformance on Soft-RoCE", Hosts::One, rdma::conformance),
     ("fence: no write lands after a deregistration", Hosts::One, rdma::fence),
     ("fence: a broken one fails the conformance suite", Hosts::One, rdma::broken_fence),
@@ -100,6 +102,11 @@ const TESTS: [Test; 43] = [
     ("host: killed, disk and pmem survive", Hosts::Three, three_hosts::kill),
     ("cluster: redis-cli and redis-benchmark over tcp", Hosts::Three, redis::redis_tcp),
     ("cluster: power failure of all hosts, medium dax", Hosts::Three, power::cut_on_dax),
+    (
+        "cluster: power failure of all hosts, medium dax over rdma",
+        Hosts::Three,
+        power::cut_on_dax_over_rdma,
+    ),
     ("cluster: power failure of one host, medium emulated", Hosts::Three, power::cut_on_emulated),
     ("cluster: linearizable under faults over tcp", Hosts::Three, linearizable::over_tcp),
     ("cluster: TCP and RDMA compared on three hosts", Hosts::Three, side_by_side::run),

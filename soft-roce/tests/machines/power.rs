@@ -19,6 +19,17 @@ pub(crate) fn cut_on_dax(lab: &Lab) -> Result<()> {
     Cluster::with(lab, "tcp", "dax", cut_all)
 }
 
+/// The same with records shipped by RDMA.
+pub(crate) fn cut_on_dax_over_rdma(lab: &Lab) -> Result<()> {
+    for host in lab.hosts() {
+        host.shell("rm -rf /quorate/pmem/*-dax-*", STEP_TIMEOUT)?;
+    }
+    Cluster::with(lab, "rdma", "dax", |cluster| {
+        cluster.wait_for_carriers((6, 0));
+        cut_all(cluster)
+    })
+}
+
 fn cut_all(cluster: &mut Cluster<'_>) -> Result<()> {
     let lab = cluster.lab;
     let acknowledged = AtomicU32::new(0);

@@ -1,7 +1,7 @@
 //! The card of this process: what it changes about the functions of `quorate_ffi::shm`.
 
 use crate::control::{self, Card, Controls};
-use crate::order::{self, LateHalves};
+use crate::order::{self, LateParts};
 use crate::profiles::{LinkLayer, PROFILES, Profile};
 use crate::wire::{self, Wire};
 use quorate_ffi::cm_declarations as cm;
@@ -32,7 +32,7 @@ pub(crate) struct Process {
     pub(crate) card: &'static Card,
     gid: [u8; 16],
     contexts: Mutex<BTreeMap<usize, Context>>,
-    pub(crate) late_halves: LateHalves,
+    pub(crate) late_parts: LateParts,
 }
 
 /// What is known of an open device.
@@ -77,7 +77,7 @@ pub(crate) static PROCESS: LazyLock<Process> = LazyLock::new(|| {
         card: controls.card(host),
         gid: gid(profile, host, address),
         contexts: Mutex::new(BTreeMap::new()),
-        late_halves: LateHalves::default(),
+        late_parts: LateParts::default(),
     }
 });
 
@@ -135,7 +135,7 @@ impl Process {
                 if self.next_event(address, false).is_some() {
                     self.signal(address, descriptor);
                 }
-                self.late_halves.land_due();
+                self.late_parts.land_due();
                 std::thread::sleep(TICK);
             }
         };
@@ -303,9 +303,9 @@ pub(crate) unsafe fn execute(
     }
     if let Some(late) = process.card.late_by() {
         // SAFETY: as above.
-        return unsafe { process.late_halves.post(post, pair, request, bad, late) };
+        return unsafe { process.late_parts.post(post, pair, request, bad, late) };
     }
-    process.late_halves.land_all(pair);
+    process.late_parts.land_all(pair);
     // SAFETY: as above.
     unsafe { post(pair, request, bad) }
 }

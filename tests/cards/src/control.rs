@@ -231,23 +231,23 @@ impl Card {
         }
     }
 
-    /// Lets the second half of each long write land this time before the first one, as with
+    /// Lets a random cache line or packet of each long write land this much later, as with
     /// adaptive routing. Zero ends it.
     pub fn reorder_packets(&self, ahead: Duration) {
         self.reorder_us.store(ahead.as_micros() as u32, SeqCst);
     }
 
-    /// Lets the first half of every second long write land this time after its completion, so that
+    /// Lets a random part of every second long write land this time after its completion, so that
     /// later writes are visible first. Zero ends it.
     ///
     /// This is the most that verbs permit: a receive, a read and a write to the same place still
-    /// follow all earlier writes of their connection. But a fence does not wait for the late half,
+    /// follow all earlier writes of their connection. But a fence does not wait for the late part,
     /// which is then lost, so that passive followers must not be tested with it.
     pub fn delay_writes(&self, late: Duration) {
         self.late_us.store(late.as_micros() as u32, SeqCst);
     }
 
-    /// Number of writes that had a late half.
+    /// Number of writes that had a late part.
     pub fn late_writes(&self) -> u32 {
         self.late_writes.load(SeqCst)
     }

@@ -237,7 +237,7 @@ pub unsafe extern "C" fn ibv_create_qp(
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ibv_destroy_qp(pair: *mut sys::ibv_qp) -> c_int {
     PROCESS.wire.disconnect(pair);
-    PROCESS.late_halves.land_all(pair);
+    PROCESS.late_parts.land_all(pair);
     // SAFETY: the caller passes a queue pair that is not destroyed yet.
     if PROCESS.is_gone(unsafe { (*pair).context }) {
         return libc::EIO;
@@ -253,7 +253,7 @@ pub unsafe extern "C" fn ibv_modify_qp(
     mask: c_int,
 ) -> c_int {
     // What has a completion lands, even if the connection then fails.
-    PROCESS.late_halves.land_all(pair);
+    PROCESS.late_parts.land_all(pair);
     // SAFETY: the caller passes a queue pair that is not destroyed yet.
     let context = unsafe { (*pair).context };
     if PROCESS.is_gone(context) {

@@ -10,10 +10,10 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use sys::ibv_wr_opcode as op;
 
-/// Longer writes are divided.
-const SHORT_BYTES: u32 = 64;
+/// The units that can arrive late: a cache line, and packets of two common MTUs.
+const UNIT_BYTES: [usize; 3] = [64, 1024, 4096];
 
-/// Posts requests one by one, each after the second half of its data.
+/// Posts requests one by one, each after all of its data except a random part.
 ///
 /// # Safety
 /// As for `ibv_post_send`.
@@ -25,11 +25,9 @@ pub(crate) unsafe fn post_reordered(
     ahead: Duration,
 ) -> c_int {
     let post_single = |single: &mut sys::ibv_send_wr| {
-        if let Some(Halves { mut second, .. }) = Halves::of(single) {
-            second.opcode = op::IBV_WR_RDMA_WRITE;
-            second.send_flags &= sys::ibv_send_flags::IBV_SEND_INLINE.0;
-            // SAFETY: as for the caller; the data is within that of the request.
-            unsafe { post(pair, &raw mut second, bad) };
+        if let Some(split) = Split::of(single, post, pair) {
+            split.before.land();
+            split.after.land();
             std::thread::sleep(ahead);
         }
         // SAFETY: as for the caller.
@@ -63,42 +61,45 @@ pub(crate) unsafe fn post_each(
     0
 }
 
-/// A long write, divided.
-struct Halves {
-    first: Vec<u8>,
-    second: sys::ibv_send_wr,
-    /// The pieces of the second half, to which its request points.
-    _pieces: Vec<sys::ibv_sge>,
+/// A long write, divided around the part that arrives late.
+struct Split {
+    before: Part,
+    late: Part,
+    after: Part,
 }
 
-impl Halves {
-    fn of(whole: &sys::ibv_send_wr) -> Option<Self> {
-        let writes = [op::IBV_WR_RDMA_WRITE, op::IBV_WR_RDMA_WRITE_WITH_IMM];
-        if !writes.contains(&whole.opcode) || whole.num_sge < 1 {
+impl Split {
+    /// The late part is any one cache line or packet of the write.
+    fn of(whole: &sys::ibv_send_wr, post: PostSend, pair: *mut sys::ibv_qp) -> Option<Self> {
+        if ![op::IBV_WR_RDMA_WRITE, op::IBV_WR_RDMA_WRITE_WITH_IMM].contains(&whole.opcode) {
             return None;
         }
-        // SAFETY: the request points to this number of pieces.
-        let pieces = unsafe { std::slice::from_raw_parts(whole.sg_list, whole.num_sge as usize) };
-        let total: u32 = pieces.iter().map(|piece| piece.length).sum();
-        if total <= SHORT_BYTES {
-            return None;
-        }
-
-        let mut first = Vec::new();
-        let mut rest = Vec::new();
-        for piece in pieces {
-            let cut = (total / 2 - first.len() as u32).min(piece.length);
+        let mut data = Vec::new();
+        // SAFETY: the request is one that a caller of `ibv_post_send` has passed.
+        for piece in unsafe { pieces_of(whole) }.iter().filter(|piece| piece.length > 0) {
             let start = with_exposed_provenance(piece.addr as usize);
             // SAFETY: the request may read its pieces until it completes.
-            first.extend(unsafe { std::slice::from_raw_parts::<u8>(start, cut as usize) });
-            let addr = piece.addr + u64::from(cut);
-            let length = piece.length - cut;
-            rest.push(sys::ibv_sge { addr, length, lkey: piece.lkey });
+            data.extend_from_slice(unsafe {
+                std::slice::from_raw_parts::<u8>(start, piece.length as usize)
+            });
         }
-        let mut second = *whole;
-        second.sg_list = rest.as_mut_ptr();
-        second.wr.rdma.remote_addr = target(whole).start + first.len() as u64;
-        Some(Self { first, second, _pieces: rest })
+
+        let units: Vec<usize> = UNIT_BYTES.into_iter().filter(|unit| *unit < data.len()).collect();
+        let unit = fastrand::choice(units)?;
+        let start = fastrand::usize(..data.len().div_ceil(unit)) * unit;
+        let end = data.len().min(start + unit);
+
+        // SAFETY: with writes the union holds this variant.
+        let key = unsafe { whole.wr.rdma.rkey };
+        let part = |range: Range<usize>| Part {
+            post,
+            pair: pair.expose_provenance(),
+            to: target(whole).start + range.start as u64,
+            data: data[range].to_vec(),
+            key,
+            due: Instant::now(),
+        };
+        Some(Self { before: part(0..start), late: part(start..end), after: part(end..data.len()) })
     }
 }
 
@@ -124,15 +125,15 @@ fn target(request: &sys::ibv_send_wr) -> Range<u64> {
     start..start + length
 }
 
-/// First halves of writes that have completed, in the order of these.
+/// The missing parts of writes that have completed, oldest first.
 #[derive(Default)]
-pub(crate) struct LateHalves {
-    halves: Mutex<Vec<LateHalf>>,
+pub(crate) struct LateParts {
+    parts: Mutex<Vec<Part>>,
     /// Whether the next write that can be divided is posted whole.
     spares_next: AtomicBool,
 }
 
-struct LateHalf {
+struct Part {
     post: PostSend,
     /// Address of the queue pair.
     pair: usize,
@@ -142,8 +143,8 @@ struct LateHalf {
     due: Instant,
 }
 
-impl LateHalves {
-    /// Posts requests, every second write without its first half, which lands after `late`.
+impl LateParts {
+    /// Posts requests, every second write without a random part, which lands after `late`.
     ///
     /// # Safety
     /// As for `ibv_post_send`.
@@ -158,29 +159,28 @@ impl LateHalves {
         let post_single = |single: &mut sys::ibv_send_wr| {
             let place = target(single);
             let plain = single.opcode == op::IBV_WR_RDMA_WRITE;
-            self.land(|half| {
-                let end = half.to + half.data.len() as u64;
-                half.pair == pair.addr() && (!plain || (half.to < place.end && place.start < end))
+            self.land(|part| {
+                let end = part.to + part.data.len() as u64;
+                part.pair == pair.addr() && (!plain || (part.to < place.end && place.start < end))
             });
-            let mut halves = if plain { Halves::of(single) } else { None };
-            if halves.is_some() && self.spares_next.fetch_not(Ordering::Relaxed) {
-                halves = None;
-            }
-            let Some(Halves { first, mut second, _pieces }) = halves else {
+            let split = if plain { Split::of(single, post, pair) } else { None };
+            let Some(split) = split.filter(|_| !self.spares_next.fetch_not(Ordering::Relaxed))
+            else {
                 // SAFETY: as for the caller.
                 return unsafe { post(pair, single, bad) };
             };
 
-            // SAFETY: as for the caller; the data is within that of the request.
-            let code = unsafe { post(pair, &raw mut second, bad) };
+            // The last part that is on time carries the completion of the whole request.
+            let code = if split.after.data.is_empty() {
+                split.before.post_as(*single)
+            } else {
+                split.before.land();
+                split.after.post_as(*single)
+            };
             if code == 0 {
                 PROCESS.card.count_late_write();
-                // SAFETY: with writes the union holds this variant.
-                let key = unsafe { single.wr.rdma.rkey };
-                let pair = pair.expose_provenance();
-                let due = Instant::now() + late;
-                let half = LateHalf { post, pair, data: first, to: place.start, key, due };
-                self.halves.lock().unwrap_or_else(PoisonError::into_inner).push(half);
+                let part = Part { due: Instant::now() + late, ..split.late };
+                self.parts.lock().unwrap_or_else(PoisonError::into_inner).push(part);
             }
             code
         };
@@ -188,41 +188,48 @@ impl LateHalves {
         unsafe { post_each(request, bad, post_single) }
     }
 
-    /// Lands the halves that are due.
+    /// Lands the parts that are due.
     pub(crate) fn land_due(&self) {
         let now = Instant::now();
-        self.land(|half| half.due <= now);
+        self.land(|part| part.due <= now);
     }
 
-    /// Lands all halves of a queue pair. Must precede its destruction.
+    /// Lands all parts of a queue pair. Must precede its destruction.
     pub(crate) fn land_all(&self, pair: *mut sys::ibv_qp) {
-        self.land(|half| half.pair == pair.addr());
+        self.land(|part| part.pair == pair.addr());
     }
 
-    fn land(&self, which: impl Fn(&LateHalf) -> bool) {
-        let mut halves = self.halves.lock().unwrap_or_else(PoisonError::into_inner);
-        for half in halves.extract_if(.., |half| which(half)) {
-            half.land();
+    fn land(&self, which: impl Fn(&Part) -> bool) {
+        let mut parts = self.parts.lock().unwrap_or_else(PoisonError::into_inner);
+        for part in parts.extract_if(.., |part| which(part)) {
+            part.land();
         }
     }
 }
 
-impl LateHalf {
+impl Part {
     fn land(&self) {
+        if !self.data.is_empty() {
+            self.post_as(sys::ibv_send_wr::default());
+        }
+    }
+
+    /// Writes this part with the ID and the flags of `original`.
+    fn post_as(&self, original: sys::ibv_send_wr) -> c_int {
         let addr = self.data.as_ptr().expose_provenance() as u64;
         let mut piece = sys::ibv_sge { addr, length: self.data.len() as u32, lkey: 0 };
         let mut request = sys::ibv_send_wr {
             sg_list: &raw mut piece,
             num_sge: 1,
             opcode: op::IBV_WR_RDMA_WRITE,
-            send_flags: sys::ibv_send_flags::IBV_SEND_INLINE.0,
-            ..sys::ibv_send_wr::default()
+            send_flags: original.send_flags | sys::ibv_send_flags::IBV_SEND_INLINE.0,
+            ..original
         };
         request.wr.rdma.remote_addr = self.to;
         request.wr.rdma.rkey = self.key;
         let pair = with_exposed_provenance_mut(self.pair);
-        // SAFETY: the queue pair exists: its halves land before it is destroyed. The request and
+        // SAFETY: the queue pair exists: its parts land before it is destroyed. The request and
         // its data are valid until the call returns, which ends the use of inline data.
-        unsafe { (self.post)(pair, &raw mut request, &mut null_mut()) };
+        unsafe { (self.post)(pair, &raw mut request, &mut null_mut()) }
     }
 }

@@ -3,7 +3,7 @@
 
 use clap::Parser;
 use quorate_crash::log::{
-    Flips, LogSubject, damage_every_file, flip_every_byte, try_mutants, workload,
+    Flips, LogSubject, corrupt_pairs, damage_every_file, flip_every_byte, try_mutants, workload,
 };
 use quorate_crash::store::{self, StoreSubject};
 use quorate_crash::{Budget, Statistics, Verdict, explore};
@@ -31,8 +31,8 @@ struct Arguments {
     /// Also check that the explorer finds each mutant: a suppressed persist, or a wrong order.
     #[arg(long)]
     mutants: bool,
-    /// Instead of crashing, flip one bit of each byte of a log with this many records, and
-    /// damage each of its files as a whole.
+    /// Instead of crashing, flip one bit of each byte of a log with this many records, damage
+    /// each of its files as a whole, and corrupt pairs of locations.
     #[arg(long)]
     flips: Option<u64>,
 }
@@ -118,6 +118,8 @@ fn flip_bits(records: u64, only: Option<&str>, jobs: usize) -> ExitCode {
         let begin = Instant::now();
         let flipped = damage_every_file(&subject, records).and_then(|cases| {
             println!("{name}: {cases} files short, missing, exchanged or older");
+            // More records, so that every medium has several segments.
+            println!("{name}: {} pairs of corruptions", corrupt_pairs(&subject, 4 * records)?);
             flip_every_byte(&subject, records, jobs)
         });
         let seconds = begin.elapsed().as_secs_f64();

@@ -21,6 +21,8 @@ pub struct Image {
     pub(crate) names: BTreeMap<String, u32>,
     pub(crate) areas: BTreeMap<u32, Arc<Vec<u8>>>,
     pub(crate) next: u32,
+    /// Ranges of areas whose reads fail with `EIO`.
+    pub(crate) unreadable: Vec<(u32, std::ops::Range<usize>)>,
 }
 
 /// A change of names that is not durable yet. Only mutants leave one.
@@ -49,8 +51,8 @@ impl NameChange {
     }
 }
 
-/// Offset of the watermark in the superblock's file.
-const WATERMARK_OFFSET: usize = 60 << 10;
+/// Offsets of the watermark's copies in the superblock's file.
+pub(crate) const WATERMARKS: [usize; 2] = [28 << 10, 60 << 10];
 
 /// State of a device in the middle of a run.
 #[derive(Clone, Debug)]
@@ -211,20 +213,23 @@ impl Disk {
         names.find(|(_, found)| **found == area).map_or("", |(name, _)| name)
     }
 
-    /// The first unit of the watermark, if `area` has one.
+    /// The units of an area that hold a copy of the watermark.
     ///
-    /// It is never synced. As a volatile unit it would multiply the images of every crash point by
-    /// all its versions, so the images alternate between its oldest and its newest.
-    fn watermark_unit(&self, area: u32) -> Option<u32> {
-        (self.name_of(area) == "superblock").then_some((WATERMARK_OFFSET / self.model.unit) as u32)
+    /// They are rarely synced. As volatile units they would multiply the images of every crash
+    /// point by all their versions, so each alternates between its oldest and its newest.
+    fn watermark_units(&self, area: u32) -> Vec<u32> {
+        let offsets = if self.name_of(area) == "superblock" { &WATERMARKS[..] } else { &[] };
+        offsets.iter().map(|offset| (offset / self.model.unit) as u32).collect()
     }
 
     /// All units with several possible values after a crash, except those of the watermark.
     pub(crate) fn volatile(&self) -> Vec<VolatileUnit> {
         let mut volatile = Vec::new();
         for (area, contents) in &self.areas {
-            let end = self.watermark_unit(*area).unwrap_or(u32::MAX);
-            for (index, values) in contents.pending.range(..end) {
+            let skipped = self.watermark_units(*area);
+            for (index, values) in
+                contents.pending.iter().filter(|(unit, _)| !skipped.contains(unit))
+            {
                 volatile.push(VolatileUnit {
                     area: *area,
                     index: *index,
@@ -269,16 +274,17 @@ impl Disk {
             }
         }
 
-        if kept.iter().sum::<u32>() % 2 == 1 {
-            for (area, bytes) in &mut areas {
-                let Some(first) = self.watermark_unit(*area) else { continue };
-                for (index, values) in self.areas[area].pending.range(first..) {
-                    put(bytes, *index as usize * self.model.unit, &values[values.len() - 1]);
+        let choice: u32 = kept.iter().sum();
+        for (area, bytes) in &mut areas {
+            for (copy, index) in self.watermark_units(*area).into_iter().enumerate() {
+                let newest = self.areas[area].pending.get(&index).and_then(|values| values.last());
+                if let Some(value) = newest.filter(|_| choice >> copy & 1 == 1) {
+                    put(bytes, index as usize * self.model.unit, value);
                 }
             }
         }
 
-        let mut image = Image { names, areas, next: self.next_area() };
+        let mut image = Image { names, areas, next: self.next_area(), unreadable: Vec::new() };
         image.remove_unnamed();
         image
     }
@@ -287,8 +293,12 @@ impl Disk {
     pub(crate) fn after_process_crash(&self) -> Image {
         let unit = self.model.unit;
         let seen = self.areas.iter().map(|(area, contents)| (*area, contents.seen(unit)));
-        let mut image =
-            Image { names: self.names.clone(), areas: seen.collect(), next: self.next_area() };
+        let mut image = Image {
+            names: self.names.clone(),
+            areas: seen.collect(),
+            next: self.next_area(),
+            unreadable: Vec::new(),
+        };
         image.remove_unnamed();
         image
     }

@@ -192,6 +192,13 @@ impl<M: Send + std::fmt::Debug + 'static> Area for RecordedArea<M> {
 
     fn read(&self, offset: u64, into: &mut [u8]) -> io::Result<()> {
         let recording = self.recorder.lock();
+        let (start, end) = (offset as usize, offset as usize + into.len());
+        let mut unreadable = recording.image.unreadable.iter();
+        if unreadable.any(|(area, bad)| *area == self.number && bad.start < end && start < bad.end)
+        {
+            const EIO: i32 = 5;
+            return Err(io::Error::from_raw_os_error(EIO));
+        }
         let bytes = &recording.image.areas[&self.number];
         let from = bytes.get(offset as usize..).and_then(|rest| rest.get(..into.len()));
         into.copy_from_slice(from.ok_or(io::ErrorKind::UnexpectedEof)?);

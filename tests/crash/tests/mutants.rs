@@ -28,8 +28,9 @@ const CALLS: [(&str, &str, usize, &[&str]); 14] = [
     (
         "superblock.rs",
         ".persist(",
-        1,
+        2,
         &[
+            "the first watermark",
             "new superblock, opening",
             "superblock, opening",
             "superblock, bootstrap",

@@ -14,10 +14,10 @@ use std::sync::Arc;
 const CHANGES_MAX: usize = 6;
 /// Offset and width of the fields in a block's header.
 const BLOCK_FIELDS: [(usize, usize); 9] =
-    [(8, 8), (16, 8), (24, 8), (32, 8), (40, 4), (44, 4), (48, 4), (52, 1), (53, 1)];
+    [(8, 8), (16, 8), (24, 8), (32, 8), (40, 4), (44, 8), (56, 8), (52, 1), (53, 1)];
 /// Offset and width of the fields in a certificate, without its checksum.
 const CERTIFICATE_FIELDS: [(usize, usize); 9] =
-    [(8, 4), (16, 8), (24, 8), (32, 8), (40, 8), (48, 8), (56, 4), (60, 4), (64, 8)];
+    [(8, 4), (16, 8), (24, 8), (32, 8), (40, 8), (48, 8), (56, 8), (12, 4), (64, 8)];
 
 /// Writes a checkpoint, then damages or forges blocks and certificates. Reads must return a prefix
 /// of the image, and all of it unless an error is reported. Every call must terminate, and a peer
@@ -106,10 +106,10 @@ fn forge_field(area: &mut [u8], start: usize, is_certificate: bool, input: &mut 
     let value = input.edge();
     overwrite(area, start + offset, &value.to_le_bytes()[..width]);
 
-    let (at, from, to) = if is_certificate { (12, 16, 128) } else { (4, 8, 64) };
+    let (at, width, from, to) = if is_certificate { (120, 8, 0, 120) } else { (4, 4, 8, 64) };
     if let Some(covered) = area.get(start + from..start + to) {
-        let crc = crc32c::crc32c(covered);
-        overwrite(area, start + at, &crc.to_le_bytes());
+        let checksum = quorate_consensus::checksum::of(covered);
+        overwrite(area, start + at, &checksum.to_le_bytes()[..width]);
     }
 }
 

@@ -3,10 +3,11 @@
 use crate::Input;
 use crate::input::overwrite;
 use bytes::Bytes;
+use quorate_consensus::checksum;
 use quorate_consensus::{
     Accept, Ballot, Incarnation, Nanos, NodeId, Row, RowFlags, Slot, Value, ValueKind,
 };
-use quorate_transport::integrity::{mix, seeded_crc};
+use quorate_transport::integrity::mix;
 use quorate_transport::region::RegionTable;
 use quorate_transport::ring::{RingReader, RingWriter};
 use quorate_transport::row::{ROW_BYTES, RowReader, RowWriter};
@@ -21,7 +22,7 @@ const WRITER: NodeId = NodeId(1);
 const READER: NodeId = NodeId(2);
 const RING_BYTES: usize = 2048;
 const HEADER_BYTES: usize = 64;
-const TABLE_ENTRY_BYTES: usize = 12;
+const TABLE_ENTRY_BYTES: usize = 16;
 /// A wall clock. The halves of another value could look like the row of an earlier release.
 const CLOCK_MS: u64 = 1_700_000_000_000;
 /// Maximum length of a value that fits in the short ring.
@@ -208,7 +209,7 @@ impl Ring {
             .map(|at| {
                 let bytes = vec![at as u8 ^ 0x5a; input.below(VALUE_BYTES_MAX)];
                 let kind = if bytes.is_empty() { ValueKind::Noop } else { ValueKind::Commands };
-                Value { kind, checksum: crc32c::crc32c(&bytes), bytes: bytes.into() }
+                Value::new(kind, bytes)
             })
             .collect();
 
@@ -229,7 +230,7 @@ impl Ring {
         let position = self.reader.consumed();
         let offset = (position % RING_BYTES as u64) as usize;
         let mut header = [0; HEADER_BYTES];
-        let magic = if input.u8().is_multiple_of(4) { *b"QR\x01P" } else { *b"QR\x01A" };
+        let magic = if input.u8().is_multiple_of(4) { *b"QR\x02P" } else { *b"QR\x02A" };
 
         let (count, payload) = match input.u8() % 4 {
             0 => (input.edge() as u32, input.edge() as u32),
@@ -255,9 +256,8 @@ impl Ring {
 
         let length = (count as usize).saturating_mul(TABLE_ENTRY_BYTES);
         let trailer = HEADER_BYTES.saturating_add(length).saturating_add(payload as usize);
-        let parts: [&[u8]; 2] = [&header[..60], &table];
-        let crc = seeded_crc(self.epoch, &parts);
-        overwrite(&mut header, 60, &crc.to_le_bytes());
+        let checksum = checksum::seeded(checksum::seeded(self.epoch.0, &header[..56]), &table);
+        overwrite(&mut header, 56, &checksum.to_le_bytes());
         self.transport.write_now(self.region, offset, &header);
         self.transport.write_now(self.region, offset + HEADER_BYTES, &table);
         if trailer < RING_BYTES {
@@ -282,7 +282,7 @@ impl Ring {
 
         let consumed = self.reader.consumed();
         assert!(consumed >= before && consumed <= before + 2 * RING_BYTES as u64);
-        let checked = |value: &Value| crc32c::crc32c(&value.bytes) == value.checksum;
+        let checked = |value: &Value| checksum::of(&value.bytes) == value.checksum;
         if taken && self.forged {
             assert!(!accept.values.is_empty() && accept.values.iter().all(checked));
         } else if taken {
@@ -383,8 +383,8 @@ fn forge_row(
         overwrite(&mut row, at, &input.edge().to_le_bytes());
     }
     overwrite(&mut row, 8, &sequence.to_le_bytes());
-    let crc = seeded_crc(epoch, &[&row[4..]]);
-    overwrite(&mut row, 0, &crc.to_le_bytes());
+    let checksum = checksum::seeded(epoch.0, &row[8..]);
+    overwrite(&mut row, 0, &checksum.to_le_bytes());
     transport.write_now(region, 0, &row);
 }
 

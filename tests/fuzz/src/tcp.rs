@@ -2,8 +2,8 @@
 
 use crate::Input;
 use crate::input::overwrite;
+use quorate_consensus::checksum;
 use quorate_consensus::{Incarnation, NodeId};
-use quorate_transport::integrity::seeded_crc;
 use quorate_transport::region::RegionTable;
 use quorate_transport::{Channel, Event, RegionId};
 use quorate_transport_tcp::fuzzing;
@@ -98,8 +98,8 @@ fn forged_frames(input: &mut Input<'_>) -> Vec<u8> {
         let ack = if choice & 16 == 0 { 0 } else { input.edge() };
         overwrite(&mut header, 32, &ack.to_le_bytes());
 
-        let crc = seeded_crc(EPOCH, &[&header[..44]]);
-        overwrite(&mut header, 44, &crc.to_le_bytes());
+        let checksum = checksum::seeded(EPOCH.0, &header[..44]) as u32;
+        overwrite(&mut header, 44, &checksum.to_le_bytes());
         stream.extend_from_slice(&header);
         stream.extend_from_slice(payload);
     }
@@ -116,8 +116,8 @@ pub fn tcp_greeting(data: &[u8]) {
     bytes[..hello.len()].copy_from_slice(hello);
     if mode % 2 == 1 {
         overwrite(&mut bytes, 0, b"QUORATE\0\x01\0");
-        let crc = seeded_crc(Incarnation(0), &[&bytes[..60]]);
-        overwrite(&mut bytes, 60, &crc.to_le_bytes());
+        let checksum = checksum::of(&bytes[..60]) as u32;
+        overwrite(&mut bytes, 60, &checksum.to_le_bytes());
     }
 
     let (Ok(encoded), text) = fuzzing::greeting(&bytes, rest) else { return };

@@ -7,7 +7,7 @@ use quorate_consensus::{
 };
 use quorate_transport::codec::{ENTRY_OVERHEAD_BYTES, decode, encode, encoded_len};
 
-const PREFIX_BYTES: usize = 12;
+const PREFIX_BYTES: usize = 16;
 /// Message types that end with a table of values, and the number of bytes before its count.
 const WITH_VALUES: [(u8, usize); 2] = [(7, 8), (10, 24)];
 
@@ -35,18 +35,20 @@ fn with_checksums(bytes: &[u8]) -> Vec<u8> {
     let kind = input.u8();
     let length = usize::from(input.u16());
 
-    let mut message = vec![b'Q', b'M', 1, kind, 0, 0, 0, 0, 0, 0, 0, 0];
+    let mut message = vec![b'Q', b'M', 3, kind];
+    message.resize(PREFIX_BYTES, 0);
     message.extend_from_slice(input.bytes(length));
     let fixed_end = message.len();
     message.extend_from_slice(input.rest());
-    overwrite(&mut message, 8, &((fixed_end - PREFIX_BYTES) as u32).to_le_bytes());
+    overwrite(&mut message, 4, &((fixed_end - PREFIX_BYTES) as u32).to_le_bytes());
 
     if let Some((_, before)) = WITH_VALUES.iter().find(|(with, _)| *with == kind) {
         set_value_checksums(&mut message, PREFIX_BYTES + before + 4, fixed_end);
     }
 
-    let crc = crc32c::crc32c_append(crc32c::crc32c(&message[..4]), &message[8..fixed_end]);
-    overwrite(&mut message, 4, &crc.to_le_bytes());
+    let seed = u64::from_le_bytes(*message.first_chunk().expect("a prefix"));
+    let checksum = quorate_consensus::checksum::seeded(seed, &message[PREFIX_BYTES..fixed_end]);
+    overwrite(&mut message, 8, &checksum.to_le_bytes());
     message
 }
 
@@ -59,8 +61,8 @@ fn set_value_checksums(message: &mut [u8], table: usize, fixed_end: usize) {
         word.copy_from_slice(&message[at + 20..at + 24]);
         let length = u32::from_le_bytes(word) as usize;
         let Some(bytes) = message.get(payload..payload + length) else { return };
-        let crc = crc32c::crc32c(bytes);
-        overwrite(message, at + 24, &crc.to_le_bytes());
+        let checksum = quorate_consensus::checksum::of(bytes);
+        overwrite(message, at + 24, &checksum.to_le_bytes());
         payload += length;
         at += ENTRY_OVERHEAD_BYTES;
     }
@@ -85,7 +87,7 @@ fn messages() -> Vec<Message> {
     let slot = Slot(11);
     let value = |kind, text: &'static [u8]| {
         let bytes = Bytes::from_static(text);
-        Value { kind, checksum: crc32c::crc32c(&bytes), bytes: bytes.into() }
+        Value::new(kind, bytes)
     };
     let entries = vec![
         Entry { slot, ballot, value: value(ValueKind::Commands, b"a batch of commands") },
@@ -128,6 +130,7 @@ fn messages() -> Vec<Message> {
             confirmed_slot: Slot(3),
             confirmed_digest: 6,
             state_slot: Slot(2),
+            state_format: 8,
             state_digest: 7,
         },
         Message::Init { cluster: 77 },

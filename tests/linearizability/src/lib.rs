@@ -69,6 +69,7 @@ mod minimal;
 mod model;
 mod record;
 mod search;
+pub mod values;
 mod verdict;
 
 pub use blob::{Blob, BlobError};

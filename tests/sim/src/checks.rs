@@ -52,7 +52,7 @@ pub(crate) struct Checks {
     /// State digest by applied slot.
     digests: BTreeMap<u64, u64>,
     /// Checksum of each chosen value, read from disks.
-    chosen: BTreeMap<u64, u32>,
+    chosen: BTreeMap<u64, u64>,
     /// Process run that led under each ballot.
     leaders: BTreeMap<Ballot, u64>,
     /// Number of disk checks.

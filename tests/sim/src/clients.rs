@@ -12,6 +12,8 @@ use crate::service::Epochs;
 use crate::shape::Shape;
 use bytes::{Buf, Bytes, BytesMut};
 use quorate_consensus::batch::{put_item, take_item};
+use quorate_consensus::prng;
+use quorate_linearizability::values::realistic;
 use quorate_linearizability::{Kv, KvInput, KvOutput, Operation, Return, is_linearization};
 use quorate_replica::{Consistency, Failure, Handle, Pending, Reason};
 use std::collections::{BTreeMap, BTreeSet};
@@ -97,6 +99,8 @@ pub(crate) enum Place {
 /// All clients of a run, with their history.
 #[derive(Default)]
 pub(crate) struct Clients {
+    /// Bytes from a log or a ring of this run, which some values contain.
+    pub(crate) own_records: Vec<u8>,
     /// The application under test. Most requests are then its own.
     pub(crate) application: Option<Arc<dyn Application>>,
     /// Draws the requests of the application.
@@ -416,7 +420,7 @@ impl Clients {
         let mut value = format!("{number}:").into_bytes();
         if random.chance(300_000) {
             let pad = random.below(room.saturating_sub(16)) as usize;
-            value.resize(value.len() + pad, b'.');
+            value.extend(realistic(prng::mix(number.into()), pad, &self.own_records));
         }
         // Each key has one type of value, so that counters remain numbers.
         let act = match (key % 3, random.below(10)) {

@@ -263,7 +263,7 @@ impl SimMedium {
         lock(&self.areas).get(SUPERBLOCK).is_none_or(|contents| {
             let contents = lock(contents);
             let (first, second) = contents.seen.split_at(contents.seen.len() / 2);
-            // The watermark is at the end of the second half.
+            // The watermark is at the end of each half.
             second.starts_with(&first[..first.len() / 2])
         })
     }
@@ -276,12 +276,15 @@ impl SimMedium {
         is_end_known: bool,
         random: &mut Random,
     ) -> Option<String> {
+        if kind == Damage::EndAndWatermark {
+            return self.damage_end_and_watermark(is_end_known, random);
+        }
         let areas = lock(&self.areas);
         if kind == Damage::Superblock {
             let mut contents = lock(areas.get(SUPERBLOCK)?);
             let half = contents.seen.len() / 2;
             let start = if random.chance(500_000) { half } else { 0 };
-            // The watermark is at the end of the second half.
+            // The watermark is at the end of each half.
             let copy = &contents.seen[start..start + half / 2];
             let used = copy.iter().rposition(|byte| *byte != 0)?;
             let byte = start + random.below(used as u64 + 1) as usize;
@@ -341,7 +344,7 @@ impl SimMedium {
                 let copy = seen[other..other + 512].to_vec();
                 seen[at].copy_from_slice(&copy);
             }
-            Damage::Superblock | Damage::Checkpoint => {}
+            Damage::Superblock | Damage::Checkpoint | Damage::EndAndWatermark => {}
         }
         Some(format!("{kind:?} at {sector} of {name}"))
     }
@@ -352,6 +355,38 @@ impl SimMedium {
     /// The kernel has written all pages back, as it does within seconds after a process ends.
     pub(crate) fn write_back(&self) {
         lock(&self.areas).values().for_each(|contents| lock(contents).unsynced.clear());
+    }
+
+    /// The records of the newest sync, or their first kilobyte.
+    pub(crate) fn newest_records(&self) -> Vec<u8> {
+        let areas = lock(&self.areas);
+        let Some((_, segment)) = areas.iter().rfind(|(name, _)| name.starts_with("segment-"))
+        else {
+            return Vec::new();
+        };
+        let Contents { seen, newest_sync, .. } = &*lock(segment);
+        let end = newest_sync.end.min(newest_sync.start + 1024);
+        seen.get(newest_sync.start as usize..end as usize).unwrap_or_default().to_vec()
+    }
+
+    /// Corrupts the watermark, and zeroes the newest segment from a random sector on. One copy of
+    /// the watermark may be spared if it is exact (`is_end_known`).
+    fn damage_end_and_watermark(&self, is_end_known: bool, random: &mut Random) -> Option<String> {
+        let areas = lock(&self.areas);
+        let (name, segment) = areas.iter().rfind(|(name, _)| name.starts_with("segment-"))?;
+        let mut superblock = lock(areas.get(SUPERBLOCK)?);
+        let spared = (is_end_known && random.chance(300_000)).then(|| random.pick(&WATERMARKS));
+        for offset in WATERMARKS.into_iter().filter(|offset| Some(*offset) != spared) {
+            if let Some(word) = Arc::make_mut(&mut superblock.seen).get_mut(offset..offset + 8) {
+                let garbage = if random.chance(500_000) { 0 } else { random.word() };
+                word.copy_from_slice(&garbage.to_le_bytes());
+            }
+        }
+
+        let mut segment = lock(segment);
+        let from = random.below(segment.used(u64::MAX) + 1) as usize / 512 * 512;
+        Arc::make_mut(&mut segment.seen)[from..].fill(0);
+        Some(format!("the watermark (except at {spared:?}), and {name} from {from} on"))
     }
 
     /// The contents of the superblock's file.
@@ -433,6 +468,8 @@ fn is_checkpoint(name: &str) -> bool {
 pub(crate) const AT_A_NAME: u64 = u64::MAX;
 /// Number of unsynced versions of one range that a crash can return to.
 const VERSIONS_MAX: usize = 8;
+/// Offsets of the watermark's copies in the superblock's file.
+const WATERMARKS: [usize; 2] = [28 << 10, 60 << 10];
 /// Size of a cache line.
 const LINE: u64 = 64;
 /// File with the two copies of the superblock.
@@ -451,6 +488,8 @@ pub(crate) enum Damage {
     Superblock,
     /// A flipped bit in an installed checkpoint.
     Checkpoint,
+    /// The end of the log, together with the watermark that would reveal its loss.
+    EndAndWatermark,
 }
 
 impl Contents {
@@ -480,10 +519,10 @@ impl Contents {
         let range = offset as usize..offset as usize + bytes.len();
         let old = self.seen[range.clone()].to_vec();
         // The watermark is rewritten for ever and rarely synced: a few of its versions suffice.
-        if self.unsynced.len() >= VERSIONS_MAX
-            && self.unsynced.iter().all(|was| was.offset == offset && was.old.len() == old.len())
+        if self.unsynced.len() >= 2 * VERSIONS_MAX
+            && self.unsynced.iter().all(|was| WATERMARKS.contains(&(was.offset as usize)))
         {
-            self.unsynced.remove(VERSIONS_MAX / 2);
+            self.unsynced.drain(VERSIONS_MAX..VERSIONS_MAX + 2);
         }
         self.unsynced.push(Replaced { offset, old });
         Arc::make_mut(&mut self.seen)[range].copy_from_slice(bytes);

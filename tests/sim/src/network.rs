@@ -217,6 +217,8 @@ struct Landing {
 
 #[derive(Debug)]
 pub(crate) struct Net {
+    /// The newest write to a ring.
+    pub(crate) newest_record: Vec<u8>,
     shape: NetShape,
     /// Current time, set by the world before each call.
     pub(crate) now: u64,
@@ -277,6 +279,7 @@ impl Net {
         Self {
             shape,
             now: 0,
+            newest_record: Vec::new(),
             random,
             endpoints: (0..nodes)
                 .map(|_| Endpoint { removals: vec![0; nodes], ..Endpoint::default() })
@@ -643,7 +646,7 @@ impl Net {
     fn deliver_whole(&mut self, from: usize, to: usize, operation: Operation) {
         match operation {
             Operation::Message(message) => {
-                let sum = u64::from(crc32c::crc32c(&message));
+                let sum = quorate_consensus::checksum::of(&message);
                 self.note(sum ^ (from as u64) << 32 ^ (to as u64) << 40);
                 self.notify(to, Event::Control { peer: id(from), message });
             }

@@ -211,6 +211,12 @@ fn draw_storage_faults(random: &mut Random, shape: &Shape, items: &mut Vec<Item>
         let until = at + MS + random.exponential(100 * MS);
         items.push(Item { at, until, fault: Fault::DamageFile { node, kind, stop } });
     }
+    if random.chance(500_000) {
+        let node = random.below(shape.nodes as u64) as usize;
+        let at = random.between(300 * MS, shape.safety_nanos);
+        let fault = Fault::Damage { node, kind: Damage::EndAndWatermark };
+        items.push(Item { at, until: at + MS + random.exponential(100 * MS), fault });
+    }
 }
 
 /// Draws one partition that lasts to the end of the safety phase.

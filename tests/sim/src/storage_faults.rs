@@ -110,7 +110,7 @@ impl World {
     pub(crate) fn damage(&mut self, node: usize, kind: Damage, seed: u64) -> bool {
         let row = match kind {
             Damage::Flip => Row::F47,
-            Damage::LostSector => Row::F50,
+            Damage::LostSector | Damage::EndAndWatermark => Row::F50,
             Damage::Misdirected => Row::F51,
             Damage::Superblock => Row::F53,
             Damage::Checkpoint => Row::F72,

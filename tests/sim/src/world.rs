@@ -651,6 +651,8 @@ impl World {
         };
         let handle = process.handle.clone();
         let at = self.replica_state(node);
+        self.clients.own_records = self.replicas[node].medium.newest_records();
+        self.clients.own_records.extend_from_slice(&lock(&self.net).newest_record);
         self.clients.send_random(client, &handle, &self.shape, &mut self.client_random, at);
         self.exchange(node);
         self.after_clients(Vec::new());

@@ -4,7 +4,7 @@
 use crate::control::Invitation;
 use crate::regions::Grant;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use quorate_ffi::crc::crc32c;
+use quorate_consensus::checksum;
 use quorate_ffi::verbs::Remote;
 use quorate_transport::RegionId;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -124,14 +124,14 @@ impl Message {
             }
         }
 
-        let checksum = crc32c(&bytes[4..]);
+        let checksum = checksum::of(&bytes[4..]) as u32;
         bytes[..4].copy_from_slice(&checksum.to_le_bytes());
         bytes.freeze()
     }
 
     pub(crate) fn decode(mut bytes: &[u8]) -> Result<Self, DecodeError> {
         let checksum = take(&mut bytes, 4)?.get_u32_le();
-        if crc32c(bytes) != checksum {
+        if checksum::of(bytes) as u32 != checksum {
             return Err(DecodeError::Checksum);
         }
 
@@ -320,7 +320,7 @@ mod tests {
         let mut bytes = BytesMut::from(&Message::Offer(offer.clone()).encode()[..]);
         let count = bytes.len() - 3 * GRANT_BYTES - 2;
         bytes[count..count + 2].copy_from_slice(&4u16.to_le_bytes());
-        let checksum = crc32c(&bytes[4..]);
+        let checksum = checksum::of(&bytes[4..]) as u32;
         bytes[..4].copy_from_slice(&checksum.to_le_bytes());
         assert_eq!(Message::decode(&bytes), Err(DecodeError::Malformed));
     }

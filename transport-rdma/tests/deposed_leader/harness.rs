@@ -211,8 +211,7 @@ impl Writer {
 
         let length = self.random.below(PAYLOAD_BYTES_MAX) as usize;
         let bytes = Bytes::from(vec![account.shipped as u8; length]);
-        let checksum = crc32c::crc32c(&bytes);
-        let value = Value { kind: ValueKind::Commands, checksum, bytes: bytes.into() };
+        let value = Value::new(ValueKind::Commands, bytes);
         let ballot = Ballot { round: 1, node: WRITER };
         let slot = Slot(account.shipped + 1);
         let shipped = self.ring.ship(&mut self.transport, OWNER, ballot, slot, slot, [&value]);

@@ -429,8 +429,7 @@ fn records_do_not_allocate_in_the_steady_state() {
     reader.reset(epoch);
 
     let bytes = Bytes::from(vec![3; 700]);
-    let checksum = crc32c::crc32c(&bytes);
-    let value = Value { kind: ValueKind::Commands, checksum, bytes: bytes.into() };
+    let value = Value::new(ValueKind::Commands, bytes);
     let mut accept = Accept::default();
     let mut slot = 0;
     let mut pass = |records: u64| {

@@ -7,7 +7,7 @@ use crate::integrity::{word32, word64};
 use bytes::Bytes;
 use quorate_consensus::{
     Address, Ballot, Entry, Incarnation, MemberChange, Message, NodeId, Origin, Run, Slot, Value,
-    ValueKind,
+    ValueKind, checksum,
 };
 
 /// Why bytes are not a valid message.
@@ -63,12 +63,12 @@ pub fn decode(message: Bytes) -> Result<Message, DecodeError> {
         return Err(DecodeError::Version(message[2]));
     }
 
-    let fixed_end = PREFIX_BYTES + word32(&message, 8) as usize;
+    let fixed_end = PREFIX_BYTES + word32(&message, 4) as usize;
     if message.len() < fixed_end {
         return Err(DecodeError::Truncated);
     }
 
-    if checksum(&message[..fixed_end]) != word32(&message, 4) {
+    if checksum(&message[..fixed_end]) != word64(&message, 8) {
         return Err(DecodeError::Checksum);
     }
 
@@ -86,8 +86,8 @@ pub fn decode(message: Bytes) -> Result<Message, DecodeError> {
 }
 
 /// The checksum of a message. `bytes` end with its fixed part.
-pub(super) fn checksum(bytes: &[u8]) -> u32 {
-    quorate_ffi::crc::crc32c_append(crate::integrity::crc32c(&bytes[..4]), &bytes[8..])
+pub(super) fn checksum(bytes: &[u8]) -> u64 {
+    checksum::seeded(word64(bytes, 0), &bytes[PREFIX_BYTES..])
 }
 
 /// A position in the fixed part, and one in the payloads behind it.
@@ -186,6 +186,7 @@ impl Cursor {
                 confirmed_digest: self.u64()?,
                 state_slot: self.slot()?,
                 state_digest: self.u64()?,
+                state_format: self.u32()?,
             },
             kind::FRESH => {
                 Message::Fresh { incarnation: Incarnation(self.u64()?), origin: self.origin()? }
@@ -305,9 +306,9 @@ impl Cursor {
             let kind = u8::try_from(self.u32()?).ok().and_then(ValueKind::from_u8);
             let kind = kind.ok_or(DecodeError::Malformed("a value of an unknown kind"))?;
             let length = self.u32()? as usize;
-            let checksum = self.u32()?;
+            let checksum = self.u64()?;
             let bytes = self.payload(length)?;
-            if crate::integrity::crc32c(&bytes) != checksum {
+            if checksum::of(&bytes) != checksum {
                 return Err(DecodeError::ValueChecksum(slot));
             }
 

@@ -31,13 +31,13 @@ pub fn encode(message: &Message, into: &mut BytesMut) -> Result<(), EncodeError>
     into.put_slice(&MAGIC);
     into.put_u8(VERSION);
     into.put_u8(kind_of(message));
-    into.put_u64_le(0);
+    into.put_bytes(0, PREFIX_BYTES - 4);
     put_fixed(message, into);
     let fixed = into.len() - start - PREFIX_BYTES;
     let prefix = &mut into[start..];
-    prefix[8..12].copy_from_slice(&(fixed as u32).to_le_bytes());
-    let crc = super::decode::checksum(prefix);
-    prefix[4..8].copy_from_slice(&crc.to_le_bytes());
+    prefix[4..8].copy_from_slice(&(fixed as u32).to_le_bytes());
+    let checksum = super::decode::checksum(prefix);
+    prefix[8..16].copy_from_slice(&checksum.to_le_bytes());
     for entry in entries_of(message) {
         into.put_slice(&entry.value.bytes);
     }
@@ -63,7 +63,7 @@ pub fn encoded_len(message: &Message) -> usize {
         Message::Copies { .. } => 4,
         Message::VoteSeen { .. } => 24,
         Message::Fresh { .. } => 32,
-        Message::Digest { .. } => 48,
+        Message::Digest { .. } => 52,
         Message::ReadIndexReply { .. } => 25,
         Message::BootstrapRecord { document } => document.len(),
         Message::Goodbye { reason, .. } => 2 + reason.len(),
@@ -172,6 +172,7 @@ fn put_fixed(message: &Message, into: &mut BytesMut) {
             confirmed_slot,
             confirmed_digest,
             state_slot,
+            state_format,
             state_digest,
         } => {
             for word in
@@ -179,6 +180,7 @@ fn put_fixed(message: &Message, into: &mut BytesMut) {
             {
                 into.put_u64_le(word);
             }
+            into.put_u32_le(*state_format);
         }
         Message::Fresh { incarnation, origin } => {
             // Slot 0 stands for an empty directory.
@@ -241,7 +243,7 @@ fn put_table(into: &mut BytesMut, entries: &[Entry]) {
         into.put_u64_le(entry.ballot.pack());
         into.put_u32_le(u32::from(entry.value.kind as u8));
         into.put_u32_le(entry.value.bytes.len() as u32);
-        into.put_u32_le(entry.value.checksum);
+        into.put_u64_le(entry.value.checksum);
     }
 }
 

@@ -5,9 +5,9 @@
 //! | at | field |
 //! | --- | --- |
 //! | 0 | magic `QM`, version u8, type u8 |
-//! | 4 | CRC-32C of bytes 0..4, 8..12 and the fixed part, u32 |
-//! | 8 | length of the fixed part, u32 |
-//! | 12 | the fixed part: the fields in the order of `encode.rs`, then bytes or a table of values |
+//! | 4 | length of the fixed part, u32 |
+//! | 8 | checksum of the fixed part, seeded with bytes 0..8, u64 |
+//! | 16 | the fixed part: the fields in the order of `encode.rs`, then bytes or a table of values |
 //! | … | the payloads of the values in the table, one after the other |
 //!
 //! The checksum covers everything except the payloads. Each payload has its own checksum, which its
@@ -23,13 +23,13 @@ pub use encode::{EncodeError, encode, encoded_len};
 /// The largest size of a message: 32 MiB.
 pub const MESSAGE_BYTES_MAX: usize = 32 << 20;
 /// The size of an [`quorate_consensus::Entry`] in a message, without its payload.
-pub const ENTRY_OVERHEAD_BYTES: usize = 28;
+pub const ENTRY_OVERHEAD_BYTES: usize = 32;
 /// The largest size of a message without its entries, runs and bytes.
-pub const MESSAGE_OVERHEAD_BYTES: usize = 64;
+pub const MESSAGE_OVERHEAD_BYTES: usize = 72;
 
 const MAGIC: [u8; 2] = *b"QM";
-const VERSION: u8 = 2;
-const PREFIX_BYTES: usize = 12;
+const VERSION: u8 = 3;
+const PREFIX_BYTES: usize = 16;
 const RUN_BYTES: usize = 24;
 
 /// The type of a message. Never reuse a number.

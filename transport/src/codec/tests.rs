@@ -35,7 +35,7 @@ fn blobs() -> impl Strategy<Value = Bytes> {
 fn values() -> impl Strategy<Value = Value> {
     (0u8..3, blobs()).prop_map(|(kind, bytes)| Value {
         kind: ValueKind::from_u8(kind).unwrap(),
-        checksum: crate::integrity::crc32c(&bytes),
+        checksum: quorate_consensus::checksum::of(&bytes),
         bytes: bytes.into(),
     })
 }
@@ -143,14 +143,22 @@ fn messages() -> impl Strategy<Value = Message> {
         (any::<u64>(), ballots(), slots()).prop_map(|(word, ballot, slot)| {
             Message::VoteSeen { incarnation: Incarnation(word), ballot, slot }
         }),
-        (slots(), any::<u64>(), slots(), any::<u64>(), slots(), any::<u64>()).prop_map(
-            |(slot, digest, confirmed_slot, confirmed_digest, state_slot, state_digest)| {
+        (slots(), any::<u64>(), slots(), any::<u64>(), slots(), any::<(u32, u64)>()).prop_map(
+            |(
+                slot,
+                digest,
+                confirmed_slot,
+                confirmed_digest,
+                state_slot,
+                (state_format, state_digest),
+            )| {
                 Message::Digest {
                     slot,
                     digest,
                     confirmed_slot,
                     confirmed_digest,
                     state_slot,
+                    state_format,
                     state_digest,
                 }
             }
@@ -168,11 +176,12 @@ fn encoded(message: &Message) -> Bytes {
 
 /// A message with the given type and fixed part, and a valid checksum.
 fn forged(kind: u8, fixed: &[u8], payload: &[u8]) -> Bytes {
-    let mut bytes = BytesMut::from(&[MAGIC[0], MAGIC[1], VERSION, kind, 0, 0, 0, 0][..]);
+    let mut bytes = BytesMut::from(&[MAGIC[0], MAGIC[1], VERSION, kind][..]);
     bytes.extend_from_slice(&(fixed.len() as u32).to_le_bytes());
+    bytes.extend_from_slice(&[0; 8]);
     bytes.extend_from_slice(fixed);
-    let crc = decode::checksum(&bytes);
-    bytes[4..8].copy_from_slice(&crc.to_le_bytes());
+    let checksum = decode::checksum(&bytes);
+    bytes[8..16].copy_from_slice(&checksum.to_le_bytes());
     bytes.extend_from_slice(payload);
     bytes.freeze()
 }
@@ -260,8 +269,7 @@ fn invalid_counts_are_rejected_before_an_allocation() {
 #[test]
 fn the_error_of_a_damaged_value_contains_its_slot() {
     let bytes = Bytes::from_static(b"hello");
-    let checksum = crate::integrity::crc32c(&bytes);
-    let value = Value { kind: ValueKind::Commands, checksum, bytes: bytes.into() };
+    let value = Value::new(ValueKind::Commands, bytes);
     let entry = Entry { slot: Slot(9), ballot: Ballot::ZERO, value };
     let message = Message::Values { ballot: Ballot::ZERO, entries: vec![entry] };
     let mut bytes = BytesMut::from(&encoded(&message)[..]);
@@ -280,11 +288,7 @@ fn a_message_above_the_size_limit_is_not_encoded() {
 #[test]
 fn values_are_slices_of_the_message() {
     let bytes = Bytes::from(vec![7; 1000]);
-    let value = Value {
-        kind: ValueKind::Commands,
-        checksum: crate::integrity::crc32c(&bytes),
-        bytes: bytes.into(),
-    };
+    let value = Value::new(ValueKind::Commands, bytes);
     let entry = Entry { slot: Slot(1), ballot: Ballot::ZERO, value };
     let message = encoded(&Message::Values { ballot: Ballot::ZERO, entries: vec![entry] });
     let range = message.as_ptr_range();
@@ -295,11 +299,7 @@ fn values_are_slices_of_the_message() {
 #[test]
 fn large_value_shares_a_message_only_if_it_is_half_of_it() {
     let bytes = Bytes::from(vec![7; Value::LARGE_BYTES]);
-    let value = Value {
-        kind: ValueKind::Commands,
-        checksum: crate::integrity::crc32c(&bytes),
-        bytes: bytes.into(),
-    };
+    let value = Value::new(ValueKind::Commands, bytes);
     for count in [1, 2] {
         let sent = vec![Entry { slot: Slot(1), ballot: Ballot::ZERO, value: value.clone() }; count];
         let message = encoded(&Message::Values { ballot: Ballot::ZERO, entries: sent.clone() });

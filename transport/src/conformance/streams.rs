@@ -156,8 +156,7 @@ pub(super) fn ring_under_resets(build: &mut Build<'_>) -> Outcome {
         while taken < 2000 {
             check(Instant::now() < deadline, || format!("stuck at {taken} in epoch {round}"))?;
             let bytes = pattern((shipped * 911 % 9000) as usize, base + shipped);
-            let checksum = crate::integrity::crc32c(&bytes);
-            let value = Value { kind: ValueKind::Commands, checksum, bytes: bytes.into() };
+            let value = Value::new(ValueKind::Commands, bytes);
             let slot = Slot(base + shipped);
             let peer = B;
             let ballot = Ballot { round, node: A };

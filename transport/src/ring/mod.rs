@@ -19,10 +19,10 @@
 //! | 32 | the leader's `commit_slot`, u64 |
 //! | 40 | count of values, u32 |
 //! | 44 | in a fragment, the bytes of the value before it; otherwise zero, u32 |
-//! | 48 | absolute position of the record, u64 |
-//! | 56 | in a fragment, the length of the whole value; otherwise zero, u32 |
-//! | 60 | CRC-32C of incarnation, bytes 0..60 and the table, u32 |
-//! | 64 | table: for each value kind u8, three zeros, length u32, CRC-32C u32 |
+//! | 48 | low half of the record's absolute position, u32 |
+//! | 52 | in a fragment, the length of the whole value; otherwise zero, u32 |
+//! | 56 | checksum of bytes 0..56 and the table, seeded with the incarnation, u64 |
+//! | 64 | table: for each value kind u8, three zeros, length u32, checksum u64 |
 //! | … | payloads, then zeros up to a multiple of 8 |
 //! | … | trailer, u64: `mix(incarnation, sequence, length)` |
 //!
@@ -31,10 +31,10 @@
 //!
 //! # Fragments
 //! A value that does not fit the ring travels in consecutive *fragments*: records with one part of
-//! it each. The checksum in the table of a fragment covers the value up to the end of that part, so
-//! the last one is the proposer's. The reader returns the value when it is complete. The writer may
-//! abandon a value, since its leadership may end: any record that does not continue the value makes
-//! the reader drop its parts.
+//! it each. A fragment's checksum covers its own part, except that the last fragment carries the
+//! proposer's checksum of the whole value. The reader returns the value when it is complete. The
+//! writer may abandon a value, since its leadership may end: any record that does not continue the
+//! value makes the reader drop its parts.
 //!
 //! # Validation
 //! Space is not zeroed before it is reused. Bytes of an earlier lap have an earlier sequence, and
@@ -48,6 +48,8 @@
 
 mod reader;
 mod writer;
+
+use quorate_consensus::{Incarnation, checksum};
 
 pub use reader::{MISMATCH_TIMEOUT, RingError, RingReader};
 pub use writer::{RingWriter, ShipError, Shipped};
@@ -63,11 +65,18 @@ pub const RECORD_BYTES_SOFT_MAX: usize = 1 << 20;
 /// The largest value. Catch-up and elections carry a value in one message.
 const VALUE_BYTES_MAX: usize = crate::codec::MESSAGE_BYTES_MAX;
 
-const RECORD_MAGIC: u32 = u32::from_le_bytes(*b"QR\x01A");
-const PAD_MAGIC: u32 = u32::from_le_bytes(*b"QR\x01P");
+const RECORD_MAGIC: u32 = u32::from_le_bytes(*b"QR\x02A");
+const PAD_MAGIC: u32 = u32::from_le_bytes(*b"QR\x02P");
 const HEADER_BYTES: usize = 64;
-const TABLE_ENTRY_BYTES: usize = 12;
+const CHECKSUM_OFFSET: usize = 56;
+const TABLE_ENTRY_BYTES: usize = 16;
 const TRAILER_BYTES: usize = 8;
+
+/// The checksum of a header and its table. It does not match in another epoch (contract TC5).
+#[inline]
+fn header_checksum(incarnation: Incarnation, header: &[u8], table: &[u8]) -> u64 {
+    checksum::seeded(checksum::seeded(incarnation.0, &header[..CHECKSUM_OFFSET]), table)
+}
 
 /// Offset of the trailer in a record.
 #[must_use]

@@ -1,13 +1,15 @@
 //! The reading end of a ring, at the follower.
 
 use super::{
-    HEADER_BYTES, PAD_MAGIC, RECORD_MAGIC, RECORD_VALUES_MAX, TABLE_ENTRY_BYTES, VALUE_BYTES_MAX,
-    check_ring_length, record_bytes, trailer_at,
+    CHECKSUM_OFFSET, HEADER_BYTES, PAD_MAGIC, RECORD_MAGIC, RECORD_VALUES_MAX, TABLE_ENTRY_BYTES,
+    VALUE_BYTES_MAX, check_ring_length, header_checksum, record_bytes, trailer_at,
 };
-use crate::integrity::{crc32c, crc32c_append, mix, seeded_crc, word32, word64};
+use crate::integrity::{mix, word32, word64};
 use crate::{RegionId, Transport};
 use bytes::BytesMut;
-use quorate_consensus::{Accept, Ballot, Incarnation, Nanos, Payload, Slot, Value, ValueKind};
+use quorate_consensus::{
+    Accept, Ballot, Incarnation, Nanos, Payload, Slot, Value, ValueKind, checksum,
+};
 
 /// A record whose trailer is valid and whose checksums are not is corrupt after this time. Until
 /// then its middle may still arrive: fabrics with adaptive routing deliver packets out of order,
@@ -35,8 +37,8 @@ pub struct RingReader {
     mismatch_since: Option<Nanos>,
     table: Vec<u8>,
     arena: BytesMut,
-    /// The parts of an incomplete value, and their CRC-32C.
-    fragments: (BytesMut, u32),
+    /// The parts of an incomplete value.
+    fragments: BytesMut,
 }
 
 /// The writer violated the format. The caller must reset the link.
@@ -89,7 +91,7 @@ impl RingReader {
             mismatch_since: None,
             table: Vec::new(),
             arena: BytesMut::new(),
-            fragments: Default::default(),
+            fragments: BytesMut::new(),
         }
     }
 
@@ -100,7 +102,7 @@ impl RingReader {
         self.offset = 0;
         self.sequence = 1;
         self.mismatch_since = None;
-        self.fragments = Default::default();
+        self.fragments = BytesMut::new();
     }
 
     /// The absolute position up to which everything was copied.
@@ -166,7 +168,7 @@ impl RingReader {
         let mut header = [0; HEADER_BYTES];
         transport.copy_out(self.region, offset, &mut header);
         // Rejects old laps, old epochs and incomplete headers.
-        if word64(&header, 8) != self.sequence || word64(&header, 48) != self.position {
+        if word64(&header, 8) != self.sequence || word32(&header, 48) != self.position as u32 {
             return Ok(Step::Nothing);
         }
         match word32(&header, 0) {
@@ -177,7 +179,8 @@ impl RingReader {
     }
 
     fn skip_pad(&mut self, header: &[u8; HEADER_BYTES], offset: usize) -> Step {
-        let whole = seeded_crc(self.incarnation, &[&header[..60]]) == word32(header, 60);
+        let whole =
+            header_checksum(self.incarnation, header, &[]) == word64(header, CHECKSUM_OFFSET);
         let to_end = self.ring_length - offset;
         if !whole || word32(header, 4) as usize != to_end {
             return Step::Nothing;
@@ -213,17 +216,17 @@ impl RingReader {
         self.table.resize(count * TABLE_ENTRY_BYTES, 0);
         let table_at = offset + HEADER_BYTES;
         transport.copy_out(self.region, table_at, &mut self.table);
-        let crc = seeded_crc(self.incarnation, &[&header[..60], &self.table]);
-        if crc != word32(header, 60) {
+        if header_checksum(self.incarnation, header, &self.table) != word64(header, CHECKSUM_OFFSET)
+        {
             return self.mismatch(now);
         }
 
         self.check_table(payload)?;
         into.values.clear();
         let payload_at = table_at + self.table.len();
-        let is_valid = if word32(header, 56) == 0 {
-            if !self.fragments.0.is_empty() {
-                self.fragments = Default::default();
+        let is_valid = if word32(header, 52) == 0 {
+            if !self.fragments.is_empty() {
+                self.fragments = BytesMut::new();
             }
             self.copy_values(transport, payload_at, &mut into.values)
         } else {
@@ -250,26 +253,26 @@ impl RingReader {
         offset: usize,
         values: &mut Vec<Value>,
     ) -> Result<bool, RingError> {
-        let [length, before, total] = [4, 44, 56].map(|at| word32(header, at) as usize);
-        let is_next = before == 0 || before == self.fragments.0.len();
+        let [length, before, total] = [4, 44, 52].map(|at| word32(header, at) as usize);
+        let is_next = before == 0 || before == self.fragments.len();
         let is_single = self.table.len() == TABLE_ENTRY_BYTES;
         if !is_next || !is_single || before + length > total || total > VALUE_BYTES_MAX {
             return Err(self.malformed("it is a fragment that does not continue a value"));
         }
         if before == 0 {
-            self.fragments = (BytesMut::with_capacity(total), 0);
+            self.fragments = BytesMut::with_capacity(total);
         }
 
-        let (bytes, checksum_before) = &mut self.fragments;
+        let bytes = &mut self.fragments;
         transport.append_out(self.region, offset, length, bytes);
-        let checksum = crc32c_append(*checksum_before, &bytes[before..]);
-        if checksum != word32(&self.table, 8) {
+        let is_last = bytes.len() == total;
+        let checksum = checksum::of(if is_last { bytes } else { &bytes[before..] });
+        if checksum != word64(&self.table, 8) {
             bytes.truncate(before);
             return Ok(false);
         }
-        *checksum_before = checksum;
 
-        if bytes.len() == total {
+        if is_last {
             let kind = ValueKind::from_u8(self.table[0]).expect("the table was checked");
             values.push(Value { kind, checksum, bytes: std::mem::take(bytes).freeze().into() });
         }
@@ -335,9 +338,9 @@ impl RingReader {
             let entry = &self.table[at..];
             let kind = ValueKind::from_u8(entry[0]).expect("the table was checked");
             let length = word32(entry, 4) as usize;
-            let checksum = word32(entry, 8);
+            let checksum = word64(entry, 8);
             let bytes = self.copy_payload(transport, offset, length);
-            if crc32c(&bytes) != checksum {
+            if checksum::of(&bytes) != checksum {
                 return false;
             }
             values.push(Value { kind, checksum, bytes });

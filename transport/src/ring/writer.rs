@@ -1,14 +1,15 @@
 //! The writing end of a ring, at the leader.
 
 use super::{
-    HEADER_BYTES, PAD_MAGIC, RECORD_BYTES_SOFT_MAX, RECORD_MAGIC, RECORD_VALUES_MAX,
-    TABLE_ENTRY_BYTES, TRAILER_BYTES, VALUE_BYTES_MAX, check_ring_length, record_bytes, trailer_at,
+    CHECKSUM_OFFSET, HEADER_BYTES, PAD_MAGIC, RECORD_BYTES_SOFT_MAX, RECORD_MAGIC,
+    RECORD_VALUES_MAX, TABLE_ENTRY_BYTES, TRAILER_BYTES, VALUE_BYTES_MAX, check_ring_length,
+    header_checksum, record_bytes, trailer_at,
 };
-use crate::integrity::{crc32c_append, mix, seeded_crc};
+use crate::integrity::mix;
 use crate::{OpNumber, PostError, RegionId, Signaling, Transport};
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_consensus::buggify::Point;
-use quorate_consensus::{Ballot, Buggify, Incarnation, NodeId, Slot, Value};
+use quorate_consensus::{Ballot, Buggify, Incarnation, NodeId, Slot, Value, checksum};
 
 /// The size of buffers for the copied parts of long records.
 const ARENA_CHUNK_BYTES: usize = 64 << 10;
@@ -50,8 +51,6 @@ struct Fragmented {
     ballot: Ballot,
     slot: Slot,
     sent: usize,
-    /// The CRC-32C of the bytes that were sent.
-    checksum: u32,
 }
 
 /// The result of [`RingWriter::ship`].
@@ -268,23 +267,22 @@ impl RingWriter {
             return Err(ShipError::TooLarge { length });
         }
         let before = self.fragmented.filter(|it| (it.ballot, it.slot) == (ballot, slot));
-        let before = before.unwrap_or(Fragmented { ballot, slot, sent: 0, checksum: 0 });
+        let before = before.unwrap_or(Fragmented { ballot, slot, sent: 0 });
         let sent = length.min(before.sent + self.ring_length / 4);
         let size = Size { count: 1, payload: sent - before.sent };
         self.make_room(transport, peer, size.payload)?;
 
         let is_last = sent == length;
         let bytes = Bytes::from(value.bytes.clone()).slice(before.sent..sent);
-        let checksum =
-            if is_last { value.checksum } else { crc32c_append(before.checksum, &bytes) };
+        let checksum = if is_last { value.checksum } else { checksum::of(&bytes) };
         let part = Value { kind: value.kind, checksum, bytes: bytes.into() };
 
         let fields = [ballot.pack(), slot.0, commit.0, (before.sent as u64) << 32 | 1];
         let mut header = self.header(RECORD_MAGIC, size.payload, fields);
-        header[56..60].copy_from_slice(&(length as u32).to_le_bytes());
+        header[52..56].copy_from_slice(&(length as u32).to_le_bytes());
         let op = self.write_long(transport, peer, &header, size, std::iter::once(&part))?;
         self.advance(record_bytes(1, size.payload));
-        self.fragmented = (!is_last).then_some(Fragmented { sent, checksum, ..before });
+        self.fragmented = (!is_last).then_some(Fragmented { sent, ..before });
         Ok(Shipped { op, count: usize::from(is_last) })
     }
 
@@ -398,7 +396,8 @@ impl RingWriter {
     fn header(&self, magic: u32, length: usize, fields: [u64; 4]) -> [u8; HEADER_BYTES] {
         let start = (length as u64) << 32 | u64::from(magic);
         let [ballot, first, commit, count] = fields;
-        let words = [start, self.sequence, ballot, first, commit, count, self.tail, 0];
+        let position = u64::from(self.tail as u32);
+        let words = [start, self.sequence, ballot, first, commit, count, position, 0];
         let mut header = [0; HEADER_BYTES];
         header.copy_from_slice(words.map(u64::to_le_bytes).as_flattened());
         header
@@ -443,9 +442,9 @@ fn own_piece(value: &Value) -> Option<&Bytes> {
 
 #[inline]
 fn table_entry(value: &Value) -> [u8; TABLE_ENTRY_BYTES] {
-    let fields = [u32::from(value.kind as u8), value.bytes.len() as u32, value.checksum];
+    let fields = [(value.bytes.len() as u64) << 32 | u64::from(value.kind as u8), value.checksum];
     let mut entry = [0; TABLE_ENTRY_BYTES];
-    entry.copy_from_slice(fields.map(u32::to_le_bytes).as_flattened());
+    entry.copy_from_slice(fields.map(u64::to_le_bytes).as_flattened());
     entry
 }
 
@@ -453,6 +452,6 @@ fn table_entry(value: &Value) -> [u8; TABLE_ENTRY_BYTES] {
 #[inline]
 fn seal(incarnation: Incarnation, head: &mut [u8]) {
     let (header, table) = head.split_at_mut(HEADER_BYTES);
-    let crc = seeded_crc(incarnation, &[&header[..60], table]);
-    header[60..].copy_from_slice(&crc.to_le_bytes());
+    let checksum = header_checksum(incarnation, header, table);
+    header[CHECKSUM_OFFSET..].copy_from_slice(&checksum.to_le_bytes());
 }

@@ -21,7 +21,8 @@ const COPY: &str = "target/mutations";
 const VARIABLE: &str = "QUORATE_MUTATION";
 
 /// Suites, with the package and the program of each.
-const SUITES: [(&str, &str, &str); 7] = [
+const SUITES: [(&str, &str, &str); 8] = [
+    ("crash", "quorate-crash", "quorate-crash"),
     ("contracts", "quorate-tests", "contracts"),
     ("scripts", "quorate-tests", "scripts"),
     ("walks", "quorate-tests", "random_walk"),
@@ -208,11 +209,15 @@ fn build(needed: &[&str]) -> Result<BTreeMap<&'static str, PathBuf>, String> {
 
     let mut build = command("build");
     build.arg("--bins");
-    for package in ["quorate-tests", "quorate-sim", "quorate-sim-redis"] {
-        build.args(["-p", package]);
-    }
-    for test in ["contracts", "scripts", "random_walk"] {
-        build.args(["--test", test]);
+    // The replay against the model also runs the simulator, and most mutations need it anyway.
+    build.args(["-p", "quorate-sim"]);
+    for (suite, package, target) in SUITES {
+        if needed.contains(&suite) && suite != "rdma" {
+            build.args(["-p", package]);
+            if matches!(suite, "contracts" | "scripts" | "walks") {
+                build.args(["--test", target]);
+            }
+        }
     }
     let mut printed = String::new();
     if needed.iter().any(|suite| *suite != "rdma") {

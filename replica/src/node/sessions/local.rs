@@ -581,8 +581,16 @@ impl LocalSession {
             self.lost_bytes += if was_sent { submission.commands.len() } else { 0 };
             self.sent -= usize::from(submission.first < sent_end);
             self.bytes -= submission.window_bytes();
-            let failure = if was_sent { Failure::Unknown } else { Failure::Rejected };
-            callers.fail(submission.caller, failure(reason));
+            let Submission { caller, terms, .. } = submission;
+            if !was_sent {
+                callers.fail(caller, Failure::Rejected(reason));
+            } else if terms.is_relayed && reason != Reason::TimedOut {
+                // A relay's client does not know the deadline, so it cannot wait for it. It must
+                // not get the error while a copy can still overtake its next write.
+                callers.fail_at(terms.deadline(), caller, Failure::Unknown(reason));
+            } else {
+                callers.fail(caller, Failure::Unknown(reason));
+            }
         }
         has_doubt
     }

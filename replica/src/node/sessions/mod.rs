@@ -126,6 +126,7 @@ impl Sessions {
     /// Whether nothing is awaited.
     pub(super) fn are_idle(&self) -> bool {
         self.local.is_idle()
+            && self.callers.is_idle()
             && self.proxy.is_empty()
             && self.epochs.session().is_none_or(LocalSession::is_idle)
     }
@@ -196,6 +197,7 @@ impl Sessions {
 
     /// Gives up what has expired, and probes for commands that seem lost.
     pub(super) fn on_time(&mut self, expiry: &Expiry) {
+        self.callers.on_time(expiry.now);
         self.local.on_time(expiry, &mut self.callers);
         if let Some(session) = self.epochs.session_mut() {
             session.on_time(expiry, &mut self.callers);

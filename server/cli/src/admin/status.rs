@@ -215,6 +215,7 @@ fn problems(polls: &[Poll], missing: &[Problem]) -> Vec<String> {
     let is_led = polls.iter().filter_map(Poll::reachable).any(|status| status.leader.is_some());
     if !is_led && admin::rejection(polls).is_none() {
         problems.push(no_leader(polls, newest));
+        problems.extend(newest.and_then(|newest| recovery_source(polls, newest)));
     }
     let is_stuck = |problem: &Problem| matches!(problem, Problem::NoCommit { .. });
     let is_reported = leader.and_then(|leader| leader.problem.as_ref()).is_some_and(is_stuck);
@@ -226,6 +227,16 @@ fn problems(polls: &[Poll], missing: &[Problem]) -> Vec<String> {
     for poll in polls.iter().filter(|poll| is_member(poll, newest)) {
         match &poll.status {
             Ok(status) if status.problem.is_none() => {}
+            // The usual remedy is a membership change, which needs a leader.
+            Ok(Status {
+                node,
+                problem: Some(Problem::VoteLost { .. } | Problem::RolledBack { .. }),
+                ..
+            }) if !is_led => problems.push(format!(
+                "replica {node} ({}) lost its voting state, and can be re-added only once there \
+                 is a leader",
+                poll.address
+            )),
             Ok(status) => problems.push(reason(poll, status)),
             Err(error) if error.is_rejection() => {
                 problems.push(format!("{}: {error}", poll.address));
@@ -445,6 +456,26 @@ fn no_leader(polls: &[Poll], newest: Option<&Status>) -> String {
          persists for more than a few seconds, check the network between the peer addresses"
             .to_string()
     }
+}
+
+/// Names the replica to run `quorate recover` on, if too few voters are up for a quorum.
+fn recovery_source(polls: &[Poll], newest: &Status) -> Option<String> {
+    let members = newest.configuration.as_ref()?;
+    let replicas = polls.iter().filter_map(|poll| Some((poll, poll.reachable()?)));
+    let voters: Vec<_> =
+        replicas.filter(|(_, status)| status.votes && status.cluster == newest.cluster).collect();
+    if voters.len() >= members.quorum() {
+        return None;
+    }
+
+    let on_disk = voters.iter().filter(|(_, status)| status.durability != Durability::Volatile);
+    let (poll, best) = on_disk.max_by_key(|(_, status)| (status.commit_slot, status.last_slot))?;
+    Some(format!(
+        "if the other voters' disks are lost for good, recover from replica {} ({}): it is the most \
+         up-to-date reachable voter (commit slot {}). Pass any other surviving directory with \
+         --merge",
+        best.node, poll.address, best.commit_slot
+    ))
 }
 
 /// What is wrong with the replication from the leader to a peer.

@@ -30,6 +30,7 @@
 //! two has diverged. If that is the leader, the clients of the others do not get its wrong reply.
 
 use super::transaction::discarded;
+use crate::Resource;
 use crate::commands::{Failure, Outcome};
 use crate::formats::command::{Address, Command, Malformed, code};
 use crate::formats::frame::SLACK_BYTES;
@@ -222,7 +223,7 @@ impl Workspace<'_> {
             // Redis asks whether a write was called, and not whether it has changed anything.
             self.checks_memory &= !matches!(command, Command::Call { operation, .. }
                 if operation.has(crate::category::WRITE));
-            self.store.check_memory_ceiling(self.before)?;
+            self.store.check_ceiling(Resource::Memory, self.before)?;
             if self.store.memory_bytes() < self.lowest_bytes {
                 self.lowest_bytes = self.store.memory_bytes();
                 self.credit += Duration::from_nanos(REMOVAL_CREDIT + REMOVAL_MULTIPLE * work);
@@ -372,7 +373,7 @@ impl Store {
         // These are the steps of `Store::apply` before a command. The script must see the state in
         // which its effects will be applied.
         self.sequence += 1;
-        self.lower_memory_ceiling();
+        self.update_ceilings();
         self.select(address.database);
         let before = self.size();
         let working_bytes = self.working_bytes();

@@ -5,6 +5,7 @@
 //! was not returned. A transaction that writes therefore runs under a savepoint, and has no effect
 //! if any of its commands meets a ceiling. All of them share one budget.
 
+use crate::Resource;
 use crate::commands::{Failure, Outcome};
 use crate::formats::command::Command;
 use crate::formats::frame::{SLACK_BYTES, take_byte, take_varint};
@@ -71,7 +72,7 @@ impl Store {
         budget.room = self.room();
         self.write(&command, budget, reply)?;
         budget.spend(std::mem::take(&mut self.journal.copied_bytes) as u64)?;
-        self.check_memory_ceiling(before)
+        self.check_ceiling(Resource::Memory, before)
     }
 
     /// Appends the header of the reply, and returns whether the commands are to run. They are not

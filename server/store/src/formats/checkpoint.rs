@@ -25,7 +25,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 /// The first bytes of an image, with the version of the format.
-pub(crate) const MAGIC: &[u8; 8] = b"QKVIMG06";
+pub(crate) const MAGIC: &[u8; 8] = b"QKVIMG07";
+/// The format of pre-release backups, which must keep restoring.
+pub(crate) const LEGACY_MAGIC: &[u8; 8] = b"QKVIMG06";
 
 /// Equal states give equal images in all programs with this number, and replicas compare them. So
 /// any change of the bytes needs another version in `MAGIC`, even one that an older program can
@@ -88,9 +90,9 @@ impl FrozenStore {
         self.tables[0].hash_key().iter().for_each(|word| put_varint(out, *word));
         put_varint(out, self.sequence);
 
-        let Settings { memory_max, memory_ceiling, time_limit_ms } = self.settings;
+        let Settings { memory_max, ceilings, time_limit_ms } = self.settings;
         put_varint(out, memory_max.map_or(0, |max| max.saturating_add(1)));
-        put_varint(out, memory_ceiling);
+        ceilings.into_iter().for_each(|ceiling| put_varint(out, ceiling));
         put_varint(out, time_limit_ms);
 
         let turns = self.turns.export();

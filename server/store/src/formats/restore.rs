@@ -13,7 +13,7 @@ use crate::data::database::DATABASES;
 use crate::data::page::{Entry, NewValue, Page, Value};
 use crate::data::table::Table;
 use crate::data::tree::Element;
-use crate::formats::checkpoint::{CONTINUED, MAGIC};
+use crate::formats::checkpoint::{CONTINUED, LEGACY_MAGIC, MAGIC};
 use crate::formats::frame::{take_byte, take_bytes, take_varint};
 use crate::limits::budget::{Limits, TIME_LIMIT_RANGE_MS};
 use crate::store::{MODIFICATIONS_MAX, Settings, Store, entry_bytes};
@@ -125,7 +125,8 @@ impl Store {
     pub fn restore_from(limits: Limits, input: &mut dyn Read) -> Result<Store, CheckpointError> {
         let mut magic = [0; MAGIC.len()];
         let length = read_up_to(input, &mut magic)?;
-        if length < MAGIC.len() || magic != *MAGIC {
+        let is_legacy = magic == *LEGACY_MAGIC;
+        if length < MAGIC.len() || (magic != *MAGIC && !is_legacy) {
             return Err(CheckpointError::WrongFormat);
         }
 
@@ -144,7 +145,7 @@ impl Store {
 
         store.settings = Settings {
             memory_max: number()?.checked_sub(1),
-            memory_ceiling: number()?,
+            ceilings: [number()?, if is_legacy { u64::MAX } else { number()? }],
             time_limit_ms: number()?,
         };
         if !TIME_LIMIT_RANGE_MS.contains(&store.settings.time_limit_ms) {

@@ -28,8 +28,8 @@ pub const DISK_LIMIT_LIFETIME_MS: u64 = 15_000;
 pub const DISK_LOW: &str = "OOM command not allowed when disk space is low: delete data, or free \
     disk space. `quorate status` names the replica";
 
-/// The ceiling is above a limit by this part of it, and scripts may take this part of it.
-pub const DISK_LIMIT_MARGIN: u64 = 16;
+/// Cached scripts may take this fraction of a limit.
+const SCRIPTS_PART: u64 = 16;
 
 /// A replica's report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -102,7 +102,7 @@ impl Store {
 
     /// Whether scripts of this size take more than their part of a disk's limit.
     pub(crate) fn do_scripts_crowd_disks(&self, bytes: usize) -> bool {
-        self.disks.reached(|| bytes as u64 * DISK_LIMIT_MARGIN, self.time_ms).is_some()
+        self.disks.reached(|| bytes as u64 * SCRIPTS_PART, self.time_ms).is_some()
     }
 }
 

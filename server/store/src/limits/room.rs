@@ -24,7 +24,7 @@
 //! within its formula (`docs/memory.md`), and `maxmemory` is the only setting for both.
 
 use super::budget::Budget;
-use super::disks::{DISK_LIMIT_MARGIN, DISK_LOW};
+use super::disks::DISK_LOW;
 use crate::commands::{Failure, Outcome};
 use crate::formats::command::Command;
 use crate::store::Store;
@@ -41,10 +41,6 @@ pub(crate) const NO_DISK_SPACE: Failure = Failure::ceiling(
      for; nothing was executed",
 );
 
-/// The ceiling of memory is above its limit by this part of it, and by this many bytes. The bytes
-/// let any request of the default size complete that was admitted below a small limit.
-const MEMORY_MARGIN: u64 = 16;
-const MEMORY_MARGIN_BYTES: u64 = 16 << 20;
 /// Most bytes that a write adds for each argument besides its length: a key with a collection.
 const ARGUMENT_BYTES: u64 = 384;
 /// Most bytes that a write adds whatever its arguments: the longest result of `INCRBYFLOAT`, or the
@@ -57,16 +53,55 @@ const WRITE_BYTES: u64 = 16 << 10;
 const WORKING_BYTES_MIN: u64 = 16 << 20;
 const WORKING_PART: u64 = 5;
 
+/// What the data can run out of. Both follow the same rules. They differ in what counts towards
+/// them, and in where the limit comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resource {
+    /// Limited by `maxmemory`.
+    Memory,
+    /// Limited by what the replicas report about their disks.
+    Disk,
+}
+
+impl Resource {
+    const ALL: [Self; 2] = [Self::Memory, Self::Disk];
+
+    /// The ceiling for a limit, or for data above the limit, of `bytes`.
+    #[inline]
+    pub fn ceiling_above(self, bytes: u64) -> u64 {
+        bytes.saturating_add(match self {
+            // Any request of the default size that was admitted below a small limit completes.
+            Self::Memory => bytes / 16 + (16 << 20),
+            // The consumers of a nearly empty queue still need room for their pending entries.
+            Self::Disk => (bytes / 16).max(128 << 10),
+        })
+    }
+
+    fn limit_error(self) -> Failure {
+        match self {
+            Self::Memory => OUT_OF_MEMORY.into(),
+            Self::Disk => DISK_LOW.into(),
+        }
+    }
+
+    fn ceiling_error(self) -> Failure {
+        match self {
+            Self::Memory => NO_MEMORY,
+            Self::Disk => NO_DISK_SPACE,
+        }
+    }
+}
+
 /// By how much the data may grow.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Room {
     pub(crate) bytes: u64,
-    /// Whether the disks set the bound, and not the memory.
-    is_of_disks: bool,
+    /// The resource that sets the bound.
+    resource: Resource,
 }
 
 impl Room {
-    pub(crate) const UNLIMITED: Self = Self { bytes: u64::MAX, is_of_disks: false };
+    pub(crate) const UNLIMITED: Self = Self { bytes: u64::MAX, resource: Resource::Memory };
 
     /// Takes room for data that is about to be built.
     pub(crate) fn take(&mut self, bytes: usize) -> Outcome {
@@ -76,16 +111,13 @@ impl Room {
 
     /// The error of a write that needs more.
     pub(crate) fn failure(&self) -> Failure {
-        if self.is_of_disks { NO_DISK_SPACE } else { NO_MEMORY }
+        self.resource.ceiling_error()
     }
 }
 
 /// The size of a state, as each of the two ceilings counts it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Size {
-    memory: u64,
-    stored: u64,
-}
+pub(crate) struct Size([u64; 2]);
 
 /// The most that a write of `length` bytes adds without taking it from its [`Room`].
 fn own_bytes(command: &Command<'_>, length: usize) -> u64 {
@@ -96,51 +128,61 @@ impl Store {
     /// Sets the limit of memory, 0 for none.
     pub(crate) fn set_memory_max(&mut self, bytes: u64) {
         self.settings.memory_max = Some(bytes);
-        self.settings.memory_ceiling = u64::MAX;
-        self.lower_memory_ceiling();
+        self.settings.ceilings[Resource::Memory as usize] = u64::MAX;
+        self.update_ceilings();
     }
 
-    /// An operator may set a limit far below the data. Consumers then need room all the same, so
-    /// the ceiling begins above the data, and follows it down. Called before each command, also
-    /// where the leader runs a script ahead.
     #[inline]
-    pub(crate) fn lower_memory_ceiling(&mut self) {
-        let above = |bytes: u64| bytes.saturating_add(bytes / MEMORY_MARGIN + MEMORY_MARGIN_BYTES);
-        let ceiling = self.settings.memory_ceiling;
-        if let Some(limit @ 1..) = self.settings.memory_max
-            && ceiling > above(limit)
-        {
-            self.settings.memory_ceiling =
-                ceiling.min(above(limit.max(self.memory_bytes() as u64)));
+    fn limit(&self, resource: Resource) -> Option<u64> {
+        match resource {
+            Resource::Memory => self.settings.memory_max.filter(|max| *max > 0),
+            Resource::Disk => self.disks.lowest(self.time_ms),
         }
     }
 
-    /// Checks the limits of memory and disks for a command that exists to add data, as if the store
-    /// had `added` more bytes already.
+    #[inline]
+    fn used(&self, resource: Resource) -> u64 {
+        match resource {
+            Resource::Memory => self.memory_bytes() as u64,
+            Resource::Disk => self.stored_bytes(),
+        }
+    }
+
+    /// A limit can fall far below the data: an operator lowers `maxmemory`, or other files fill a
+    /// disk. Consumers need room all the same, so the ceiling stays above the data, and follows it
+    /// down. Called before each command, also where the leader runs a script ahead.
+    #[inline]
+    pub(crate) fn update_ceilings(&mut self) {
+        for resource in Resource::ALL {
+            let lowest = self.limit(resource).map_or(u64::MAX, |it| resource.ceiling_above(it));
+            let ceiling = self.settings.ceilings[resource as usize];
+            if ceiling != lowest {
+                let above_data = resource.ceiling_above(self.used(resource));
+                self.settings.ceilings[resource as usize] = ceiling.min(above_data).max(lowest);
+            }
+        }
+    }
+
+    /// Checks the limits for a command that exists to add data, as if the store had `added` more
+    /// bytes already.
     #[inline]
     pub(crate) fn check_limits(&self, added: usize) -> Outcome {
-        let is_full = |max| max > 0 && (self.memory_bytes() + added) as u64 >= max;
-        if self.settings.memory_max.is_some_and(is_full) {
-            return Err(OUT_OF_MEMORY.into());
+        for resource in Resource::ALL {
+            if self.limit(resource).is_some_and(|it| self.used(resource) + added as u64 >= it) {
+                return Err(resource.limit_error());
+            }
         }
-        let bytes = || self.stored_bytes() + added as u64;
-        self.disks.reached(bytes, self.time_ms).map_or(Ok(()), |_| Err(DISK_LOW.into()))
-    }
-
-    #[inline]
-    fn disk_ceiling(&self) -> Option<u64> {
-        let limit = self.disks.lowest(self.time_ms)?;
-        Some(limit.saturating_add(limit / DISK_LIMIT_MARGIN))
+        Ok(())
     }
 
     /// The distance to the nearer ceiling.
     #[inline]
     pub(crate) fn room(&self) -> Room {
-        let bytes = self.settings.memory_ceiling.saturating_sub(self.memory_bytes() as u64);
-        match self.disk_ceiling().map(|ceiling| ceiling.saturating_sub(self.stored_bytes())) {
-            Some(on_disk) if on_disk < bytes => Room { bytes: on_disk, is_of_disks: true },
-            _ => Room { bytes, is_of_disks: false },
-        }
+        let room = |resource| match self.settings.ceilings[resource as usize] {
+            u64::MAX => Room::UNLIMITED,
+            ceiling => Room { bytes: ceiling.saturating_sub(self.used(resource)), resource },
+        };
+        std::cmp::min_by_key(room(Resource::Memory), room(Resource::Disk), |room| room.bytes)
     }
 
     /// The working memory of the next command, in bytes. The limits of its reply, of its temporary
@@ -152,23 +194,19 @@ impl Store {
     }
 
     pub(crate) fn size(&self) -> Size {
-        Size { memory: self.memory_bytes() as u64, stored: self.stored_bytes() }
+        Size(Resource::ALL.map(|resource| self.used(resource)))
     }
 
-    /// Fails if the data has grown since `before` to a size above the ceiling of memory. A
-    /// transaction checks this after each write, since it holds the memory by then.
-    pub(crate) fn check_memory_ceiling(&self, before: Size) -> Outcome {
-        let is_above = self.memory_bytes() as u64 > self.settings.memory_ceiling.max(before.memory);
-        if is_above { Err(NO_MEMORY) } else { Ok(()) }
+    /// Fails if the state has grown since `before` to a size above the resource's ceiling. A
+    /// transaction checks memory after each write, since it holds that memory by then.
+    pub(crate) fn check_ceiling(&self, resource: Resource, before: Size) -> Outcome {
+        let allowed = self.settings.ceilings[resource as usize].max(before.0[resource as usize]);
+        if self.used(resource) > allowed { Err(resource.ceiling_error()) } else { Ok(()) }
     }
 
-    /// Fails if the state has grown since `before` to a size above either ceiling.
+    /// The same for both resources.
     pub(crate) fn check_ceilings(&self, before: Size) -> Outcome {
-        let is_above = |ceiling: u64| self.stored_bytes() > ceiling.max(before.stored);
-        if self.disk_ceiling().is_some_and(is_above) {
-            return Err(NO_DISK_SPACE);
-        }
-        self.check_memory_ceiling(before)
+        Resource::ALL.into_iter().try_for_each(|resource| self.check_ceiling(resource, before))
     }
 
     /// Executes a single write of `length` bytes, which has no effect if it passes a ceiling.

@@ -79,12 +79,12 @@ fn limited_to(bytes: u64) -> Store {
 
 #[test]
 fn no_command_takes_the_state_above_the_ceiling() {
-    let long = "n".repeat(200_000);
+    let long = "n".repeat(400_000);
     let mut names = PackedItems::default();
     Subscriptions::push_count(&mut names, long.as_bytes(), SubscriptionKind::Channel, 1);
     let commands = [
-        "setrange key 200000 x".encoded(),
-        exec(&[], &["setrange one 60000 x", "setrange two 60000 x"]),
+        "setrange key 400000 x".encoded(),
+        exec(&[], &["setrange one 200000 x", "setrange two 200000 x"]),
         format!("append key {long}").encoded(),
         format!("rename key {long}").encoded(),
         Command::Subscribed { replica: 1, is_reset: false, counts: names.items() }.encoded(),
@@ -121,4 +121,23 @@ fn scripts_are_forgotten_before_they_take_the_room_of_data() {
         assert!(store.scripts.find(&[number]).is_some());
     }
     assert!(store.stored_bytes() < 7_000 && takes_data(&mut store, 1));
+}
+
+#[test]
+fn consumers_drain_a_queue_whose_disk_limit_has_fallen_below_it() {
+    let mut store = Store::default();
+    run(&mut store, "xgroup create jobs workers 0 mkstream");
+    for id in 1..=20 {
+        run(&mut store, &format!("xadd jobs {id} job {}", "v".repeat(100_000)));
+    }
+    report(&mut store, 1, DiskLimit { replica: 1, bytes: 0, tolerated: 0, is_shared: false });
+
+    for id in 1..=20 {
+        assert!(!takes_data(&mut store, 1));
+        run(&mut store, "xreadgroup group workers one count 1 streams jobs >");
+        assert_eq!(run(&mut store, &format!("xack jobs workers {id}")), "1");
+        assert_eq!(run(&mut store, &format!("xdel jobs {id}")), "1");
+    }
+    // The ceiling has followed the data down.
+    assert!(run(&mut store, &format!("rename jobs {}", "n".repeat(400_000))).starts_with("-OOM"));
 }

@@ -10,7 +10,7 @@ use quorate_consensus::{Ballot, Entry, Incarnation, NodeId, Slot};
 use quorate_pmem_log::{Log, Lsn, OpenError, Record, Recovered, SyncSteps};
 use std::sync::Mutex;
 
-const FRESH: Incarnation = Incarnation(0xfeed_beef_0bad_cafe);
+pub(super) const FRESH: Incarnation = Incarnation(0xfeed_beef_0bad_cafe);
 
 /// Counters of bit flips by effect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -119,15 +119,15 @@ fn variants(image: &Image, name: &str, earlier: &[Image]) -> Vec<(String, Image)
 }
 
 /// The files of a log at several times, and its entries.
-struct Written {
+pub(super) struct Written {
     /// After each batch but the last.
     earlier: Vec<Image>,
-    crashed: Image,
-    closed: Image,
-    entries: Vec<Entry>,
+    pub(super) crashed: Image,
+    pub(super) closed: Image,
+    pub(super) entries: Vec<Entry>,
 }
 
-fn write_log(subject: &LogSubject, records: u64) -> Result<Written, OpenError> {
+pub(super) fn write_log(subject: &LogSubject, records: u64) -> Result<Written, OpenError> {
     let recorder = Recorder::<()>::new(subject.profile(), Image::default(), false);
     let steps = SyncSteps::default();
     let (mut log, _) = Log::open_stepped(medium(&recorder), &options(subject), FRESH, &steps)?;
@@ -185,7 +185,7 @@ fn open(subject: &LogSubject, image: Image) -> Result<(Log, Recovered), String> 
         .map_err(|error| format!("the log does not open: {error}"))
 }
 
-fn check(log: &Log, recovered: &Recovered, entries: &[Entry]) -> Result<(), String> {
+pub(super) fn check(log: &Log, recovered: &Recovered, entries: &[Entry]) -> Result<(), String> {
     let missing = check_entries(log, entries)?;
 
     // Missing entries must be reported as damaged. If the damage is inexact, it may have hidden

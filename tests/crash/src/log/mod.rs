@@ -3,12 +3,14 @@
 mod flips;
 mod model;
 mod mutants;
+mod pairs;
 mod run;
 mod sites;
 
 pub use flips::{Flips, damage_every_file, flip_every_byte};
 pub use model::{Mark, Model, Phase};
 pub use mutants::{HARMLESS, REDUNDANT, REORDERS, try_mutants};
+pub use pairs::corrupt_pairs;
 pub use run::{Workload, workload};
 
 use crate::disk::CrashModel;

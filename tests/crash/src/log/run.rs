@@ -7,6 +7,7 @@ use crate::random::Random;
 use crate::recorder::{Event, Recorder};
 use bytes::Bytes;
 use quorate_consensus::{Ballot, Entry, Incarnation, NodeId, Slot, Value, ValueKind};
+use quorate_linearizability::values::realistic;
 use quorate_pmem_log::{Log, LogOptions, OpenError, Record, Report, SyncSteps, inspect_on};
 use std::path::PathBuf;
 
@@ -193,17 +194,14 @@ pub(super) fn options(subject: &LogSubject) -> LogOptions {
 
 /// An entry whose value depends on its slot, its ballot and `salt`.
 pub(super) fn entry(slot: Slot, ballot: Ballot, salt: u64, bytes: usize) -> Entry {
-    let mut random = Random::new(slot.0 ^ ballot.pack().rotate_left(20) ^ salt);
-    let mut value = Vec::with_capacity(bytes + 8);
+    entry_with(slot, ballot, salt, bytes, &[])
+}
 
-    while value.len() < bytes {
-        value.extend_from_slice(&random.next().to_le_bytes());
-    }
-    value.truncate(bytes);
-
+/// The same, but the value may be a part of `records`.
+fn entry_with(slot: Slot, ballot: Ballot, salt: u64, bytes: usize, records: &[u8]) -> Entry {
+    let seed = Random::new(slot.0 ^ ballot.pack().rotate_left(20) ^ salt).next();
     let kind = if bytes == 0 { ValueKind::Noop } else { ValueKind::Commands };
-    let checksum = crc32c::crc32c(&value);
-    Entry { slot, ballot, value: Value { kind, checksum, bytes: value.into() } }
+    Entry { slot, ballot, value: Value::new(kind, realistic(seed, bytes, records)) }
 }
 
 /// Counters of a workload.
@@ -324,8 +322,11 @@ impl Work<'_> {
         let commit_slot = Slot(self.commit_slot().0.min(slot.0 - 1));
         self.done.entries += 1;
 
-        let ballot = self.ballot;
-        self.run.append(Record::Entry(entry(slot, ballot, salt, bytes)), commit_slot)
+        let image = self.run.recorder.image();
+        let oldest = image.names.keys().find(|name| name.starts_with("segment-"));
+        let records = oldest.and_then(|name| image.contents(name)).unwrap_or_default();
+        let entry = entry_with(slot, self.ballot, salt, bytes, &records);
+        self.run.append(Record::Entry(entry), commit_slot)
     }
 
     fn flush(&mut self) -> Result<(), String> {

@@ -1,10 +1,11 @@
 //! Sites of the log: its calls that make something durable.
 
 use super::Phase;
+use crate::disk::WATERMARKS;
 use crate::explore::Durable;
 
 /// Size of a segment's header.
-const HEADER_BYTES: u64 = 64;
+const HEADER_BYTES: u64 = 72;
 /// Size of one copy of the superblock.
 const COPY_BYTES: u64 = 32 << 10;
 
@@ -27,6 +28,7 @@ pub(super) fn site(phase: Phase, durable: &Durable<'_>) -> Option<String> {
             "spare" if offset == 0 && bytes == HEADER_BYTES => "a segment's header".to_owned(),
             "spare" => "zeros of a new segment".to_owned(),
             "superblock" if bytes == 2 * COPY_BYTES => "the recovered superblock".to_owned(),
+            "new superblock" if offset == WATERMARKS[0] as u64 => "the first watermark".to_owned(),
             superblock if offset % COPY_BYTES == 0 && offset < 2 * COPY_BYTES => {
                 format!("{superblock}, {phase}")
             }

@@ -21,8 +21,8 @@ const RECORD_FIELDS: [(usize, usize); 11] = [
     (32, 8),
     (40, 8),
     (48, 8),
-    (56, 4),
-    (60, 4),
+    (56, 8),
+    (4, 4),
     (10, 2),
 ];
 /// Offset and width of the fields in a segment's header.
@@ -51,7 +51,7 @@ const SUPERBLOCK_FIELDS: [(usize, usize); 20] = [
     (133, 1),
 ];
 /// The bootstrap record follows the fields.
-const SUPERBLOCK_BYTES: usize = 136;
+const SUPERBLOCK_BYTES: usize = 160;
 
 /// Writes a log and forges fields of it. Opening, reading, appending, trimming and inspecting must
 /// terminate without a panic, and allocate no more memory than the files justify.
@@ -133,8 +133,8 @@ fn forge_record(image: &mut Image, input: &mut Input<'_>) {
     let header = &mut bytes[*offset..*offset + HEADER_BYTES];
 
     put_field(header, RECORD_FIELDS[input.below(RECORD_FIELDS.len())], input);
-    let crc = checksum(*position, &header[8..]);
-    overwrite(header, 4, &crc.to_le_bytes());
+    let checksum = checksum(*position, &header[..64]);
+    overwrite(header, 64, &checksum.to_le_bytes());
 }
 
 fn forge_segment(image: &mut Image, input: &mut Input<'_>) {
@@ -149,8 +149,8 @@ fn forge_segment(image: &mut Image, input: &mut Input<'_>) {
     let (number, bytes) = &mut segments[chosen];
     let field = SEGMENT_FIELDS[input.below(SEGMENT_FIELDS.len())];
     put_field(bytes, field, input);
-    let crc = checksum(number.wrapping_mul(SEGMENT_BYTES), &bytes[16..HEADER_BYTES]);
-    overwrite(bytes, 12, &crc.to_le_bytes());
+    let checksum = checksum(number.wrapping_mul(SEGMENT_BYTES), &bytes[..64]);
+    overwrite(bytes, 64, &checksum.to_le_bytes());
 }
 
 fn forge_superblock(image: &mut Image, input: &mut Input<'_>) {
@@ -167,8 +167,8 @@ fn forge_superblock(image: &mut Image, input: &mut Input<'_>) {
     }
 
     let used = SUPERBLOCK_BYTES + (u32_at(copy, 76) as usize).min(COPY_BYTES - SUPERBLOCK_BYTES);
-    let crc = crc32c::crc32c(&copy[16..used]);
-    overwrite(copy, 12, &crc.to_le_bytes());
+    let checksum = super::format::superblock_checksum(&copy[..used]);
+    overwrite(copy, 152, &checksum.to_le_bytes());
     if copies == 2 {
         bytes.copy_within(..COPY_BYTES, COPY_BYTES);
     }

@@ -3,12 +3,12 @@
 
 use super::{INCARNATION, SEGMENT_BYTES};
 use crate::medium::Image;
-use quorate_consensus::{Ballot, Slot};
+use quorate_consensus::{Ballot, Slot, checksum, prng};
 
-pub(super) const HEADER_BYTES: usize = 64;
+pub(super) const HEADER_BYTES: usize = 72;
 pub(super) const COPY_BYTES: usize = 32 << 10;
-const BOOTSTRAP_RECORD_OFFSET: usize = 136;
-const WATERMARK_OFFSET: usize = 60 << 10;
+const BOOTSTRAP_RECORD_OFFSET: usize = 160;
+const WATERMARK_OFFSETS: [usize; 2] = [28 << 10, 60 << 10];
 
 /// A record's header with a valid checksum.
 #[derive(Clone, Debug)]
@@ -24,7 +24,7 @@ pub(super) struct RecordHeader {
     pub(super) ballot: Ballot,
     pub(super) promised: Ballot,
     pub(super) durable: u64,
-    pub(super) value_checksum: u32,
+    pub(super) value_checksum: u64,
 }
 
 pub(super) fn u32_at(bytes: &[u8], at: usize) -> u32 {
@@ -44,10 +44,14 @@ pub(super) fn number(name: &str) -> Option<u64> {
     u64::from_str_radix(name.strip_prefix("segment-")?, 16).ok()
 }
 
-/// CRC-32C over incarnation, position and bytes.
-pub(super) fn checksum(position: u64, bytes: &[u8]) -> u32 {
-    let seed = [INCARNATION.0.to_le_bytes(), position.to_le_bytes()].concat();
-    crc32c::crc32c_append(crc32c::crc32c(&seed), bytes)
+/// The checksum of bytes at a position of the log.
+pub(super) fn checksum(position: u64, bytes: &[u8]) -> u64 {
+    checksum::seeded(INCARNATION.0 ^ prng::mix(position), bytes)
+}
+
+/// The checksum of the used part of a superblock.
+pub(super) fn superblock_checksum(used: &[u8]) -> u64 {
+    checksum::seeded(checksum::of(&used[..152]), &used[BOOTSTRAP_RECORD_OFFSET..])
 }
 
 /// All record headers in the image, ordered by position, including those of overwritten records.
@@ -65,7 +69,7 @@ pub(super) fn headers(image: &Image) -> Vec<RecordHeader> {
 }
 
 fn header(name: &str, bytes: &[u8], offset: usize, position: u64) -> Option<RecordHeader> {
-    if !bytes.starts_with(b"QREC") || u32_at(bytes, 4) != checksum(position, &bytes[8..]) {
+    if !bytes.starts_with(b"QREC") || u64_at(bytes, 64) != checksum(position, &bytes[..64]) {
         return None;
     }
     let payload = u32_at(bytes, 12) as usize;
@@ -79,7 +83,7 @@ fn header(name: &str, bytes: &[u8], offset: usize, position: u64) -> Option<Reco
         ballot: Ballot::unpack(u64_at(bytes, 24)),
         promised: Ballot::unpack(u64_at(bytes, 40)),
         durable: u64_at(bytes, 48),
-        value_checksum: u32_at(bytes, 56),
+        value_checksum: u64_at(bytes, 56),
     })
 }
 
@@ -93,8 +97,8 @@ pub(super) fn superblocks(image: &Image) -> Vec<&[u8]> {
             let record_bytes = record_bytes.min(COPY_BYTES - BOOTSTRAP_RECORD_OFFSET);
             let used = copy.get(..BOOTSTRAP_RECORD_OFFSET + record_bytes)?;
             let is_valid = used.starts_with(b"QUORLOG\0")
-                && u32_at(used, 8) == 3
-                && u32_at(used, 12) == crc32c::crc32c(&used[16..]);
+                && u32_at(used, 8) == 4
+                && u64_at(used, 152) == superblock_checksum(used);
             is_valid.then_some(used)
         })
         .collect()
@@ -107,14 +111,16 @@ pub(super) fn durable_position(image: &Image) -> u64 {
     let segments = image.iter().filter_map(|(name, bytes)| {
         let position = number(name)?.checked_mul(SEGMENT_BYTES)?;
         let is_valid = bytes.len() >= HEADER_BYTES
-            && bytes.starts_with(b"QLOGSEG\0\x01\0\0\0")
-            && u32_at(bytes, 12) == checksum(position, &bytes[16..HEADER_BYTES]);
+            && bytes.starts_with(b"QLOGSEG\0")
+            && u64_at(bytes, 64) == checksum(position, &bytes[..64]);
         is_valid.then(|| u64_at(bytes, 24))
     });
 
-    let watermark = image.get("superblock").and_then(|bytes| {
-        let bytes = bytes.get(WATERMARK_OFFSET..2 * COPY_BYTES)?;
-        (u32_at(bytes, 8) == checksum(u64_at(bytes, 0), &[])).then(|| u64_at(bytes, 0))
+    // These logs are too short for the watermark to wrap around.
+    let watermark = WATERMARK_OFFSETS.into_iter().filter_map(|at| {
+        let bytes = image.get("superblock")?.get(at..at + 8)?;
+        (u32_at(bytes, 4) == checksum(0, &bytes[..4]) as u32)
+            .then(|| u64::from(u32_at(bytes, 0)) * 8)
     });
 
     records.chain(copies).chain(segments).chain(watermark).max().unwrap_or(0)

@@ -129,7 +129,7 @@ impl Writer {
         let text = format!("{slot} under {} ", self.ballot);
         let bytes: Bytes = text.bytes().cycle().take(length).collect::<Vec<_>>().into();
         let kind = if length == 0 { ValueKind::Noop } else { ValueKind::Commands };
-        let value = Value { kind, checksum: crc32c::crc32c(&bytes), bytes: bytes.into() };
+        let value = Value::new(kind, bytes);
         let entry = Entry { slot, ballot: self.ballot, value };
         // Only slots of earlier records can be committed.
         let uncommitted = slot.previous().0.saturating_sub(self.written.commit.0) as usize;

@@ -110,14 +110,10 @@ impl Options {
     }
 }
 
-/// Commands with this text. Their checksum (FNV-1a) distinguishes them in the recorded steps; it
-/// is not verified here.
+/// Commands with this text.
 #[must_use]
 pub fn value_of(text: &str) -> Value {
-    let mix = |sum: u32, byte: &u8| (sum ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
-    let checksum = text.as_bytes().iter().fold(0x811c_9dc5, mix);
-    let bytes = Bytes::copy_from_slice(text.as_bytes());
-    Value { kind: ValueKind::Commands, checksum, bytes: bytes.into() }
+    Value::new(ValueKind::Commands, Bytes::copy_from_slice(text.as_bytes()))
 }
 
 /// A cluster under test.

@@ -14,11 +14,12 @@ const FLAGS: usize = 96;
 
 impl Net {
     pub(super) fn begin_landing(&mut self, from: usize, to: usize, write: Write) {
-        let sum = u64::from(crc32c::crc32c(&write.bytes));
+        let sum = quorate_consensus::checksum::of(&write.bytes);
         self.note(sum ^ (from as u64) << 32 ^ (to as u64) << 40 ^ 1 << 63);
 
         let side = usize::from(from > to);
         if is_ring(write.region) {
+            self.newest_record.clone_from(&write.bytes);
             let direction = &mut self.channel(from, to, 1).directions[side];
             let before = direction.landed_at.replace(write.offset);
             if write.offset == 0 && before.is_some() {

@@ -103,7 +103,7 @@ impl Net {
         if is_connected && state.up && state.epoch == epoch && !blocked && self.endpoints[to].alive
         {
             self.coverage.observe(Row::F09);
-            let sum = u64::from(crc32c::crc32c(&message));
+            let sum = quorate_consensus::checksum::of(&message);
             self.note(sum ^ (from as u64) << 32 ^ (to as u64) << 40 ^ 1 << 62);
             self.notify(to, Event::Control { peer: id(from), message });
         }

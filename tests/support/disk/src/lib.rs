@@ -3,7 +3,7 @@
 #![forbid(unsafe_code)]
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use quorate_pmem_log::{Area, Medium, MediumKind, Profile};
+use quorate_pmem_log::{Area, Medium, MediumKind, Profile, UnsafeShutdowns};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Range;
@@ -110,6 +110,8 @@ impl Control {
 /// A [`Medium`] with faults.
 #[derive(Debug)]
 pub struct Disk {
+    /// What the device reports about unsafe shutdowns.
+    pub unsafe_shutdowns: Mutex<Option<UnsafeShutdowns>>,
     profile: Profile,
     /// Its faults and counters.
     pub control: Arc<Control>,
@@ -137,7 +139,12 @@ struct Contents {
 impl Disk {
     /// An empty disk.
     pub fn new(profile: Profile) -> Arc<Self> {
-        Arc::new(Self { profile, control: Control::new(), areas: Mutex::default() })
+        Arc::new(Self {
+            profile,
+            control: Control::new(),
+            areas: Mutex::default(),
+            unsafe_shutdowns: Mutex::default(),
+        })
     }
 
     /// A disk whose areas have these durable contents.
@@ -177,7 +184,12 @@ impl Disk {
             }
             areas.insert(name.clone(), Arc::new(DiskArea::with(image, area.unit, &control)));
         }
-        Arc::new(Self { profile: self.profile, control, areas: Mutex::new(areas) })
+        Arc::new(Self {
+            profile: self.profile,
+            control,
+            areas: Mutex::new(areas),
+            unsafe_shutdowns: Mutex::default(),
+        })
     }
 
     /// The medium after a crash of the process: all written bytes are visible, and those that were
@@ -201,7 +213,12 @@ impl Disk {
             areas.insert(name.clone(), Arc::new(area));
         }
 
-        Arc::new(Self { profile: self.profile, control, areas: Mutex::new(areas) })
+        Arc::new(Self {
+            profile: self.profile,
+            control,
+            areas: Mutex::new(areas),
+            unsafe_shutdowns: Mutex::default(),
+        })
     }
 
     /// A copy with all written bytes.
@@ -209,10 +226,11 @@ impl Disk {
         self.crashed(|| true)
     }
 
-    /// A copy without the watermark, as if the power had failed during the last sync.
+    /// A copy with an outdated watermark, as if the power had failed during the last sync.
     pub fn unacknowledged(&self) -> Arc<Self> {
         let copy = self.copy();
-        copy.area("superblock").tamper(|bytes| bytes[60 << 10..].fill(0));
+        let synced = self.crashed(|| false).area("superblock").image();
+        copy.area("superblock").tamper(|bytes| bytes.copy_from_slice(&synced));
         copy
     }
 
@@ -269,6 +287,10 @@ impl DiskArea {
 impl Medium for Disk {
     fn profile(&self) -> Profile {
         self.profile
+    }
+
+    fn unsafe_shutdowns(&self) -> io::Result<Option<UnsafeShutdowns>> {
+        Ok(*self.unsafe_shutdowns.lock().unwrap())
     }
 
     fn path(&self, name: &str) -> PathBuf {

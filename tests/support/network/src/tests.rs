@@ -127,7 +127,7 @@ fn a_seed_reproduces_a_run() {
             b.poll(&mut events);
             let mut bytes = [0; 4096];
             b.copy_out(RegionId(1), 0, &mut bytes);
-            told += &format!("{posted:?} {events:?} {}\n", crc32c::crc32c(&bytes));
+            told += &format!("{posted:?} {events:?} {}\n", quorate_consensus::checksum::of(&bytes));
         }
         told
     };

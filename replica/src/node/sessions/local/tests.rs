@@ -257,3 +257,23 @@ fn each_copy_ends_before_its_caller_does() {
     session.resend(Nanos(0));
     assert!(deadlines(send(&mut session, 50)).eq([90, 810, 410]));
 }
+
+// Rule S15.
+#[test]
+fn a_relayed_command_is_not_reported_as_unknown_before_its_deadline() {
+    for reason in [Reason::LogFailed, Reason::Diverged, Reason::SessionClosed] {
+        let mut session = open_session();
+        let (proposal, mut sent) = fixtures::proposal(&["a"]);
+        session.submit(proposal, Terms { is_relayed: true, ..Terms::new(TIMEOUT) }, Nanos(0));
+        send(&mut session, 0);
+        let mut unsent = submit(&mut session, &["b"], 100);
+
+        let mut callers = Callers::default();
+        session.abandon(&reason, &mut callers);
+        assert_eq!(unsent.try_recv().unwrap(), Err(Failure::Rejected(reason.clone())));
+        callers.on_time(Nanos::from_millis(99));
+        assert!(sent.try_recv().is_err() && !callers.is_idle());
+        callers.on_time(TIMEOUT);
+        assert_eq!(sent.try_recv().unwrap(), Err(Failure::Unknown(reason)));
+    }
+}
