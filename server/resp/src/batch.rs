@@ -11,7 +11,7 @@ use crate::commands::transaction::Queued;
 use crate::wire::writer::Protocol;
 use bytes::BytesMut;
 use quorate::front_end::Commands;
-use quorate_store::{Address, Command, OwnedArgs, Payer, SubscriptionKind};
+use quorate_store::{Command, OwnedArgs, SubscriptionKind};
 
 /// Batches of store commands in a row after which a connection moves to the replica's thread. A
 /// move costs about as much as one batch gains.
@@ -58,9 +58,6 @@ pub(crate) struct Batch {
     pub(crate) count: usize,
     /// The number of frames up to the last write. The reads behind them can be repeated.
     pub(crate) through_writes: usize,
-    /// Who is charged for the commands. It is the same for all, so that the store postpones none
-    /// of them without the later ones.
-    pub(crate) payer: Option<Payer>,
     /// The most steps that it may take to count the receivers of its messages.
     pub(crate) match_steps: u64,
     /// Local replies, encoded for the client.
@@ -72,8 +69,6 @@ pub(crate) struct Batch {
     pub(crate) arguments: usize,
     /// The number of errors among the local replies.
     pub(crate) errors: u64,
-    /// Whether the next request was left in the input because its user has to wait.
-    pub(crate) is_postponed: bool,
     /// Batches of store commands since the last other request.
     pub(crate) streak: u8,
 }
@@ -114,11 +109,6 @@ impl Batch {
         std::mem::take(&mut self.streak) >= STREAK_MIN
     }
 
-    /// The address of a command of this batch.
-    pub(crate) fn address(&self, database: u8) -> Address {
-        Address { payer: self.payer, database }
-    }
-
     pub(crate) fn push_command(&mut self, slot: Slot, command: &Command<'_>) {
         self.slots.push(slot);
         self.count += 1;
@@ -141,7 +131,7 @@ impl Batch {
     }
 
     /// Empties the batch. It keeps its memory, and the streak, which spans batches. The connection
-    /// takes `large` and `is_postponed` itself.
+    /// takes `large` itself.
     pub(crate) fn clear(&mut self) {
         self.commands.clear();
         self.locals.clear();
@@ -151,7 +141,6 @@ impl Batch {
         self.arguments = 0;
         self.errors = 0;
         self.through_writes = 0;
-        self.payer = None;
         self.match_steps = 0;
     }
 

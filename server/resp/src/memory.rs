@@ -6,10 +6,6 @@
 //! memory is short, the connections that have held theirs longest without the server owing them
 //! anything are therefore closed. So are those with unsent replies or half a request, whatever
 //! their age, if replies to writes take the total beyond its ceiling.
-//!
-//! The requests of a user that waits for its share (`shares.rs`) keep their memory, and are owed
-//! their replies. So that the others do not wait with it, a user that holds little may pass the
-//! limit.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -60,8 +56,6 @@ impl BufferScale {
 pub(crate) struct ClientMemory {
     limit: usize,
     used: AtomicUsize,
-    /// The parts of `used` that belong to users, by their IDs as payers. None of them is 0.
-    by_user: Mutex<BTreeMap<u32, usize>>,
     /// The accounts that wait for their clients or for more memory, by since when and by
     /// connection.
     holders: Mutex<Holders>,
@@ -72,12 +66,7 @@ type Holders = BTreeMap<(Instant, u64), (usize, Arc<Notify>)>;
 impl ClientMemory {
     pub(crate) fn new(scale: BufferScale) -> Self {
         let limit = scale.of(LIMIT_BYTES).max(LIMIT_BYTES_MIN);
-        Self {
-            limit,
-            used: AtomicUsize::new(0),
-            by_user: Mutex::default(),
-            holders: Mutex::default(),
-        }
+        Self { limit, used: AtomicUsize::new(0), holders: Mutex::default() }
     }
 
     /// What a connection that holds `bytes` counts for.
@@ -89,23 +78,9 @@ impl ClientMemory {
         if bytes <= UNCOUNTED_BYTES { 0 } else { bytes.min(self.limit / 8 * 5) }
     }
 
-    /// What all connections may have with the exceptions to the limit (`docs/memory.md`).
+    /// What all connections may have with the replies to writes (`docs/memory.md`).
     fn ceiling(&self) -> usize {
         self.limit + self.limit / 2
-    }
-
-    fn by_user(&self) -> MutexGuard<'_, BTreeMap<u32, usize>> {
-        self.by_user.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// A connection of `user` counts for `after` instead of `before`.
-    fn attribute(&self, user: Option<u32>, before: usize, after: usize) {
-        let Some(user) = user.filter(|_| before != after) else { return };
-        let mut by_user = self.by_user();
-        let total = by_user.remove(&user).unwrap_or(0) + after - before;
-        if total > 0 {
-            by_user.insert(user, total);
-        }
     }
 
     fn holders(&self) -> MutexGuard<'_, Holders> {
@@ -130,8 +105,6 @@ impl ClientMemory {
 pub(crate) struct Account {
     memory: Arc<ClientMemory>,
     connection: u64,
-    /// The ID of its user as a payer. `None` where each connection pays for itself.
-    user: Option<u32>,
     bytes: usize,
     /// Since when it has memory without giving back half of it, and the most that it has had in
     /// this time. A request that needs none, or another byte of a long one, does not end this.
@@ -146,20 +119,10 @@ impl Account {
         Self {
             memory,
             connection,
-            user: None,
             bytes: 0,
             kept: None,
             holds_since: None,
             evicted: Arc::default(),
-        }
-    }
-
-    /// What the connection holds counts for this user from now on.
-    pub(crate) fn set_user(&mut self, user: Option<u32>) {
-        if user != self.user {
-            self.memory.attribute(self.user, self.bytes, 0);
-            self.memory.attribute(user, 0, self.bytes);
-            self.user = user;
         }
     }
 
@@ -188,7 +151,6 @@ impl Account {
     fn count(&mut self, bytes: usize) {
         let bytes = self.memory.counted(bytes);
         let before = std::mem::replace(&mut self.bytes, bytes);
-        self.memory.attribute(self.user, before, bytes);
         self.kept = self.kept.map(|(since, most)| (since, most.max(bytes)));
         self.kept.take_if(|(_, most)| bytes <= *most / 2);
         if bytes < before {
@@ -221,10 +183,7 @@ impl Account {
         }
         let used = memory.used.load(Ordering::Relaxed) + more;
         let limit = if self.bytes > 0 { memory.limit } else { memory.limit / 4 * 3 };
-        // With an eighth each, four users find room between the limit and the ceiling.
-        let holds_little =
-            |user| memory.by_user().get(&user).unwrap_or(&0) + more <= memory.limit / 8;
-        used <= limit || (used <= memory.ceiling() && self.user.is_some_and(holds_little))
+        used <= limit
     }
 
     /// Waits until `bytes` [fit](Account::fits).
@@ -292,26 +251,6 @@ mod tests {
         assert!(first.fits(1 << 30));
         first.set(1 << 30);
         assert!(!second.fits(1 << 30) && !second.fits(8 << 20) && second.fits(1 << 20));
-    }
-
-    #[test]
-    fn a_user_that_holds_all_memory_does_not_stop_another() {
-        let memory = Arc::new(ClientMemory::new(BufferScale::default()));
-        let [mut first, mut second, third, mut other] = [1, 1, 1, 2].map(|user| {
-            let mut account = Account::new(Arc::clone(&memory), 0);
-            account.set_user(Some(user));
-            account
-        });
-        first.set(LIMIT_BYTES / 2);
-        second.set(LIMIT_BYTES / 2);
-        assert!(!third.fits(1 << 20) && other.fits(LIMIT_BYTES / 8));
-        other.set(LIMIT_BYTES / 8);
-        assert!(!other.fits(LIMIT_BYTES / 8 + 1));
-
-        // Another login takes the memory along.
-        other.set_user(Some(1));
-        drop((first, second, other));
-        assert!(memory.by_user().is_empty());
     }
 
     #[tokio::test]

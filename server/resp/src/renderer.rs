@@ -78,9 +78,8 @@ impl<'a, B: Backend> Renderer<'a, B> {
     }
 
     /// Runs a command of the front end that may take long. The other connections of this thread run
-    /// after it, and the end of this step charges it (`Shares::meter`).
+    /// after it.
     async fn run_local(&mut self, local: Local, args: &OwnedArgs) -> Option<Sequel> {
-        self.session.statistics.shares.wait(self.session.payer().id).await;
         let sequel = local::run(self.session, local, args.args(), self.backend, self.out);
         tokio::task::yield_now().await;
         sequel
@@ -210,7 +209,6 @@ impl<'a, B: Backend> Renderer<'a, B> {
                 Queued::Publish(kind, channel) => {
                     let reply = take_reply(&mut reply).ok_or(MISSING_REPLY)?;
                     pace.add(self.backend.broker().match_steps()).await;
-                    self.session.statistics.shares.wait(self.session.payer().id).await;
                     put_receivers(reply, (*kind, channel), self.backend, &mut writer);
                 }
                 Queued::Local(kind, args)

@@ -1,14 +1,12 @@
 //! Counters over all connections, for `INFO` and the metrics.
 //!
 //! `Statistics` also holds the other state that the connections of a replica share: the list of
-//! clients, their memory, the delays of logins, and the debts of payers. None of it is replicated.
+//! clients and their memory. None of it is replicated.
 
 use crate::ceilings::Ceilings;
 use crate::clients::Clients;
 use crate::commands::table;
-use crate::logins::Penalties;
 use crate::memory::{BufferScale, ClientMemory};
-use crate::shares::Shares;
 use crate::slow_log::SlowLog;
 use quorate::sockets::Strangers;
 use std::sync::Arc;
@@ -47,9 +45,6 @@ pub struct Statistics {
     /// The connections that need a login, and have none.
     pub(crate) strangers: Strangers,
     pub(crate) memory: Arc<ClientMemory>,
-    pub(crate) penalties: Penalties,
-    /// What each user owes for its large commands. The state machine charges them.
-    pub shares: Arc<Shares>,
     /// The commands that have met a ceiling lately.
     pub ceilings: Ceilings,
     /// Second of the last warning about an HTTP request, plus [`WARNING_INTERVAL_SECONDS`]; 0
@@ -127,8 +122,6 @@ impl Statistics {
             clients: Clients::default(),
             strangers: Strangers::default(),
             memory: Arc::new(ClientMemory::new(scale)),
-            penalties: Penalties::default(),
-            shares: Arc::default(),
             ceilings: Ceilings::default(),
             login_warned: AtomicU64::new(0),
             http_warned: AtomicU64::new(0),

@@ -140,7 +140,6 @@ impl ReplicaBackend {
         while self.handle.leader().is_none() || self.catch_up().await.is_err() {
             tokio::time::sleep(STATUS_INTERVAL).await;
         }
-        self.health.checked.statistics.shares.set_replaying(false);
     }
 
     /// Rejects a command at a follower in `Redirect` mode.

@@ -1,10 +1,10 @@
 //! The key-value store as a replicated state machine.
 
 use quorate::extensions::{Boundaries, Inspection, Resolution, Timers, Tuning};
-use quorate::{Bytes, BytesMut, CheckpointView, Context, Extensions, NodeId, Slot, StateMachine};
+use quorate::{Bytes, BytesMut, CheckpointView, Context, Extensions, NodeId, StateMachine};
+use quorate_resp::Memory;
 use quorate_resp::pubsub::{Broker, Publisher};
-use quorate_resp::{Memory, Shares, Stopwatch};
-use quorate_store::{Address, Cost, DATABASES, Interpreter, Limits, Store, Token};
+use quorate_store::{DATABASES, Interpreter, Limits, Store};
 use std::cell::Cell;
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -21,10 +21,6 @@ pub struct KvMachine {
     broker: Option<Arc<Broker>>,
     /// Runs scripts while this replica leads.
     interpreter: Box<dyn Interpreter + Send>,
-    /// Charges large commands and reads.
-    stopwatch: Stopwatch,
-    /// The slot of the last command.
-    slot: Slot,
     last_work: Cell<Duration>,
 }
 
@@ -112,8 +108,6 @@ impl KvMachine {
             publisher: None,
             broker: None,
             interpreter: Box::new(()),
-            stopwatch: Stopwatch::new(Arc::default()),
-            slot: Slot::ZERO,
             last_work: Cell::default(),
         }
     }
@@ -130,12 +124,6 @@ impl KvMachine {
         Self { interpreter: Box::new(interpreter), ..self }
     }
 
-    /// Charges large commands to the payers that the connections of this replica consult.
-    #[must_use]
-    pub fn with_shares(self, shares: Arc<Shares>) -> Self {
-        Self { stopwatch: Stopwatch::new(shares), ..self }
-    }
-
     /// The number of keys, kept up to date.
     #[must_use]
     pub fn keyspace(&self) -> Arc<Keyspace> {
@@ -148,21 +136,10 @@ impl KvMachine {
         &self.store
     }
 
-    /// Applies a command through `apply`, and charges it.
     #[inline]
-    fn execute(&mut self, slot: Slot, command: &[u8], apply: impl FnOnce(&mut Store) -> Cost) {
-        // Nothing else runs between the commands of a slot.
-        if std::mem::replace(&mut self.slot, slot) != slot {
-            self.stopwatch.restart();
-        }
-        let cost = self.change(apply);
-        self.charge(command, cost);
-    }
-
-    #[inline]
-    fn charge(&self, command: &[u8], cost: Cost) {
-        self.last_work.set(cost.work);
-        self.stopwatch.lap(command, cost);
+    fn execute(&mut self, apply: impl FnOnce(&mut Store) -> Duration) {
+        let work = self.change(apply);
+        self.last_work.set(work);
     }
 
     fn change<T>(&mut self, with: impl FnOnce(&mut Store) -> T) -> T {
@@ -186,7 +163,7 @@ impl StateMachine for KvMachine {
         Extensions::NONE.timers().boundaries().inspection().resolution().tuning();
 
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
-        self.execute(context.slot, command, |store| store.apply(context.time_ms, command, reply));
+        self.execute(|store| store.apply(context.time_ms, command, reply));
     }
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
@@ -194,13 +171,7 @@ impl StateMachine for KvMachine {
         if self.broker.as_ref().is_some_and(|broker| broker.query(query, reply)) {
             return;
         }
-        // Its payer has come into debt while it waited in the queue.
-        if let Some(payer) = Address::split(query).0.payer
-            && self.stopwatch.shares().waits_until(payer.id).is_some()
-        {
-            return Token::Postponed(payer.turn).encode(reply);
-        }
-        self.charge(query, self.store.query(context.time_ms, query, reply));
+        self.last_work.set(self.store.query(context.time_ms, query, reply));
     }
 
     fn checkpoint(&self) -> Option<CheckpointView> {
@@ -270,8 +241,7 @@ impl Resolution for KvMachine {
 
 impl Tuning for KvMachine {
     fn apply_shared(&mut self, context: &Context, command: Bytes, reply: &mut BytesMut) {
-        let Context { slot, time_ms, .. } = *context;
-        self.execute(slot, &command, |store| store.apply_shared(time_ms, &command, reply));
+        self.execute(|store| store.apply_shared(context.time_ms, &command, reply));
     }
 
     fn prepare(&self, commands: &[&[u8]]) {
@@ -279,8 +249,6 @@ impl Tuning for KvMachine {
     }
 
     fn prepare_queries(&self, queries: &[&[u8]]) {
-        // This precedes the queries of each read.
-        self.stopwatch.restart();
         self.prepare(queries);
     }
 

@@ -94,7 +94,6 @@ async fn run(config: &Config, stop_with_stdin: bool) -> Result<()> {
     let broker = publisher.broker();
     tokio::spawn(dispatcher.run());
     let statistics = Arc::new(resp::Statistics::new(config.limits.scale()));
-    statistics.shares.set_replaying(true);
     let streams = listen_over_rdma(&config.client)?;
     let (listener, replica, health) =
         start(config, &settings, publisher, event_loop, &statistics).await?;
@@ -160,7 +159,7 @@ async fn start(
         tokio::spawn(http::serve(http::listen(address).await?, Arc::clone(&started)));
     }
 
-    let machine = KvMachine::new(Limits::default()).with_shares(Arc::clone(&statistics.shares));
+    let machine = KvMachine::new(Limits::default());
     #[cfg(feature = "scripts")]
     let machine = machine.with_interpreter(resp::scripts::Runner::new(
         settings,

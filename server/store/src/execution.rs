@@ -11,9 +11,9 @@ use crate::atomic::scripts::is_script;
 use crate::commands::{Failure, Outcome, Run};
 use crate::data::collection::Kind;
 use crate::data::database::Database;
-use crate::formats::command::{Address, Command, Malformed, Setting, first_argument};
+use crate::formats::command::{Command, Malformed, Setting, first_argument, split_database};
 use crate::formats::reply::Token;
-use crate::limits::budget::{Budget, Cost, READ_WORK};
+use crate::limits::budget::{Budget, READ_WORK, counted};
 use crate::store::Store;
 use bytes::{Bytes, BytesMut};
 use std::time::Duration;
@@ -35,53 +35,45 @@ impl Store {
     /// `now_ms` is the replicated time in milliseconds since the Unix epoch; it is ignored if it is
     /// before the store's time. A malformed command returns an error and advances only the time.
     ///
-    /// The caller must end a request after a command whose [`Cost::work`] is a second or more, as
-    /// the replica does. A script that the leader has not run relies on that for its order.
-    pub fn apply(&mut self, now_ms: u64, encoded: &[u8], reply: &mut BytesMut) -> Cost {
+    /// Returns the counted work, which is equal on all replicas. The caller must end a request
+    /// after a command whose work is a second or more, as the replica does. A script that the
+    /// leader has not run relies on that for its order.
+    pub fn apply(&mut self, now_ms: u64, encoded: &[u8], reply: &mut BytesMut) -> Duration {
         self.advance(now_ms);
         self.sequence += 1;
         self.update_ceilings();
         self.events.earn(encoded.len());
-        let (address, encoded) = Address::split(encoded);
-        if let Some(turn) = self.missed_turn(address) {
-            Token::Postponed(turn).encode(reply);
-            return Cost::default();
-        }
+        let (database, encoded) = split_database(encoded);
 
         let start = reply.len();
         let command = match Command::decode(encoded) {
             Ok(command) => command,
             Err(malformed) => {
                 Failure::from(malformed).replace_reply(start, reply);
-                return Cost::default();
+                return Duration::ZERO;
             }
         };
         if is_unresolved(&command) {
             // The leader had no time or no room left for it in this entry.
-            Token::Postponed(address.payer.map_or(0, |payer| payer.turn)).encode(reply);
-            return Cost { work: ENDS_ENTRY, ..Cost::default() };
+            Token::Postponed.encode(reply);
+            return ENDS_ENTRY;
         }
 
         let mut budget = self.budget();
-        self.select(address.database);
+        self.select(database);
         if let Err(failure) = self.execute(&command, encoded.len(), &mut budget, reply) {
             failure.replace_reply(start, reply);
         }
         self.selected = 0;
         self.free_discarded();
 
-        // A script is charged the work that the leader has recorded in its effects, and not that of
-        // applying them. The leader charged that amount while it ran the batch ahead, and the
-        // commands behind the script must meet the same turns here.
-        let ahead = if let Command::Effects { work, .. } = command { Some(work) } else { None };
-        let work = ahead.unwrap_or_else(|| budget.spent());
-        let cost = Cost::of(work, address.payer.map(|payer| self.turns.charge(payer, work)));
-        Cost { ahead: ahead.map_or(Duration::ZERO, Duration::from_nanos), ..cost }
+        // A script counts for the work that it took at the leader.
+        counted(if let Command::Effects { work, .. } = command { work } else { budget.spent() })
     }
 
     /// As [`Store::apply`]. A value that fills seven eighths of `command` is not copied: the
     /// store keeps a reference.
-    pub fn apply_shared(&mut self, now_ms: u64, command: &Bytes, reply: &mut BytesMut) -> Cost {
+    pub fn apply_shared(&mut self, now_ms: u64, command: &Bytes, reply: &mut BytesMut) -> Duration {
         self.shared_command = Some(command.clone());
         let cost = self.apply(now_ms, command, reply);
         self.shared_command = None;
@@ -97,28 +89,20 @@ impl Store {
         self.table.prefetch(commands.iter().filter_map(|command| first_argument(command)));
     }
 
-    /// Answers a read, and a write with an error. The turn of its payer does not matter.
+    /// Answers a read, and a write with an error. Returns the counted work.
     ///
     /// `now_ms` only affects the remaining time that `TTL` returns. Whether a key has expired
     /// depends on the replicated time.
-    pub fn query(&self, now_ms: u64, query: &[u8], reply: &mut BytesMut) -> Cost {
-        let (address, query) = Address::split(query);
+    pub fn query(&self, now_ms: u64, query: &[u8], reply: &mut BytesMut) -> Duration {
+        let (database, query) = split_database(query);
         let start = reply.len();
         let mut budget = self.budget();
-        let place = (address.database, now_ms.max(self.time_ms));
+        let place = (database, now_ms.max(self.time_ms));
         let command = Command::decode(query).map_err(Failure::from);
         if let Err(failure) = command.and_then(|it| self.read(place, &it, &mut budget, reply)) {
             failure.replace_reply(start, reply);
         }
-        let payer = address.payer.map(|it| crate::Payer { turn: self.turns.of(it), ..it });
-        Cost::of(budget.spent(), payer)
-    }
-
-    /// The present turn of the command's payer, if the command carries another one and so must be
-    /// postponed (`limits/turns.rs`).
-    #[inline]
-    pub(crate) fn missed_turn(&self, address: Address) -> Option<u8> {
-        self.turns.missed(address.payer?)
+        counted(budget.spent())
     }
 
     /// The budget of one command.

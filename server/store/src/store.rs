@@ -16,7 +16,6 @@ use crate::data::table::{HashKey, Table};
 use crate::events::Events;
 use crate::limits::budget::{Limits, TIME_LIMIT_DEFAULT_MS};
 use crate::limits::disks::Disks;
-use crate::limits::turns::Turns;
 use crate::subscriptions::Subscriptions;
 use bytes::{Bytes, BytesMut};
 use siphasher::sip::SipHasher13;
@@ -67,7 +66,6 @@ pub struct Store {
     /// The database of the current write; 0 between commands.
     pub(crate) selected: u8,
     pub(crate) settings: Settings,
-    pub(crate) turns: Turns,
     /// Number of key modifications and removals so far. Key versions are taken from it.
     pub(crate) modifications: u64,
     /// Number of applied commands.
@@ -120,7 +118,6 @@ impl Store {
                 ceilings: [u64::MAX; 2],
                 time_limit_ms: TIME_LIMIT_DEFAULT_MS,
             },
-            turns: Turns::default(),
             modifications: 0,
             sequence: 0,
             scripts: Collection::new(Kind::Hash),

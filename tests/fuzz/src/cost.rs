@@ -14,7 +14,7 @@
 
 use bytes::BytesMut;
 use quorate_store::frame::put_bytes;
-use quorate_store::{Command, Cost, Items, Limits, OwnedArgs, Store};
+use quorate_store::{Command, Items, Limits, OwnedArgs, Store};
 use rustix::time::{ClockId, clock_gettime};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -189,11 +189,11 @@ impl Search {
             0 => {
                 self.now_ms += u64::from(recipe.length);
                 self.store.advance(self.now_ms);
-                Cost::default()
+                Duration::ZERO
             }
             _ => self.store.apply(self.now_ms, &command, &mut reply),
         };
-        let time = (cpu_time() - before).saturating_sub(ERROR_FACTOR * cost.work);
+        let time = (cpu_time() - before).saturating_sub(ERROR_FACTOR * cost);
         Measured { recipe, time, request_bytes: command.len(), reply_bytes: reply.len() }
     }
 

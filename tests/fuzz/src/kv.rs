@@ -4,8 +4,8 @@ use crate::{Input, put_piece};
 use bytes::BytesMut;
 use quorate_store::frame::{put_bytes, put_varint};
 use quorate_store::{
-    Address, Command, DiskLimit, Items, Limits, OPERATIONS, OwnedArgs, Payer, Recorded, Script,
-    Setting, Store, take_reply,
+    Command, DiskLimit, Items, Limits, OPERATIONS, OwnedArgs, Recorded, Script, Setting, Store,
+    take_reply,
 };
 
 const LIMITS: Limits = Limits { max_value_bytes: 64 << 10, max_reply_bytes: 64 << 10 };
@@ -218,9 +218,10 @@ pub(crate) fn command_seeds() -> Vec<Vec<u8>> {
 pub(crate) fn store_seeds() -> Vec<Vec<u8>> {
     let mut seeds = vec![Vec::new()];
     for (index, command) in commands().iter().enumerate() {
-        let payer = (index % 3 == 0).then_some(Payer { id: 1, turn: 0 });
         let mut addressed = BytesMut::new();
-        Address { payer, database: 0 }.encode(&mut addressed);
+        if index % 3 == 0 {
+            Command::Select { database: 1 }.encode(&mut addressed);
+        }
         addressed.extend_from_slice(command);
 
         let mut step = vec![if index % 5 == 3 { 2 } else { 15 }];

@@ -41,10 +41,8 @@ pub(crate) fn machine() -> (Box<dyn DynStateMachine>, Parts) {
     // again. Simulated time stands still while one runs.
     let runner = runner.with_clock(|_| Duration::from_millis(15));
     let statistics = Arc::<Statistics>::default();
-    let machine = KvMachine::new(Limits::default())
-        .with_publisher(publisher)
-        .with_interpreter(runner)
-        .with_shares(Arc::clone(&statistics.shares));
+    let machine =
+        KvMachine::new(Limits::default()).with_publisher(publisher).with_interpreter(runner);
     let parts = Parts { keyspace: machine.keyspace(), broker, dispatcher, settings, statistics };
     (Box::new(machine), parts)
 }

@@ -9,8 +9,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use quorate_replica::{CheckpointView, Context, DynStateMachine, StateMachine};
 use quorate_replica::{Extensions, Inspection, Resolution, Timers, Tuning};
 use quorate_store::{
-    Aborted, Address, Command, DiskLimit, Interpreter, Items, Limits, OPERATIONS, OwnedArgs,
-    PackedItems, Payer, Script, Setting, Store, Workspace,
+    Aborted, Command, DiskLimit, Interpreter, Items, Limits, OPERATIONS, OwnedArgs, PackedItems,
+    Script, Setting, Store, Workspace,
 };
 use std::cell::Cell;
 use std::io::{self, Read};
@@ -82,14 +82,12 @@ impl Requests for KeyValueStore {
     }
 }
 
-/// The beginning of a command, which sometimes has a payer or another database than 0. The turn of
-/// that payer is a guess, so the store postpones some commands.
+/// The beginning of a command, which sometimes selects another database than 0.
 fn draw_address(random: &mut Random) -> BytesMut {
-    let payer = Payer { id: random.below(64) as u32, turn: random.pick(&[0, 0, 1]) };
-    let payer = random.chance(300_000).then_some(payer);
-    let database = if random.chance(150_000) { random.pick(&[1, 2]) } else { 0 };
     let mut out = BytesMut::new();
-    Address { payer, database }.encode(&mut out);
+    if random.chance(150_000) {
+        Command::Select { database: random.pick(&[1, 2]) }.encode(&mut out);
+    }
     out
 }
 
@@ -121,7 +119,7 @@ fn draw_script(random: &mut Random, out: &mut BytesMut) {
         user: b"",
         is_read_only,
         only_loads: false,
-        // The milliseconds that it takes. Some end a log entry, and the turn of their payer.
+        // The milliseconds that it takes. Some end a log entry.
         key_count: random.pick(&[0, 0, 0, 0, 1, 25, 50]),
         arguments,
     };
@@ -226,7 +224,7 @@ impl StateMachine for Machine {
         self.0.query(context.time_ms, &query, &mut versions);
         let start = reply.len();
         let cost = self.0.apply(context.time_ms, command, reply);
-        self.1.set(cost.work);
+        self.1.set(cost);
 
         // Rule S13.
         if let Ok((_, Command::Effects { writes, .. })) = Command::decode_addressed(command)

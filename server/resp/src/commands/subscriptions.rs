@@ -62,14 +62,6 @@ impl Session {
         if !batch.slots.is_empty() || self.subscriber.as_ref().is_some_and(|it| !it.has_room()) {
             return Flow::Defer;
         }
-        // A user with a debt (`shares.rs`) waits before this request, and not after it as for other
-        // commands of the front end. One request can name thousands of channels, and each of the
-        // user's connections could otherwise run one before any of them waits.
-        if self.paying_user().is_some_and(|user| self.statistics.shares.waits_until(user).is_some())
-        {
-            batch.is_postponed = true;
-            return Flow::Defer;
-        }
         // As in Redis, `CLIENT REPLY` does not affect the confirmations.
         self.take_muted();
         batch.requests += 1;

@@ -121,7 +121,7 @@ where
     /// A command of the batch, as a frame.
     fn encode(&self, command: &Command<'_>) -> Bytes {
         let mut out = BytesMut::new();
-        command.encode_framed(self.batch.address(self.session.database), &mut out);
+        command.encode_framed(self.session.database, &mut out);
         out.freeze()
     }
 

@@ -6,10 +6,10 @@
 
 use super::Connection;
 use crate::backend::{Backend, SubmitError};
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use quorate::front_end::Commands;
+use quorate_store::Token;
 use quorate_store::frame::take_bytes;
-use quorate_store::{Address, Payer, Token};
 use std::io;
 use std::pin::pin;
 use std::time::Duration;
@@ -37,39 +37,19 @@ impl From<Result<Bytes, SubmitError>> for Outcome {
     }
 }
 
-/// The offset of the first of these framed replies whose command was postponed, and the turn that
-/// it names. No command behind it was executed.
-fn first_postponed(replies: &[u8]) -> Option<(usize, u8)> {
+/// The offset of the first of these framed replies whose command was postponed. No command
+/// behind it was executed.
+fn first_postponed(replies: &[u8]) -> Option<usize> {
     let mut rest = replies;
     loop {
         let offset = replies.len() - rest.len();
         // Most replies are longer, and need not be decoded.
-        if let mut reply @ [_, _] = take_bytes(&mut rest)?
-            && let Some(Token::Postponed(turn)) = Token::take(&mut reply)
+        if let mut reply @ [_] = take_bytes(&mut rest)?
+            && let Some(Token::Postponed) = Token::take(&mut reply)
         {
-            return Some((offset, turn));
+            return Some(offset);
         }
     }
-}
-
-/// The same commands, with `turn` as the turn of their payer. They are copied only if it differs.
-fn in_turn(commands: &Bytes, turn: u8) -> Bytes {
-    let first = take_bytes(&mut &commands[..]).map(Address::split);
-    if first.and_then(|(address, _)| address.payer).is_none_or(|payer| payer.turn == turn) {
-        return commands.clone();
-    }
-    let mut commands = BytesMut::from(&commands[..]);
-    Address::set_turn(&mut commands, turn);
-    commands.freeze()
-}
-
-/// What a connection proposes.
-enum Proposal<'a> {
-    /// A large `SET` in a buffer of its own. It has no turn, so it is never postponed.
-    Large(Commands),
-    /// Commands that get the turn which their payer has when they leave, and how often they were
-    /// postponed.
-    InTurn { commands: &'a Bytes, repeats: u32 },
 }
 
 /// What the commands of a call are.
@@ -87,8 +67,8 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send,
     B: Backend,
 {
-    /// Passes `count` commands of the batch to the backend, when their payer may send them
-    /// (`shares.rs`). The outcome has the replies to the first ones, at least one.
+    /// Passes `count` commands of the batch to the backend. The outcome has the replies to the
+    /// first ones, at least one.
     pub(super) async fn call(
         &mut self,
         call: Call,
@@ -99,33 +79,24 @@ where
             return Ok(Ok(Bytes::new()).into());
         }
         if let Some(large) = self.batch.large.take() {
-            return self.write(call, count, Proposal::Large(large)).await;
+            return self.write(call, count, large).await;
         }
 
-        let id = self.batch.payer.map_or(0, |payer| payer.id);
-        let mut repeats = 0;
         loop {
             let mut outcome = if call == Call::Reads {
-                self.session.statistics.shares.wait(id).await;
                 self.read(count, commands).await?
             } else {
-                self.write(call, count, Proposal::InTurn { commands, repeats }).await?
+                self.write(call, count, commands.clone().into()).await?
             };
 
-            // A command that was postponed counts as not answered, and is sent again: queues take
-            // any error for a failure of the job.
-            let Some((offset, turn)) = first_postponed(&outcome.replies) else {
+            // The leader postpones a script for which a log entry has no time or room left.
+            let Some(offset) = first_postponed(&outcome.replies) else {
                 return Ok(outcome);
             };
-            // A read is postponed for the debt of its payer, and only repeats the turn that it had.
-            if call != Call::Reads {
-                self.session.statistics.shares.learn_turn(Payer { id, turn });
-            }
             if offset > 0 {
                 outcome.replies.truncate(offset);
                 return Ok(outcome);
             }
-            repeats += 1;
         }
     }
 
@@ -137,31 +108,8 @@ where
     ///
     /// # Errors
     /// If the client has gone meanwhile. Dropping the call then gives the commands up.
-    async fn write(
-        &mut self,
-        call: Call,
-        count: usize,
-        proposal: Proposal<'_>,
-    ) -> io::Result<Outcome> {
-        let (backend, shares) = (&self.backend, &self.session.statistics.shares);
-        let id = self.batch.payer.map_or(0, |payer| payer.id);
-        let mut written = pin!(async {
-            let (bytes, repeats) = match &proposal {
-                Proposal::Large(commands) => (commands.len(), 0),
-                Proposal::InTurn { commands, repeats } => (commands.len(), *repeats),
-            };
-            // A replica that cannot serve takes a moment to reject a call. The calls behind a full
-            // window must not each wait for that, so the window is passed on at once then.
-            let _in_flight =
-                shares.admit(id, count, bytes, repeats).await.filter(|_| !backend.is_unavailable());
-            let commands = match proposal {
-                Proposal::Large(commands) => commands,
-                Proposal::InTurn { commands, .. } => {
-                    in_turn(commands, shares.payer(id).turn).into()
-                }
-            };
-            backend.write(count, commands).await
-        });
+    async fn write(&mut self, call: Call, count: usize, commands: Commands) -> io::Result<Outcome> {
+        let mut written = pin!(self.backend.write(count, commands));
         // One timer serves many writes: to start one for each would cost every batch a lock.
         let timer = self.watch_timer.get_or_insert_with(|| Box::pin(sleep(WATCH_INTERVAL)));
         if timer.is_elapsed() {

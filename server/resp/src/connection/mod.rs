@@ -4,7 +4,7 @@
 //! call and one socket write. The connection parses nothing further in the meantime, so a client
 //! that does not read its replies occupies the memory of one batch and its replies.
 //!
-//! `serve_batches` is the loop: `fill_batch` passes each request to the session, `execute_batch`
+//! `serve_while` is the loop: `fill_batch` passes each request to the session, `execute_batch`
 //! calls the backend (`calls.rs`) and renders the replies, and a `Sequel` states what follows. Only
 //! one batch is in flight, which keeps the commands of a client in order.
 
@@ -24,15 +24,13 @@ use crate::renderer::Renderer;
 use crate::sequel::Sequel;
 use crate::session::{Flow, Session};
 use crate::settings::Settings;
-use crate::shares::FRONT_END_TIME_MIN;
 use crate::wire::parser::Parser;
 use bytes::{Buf, BytesMut};
 use calls::Call;
-use std::future::poll_fn;
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tally::Tally;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -46,6 +44,8 @@ const IDLE_BUFFER_BYTES: usize = 2 * 1024;
 const BUSY_BUFFER_BYTES: usize = 64 * 1024;
 /// Maximum length of a request before `AUTH`.
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 * 1024;
+/// A connection yields its thread after local commands that took this long.
+const TIME_SLICE: Duration = Duration::from_micros(100);
 /// Maximum time to read from a closing connection.
 const LINGER: Duration = Duration::from_secs(1);
 /// With more connections than this, an idle one keeps no larger buffers than a new one.
@@ -128,32 +128,13 @@ where
         self.serve_while(|_| true).await.map(drop)
     }
 
-    /// Serves batches while `condition` holds, and charges the time of each poll to the user
-    /// (`shares.rs`). Returns whether the connection is still open.
+    /// Serves batches while `condition` holds. Returns whether the connection is still open.
     async fn serve_while(&mut self, condition: fn(&Batch) -> bool) -> io::Result<bool> {
-        let shares = Arc::clone(&self.session.statistics.shares);
-        let payer = AtomicU32::new(self.session.payer().id);
-        let mut served = pin!(self.serve_batches(condition, &payer));
-        let step = |context: &mut std::task::Context<'_>| {
-            shares.meter(payer.load(Ordering::Relaxed), || served.as_mut().poll(context))
-        };
-        poll_fn(step).await
-    }
-
-    /// The loop of `serve_while`. It publishes the ID of its user in `payer`, because the caller
-    /// cannot read the session while this future borrows it. The ID stays after a logout, so that
-    /// the work of the logout is charged too.
-    async fn serve_batches(
-        &mut self,
-        condition: fn(&Batch) -> bool,
-        payer: &AtomicU32,
-    ) -> io::Result<bool> {
         let mut must_give_way = false;
         while condition(&self.batch) {
             // Without input a subscriber has woken for its messages, which must not wait.
             if must_give_way && !self.input.is_empty() {
                 tokio::task::yield_now().await;
-                self.session.statistics.shares.wait(payer.load(Ordering::Relaxed)).await;
             }
 
             // A request takes more memory once it is parsed.
@@ -162,18 +143,11 @@ where
             let received = self.input.len();
             let sequel = self.fill_batch();
             self.session.check_login();
-            self.account.set_user(self.session.paying_user());
-            if let Some(user) = self.session.paying_user() {
-                payer.store(user, Ordering::Relaxed);
-            }
             // A batch with store commands gives way when it calls the backend. Any other would keep
-            // the thread for as long as its client sends. A `PING` is short, and answered also
-            // while its user waits. Nor does a part of a long request cause a wait: it would keep
-            // its memory for so long that the connection is evicted.
+            // the thread for as long as its client sends.
             must_give_way = !self.batch.has_commands()
                 && self.input.len() < received
-                && (started.elapsed() >= FRONT_END_TIME_MIN || self.has_more_input);
-            must_give_way |= std::mem::take(&mut self.batch.is_postponed);
+                && (started.elapsed() >= TIME_SLICE || self.has_more_input);
 
             let unparsed = self.input.len();
             let is_blocking = matches!(sequel, Sequel::Block(_));

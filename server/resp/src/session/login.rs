@@ -1,16 +1,21 @@
-//! The user of a session, and the payer of its commands (`shares.rs`).
+//! The user of a session.
 //!
 //! A session caches its user, and looks it up again when the version of the users has changed. So
 //! `ACL SETUSER` applies to open connections, and a request needs no lock for that.
 
 use super::Session;
-use crate::logins::{Denied, FAILURES_MAX};
 use crate::sequel::Sequel;
 use crate::users::{PasswordHash, User, Users};
 use quorate::sockets::Stranger;
-use quorate_store::Payer;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// A connection is closed after this many failed logins.
+const FAILURES_MAX: u8 = 5;
+/// Each failure delays its reply by this much more than the one before. Only the failing connection
+/// waits, because many clients share an address behind a proxy.
+const FAILURE_DELAY: Duration = Duration::from_millis(100);
 
 /// The user of a connection, and its attempts to log in.
 #[derive(Debug)]
@@ -25,15 +30,13 @@ pub(super) struct Login {
     /// creates it while there is no user.
     stranger: Option<Stranger>,
     failures: u8,
-    /// The number of `user` as a payer, unless the connection pays for itself.
-    payer_id: Option<u32>,
 }
 
 /// The outcome of `AUTH`.
 pub(crate) struct LoginAttempt {
     /// The error reply, if it has failed.
     pub(crate) error: Option<&'static str>,
-    /// The penalty for failures, also for earlier ones from the same address.
+    /// The delay after a failure, or the end of the connection.
     pub(crate) sequel: Option<Sequel>,
 }
 
@@ -43,8 +46,7 @@ impl Login {
         // The version comes first, so that a change in between is noticed later.
         let users_version = users.version();
         let user = users.of_new_connection();
-        // The default user is never a payer: each of its connections pays for itself.
-        Self { users_version, user, password: None, stranger: None, failures: 0, payer_id: None }
+        Self { users_version, user, password: None, stranger: None, failures: 0 }
     }
 }
 
@@ -68,7 +70,6 @@ impl Session {
             self.login.users_version = version;
             self.login.user =
                 self.login.user.take().and_then(|user| users.refresh(&user, self.login.password));
-            self.login.payer_id = self.login.user.as_ref().and_then(|user| users.payer_id(user));
         }
         self.login.user.as_deref()
     }
@@ -78,36 +79,29 @@ impl Session {
         let Login { failures, .. } = &mut self.login;
         // The connection closes after too many failures, but a transaction first runs all its
         // queued attempts. Those beyond the limit fail even with the right password.
-        let check = || {
-            self.settings.users.authenticate(name, password).filter(|_| *failures < FAILURES_MAX)
-        };
-        let (login, delay) =
-            self.statistics.penalties.attempt(self.client.peer.map(|it| it.ip()), check);
-        let mut sequel = (!delay.is_zero()).then_some(Sequel::Delay(delay));
-        let is_refused = matches!(login, Err(Denied::TooManyFailures));
-        if let Ok((user, password)) = login {
-            let payer_id = self.settings.users.payer_id(&user);
+        let login = self.settings.users.authenticate(name, password);
+        if let Some((user, password)) = login.filter(|_| *failures < FAILURES_MAX) {
             let places = self.settings.max_clients;
             // Only the login shows whose place this connection takes. Where all clients are one
             // user, there is no other to keep places for. They are counted in the list of clients,
             // which follows each batch, so a logout has nothing to return.
-            if payer_id.is_some() && !self.statistics.clients.assign(&self.client, &user, places) {
+            if self.settings.users.must_leave_connections(&user)
+                && !self.statistics.clients.assign(&self.client, &user, places)
+            {
                 self.statistics.rejected.fetch_add(1, Ordering::Relaxed);
                 // Clients know these words, and connect again later.
                 let error = Some("ERR max number of clients reached");
-                return LoginAttempt { error, sequel: Some(Sequel::Close(delay)) };
+                return LoginAttempt { error, sequel: Some(Sequel::CLOSE) };
             }
             self.login.stranger = None;
-            self.login.payer_id = payer_id;
             self.login.user = Some(user);
             self.login.password = password;
-            return LoginAttempt { error: None, sequel };
+            return LoginAttempt { error: None, sequel: None };
         }
 
         *failures = failures.saturating_add(1);
-        if *failures >= FAILURES_MAX {
-            sequel = Some(Sequel::Close(delay));
-        }
+        let delay = FAILURE_DELAY * u32::from(*failures);
+        let sequel = if *failures < FAILURES_MAX { Sequel::Delay } else { Sequel::Close };
         let total = self.statistics.denied.fetch_add(1, Ordering::Relaxed) + 1;
         if self.statistics.login_warning_is_due() {
             tracing::warn!(
@@ -116,28 +110,13 @@ impl Session {
                 "failed login: wrong user or password; more warnings follow after a minute"
             );
         }
-        let error = if is_refused {
-            "TRYAGAIN too many failed logins from this address"
-        } else {
-            "WRONGPASS invalid username-password pair or user is disabled."
-        };
-        LoginAttempt { error: Some(error), sequel }
-    }
-
-    /// The ID of the user as a payer, unless the connection pays for itself.
-    pub(crate) fn paying_user(&self) -> Option<u32> {
-        self.login.payer_id
-    }
-
-    /// Who is charged for the next commands.
-    pub(crate) fn payer(&self) -> Payer {
-        self.statistics.shares.payer(self.login.payer_id.unwrap_or(self.own_payer_id))
+        let error = "WRONGPASS invalid username-password pair or user is disabled.";
+        LoginAttempt { error: Some(error), sequel: Some(sequel(delay)) }
     }
 
     /// Returns to the user of a new connection. Failed logins still count.
     pub(super) fn log_out(&mut self) {
         self.login.user = self.settings.users.of_new_connection();
         self.login.password = None;
-        self.login.payer_id = None;
     }
 }

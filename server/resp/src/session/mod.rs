@@ -18,7 +18,6 @@ use crate::commands::{Control, Handler, Local, Parser, Spec, arguments, publishe
 use crate::pubsub::{Kind, Subscriber};
 use crate::sequel::{Blocking, Sequel};
 use crate::settings::Settings;
-use crate::shares::{CONNECTION_BIT, payer_id};
 use crate::statistics::Statistics;
 use crate::users::User;
 use crate::wire::errors::ErrorText;
@@ -30,7 +29,7 @@ use quorate::front_end::Commands;
 use quorate::options::PROTOCOL_FIRST;
 use quorate_store::OwnedArgs;
 use quorate_store::{
-    Address, Args, Command, Items, Operation, PackedItems, TRANSACTION_OVERHEAD_BYTES, category,
+    Args, Command, Items, Operation, PackedItems, TRANSACTION_OVERHEAD_BYTES, category,
 };
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -92,8 +91,6 @@ pub struct Session {
     pub(crate) settings: Arc<Settings>,
     pub(crate) name: Vec<u8>,
     login: Login,
-    /// The number of this connection as a payer (`shares.rs`).
-    own_payer_id: u32,
     /// Name and version of the client library (`CLIENT SETINFO`).
     pub(crate) library: [Vec<u8>; 2],
     pub(crate) protocol: Protocol,
@@ -133,8 +130,6 @@ impl Session {
         let mut session = Session {
             client,
             login,
-            // Each replica numbers its own connections, so the number alone would not do.
-            own_payer_id: payer_id(format!("{id} {peer:?}").as_bytes()) | CONNECTION_BIT,
             statistics,
             settings,
             name: Vec::new(),
@@ -284,9 +279,7 @@ impl Session {
             return Flow::Defer;
         }
         batch.match_steps += match_steps;
-        if !batch.has_commands() {
-            batch.payer = Some(self.payer());
-        }
+
         match spec.handler {
             Handler::Control(control) => self.control(control, args, batch, backend),
             _ if self.transaction.is_some() => self.queue(spec, args, batch, backend),
@@ -430,13 +423,12 @@ impl Session {
         }
 
         let start = batch.commands.len();
-        // A large `SET` is built in the buffer of its log entry, which it cannot get back to be
-        // sent again. So it has no payer. Its work is that of its bytes, which admission limits.
+        // A large `SET` is built in the buffer of its log entry, which saves a copy.
         let is_large = start == 0 && name == "set" && arguments::is_large_set(command);
-        let unpaid = Address { payer: None, database: self.database };
-        let large = is_large.then(|| Commands::encode(0, |out| command.encode_framed(unpaid, out)));
+        let large =
+            is_large.then(|| Commands::encode(0, |out| command.encode_framed(self.database, out)));
         if !is_large {
-            command.encode_framed(batch.address(self.database), &mut batch.commands);
+            command.encode_framed(self.database, &mut batch.commands);
         }
 
         let length = large.as_ref().map_or(batch.commands.len() - start, |large| large.len());
@@ -553,7 +545,7 @@ impl Session {
 
         let protocol = self.protocol;
         let muted = self.take_muted();
-        command.encode_framed(batch.address(self.database), &mut batch.commands);
+        command.encode_framed(self.database, &mut batch.commands);
         batch.push_command(Slot::Watch { protocol, muted, keys: OwnedArgs::new(keys) }, &command);
         Flow::Execute
     }

@@ -6,10 +6,10 @@ mod connection;
 mod databases;
 mod differential;
 mod exchange;
+mod limits;
 mod operators;
 mod random_scripts;
 mod scripts;
-mod shares;
 mod subscriptions;
 mod users;
 

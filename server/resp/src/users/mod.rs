@@ -17,7 +17,6 @@ pub(crate) mod permissions;
 
 use crate::files;
 use crate::hex;
-use crate::shares::payer_id;
 use crate::wire::writer::Writer;
 use permissions::{Call, Patterns, Permissions};
 use quorate_store::category::{ADMIN, Categories, DANGEROUS, SLOW};
@@ -45,8 +44,6 @@ pub type CommandExists = fn(&str, Option<&str>) -> bool;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct User {
     name: String,
-    /// Its number as a payer (`shares.rs`).
-    payer_id: u32,
     is_enabled: bool,
     needs_no_password: bool,
     passwords: Vec<PasswordHash>,
@@ -55,7 +52,7 @@ pub struct User {
 
 impl User {
     fn new(name: &str) -> Self {
-        Self { name: name.to_owned(), payer_id: payer_id(name.as_bytes()), ..Self::default() }
+        Self { name: name.to_owned(), ..Self::default() }
     }
 
     /// A user with all permissions and without a password.
@@ -279,11 +276,10 @@ impl Users {
         user.filter(|user| user.is_enabled && user.needs_no_password)
     }
 
-    /// The number of `user` as a payer. `None` if its connections pay for themselves: where all
-    /// clients are one user, they are not one application.
-    pub(crate) fn payer_id(&self, user: &User) -> Option<u32> {
-        let has_others = self.read().values().any(|it| it.is_enabled && it.name != user.name);
-        (has_others && user.name != DEFAULT_USER).then_some(user.payer_id)
+    /// Whether `user` must leave some connections to other users.
+    pub(crate) fn must_leave_connections(&self, user: &User) -> bool {
+        user.name != DEFAULT_USER
+            && self.read().values().any(|it| it.is_enabled && it.name != user.name)
     }
 
     /// The user with this name, unless it is disabled.

@@ -128,7 +128,7 @@ impl<'a> Writer<'a> {
             Token::Group if !is_resp3 => self.array(2),
             Token::Pair | Token::Group => {}
             // The connection sends such a command again, and never gets here.
-            Token::Postponed(_) => self.error("ERR internal error: the command was postponed"),
+            Token::Postponed => self.error("ERR internal error: the command was postponed"),
         }
     }
 

@@ -15,7 +15,6 @@ use crate::data::database::Database;
 use crate::data::page::{NewValue, Value};
 use crate::data::table::Table;
 use crate::limits::disks::Disks;
-use crate::limits::turns::Turns;
 use crate::store::{Settings, Store, free_database};
 use crate::subscriptions::Subscriptions;
 use std::collections::BTreeMap;
@@ -50,7 +49,6 @@ pub(crate) struct Savepoint {
     sequence: u64,
     time_ms: u64,
     settings: Settings,
-    turns: Turns,
     scripts: Collection,
     subscriptions: Subscriptions,
     disks: Disks,
@@ -86,7 +84,6 @@ impl Store {
             sequence: self.sequence,
             time_ms: self.time_ms,
             settings: self.settings,
-            turns: self.turns.clone(),
             scripts: self.scripts.clone(),
             subscriptions: self.subscriptions.clone(),
             disks: self.disks.clone(),
@@ -161,7 +158,6 @@ impl Store {
         self.subscriptions = savepoint.subscriptions;
         self.disks = savepoint.disks;
         self.settings = savepoint.settings;
-        self.turns = savepoint.turns;
         self.scripts = savepoint.scripts;
         self.events.truncate(savepoint.events);
     }

@@ -32,7 +32,7 @@
 use super::transaction::discarded;
 use crate::Resource;
 use crate::commands::{Failure, Outcome};
-use crate::formats::command::{Address, Command, Malformed, code};
+use crate::formats::command::{Command, Malformed, code, split_database};
 use crate::formats::frame::SLACK_BYTES;
 use crate::formats::items::{Items, PackedItems};
 use crate::formats::reply::{Token, take_reply};
@@ -217,8 +217,7 @@ impl Workspace<'_> {
             self.credit += Duration::from_nanos(REPLY_BYTE_CREDIT * more as u64);
         }
         if command.is_write() {
-            let address = Address { payer: None, database: self.store.selected };
-            self.writes.push(|out| command.encode_addressed(address, out));
+            self.writes.push(|out| command.encode_addressed(self.store.selected, out));
             self.hasher.write(&reply[start..]);
             // Redis asks whether a write was called, and not whether it has changed anything.
             self.checks_memory &= !matches!(command, Command::Call { operation, .. }
@@ -249,7 +248,7 @@ impl Workspace<'_> {
                 ran.map_err(Failure::aborted)?;
                 match Token::take(&mut &reply[start..]) {
                     // The front end would run the script again. No sound interpreter replies this.
-                    Some(Token::Postponed(_)) | None => Err(Malformed.into()),
+                    Some(Token::Postponed) | None => Err(Malformed.into()),
                     Some(_) => Ok(()),
                 }
             }
@@ -280,7 +279,7 @@ pub(crate) fn is_script(command: &[u8]) -> bool {
 
 /// Whether an encoded command is a script, or a transaction with one.
 pub fn is_unresolved(command: &[u8]) -> bool {
-    let (_, command) = Address::split(command);
+    let (_, command) = split_database(command);
     matches!(command.first(), Some(&(code::EVAL | code::TRANSACTION)))
         && Command::decode(command).is_ok_and(|it| crate::execution::is_unresolved(&it))
 }
@@ -288,7 +287,7 @@ pub fn is_unresolved(command: &[u8]) -> bool {
 /// A script that the leader has run.
 struct Resolved {
     effects: Bytes,
-    /// Nanoseconds that its payer is charged for.
+    /// Nanoseconds of work.
     work: u64,
     /// Whether it has met a ceiling after a write. The store then holds writes that its effects
     /// lack, so no further command of the batch may run ahead on this state.
@@ -322,12 +321,12 @@ impl Store {
             if work >= Duration::from_nanos(TURN_WORK) {
                 break;
             }
-            let (address, rest) = Address::split(command);
-            let is_due = is_unresolved(command) && self.missed_turn(address).is_none();
-            let Some(script) = is_due.then(|| Command::decode(rest).ok()).flatten() else {
+            let (database, rest) = split_database(command);
+            let Some(script) = is_unresolved(command).then(|| Command::decode(rest).ok()).flatten()
+            else {
                 let reply = &mut BytesMut::new();
                 self.journal.copied_bytes = 0;
-                work += self.apply(now_ms, command, reply).work;
+                work += self.apply(now_ms, command, reply);
                 // Under the savepoint a change in place copies its string. Only the leader has that
                 // cost, so it is in no count, but it must end this batch all the same.
                 // A byte counts as a nanosecond, as in the budget of a transaction.
@@ -336,7 +335,7 @@ impl Store {
                 continue;
             };
 
-            let resolved = self.run_ahead((address, &script), room + command.len(), interpreter);
+            let resolved = self.run_ahead((database, &script), room + command.len(), interpreter);
             // The effects fit an entry, but not the room that earlier scripts have left in this
             // one. The script stays unresolved, and its sender repeats it.
             let Some(left) = (room_left + command.len()).checked_sub(resolved.effects.len()) else {
@@ -352,9 +351,6 @@ impl Store {
                 break;
             }
             work += Duration::from_nanos(resolved.work);
-            if let Some(payer) = address.payer {
-                self.turns.charge(payer, resolved.work);
-            }
         }
 
         self.roll_back(savepoint);
@@ -366,7 +362,7 @@ impl Store {
     /// only the error.
     fn run_ahead(
         &mut self,
-        (address, command): (Address, &Command<'_>),
+        (database, command): (u8, &Command<'_>),
         bytes_max: usize,
         interpreter: &mut dyn Interpreter,
     ) -> Resolved {
@@ -374,7 +370,7 @@ impl Store {
         // which its effects will be applied.
         self.sequence += 1;
         self.update_ceilings();
-        self.select(address.database);
+        self.select(database);
         let before = self.size();
         let working_bytes = self.working_bytes();
         let in_memory = bytes_max.min(working_bytes);
@@ -410,7 +406,7 @@ impl Store {
         let encode = |writes: &PackedItems, hasher: &SipHasher13, reply: &[u8]| {
             let mut out = BytesMut::with_capacity(writes.bytes() + reply.len() + SLACK_BYTES);
             Command::Effects { digest: hasher.finish(), work, writes: writes.items(), reply }
-                .encode_addressed(Address { database: 0, ..address }, &mut out);
+                .encode_addressed(0, &mut out);
             out.freeze()
         };
         let effects = ran.and_then(|()| self.check_ceilings(before)).and_then(|()| {
@@ -440,10 +436,10 @@ impl Store {
         let start = reply.len();
         let mut work = 0;
         let mut hasher = SipHasher13::new();
-        for (address, write) in writes.iter().map(Address::split) {
+        for (database, write) in writes.iter().map(split_database) {
             // A write that this build cannot decode is missing from the digest, which then differs.
             let Ok(write) = Command::decode_inner(write) else { continue };
-            self.select(address.database);
+            self.select(database);
             // At the leader it has met no ceiling. If it does here, the digest differs.
             work += self.run_effect(&write, reply).unwrap_or(0);
             hasher.write(&reply[start..]);

@@ -17,7 +17,6 @@ use crate::data::page::{Entry, Page};
 use crate::data::table::Table;
 use crate::formats::frame::{put_bytes, put_varint};
 use crate::limits::disks::Disks;
-use crate::limits::turns::Turns;
 use crate::store::{Settings, Store};
 use crate::subscriptions::Subscriptions;
 use bytes::{BufMut, BytesMut};
@@ -50,7 +49,6 @@ pub struct FrozenStore {
     modifications: u64,
     sequence: u64,
     settings: Settings,
-    turns: Turns,
     scripts: Collection,
     subscriptions: Subscriptions,
     disks: Disks,
@@ -94,10 +92,6 @@ impl FrozenStore {
         put_varint(out, memory_max.map_or(0, |max| max.saturating_add(1)));
         ceilings.into_iter().for_each(|ceiling| put_varint(out, ceiling));
         put_varint(out, time_limit_ms);
-
-        let turns = self.turns.export();
-        put_varint(out, turns.len() as u64);
-        turns.into_iter().for_each(|turn| put_varint(out, turn));
     }
 
     /// The number of keys.
@@ -253,7 +247,6 @@ impl Store {
             modifications: self.modifications(),
             sequence: self.sequence,
             settings: self.settings,
-            turns: self.turns.clone(),
             scripts: self.scripts.clone(),
             subscriptions: self.subscriptions.clone(),
             disks: self.disks.clone(),

@@ -1,4 +1,4 @@
-//! The encoding of commands in the log: an optional [`Address`], a code of one byte, and fields.
+//! The encoding of commands in the log: an optional database, a code of one byte, and fields.
 //!
 //! A Redis command is the code of its row in [`OPERATIONS`](crate::OPERATIONS), and its arguments
 //! as the client has sent them. The other codes belong to what has no such row: transactions,
@@ -32,13 +32,11 @@ use crate::commands::{Operation, accepts};
 use crate::data::database::DATABASES;
 use crate::limits::budget::TIME_LIMIT_RANGE_MS;
 use crate::limits::disks::DiskLimit;
-use crate::limits::turns::Payer;
 use bytes::{BufMut, BytesMut};
 use quorate_consensus::PROTOCOL_FIRST;
 
 /// The codes that are no rows of the table. Never renumber or reuse one.
 pub(crate) mod code {
-    pub(super) const PAYER: u8 = 1;
     pub(super) const SELECT: u8 = 2;
     pub(crate) const TRANSACTION: u8 = 3;
     pub(super) const VERSIONS: u8 = 4;
@@ -61,57 +59,13 @@ pub(crate) mod code {
 #[error("malformed command")]
 pub struct Malformed;
 
-/// The payer and the database of a command. The default is no payer and database 0, and takes no
-/// bytes in the encoding.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Address {
-    /// Who is charged for it. A command without a payer is never postponed for its turn.
-    pub payer: Option<Payer>,
-    /// The number of its database, below [`DATABASES`].
-    pub database: u8,
-}
-
-impl Address {
-    /// The address of an encoded command, and the rest of the encoding.
-    #[inline]
-    pub fn split(mut command: &[u8]) -> (Self, &[u8]) {
-        let mut address = Self::default();
-        if let [code::PAYER, turn, a, b, c, d, ref rest @ ..] = *command {
-            address.payer = Some(Payer { id: u32::from_le_bytes([a, b, c, d]), turn });
-            command = rest;
-        }
+/// The database of an encoded command, and the rest of the encoding. Database 0 takes no bytes.
+#[inline]
+pub(crate) fn split_database(command: &[u8]) -> (u8, &[u8]) {
+    match *command {
         // Without anything behind it, this is the command `SELECT`.
-        if let [code::SELECT, database @ ..DATABASES, _, ..] = *command {
-            address.database = database;
-            command = &command[2..];
-        }
-        (address, command)
-    }
-
-    /// Appends the encoding.
-    #[inline]
-    pub fn encode(self, out: &mut BytesMut) {
-        if let Some(Payer { id, turn }) = self.payer {
-            let [a, b, c, d] = id.to_le_bytes();
-            out.put_slice(&[code::PAYER, turn, a, b, c, d]);
-        }
-        if self.database != 0 {
-            out.put_slice(&[code::SELECT, self.database]);
-        }
-    }
-
-    /// Changes the turn of each command that has a payer. `commands` are consecutive frames.
-    pub fn set_turn(mut commands: &mut [u8], turn: u8) {
-        loop {
-            let mut rest = &*commands;
-            let Some(length) = take_bytes(&mut rest).map(<[u8]>::len) else { return };
-            let end = commands.len() - rest.len();
-            let (frame, later) = std::mem::take(&mut commands).split_at_mut(end);
-            if let [code::PAYER, old, ..] = &mut frame[end - length..] {
-                *old = turn;
-            }
-            commands = later;
-        }
+        [code::SELECT, database @ ..DATABASES, _, ..] => (database, &command[2..]),
+        _ => (0, command),
     }
 }
 
@@ -235,16 +189,18 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Appends the encoding with an address, as a frame. A long argument is copied only once.
+    /// Appends the encoding with a database, as a frame. A long argument is copied only once.
     #[inline]
-    pub fn encode_framed(&self, address: Address, out: &mut BytesMut) {
-        put_framed_at_least(out, self.bytes_min(), |out| self.encode_addressed(address, out));
+    pub fn encode_framed(&self, database: u8, out: &mut BytesMut) {
+        put_framed_at_least(out, self.bytes_min(), |out| self.encode_addressed(database, out));
     }
 
-    /// Appends the encoding with an address. Not for the commands inside a transaction.
+    /// Appends the encoding with a database. Not for the commands inside a transaction.
     #[inline]
-    pub fn encode_addressed(&self, address: Address, out: &mut BytesMut) {
-        address.encode(out);
+    pub fn encode_addressed(&self, database: u8, out: &mut BytesMut) {
+        if database != 0 {
+            out.put_slice(&[code::SELECT, database]);
+        }
         self.encode(out);
     }
 
@@ -322,18 +278,18 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Decodes one command without an address that fills `input` exactly.
+    /// Decodes one command without a database that fills `input` exactly.
     #[inline]
     pub fn decode(mut input: &'a [u8]) -> Result<Command<'a>, Malformed> {
         let command = take_command(&mut input).ok_or(Malformed)?;
         if input.is_empty() { Ok(command) } else { Err(Malformed) }
     }
 
-    /// Decodes a command with its address.
+    /// Decodes a command with its database.
     #[inline]
-    pub fn decode_addressed(input: &'a [u8]) -> Result<(Address, Command<'a>), Malformed> {
-        let (address, command) = Address::split(input);
-        Ok((address, Self::decode(command)?))
+    pub fn decode_addressed(input: &'a [u8]) -> Result<(u8, Command<'a>), Malformed> {
+        let (database, command) = split_database(input);
+        Ok((database, Self::decode(command)?))
     }
 
     /// Decodes a command of a transaction. Nested ones are malformed, which bounds the depth.
@@ -351,7 +307,7 @@ impl<'a> Command<'a> {
 /// It is only a hint for prefetching, so a wrong result costs nothing but a miss of the cache.
 pub(crate) fn first_argument(command: &[u8]) -> Option<&[u8]> {
     // Behind the code, and a number of arguments that fits one byte.
-    take_bytes(&mut Address::split(command).1.get(2..)?)
+    take_bytes(&mut split_database(command).1.get(2..)?)
 }
 
 #[inline]

@@ -64,8 +64,8 @@ pub enum Token<'a> {
     /// had no effect, and would fail again.
     Ceiling(&'a [u8]),
     /// The command was not executed, and neither were those behind it in its request. They must be
-    /// sent again, with this turn of their [`Payer`](crate::Payer). No client sees this.
-    Postponed(u8),
+    /// sent again. No client sees this.
+    Postponed,
 }
 
 impl<'a> Token<'a> {
@@ -82,7 +82,7 @@ impl<'a> Token<'a> {
             Token::Bulk(bytes) => put_tagged(out, BULK, bytes),
             Token::Error(text) => put_tagged(out, ERROR, text),
             Token::Ceiling(text) => put_tagged(out, CEILING, text),
-            Token::Postponed(turn) => out.put_slice(&[POSTPONED, turn]),
+            Token::Postponed => out.put_u8(POSTPONED),
             Token::Array(length) => put_header(out, ARRAY, length),
             Token::Double(text) => put_tagged(out, DOUBLE, text),
             Token::Map(length) => put_header(out, MAP, length),
@@ -115,7 +115,7 @@ impl<'a> Token<'a> {
             GROUPS => Token::Groups(take_varint(input)?),
             GROUP => Token::Group,
             CEILING => Token::Ceiling(take_bytes(input)?),
-            POSTPONED => Token::Postponed(take_byte(input)?),
+            POSTPONED => Token::Postponed,
             _ => return None,
         })
     }

@@ -151,8 +151,11 @@ impl Store {
         if !TIME_LIMIT_RANGE_MS.contains(&store.settings.time_limit_ms) {
             return Err(Damaged("the time limit is out of range"));
         }
-        for _ in 0..number()? {
-            store.turns.import(number()?).ok_or(Damaged("a turn is out of range"))?;
+        if is_legacy {
+            // Skip the state of a scheduler that no longer exists.
+            for _ in 0..number()? {
+                number()?;
+            }
         }
 
         let mut len = len;

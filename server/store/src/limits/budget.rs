@@ -3,8 +3,8 @@
 //! Every replica executes each write, on the thread that applies commands. A large command makes
 //! the others wait once, as in Redis. It is not refused, since a library that sends it cannot split
 //! it, and would only repeat it. Instead its work is counted while it runs. The count ends the log
-//! entry (rule S7), and is charged to the sender (`turns.rs`). Only a runaway command meets the
-//! ceiling, which an operator can raise in a running cluster.
+//! entry (rule S7). Only a runaway command meets the ceiling, which an operator can raise in a
+//! running cluster.
 //!
 //! **The constants in this file are part of the meaning of the log.** After the first release, a
 //! change to them needs a new protocol version. Work is a count and no measurement, because all
@@ -17,7 +17,6 @@
 //! state.
 
 use super::room::Room;
-use super::turns::Payer;
 use crate::commands::{Failure, Outcome};
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -54,9 +53,7 @@ const STEP_WORK: u64 = 4;
 /// The part of a command's work that does not count towards its log entry. The length of an entry
 /// bounds the number of its commands, and a pipeline of short ones should not be cut.
 const SHORT_WORK: u64 = 10_000;
-/// A command with less work ends no turn, and is charged only while users compete. Usual commands
-/// and the scripts of job queues stay below it, so that one user may take all of an otherwise idle
-/// cluster with them.
+/// From this much work on, a script's count includes the time that it kept the leader waiting.
 pub(crate) const LARGE_WORK: u64 = 500_000;
 
 /// What a command may build besides its reply, in multiples of its working memory (`room.rs`).
@@ -91,34 +88,10 @@ impl Default for Limits {
     }
 }
 
-/// What a command or a query has cost. For a command it is equal on all replicas.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Cost {
-    /// What counts towards the budget of its log entry, or of its batch of reads (rule S7).
-    pub work: Duration,
-    /// Who is charged for it, with the turn that its next commands need. `None` for a short one.
-    pub payer: Option<Payer>,
-    /// Whether it is charged even if no other payer competes.
-    pub is_large: bool,
-    /// The time that the leader has spent on a script before it entered the log.
-    pub ahead: Duration,
-}
-
-impl Cost {
-    /// The cost of `work`, which is charged to `payer` unless it is short.
-    #[inline]
-    pub(crate) fn of(work: u64, payer: Option<Payer>) -> Self {
-        if work <= SHORT_WORK {
-            return Self::default();
-        }
-        let is_large = work >= LARGE_WORK;
-        Self {
-            work: Duration::from_nanos(work - SHORT_WORK),
-            payer,
-            is_large,
-            ahead: Duration::ZERO,
-        }
-    }
+/// How much of `work` counts towards the budget of a log entry or a batch of reads (rule S7).
+#[inline]
+pub(crate) fn counted(work: u64) -> Duration {
+    Duration::from_nanos(work.saturating_sub(SHORT_WORK))
 }
 
 /// What a command may still cost. The commands of a transaction share one.

@@ -3,4 +3,3 @@
 pub(crate) mod budget;
 pub(crate) mod disks;
 pub(crate) mod room;
-pub(crate) mod turns;

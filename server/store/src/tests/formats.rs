@@ -64,15 +64,12 @@ fn each_command_has_the_code_version_and_encoding_of_the_fixture() {
 }
 
 #[test]
-fn an_address_has_its_fixed_bytes_and_its_turn_can_be_changed() {
-    let address = Address { payer: Some(Payer { id: 0x0403_0201, turn: 9 }), database: 3 };
+fn only_a_database_other_than_0_takes_bytes() {
     let mut frames = BytesMut::new();
-    for address in [address, Address::default(), address] {
-        Command::NOTHING.encode_framed(address, &mut frames);
+    for database in [3, 0] {
+        Command::NOTHING.encode_framed(database, &mut frames);
     }
-    Address::set_turn(&mut frames, 8);
-    let paid = b"\x0a\x01\x08\x01\x02\x03\x04\x02\x03\x04\x00";
-    assert_eq!(frames, [&paid[..], b"\x02\x04\x00", paid].concat());
+    assert_eq!(&frames[..], b"\x04\x02\x03\x04\x00\x02\x04\x00");
 }
 
 proptest! {
@@ -168,7 +165,7 @@ fn watches_and_flags_of_scripts_have_the_recorded_format() {
 #[test]
 fn rare_replies_have_the_recorded_format() {
     let tokens =
-        [Token::NilArray, Token::Error(b"error"), Token::Ceiling(b"ceiling"), Token::Postponed(3)];
+        [Token::NilArray, Token::Error(b"error"), Token::Ceiling(b"ceiling"), Token::Postponed];
     let encodings = tokens.map(|token| {
         let mut out = BytesMut::new();
         token.encode(&mut out);
@@ -202,7 +199,6 @@ fn state_besides_keys_and_values_has_the_recorded_image() {
     ] {
         assert!(!apply(&mut store, 2_000, &command).starts_with('-'), "{command:?}");
     }
-    store.turns.charge(Payer { id: 0x0403_0201, turn: 9 }, 700_000);
 
     let bytes = image(&store.freeze());
     assert_eq!(image(&restored(&store).freeze()), bytes);

@@ -1,16 +1,13 @@
-//! Work, turns, and the ceiling of memory.
+//! Work, and the ceiling of memory.
 
 use super::*;
 use crate::limits::budget::TOO_MUCH_WORK;
 use crate::limits::room::NO_MEMORY;
 use std::time::Duration;
 
-fn cost(store: &mut Store, payer: Payer, command: &str) -> (String, Cost) {
-    let mut encoded = BytesMut::new();
-    Address { payer: Some(payer), database: 0 }.encode(&mut encoded);
-    encoded.extend_from_slice(&command.encoded());
+fn cost(store: &mut Store, command: &str) -> (String, Duration) {
     let mut reply = BytesMut::new();
-    let cost = store.apply(1, &encoded, &mut reply);
+    let cost = store.apply(1, &command.encoded(), &mut reply);
     (show(&reply), cost)
 }
 
@@ -22,31 +19,20 @@ fn with_list(len: usize) -> Store {
 }
 
 #[test]
-fn a_large_command_completes_and_ends_the_turn_of_its_payer_only() {
+fn a_large_command_completes_and_ends_its_log_entry() {
     let mut store = with_list(200_000);
-    // They have the same slot.
-    let [hog, other] = [1, 1 + TURN_SLOTS as u32].map(|id| Payer { id, turn: 0 });
-    assert_eq!(cost(&mut store, hog, "incr n"), ("1".into(), Cost::default()));
-
-    let (reply, large) = cost(&mut store, hog, "lrem l 0 x");
-    let next = Payer { turn: 1, ..hog };
-    assert_eq!((&*reply, large.payer), ("200000", Some(next)));
-    assert!(large.work > Duration::from_millis(40));
-
-    for store in [&mut restored(&store), &mut store] {
-        assert_eq!(cost(store, hog, "incr n").0, "Postponed(1)");
-        assert_eq!(cost(store, other, "incr n").0, "2");
-        assert_eq!(cost(store, next, "incr n").0, "3");
-    }
+    assert_eq!(cost(&mut store, "incr n"), ("1".into(), Duration::ZERO));
+    let (reply, work) = cost(&mut store, "lrem l 0 x");
+    assert!(reply == "200000" && work > Duration::from_millis(40));
 }
 
 #[test]
 fn a_command_that_fails_is_charged_for_what_it_has_done() {
     let mut store = Store::new(Limits { max_reply_bytes: 64 << 20, ..Limits::default() });
     (0..9).for_each(|_| drop(run(&mut store, &format!("rpush l {}", "x".repeat(8_000_000)))));
-    let (reply, cost) = cost(&mut store, Payer { id: 1, turn: 0 }, "lpop l 9");
+    let (reply, cost) = cost(&mut store, "lpop l 9");
     assert_eq!(reply, format!("-{REPLY_TOO_LONG}"));
-    assert!(cost.payer.is_some() && cost.work > Duration::from_millis(30), "{cost:?}");
+    assert!(cost > Duration::from_millis(30), "{cost:?}");
 }
 
 #[test]
@@ -95,9 +81,8 @@ fn restored_store_with_other_pages_has_the_same_replies_and_work() {
     (1_100..4_000).for_each(|key| drop(run(&mut store, &format!("del {key}"))));
     let mut restored = restored(&store);
 
-    let payer = Payer { id: 1, turn: 0 };
     for read in ["scan 0 count 3", "randomkey", "keys 7"] {
-        assert_eq!(cost(&mut store, payer, read), cost(&mut restored, payer, read));
+        assert_eq!(cost(&mut store, read), cost(&mut restored, read));
     }
 }
 

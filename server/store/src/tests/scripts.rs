@@ -81,7 +81,7 @@ fn no_script_runs_behind_one_that_was_undone() {
     let plain = "incrby n 10".encoded();
     let batch = [script(0), plain.clone(), failing, plain.clone(), script(0), plain];
     let replies = commit(&mut Store::default(), &batch, 1_000);
-    assert_eq!(replies, ["1", "11", "-ERR limit", "21", "Postponed(0)"]);
+    assert_eq!(replies, ["1", "11", "-ERR limit", "21", "Postponed"]);
 }
 
 #[test]
@@ -91,26 +91,10 @@ fn a_script_without_room_or_time_ends_its_entry() {
     let effects = resolve(&mut store, std::slice::from_ref(&short), 1_000).remove(0);
     let room = effects.expect("resolved").len() - short.len() + 2;
     let batch = [short.clone(), short, "set k v".encoded()];
-    assert_eq!(commit(&mut store, &batch, room), ["1", "Postponed(0)"]);
+    assert_eq!(commit(&mut store, &batch, room), ["1", "Postponed"]);
 
     let batch = [script(30), script(30), script(0), "set k v".encoded()];
-    assert_eq!(commit(&mut store, &batch, 1_000), ["2", "3", "Postponed(0)"]);
-}
-
-// Rule S13.
-#[test]
-fn the_leader_ends_a_turn_at_the_same_script_as_the_replicas() {
-    let paid = |id, command: BytesMut| {
-        let mut out = BytesMut::new();
-        Address { payer: Some(Payer { id, turn: 0 }), database: 0 }.encode(&mut out);
-        out.extend_from_slice(&command);
-        out
-    };
-    let mut store = Store::default();
-    commit(&mut store, &[paid(1, script(35))], 1_000);
-    let batch =
-        [paid(1, script(6)), paid(1, "incr n".encoded()), paid(1, script(0)), paid(2, script(0))];
-    assert_eq!(commit(&mut store, &batch, 1_000), ["2", "Postponed(1)", "Postponed(1)", "3"]);
+    assert_eq!(commit(&mut store, &batch, 1_000), ["2", "3", "Postponed"]);
 }
 
 #[test]
