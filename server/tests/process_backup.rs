@@ -124,16 +124,9 @@ fn incomplete_backup_is_rejected_and_leaves_nothing() {
     assert!(printed.contains("there is a cluster in"), "{printed}");
 }
 
-pub(crate) fn revision(address: &str) -> i64 {
-    match Client::new(address).insist("QUORATE WATCH key") {
-        Reply::Integer(revision) => revision,
-        other => panic!("{other:?}"),
-    }
-}
-
-// Rules N8, N9.
+// Rule N8.
 #[test]
-fn a_restore_on_every_replica_gives_one_cluster_with_new_revisions() {
+fn a_restore_on_every_replica_gives_one_cluster() {
     let mut cluster = Cluster::start("restore-all", "file");
     let files = ["older", "newer"].map(|name| text(&cluster.root.path().join(name)));
     let mut client = Client::new(&cluster.address(cluster.leader()));
@@ -142,7 +135,6 @@ fn a_restore_on_every_replica_gives_one_cluster_with_new_revisions() {
         ran(&["backup", &cluster.address(1), file], 0);
     }
     assert!(client.insist("SET key lost").is_ok());
-    let used = revision(&cluster.address(1));
     let restore = |cluster: &mut Cluster, node: u16, file: &str| {
         cluster.kill(node);
         fs::remove_dir_all(&cluster.replica(node).config.replica.directory).expect("it is there");
@@ -164,7 +156,6 @@ fn a_restore_on_every_replica_gives_one_cluster_with_new_revisions() {
     assert_eq!(Client::new(&cluster.address(3)).insist("GET key"), Reply::text("newer"));
     assert!(Client::new(&cluster.address(1)).insist("SET key after").is_ok());
     assert_eq!(Client::new(&cluster.address(2)).insist("GET key"), Reply::text("after"));
-    assert!(revision(&cluster.address(2)) > used + 1);
 }
 
 #[test]

@@ -208,9 +208,8 @@ fn record_the_files_of_the_release() {
     client.insist("DEL absent");
     send_every_command(&mut client);
     ran(&["checkpoint", &address], 0);
-    let mut listeners = [Client::new(&address), Client::new(&address)];
-    listeners[0].reply("SUBSCRIBE channel");
-    listeners[1].reply("QUORATE WATCH prefix");
+    let mut subscriber = Client::new(&address);
+    subscriber.reply("SUBSCRIBE channel");
     send_every_command(&mut client);
     // A record states the commit slot of its time, so it takes a later one to commit these.
     client.insist("DEL absent");

@@ -109,7 +109,6 @@ fn new_cluster_starts_from_two_of_five_replicas_and_rejects_the_old_one() {
     assert_eq!(report.configuration.map(|it| process::voters(&it)), Some(Some(vec![3])));
     let mut client = Client::new(&cluster.address(3));
     assert!(client.words("SET after recovery").is_ok());
-    assert!(crate::process_backup::revision(&cluster.address(3)) > 1 << 50, "rule N9");
     // Two replicas of the old cluster restart with their old data. The new cluster rejects them.
     fs::create_dir_all(directory(&cluster, 4)).expect("a disk");
     copy(&old, &directory(&cluster, 4));

@@ -210,48 +210,6 @@ fn long_subscriber_stays_while_its_replica_is_updated_through_another_follower()
 }
 
 #[test]
-fn watch_continues_at_another_replica() {
-    const VALUES: u64 = 300;
-    let mut cluster = Cluster::start("watch", "file");
-    let leader = cluster.leader();
-    let follower = cluster.follower(&[]);
-    let mut watcher = Subscriber::start(&cluster, leader, "QUORATE WATCH cfg/");
-    let address = cluster.address(follower);
-    let writer = std::thread::spawn(move || {
-        let mut client = Client::new(&address);
-        for value in 0..VALUES {
-            // Without a reply it is repeated, so a value can occur twice.
-            client.insist(&format!("SET cfg/n {value}"));
-        }
-    });
-
-    let mut revision = 0;
-    let mut expected = 0;
-    while expected < VALUES {
-        match read_reply(&mut watcher.0) {
-            Ok(Reply::Array(Some(parts))) => {
-                let [_, Reply::Integer(new), key, Reply::Bulk(Some(value))] = &parts[..] else {
-                    panic!("{parts:?}")
-                };
-                let value: u64 = String::from_utf8_lossy(value).parse().expect("a number");
-                assert!(*new > revision && *key == Reply::text("cfg/n"), "{parts:?}");
-                assert!(value == expected || value + 1 == expected, "{value} after {expected}");
-                (revision, expected) = (*new, value + 1);
-                if value == VALUES / 3 && cluster.report(leader).is_some() {
-                    cluster.kill(leader);
-                }
-            }
-            Ok(other) => panic!("{other:?}"),
-            Err(_) => {
-                let command = format!("QUORATE WATCH cfg/ FROM {revision}");
-                watcher = Subscriber::start(&cluster, follower, &command);
-            }
-        }
-    }
-    writer.join().expect("it ends");
-}
-
-#[test]
 fn subscribers_count_at_all_replicas_until_they_or_their_replica_are_gone() {
     let mut cluster = Cluster::start("counts", "file");
     let leader = cluster.leader();

@@ -43,8 +43,6 @@ pub(crate) enum Slot {
     Watch { protocol: Protocol, muted: bool, keys: OwnedArgs },
     /// The backend's reply to `PUBLISH`. The client gets the number of receivers.
     Publish { protocol: Protocol, muted: bool, kind: SubscriptionKind, channel: Vec<u8> },
-    /// The backend's reply to `QUORATE WATCH`: the revision of the store.
-    WatchChanges { protocol: Protocol, prefix: Vec<u8>, after: Option<u64> },
 }
 
 /// Requests that are executed together.

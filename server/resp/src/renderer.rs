@@ -12,7 +12,7 @@ use crate::batch::Slot;
 use crate::commands::transaction::Queued;
 use crate::commands::{Local, local};
 use crate::pubsub::{Kind, MatchPace};
-use crate::sequel::{RequestedChanges, Sequel};
+use crate::sequel::Sequel;
 use crate::session::Session;
 use crate::wire::writer::{Protocol, Writer};
 use bytes::{Buf, BytesMut};
@@ -61,9 +61,6 @@ impl<'a, B: Backend> Renderer<'a, B> {
             Slot::Watch { protocol, muted, keys } => self.watch(protocol, muted, &keys),
             Slot::Publish { protocol, muted, kind, channel } => {
                 self.publish(protocol, muted, (kind, &channel))
-            }
-            Slot::WatchChanges { protocol, prefix, after } => {
-                return self.watch_changes(protocol, prefix, after);
             }
         }
         None
@@ -128,30 +125,6 @@ impl<'a, B: Backend> Renderer<'a, B> {
         match reply {
             Ok(reply) => put_receivers(reply, channel, self.backend, &mut writer),
             Err(error) => writer.error(error),
-        }
-    }
-
-    /// Writes only errors. The connection writes the reply after it has requested the changes.
-    fn watch_changes(
-        &mut self,
-        protocol: Protocol,
-        prefix: Vec<u8>,
-        after: Option<u64>,
-    ) -> Option<Sequel> {
-        let revision = self.next_reply().and_then(|mut reply| match Token::take(&mut reply) {
-            Some(Token::Int(revision)) => Ok(revision as u64),
-            _ => Err(MISSING_REPLY),
-        });
-        match revision {
-            Ok(revision) => Some(Sequel::WatchChanges(RequestedChanges {
-                prefix: prefix.into(),
-                after,
-                revision,
-            })),
-            Err(error) => {
-                Writer::new(self.out, protocol).error(error);
-                None
-            }
         }
     }
 

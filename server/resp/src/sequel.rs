@@ -27,8 +27,6 @@ pub(crate) enum Sequel {
     Delay(Duration),
     /// Waits for the replica, and appends the reply.
     Operate(Deferred),
-    /// Begins to watch changes, and appends the reply.
-    WatchChanges(RequestedChanges),
     /// After the replies: sends these pieces, and closes.
     SendBackup(mpsc::Receiver<Bytes>),
     /// Waits as [`Sequel::Delay`] does, sends the replies, and closes.
@@ -72,14 +70,4 @@ pub(crate) enum Deferred {
     /// The value of `CONFIG SET proto-max-bulk-len`.
     MaxBulkBytes(u64),
     Init(Grace),
-}
-
-/// `QUORATE WATCH` after its command was applied.
-#[derive(Debug)]
-pub(crate) struct RequestedChanges {
-    pub(crate) prefix: Bytes,
-    /// The last revision that the client has received.
-    pub(crate) after: Option<u64>,
-    /// The revision of the store.
-    pub(crate) revision: u64,
 }

@@ -1,6 +1,6 @@
 //! The key-value store as a replicated state machine.
 
-use quorate::extensions::{Boundaries, Inspection, Resolution, Timers, Tuning};
+use quorate::extensions::{Inspection, Resolution, Timers, Tuning};
 use quorate::{Bytes, BytesMut, CheckpointView, Context, Extensions, NodeId, StateMachine};
 use quorate_resp::Memory;
 use quorate_resp::pubsub::{Broker, Publisher};
@@ -160,7 +160,7 @@ pub(crate) fn checkpoint_view(store: &Store) -> CheckpointView {
 
 impl StateMachine for KvMachine {
     const EXTENSIONS: Extensions<Self> =
-        Extensions::NONE.timers().boundaries().inspection().resolution().tuning();
+        Extensions::NONE.timers().inspection().resolution().tuning();
 
     fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
         self.execute(|store| store.apply(context.time_ms, command, reply));
@@ -206,13 +206,6 @@ impl Timers for KvMachine {
 
     fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
         self.change(|store| store.set_time_back(by_ms));
-        Ok(())
-    }
-}
-
-impl Boundaries for KvMachine {
-    fn enter_new_cluster(&mut self, time_ms: u64) -> io::Result<()> {
-        self.change(|store| store.skip_revisions(time_ms));
         Ok(())
     }
 }

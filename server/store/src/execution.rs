@@ -42,7 +42,6 @@ impl Store {
         self.advance(now_ms);
         self.sequence += 1;
         self.update_ceilings();
-        self.events.earn(encoded.len());
         let (database, encoded) = split_database(encoded);
 
         let start = reply.len();
@@ -166,10 +165,6 @@ impl Store {
             }
             Command::Subscribed { replica, is_reset, counts } => {
                 self.subscriptions.update(replica, is_reset, counts);
-            }
-            Command::WatchPrefix { prefix } => {
-                self.watch_prefix(prefix);
-                result = Token::Int(self.modifications as i64);
             }
             Command::Initialize { hash_key, memory_max } => self.initialize(hash_key, memory_max),
             Command::Configure(Setting::MemoryMax(bytes)) => self.set_memory_max(bytes),

@@ -36,7 +36,7 @@ pub use atomic::transaction::TRANSACTION_OVERHEAD_BYTES;
 pub use commands::{Keys, OPERATIONS, Operation, Timeout, accepts, category};
 pub use data::collection::{Collection, Kind};
 pub use data::database::{DATABASES, Database, Item};
-pub use events::{Change, Event, Recorded, TooManyEvents};
+pub use events::{Event, Recorded, TooManyEvents};
 pub use formats::checkpoint::{FrozenStore, FrozenView, IMAGE_FORMAT};
 pub use formats::command::{Command, Malformed, Setting};
 pub use formats::items::{Args, Items, ItemsIter, OwnedArgs, PackedItems, Span};

@@ -302,19 +302,6 @@ impl Store {
         self.modifications
     }
 
-    /// Skips the revisions that another cluster with this history may have used until `now_ms`, and
-    /// ends all watches, so that none resumes across the lost writes.
-    ///
-    /// The next revision is the time in microseconds. A cluster stays below that unless it averages
-    /// a million modifications per second since its start, and unlike a fixed jump the time also
-    /// separates two restores of one backup.
-    pub fn skip_revisions(&mut self, now_ms: u64) {
-        // Even a clock that is absurdly far ahead leaves half of the range for later writes.
-        let micros = now_ms.saturating_mul(1_000).min(MODIFICATIONS_MAX / 2);
-        self.modifications = micros.max(self.modifications + 1);
-        self.end_watches();
-    }
-
     /// A digest of all keys, values and deadlines. It does not depend on the order of writes. Reads
     /// the whole state.
     pub fn digest(&self) -> u64 {
@@ -428,10 +415,10 @@ impl Store {
     pub(crate) fn put_until(&mut self, key: &[u8], value: NewValue<'_>, deadline_ms: u64) {
         if self.is_past(deadline_ms) {
             // The caller may have taken the key out already. That cannot be told from a key that
-            // never existed, so both take one revision. Revisions only have to increase.
-            let revision = self.modifications + 1;
+            // never existed, so both count as one modification.
+            let modifications = self.modifications + 1;
             self.remove(key);
-            self.modifications = revision;
+            self.modifications = modifications;
             if let NewValue::Moved(value) = value {
                 self.discard(Some(value));
             }

@@ -56,7 +56,7 @@ pub fn kv_store(data: &[u8]) {
                 let command = input.piece();
                 now = now.saturating_add(u64::from(input.u8()));
                 // Events do not affect the state.
-                store.record(Recorded { messages: true, keys: true, changes: true, ready: true });
+                store.record(Recorded { messages: true, keys: true, ready: true });
                 store.apply(now, command, &mut reply);
                 let _ = store.take_events();
                 other.apply(now, command, &mut other_reply);
@@ -130,7 +130,6 @@ fn commands() -> Vec<Vec<u8>> {
     let others = [
         Command::Versions { keys: items },
         Command::LastIds { keys: items },
-        Command::WatchPrefix { prefix: key },
         Command::Eval(Script {
             sha: key,
             source: None,

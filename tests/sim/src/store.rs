@@ -174,7 +174,6 @@ fn draw_write(random: &mut Random, out: &mut BytesMut) {
             is_reset: random.chance(500_000),
             counts: Items::Args(names.args()),
         },
-        Command::WatchPrefix { prefix: random.pick(&KEYS) },
     ];
     random.pick(&commands).encode(out);
 }

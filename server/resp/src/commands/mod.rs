@@ -139,7 +139,6 @@ pub enum Control {
     Subscribe(Kind),
     Unsubscribe(Kind),
     Watch,
-    WatchChanges,
 }
 
 /// The part of the server that executes a command.
@@ -213,7 +212,6 @@ impl Spec {
         }
 
         let has_keys = match (self.name, self.handler) {
-            ("quorate|watch", _) => permissions.has_prefix(args.at(2)),
             // A backup contains all keys.
             ("quorate", _) => !is(argument, "backup"),
             // Its entries show the keys and values of all users.
@@ -372,7 +370,6 @@ pub fn subcommands(name: &str) -> &'static [(&'static str, i32)] {
             ("slot", 2),
             ("status", 2),
             ("transfer", -2),
-            ("watch", -3),
         ],
         "script" => &[("exists", -3), ("flush", -2), ("help", 2), ("kill", 2), ("load", 3)],
         "slowlog" => &[("get", -2), ("help", 2), ("len", 2), ("reset", 2)],
@@ -418,7 +415,6 @@ pub fn resolve(args: Args<'_>) -> Result<&'static Spec, ErrorText> {
             ("script", "exists") => &SCRIPT_EXISTS,
             ("script", "flush") => &SCRIPT_FLUSH,
             ("script", "load") => &SCRIPT_LOAD,
-            ("quorate", "watch") => &QUORATE_WATCH,
             _ => spec,
         }),
         Some((name, _)) => Err(wrong_arity(&format!("{}|{name}", spec.name))),
@@ -535,7 +531,6 @@ static CONFIG_SET: Spec = parsed("config|set", -4, OPERATOR, arguments::config_s
 /// The subcommands of `ACL` and `QUORATE` for all users.
 static ACL_ANY: Spec = local("acl", -2, SLOW, Local::Acl);
 static QUORATE_ANY: Spec = local("quorate", -2, SLOW, Local::Quorate);
-static QUORATE_WATCH: Spec = control("quorate|watch", -3, READ, Control::WatchChanges);
 
 /// The scripts are part of the replicated state.
 static SCRIPT_EXISTS: LazyLock<Spec> = LazyLock::new(|| subcommand_of_store("script|exists"));

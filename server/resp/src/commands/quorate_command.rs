@@ -2,7 +2,7 @@
 //!
 //! Most administrative subcommands only start their work, and the status shows the outcome.
 //! `MEMBERS` and `INIT` reply with their outcome, so they return a sequel that `complete` awaits
-//! after the batch. `QUORATE WATCH` is in `subscriptions.rs`.
+//! after the batch.
 
 use crate::backend::{Backend, Freshness, Grace};
 use crate::sequel::{Deferred, Sequel};

@@ -5,8 +5,7 @@
 
 use crate::backend::{Backend, Freshness, SubmitError};
 use crate::batch::{Batch, Slot};
-use crate::pubsub::{Broker, Compacted, Delivery, Kind, Message, Request, Subscriber};
-use crate::sequel::RequestedChanges;
+use crate::pubsub::{Broker, Delivery, Kind, Message, Request, Subscriber};
 use crate::session::{Flow, Session, receives_only_messages};
 use crate::users::User;
 use crate::users::permissions::Call;
@@ -14,13 +13,11 @@ use crate::wire::keyword::is;
 use crate::wire::writer::Writer;
 use bytes::{Bytes, BytesMut};
 use quorate_store::OwnedArgs;
-use quorate_store::{Args, Change, Command, category, glob, parse_integer};
+use quorate_store::{Args, Command, category, glob};
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Maximum length of a watched prefix.
-const PREFIX_BYTES_MAX: usize = 1024;
 /// Maximum number of steps to match all channels against a pattern, about 50 ms.
 const MATCH_STEPS_MAX: u64 = 10_000_000;
 /// For how long the read for a change of subscriptions is repeated, and the pause in between.
@@ -92,73 +89,9 @@ impl Session {
         Flow::Execute
     }
 
-    /// `QUORATE WATCH prefix [FROM revision]`: every replica begins to record changes.
-    pub(crate) fn request_changes<B: Backend>(
-        &mut self,
-        args: Args<'_>,
-        batch: &mut Batch,
-        backend: &B,
-    ) -> Flow {
-        if batch.has_commands() {
-            return Flow::Defer;
-        }
-        let after = args.get(4).and_then(parse_integer).and_then(|it| u64::try_from(it).ok());
-        let is_valid = match args.len() {
-            3 => true,
-            5 => is(args.at(3), "from") && after.is_some(),
-            _ => false,
-        };
-        let prefix = args.at(2);
-        let protocol = self.protocol;
-        let command = Command::WatchPrefix { prefix };
-        let checked = match is_valid && prefix.len() <= PREFIX_BYTES_MAX {
-            _ if self.database != 0 => Err("ERR QUORATE WATCH covers only database 0".into()),
-            true => self.check_protocol("quorate watch", &command, backend),
-            false => Err("ERR QUORATE WATCH takes a prefix of at most 1024 bytes and optionally \
-                          FROM revision"
-                .into()),
-        };
-        if let Err(text) = checked {
-            return self.answer(batch, |writer| writer.error(&text));
-        }
-
-        self.take_muted();
-        command.encode_framed(batch.address(0), &mut batch.commands);
-        let slot = Slot::WatchChanges { protocol, prefix: prefix.to_vec(), after };
-        batch.push_command(slot, &command);
-        Flow::Execute
-    }
-
-    /// Completes `QUORATE WATCH` after its command was applied.
-    pub(crate) async fn watch_changes(
-        &mut self,
-        changes: RequestedChanges,
-        broker: &Arc<Broker>,
-        out: &mut BytesMut,
-    ) {
-        let RequestedChanges { prefix, after, revision } = changes;
-        let after = after.unwrap_or(revision);
-        let subscriber = self.subscriber.get_or_insert_with(|| Subscriber::new(Arc::clone(broker)));
-        let result = match after <= revision {
-            true => subscriber.watch(prefix, after).await,
-            false => Err(Compacted),
-        };
-        let mut writer = Writer::new(out, self.protocol);
-        match result {
-            Ok(()) => writer.int(after as i64),
-            Err(Compacted) => writer.error(&format!(
-                "COMPACTED this replica does not have all changes after revision {after}: watch \
-                 without FROM, then read the keys"
-            )),
-        }
-        self.end_empty_subscriber();
-    }
-
     /// Without subscriptions the connection accepts all commands again.
     fn end_empty_subscriber(&mut self) {
-        let is_empty =
-            |subscriber: &Subscriber| subscriber.count() == 0 && !subscriber.is_watching();
-        if self.subscriber.as_ref().is_some_and(is_empty) && !self.is_confirming() {
+        if self.subscriber.as_ref().is_some_and(|it| it.count() == 0) && !self.is_confirming() {
             self.subscriber = None;
         }
     }
@@ -215,14 +148,9 @@ impl Session {
         }
 
         let messages = subscriber.take_messages().map_err(|_| self.missed_messages())?;
-        for delivery in messages {
-            match delivery {
-                Delivery::Message { kind, name, message } => {
-                    if subscriber.is_confirmed(kind, &name) {
-                        put_message(kind, &name, &message, &mut writer);
-                    }
-                }
-                Delivery::Change(change) => put_change(&change, &mut writer),
+        for Delivery { kind, name, message } in messages {
+            if subscriber.is_confirmed(kind, &name) {
+                put_message(kind, &name, &message, &mut writer);
             }
         }
 
@@ -294,35 +222,18 @@ fn put_message(kind: Kind, name: &[u8], message: &Message, writer: &mut Writer<'
 /// Whether `user` still has the permissions for these subscriptions.
 fn may_receive(user: &User, subscriber: &Subscriber) -> bool {
     let permissions = &user.permissions;
-    let may_call = |command, argument, categories| {
-        let call = Call { command, argument, categories: category::completed(categories) };
+    let may_call = |command| {
+        let call =
+            Call { command, argument: b"", categories: category::completed(category::PUBSUB) };
         permissions.check_call(user.name(), call).is_ok()
-    };
-    let may_watch = |prefix: &Bytes| {
-        may_call("quorate", b"watch", category::READ) && permissions.has_prefix(prefix)
     };
     let may_subscribe = |(kind, command)| {
         let mut names = subscriber.names(kind);
-        (names.len() == 0 || may_call(command, b"", category::PUBSUB))
+        (names.len() == 0 || may_call(command))
             && (permissions.has_everything()
                 || names.all(|name| permissions.check_channel(kind, name).is_ok()))
     };
     Kind::ALL.into_iter().zip(["subscribe", "psubscribe", "ssubscribe"]).all(may_subscribe)
-        && subscriber.prefixes().iter().all(may_watch)
-}
-
-/// `change`, the revision, the key and its value. Without a value the key was removed; without a
-/// key, all keys were.
-fn put_change(change: &Change, writer: &mut Writer<'_>) {
-    writer.push(4);
-    writer.bulk(b"change");
-    writer.int(change.revision as i64);
-    for part in [&change.key, &change.value] {
-        match part {
-            Some(bytes) => writer.bulk(bytes),
-            None => writer.nil(),
-        }
-    }
 }
 
 fn confirm(reply: &str, name: Option<&[u8]>, count: usize, writer: &mut Writer<'_>) {

@@ -198,9 +198,6 @@ where
             Sequel::Operate(deferred) => {
                 quorate_command::complete(deferred, session, backend, output).await
             }
-            Sequel::WatchChanges(changes) => {
-                session.watch_changes(changes, backend.broker(), output).await
-            }
             Sequel::SendBackup(mut pieces) => {
                 self.send_replies().await?;
                 while let Some(piece) = pieces.recv().await {

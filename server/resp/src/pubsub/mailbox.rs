@@ -6,7 +6,6 @@
 
 use super::Kind;
 use bytes::Bytes;
-use quorate_store::Change;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -58,41 +57,23 @@ impl Drop for Message {
     }
 }
 
-/// What a connection sends to its client. The connections of a replica share the data.
+/// A message for the subscription to `name`, a channel or a pattern.
 #[derive(Debug)]
-pub(crate) enum Delivery {
-    /// A message for the subscription to `name`, a channel or a pattern.
-    Message { kind: Kind, name: Bytes, message: Arc<Message> },
-    /// A change below a watched prefix.
-    Change(Change),
+pub(crate) struct Delivery {
+    pub(crate) kind: Kind,
+    pub(crate) name: Bytes,
+    pub(crate) message: Arc<Message>,
 }
 
 impl Delivery {
     /// What it counts for in its own mailbox.
     fn bytes(&self) -> usize {
-        self.own_bytes()
-            + match self {
-                Self::Message { message, .. } => message.bytes(),
-                Self::Change(_) => 0,
-            }
+        self.own_bytes() + self.message.bytes()
     }
 
     /// What it adds to the size of all mailboxes.
     fn own_bytes(&self) -> usize {
-        MESSAGE_OVERHEAD_BYTES
-            + match self {
-                Self::Message { kind: Kind::Pattern, name, .. } => name.len(),
-                Self::Message { .. } => 0,
-                Self::Change(change) => change.bytes(),
-            }
-    }
-
-    /// The position of a message (`position.rs`).
-    fn position(&self) -> Option<u64> {
-        match self {
-            Self::Message { message, .. } => Some(message.position),
-            Self::Change(_) => None,
-        }
+        MESSAGE_OVERHEAD_BYTES + if self.kind == Kind::Pattern { self.name.len() } else { 0 }
     }
 }
 
@@ -126,12 +107,11 @@ impl Mailbox {
     }
 
     /// Adds a message. `all_bytes` is the size of all mailboxes. One mailbox may take half of what
-    /// is free, so that a few slow subscribers leave room for the others. Returns whether the
-    /// connection is open.
-    pub(super) fn push(&self, delivery: Delivery, all_bytes: &AtomicUsize) -> bool {
+    /// is free, so that a few slow subscribers leave room for the others.
+    pub(super) fn push(&self, delivery: Delivery, all_bytes: &AtomicUsize) {
         let mut queue = self.queue();
         if queue.is_disconnected {
-            return false;
+            return;
         }
 
         let bytes = delivery.bytes();
@@ -139,7 +119,7 @@ impl Mailbox {
         if queue.waiting_bytes + queue.taken_bytes + bytes > MAILBOX_BYTES_MAX.min(free / 2) {
             drop(queue);
             self.disconnect(all_bytes);
-            return false;
+            return;
         }
 
         all_bytes.fetch_add(delivery.own_bytes(), Ordering::Relaxed);
@@ -147,12 +127,6 @@ impl Mailbox {
         queue.deliveries.push_back(delivery);
         drop(queue);
         self.has_messages.notify_one();
-        true
-    }
-
-    /// Whether the connection is closed, or will be.
-    pub(super) fn is_closed(&self) -> bool {
-        self.queue().is_disconnected
     }
 
     /// Drops the messages and reports [`Disconnected`] to the connection.
@@ -171,8 +145,7 @@ impl Mailbox {
 
     /// Whether a message below `position` waits.
     pub(super) fn has_message_below(&self, position: u64) -> bool {
-        let first = self.queue().deliveries.iter().find_map(Delivery::position);
-        first.is_some_and(|first| first < position)
+        self.queue().deliveries.front().is_some_and(|first| first.message.position < position)
     }
 
     /// Takes the next messages below the position `end`. The connection has sent those that it took
@@ -191,7 +164,7 @@ impl Mailbox {
 
         let mut taken = Vec::new();
         while queue.taken_bytes < TAKEN_BYTES
-            && let Some(delivery) = queue.deliveries.pop_front_if(|it| it.position() < Some(end))
+            && let Some(delivery) = queue.deliveries.pop_front_if(|it| it.message.position < end)
         {
             queue.waiting_bytes -= delivery.bytes();
             queue.taken_bytes += delivery.bytes();
@@ -213,7 +186,7 @@ mod tests {
 
     fn delivery(length: usize, all_bytes: &MailboxBytes) -> Delivery {
         let message = Message::new(0, &Bytes::new(), &vec![0; length].into(), all_bytes);
-        Delivery::Message { kind: Kind::Channel, name: Bytes::new(), message }
+        Delivery { kind: Kind::Channel, name: Bytes::new(), message }
     }
 
     #[test]
@@ -223,8 +196,9 @@ mod tests {
         let mailboxes: Vec<Mailbox> = (0..1_000).map(|_| Mailbox::default()).collect();
         for mailbox in &mailboxes {
             let message = Arc::clone(&message);
-            let delivery = Delivery::Message { kind: Kind::Channel, name: Bytes::new(), message };
-            assert!(mailbox.push(delivery, &all_bytes));
+            let delivery = Delivery { kind: Kind::Channel, name: Bytes::new(), message };
+            mailbox.push(delivery, &all_bytes);
+            assert!(!mailbox.queue().is_disconnected);
         }
         assert!(all_bytes.load(Ordering::Relaxed) < 2 << 20);
 

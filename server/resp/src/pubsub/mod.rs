@@ -9,8 +9,6 @@
 //! copies each event into the mailboxes of its subscribers. All replicas apply the same log, so all
 //! subscribers receive messages in the same order.
 //!
-//! The dispatcher also keeps a history of the changes below watched prefixes (`QUORATE WATCH`).
-//!
 //! While a connection is open, it misses nothing: if a mailbox or the queue is full, or if the
 //! replica restores a checkpoint instead of applying the log, the subscribers that would miss
 //! messages are disconnected.
@@ -32,7 +30,6 @@
 //! Delivery on the thread that applies commands would need no queue, but ten thousand subscribers
 //! of a channel would then delay every write.
 
-mod history;
 mod mailbox;
 mod notifications;
 mod position;
@@ -42,7 +39,6 @@ mod rounds;
 mod subscriber;
 mod waiters;
 
-pub(crate) use history::Compacted;
 pub(crate) use mailbox::{Delivery, Message};
 pub(crate) use notifications::Notifications;
 pub use position::POSITION_QUERY;
@@ -52,8 +48,7 @@ pub(crate) use subscriber::Subscriber;
 pub(crate) use waiters::{Competitors, Waiter};
 
 use bytes::Bytes;
-use history::History;
-use mailbox::{Mailbox, MailboxBytes};
+use mailbox::MailboxBytes;
 use quorate_store::{Event, Recorded, Store};
 use registry::Registry;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
@@ -127,7 +122,7 @@ impl Broker {
             .sum()
     }
 
-    /// Disconnects all subscribers and watchers, because they miss events.
+    /// Disconnects all subscribers, because they miss events.
     pub fn disconnect_all(&self) {
         let queue = self.queue.get().and_then(mpsc::WeakUnboundedSender::upgrade);
         if let Some(queue) = queue.filter(|_| !self.has_gap.swap(true, Ordering::AcqRel)) {
@@ -209,13 +204,6 @@ enum Item {
     Gap,
     /// Answered when all earlier items are handled.
     Flush(oneshot::Sender<()>),
-    /// A connection watches the changes below a prefix after a revision.
-    Watch {
-        prefix: Bytes,
-        after: u64,
-        mailbox: Arc<Mailbox>,
-        reply: oneshot::Sender<Result<(), Compacted>>,
-    },
 }
 
 /// The sending end, for the thread that applies commands.
@@ -235,13 +223,12 @@ pub fn new(scale: crate::BufferScale) -> (Publisher, Dispatcher) {
     let mailbox_bytes = lacking(mailbox::MAILBOXES_BYTES_MAX, MAILBOXES_BYTES_MIN);
     broker.mailbox_bytes.store(mailbox_bytes, Ordering::Relaxed);
     broker.registry().name_bytes = lacking(registry::NAME_BYTES_MAX, 0);
-    let history = History::new(scale.of(history::HISTORY_BYTES_MAX));
 
     // Its length is limited by `QUEUE_BYTES_MAX`.
     let (sender, receiver) = mpsc::unbounded_channel();
     broker.queue.get_or_init(|| sender.downgrade());
     let publisher = Publisher { broker: Arc::clone(&broker), queue: sender };
-    (publisher, Dispatcher { broker, queue: receiver, history, pace: MatchPace::default() })
+    (publisher, Dispatcher { broker, queue: receiver, pace: MatchPace::default() })
 }
 
 impl Publisher {
@@ -259,7 +246,6 @@ impl Publisher {
         store.record(Recorded {
             messages: is_complete && self.broker.records_messages.load(Ordering::Relaxed),
             keys: is_complete && self.broker.records_keys.load(Ordering::Relaxed),
-            changes: is_complete,
             ready: is_complete && self.broker.blocked() > 0,
         });
         let result = apply(store);
@@ -297,7 +283,6 @@ impl Publisher {
 pub struct Dispatcher {
     broker: Arc<Broker>,
     queue: mpsc::UnboundedReceiver<Item>,
-    history: History,
     pace: MatchPace,
 }
 
@@ -314,15 +299,8 @@ impl Dispatcher {
                     self.broker.has_gap.store(false, Ordering::Release);
                     self.broker.registry().disconnect_all(&self.broker.mailbox_bytes);
                     self.broker.waiters().wake_all();
-                    self.history.clear(&self.broker.mailbox_bytes);
                 }
                 Item::Flush(reached) => drop(reached.send(())),
-                Item::Watch { prefix, after, mailbox, reply } => {
-                    let mailbox_bytes = &self.broker.mailbox_bytes;
-                    let result = self.history.watch(&prefix, after, mailbox, mailbox_bytes);
-                    // The connection may be closed.
-                    let _ = reply.send(result);
-                }
             }
         }
     }
@@ -350,9 +328,6 @@ impl Dispatcher {
                     registry().notify(position, (name, database, key), selected, mailbox_bytes);
                 }
                 Event::Ready { database, key } => self.broker.waiters().wake(&(database, key)),
-                Event::Watch { prefix, revision } => self.history.begin(prefix, revision),
-                Event::Unwatch { prefix } => self.history.end(&prefix, mailbox_bytes),
-                Event::Change(change) => self.history.push(change, mailbox_bytes),
             }
         }
     }

@@ -303,7 +303,7 @@ fn push(
     mailbox_bytes: &MailboxBytes,
 ) {
     for subscription in subscriptions.values().filter(|it| it.since <= message.position) {
-        let delivery = Delivery::Message { kind, name: name.clone(), message: Arc::clone(message) };
+        let delivery = Delivery { kind, name: name.clone(), message: Arc::clone(message) };
         subscription.mailbox.push(delivery, mailbox_bytes);
     }
 }

@@ -4,14 +4,12 @@
 //! confirmations of each round (`rounds.rs`) at its position. A subscription collects messages from
 //! its request until the confirmation of its end. Those are sent for which it is confirmed.
 
-use super::history::Compacted;
 use super::mailbox::{Delivery, Disconnected, Mailbox};
-use super::{Broker, Item, Kind, Request, Round};
+use super::{Broker, Kind, Request, Round};
 use bytes::Bytes;
 use quorate_store::Args;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use tokio::sync::{mpsc, oneshot};
 
 /// Maximum number of subscriptions of one connection.
 const SUBSCRIPTIONS_MAX: usize = 65_536;
@@ -35,8 +33,6 @@ pub(crate) struct Subscriber {
     /// For each [`Kind`], the subscriptions, and the number of those that are confirmed.
     subscriptions: [BTreeMap<Bytes, Subscription>; 3],
     confirmed: [usize; 3],
-    /// The prefixes below which the connection watches changes.
-    prefixes: BTreeSet<Bytes>,
     /// The unconfirmed rounds, the requests of the next one, and the size of both.
     rounds: VecDeque<Round>,
     requests: Vec<Request>,
@@ -57,7 +53,6 @@ impl Subscriber {
             mailbox: Arc::default(),
             subscriptions: Default::default(),
             confirmed: [0; 3],
-            prefixes: BTreeSet::new(),
             rounds: VecDeque::new(),
             requests: Vec::new(),
             unconfirmed_bytes: 0,
@@ -166,36 +161,6 @@ impl Subscriber {
     /// Whether another request may follow the unconfirmed ones.
     pub(crate) fn has_room(&self) -> bool {
         self.unconfirmed_bytes < UNCONFIRMED_BYTES_MAX
-    }
-
-    /// Watches the changes below a prefix after a revision. [`Command::WatchPrefix`] must have been
-    /// applied before.
-    ///
-    /// # Errors
-    /// If changes are missing.
-    ///
-    /// [`Command::WatchPrefix`]: quorate_store::Command::WatchPrefix
-    pub(crate) async fn watch(&mut self, prefix: Bytes, after: u64) -> Result<(), Compacted> {
-        let queue = self.broker.queue.get().and_then(mpsc::WeakUnboundedSender::upgrade);
-        let (reply, result) = oneshot::channel();
-        let mailbox = Arc::clone(&self.mailbox);
-        let sent = queue
-            .map(|queue| queue.send(Item::Watch { prefix: prefix.clone(), after, mailbox, reply }));
-        // Without a dispatcher there is no history.
-        sent.and_then(Result::ok).ok_or(Compacted)?;
-        result.await.unwrap_or(Err(Compacted))?;
-        self.prefixes.insert(prefix);
-        Ok(())
-    }
-
-    /// Whether the connection watches changes of keys.
-    pub(crate) fn is_watching(&self) -> bool {
-        !self.prefixes.is_empty()
-    }
-
-    /// The watched prefixes.
-    pub(crate) fn prefixes(&self) -> &BTreeSet<Bytes> {
-        &self.prefixes
     }
 
     /// The channels or patterns that are subscribed or requested.

@@ -490,7 +490,6 @@ impl Session {
             }
             Control::Watch => self.request_versions(args, batch, backend),
             Control::Exec => self.exec(batch, backend),
-            Control::WatchChanges => self.request_changes(args, batch, backend),
             Control::Subscribe(kind) => self.change_subscriptions(batch, backend.broker(), |it| {
                 it.subscribe(kind, args.from(1))
             }),
@@ -662,9 +661,8 @@ impl Session {
 /// # Errors
 /// The error reply.
 pub(crate) fn check_context(session: &Session, spec: &Spec) -> Result<(), ErrorText> {
-    use Control::{Subscribe, Unsubscribe, WatchChanges};
-    let is_subscription =
-        matches!(spec.handler, Handler::Control(Subscribe(_) | Unsubscribe(_) | WatchChanges));
+    use Control::{Subscribe, Unsubscribe};
+    let is_subscription = matches!(spec.handler, Handler::Control(Subscribe(_) | Unsubscribe(_)));
     if is_subscription && session.queued_len() >= 0 {
         return Err("ERR Command not allowed inside a transaction".into());
     }

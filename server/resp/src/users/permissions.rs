@@ -207,7 +207,7 @@ impl Permissions {
     }
 
     /// Whether the user may access every key that begins with `prefix`.
-    pub(crate) fn has_prefix(&self, prefix: &[u8]) -> bool {
+    fn has_prefix(&self, prefix: &[u8]) -> bool {
         // A star at the end that is neither escaped nor in a class matches whatever follows.
         let is_open = |it: &&String| it.ends_with('*') && !it.contains(['\\', '[']);
         self.keys.0.iter().filter(is_open).any(|it| glob::matches(it.as_bytes(), prefix, false))

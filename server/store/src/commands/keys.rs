@@ -164,7 +164,7 @@ fn move_value(store: &mut Store, from: &[u8], to: &[u8]) -> Outcome<bool> {
     }
     let taken = store.contains(from).then(|| store.take(from)).flatten();
     let (value, deadline_ms) = taken.ok_or(NO_SUCH_KEY)?;
-    // `take` counts no modification, but watchers need a revision for the removal of the old name.
+    // `take` leaves it to its caller to count the removal.
     store.modifications += 1;
     store.notify("rename_from", from);
     store.put_until(to, NewValue::Moved(value), deadline_ms);

@@ -27,7 +27,6 @@ pub(super) fn flush_all(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     }
     store.modifications += 1;
     store.in_each_database(Store::clear);
-    store.notify_flush();
     call.finish(Token::Ok)
 }
 
@@ -38,10 +37,6 @@ pub(super) fn flush(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     }
     store.modifications += 1;
     store.clear();
-    // `QUORATE WATCH` covers only database 0.
-    if store.selected == 0 {
-        store.notify_flush();
-    }
     call.finish(Token::Ok)
 }
 

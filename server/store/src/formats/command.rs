@@ -46,7 +46,7 @@ pub(crate) mod code {
     pub(super) const INITIALIZE: u8 = 8;
     pub(super) const SET_MEMORY_MAX: u8 = 9;
     pub(super) const SET_TIME_LIMIT: u8 = 10;
-    pub(super) const WATCH_PREFIX: u8 = 11;
+    // 11 is retired.
     pub(super) const SUBSCRIBED: u8 = 12;
     pub(super) const DISK_LIMIT: u8 = 13;
     pub(super) const LAST_IDS: u8 = 14;
@@ -111,8 +111,6 @@ pub enum Command<'a> {
     Initialize { hash_key: [u64; 2], memory_max: u64 },
     /// `CONFIG SET`.
     Configure(Setting),
-    /// `QUORATE WATCH prefix`. Changes no state: every replica begins to record changes.
-    WatchPrefix { prefix: &'a [u8] },
     /// A replica's numbers of subscribers ([`crate::Subscriptions::push_count`]). With `is_reset`
     /// they replace all its earlier ones.
     Subscribed { replica: u16, is_reset: bool, counts: Items<'a> },
@@ -142,7 +140,7 @@ impl<'a> Command<'a> {
             Transaction { writes, .. } => *writes,
             Select { .. } | Versions { .. } | LastIds { .. } => false,
             Eval(_) | Effects { .. } | ScriptLoad { .. } => true,
-            Initialize { .. } | Configure(_) | WatchPrefix { .. } => true,
+            Initialize { .. } | Configure(_) => true,
             Subscribed { .. } | DiskLimit(_) => true,
         }
     }
@@ -162,7 +160,7 @@ impl<'a> Command<'a> {
             Call { operation, .. } => operation.introduced_in,
             Select { .. } | Transaction { .. } | Versions { .. } | LastIds { .. } => PROTOCOL_FIRST,
             Eval(_) | Effects { .. } | ScriptLoad { .. } => PROTOCOL_FIRST,
-            Initialize { .. } | Configure(_) | WatchPrefix { .. } => PROTOCOL_FIRST,
+            Initialize { .. } | Configure(_) => PROTOCOL_FIRST,
             Subscribed { .. } | DiskLimit(_) => PROTOCOL_FIRST,
         }
     }
@@ -263,10 +261,6 @@ impl<'a> Command<'a> {
             Self::Configure(Setting::TimeLimitMs(ms)) => {
                 put_numbers(out, code::SET_TIME_LIMIT, &[ms]);
             }
-            Self::WatchPrefix { prefix } => {
-                out.put_u8(code::WATCH_PREFIX);
-                put_bytes(out, prefix);
-            }
             Self::Subscribed { replica, is_reset, counts } => {
                 put_numbers(out, code::SUBSCRIBED, &[replica.into(), is_reset.into()]);
                 counts.encode(out);
@@ -363,7 +357,6 @@ fn take_other<'a>(code: u8, input: &mut &'a [u8]) -> Option<Command<'a>> {
             let ms = take_varint(input).filter(|ms| TIME_LIMIT_RANGE_MS.contains(ms))?;
             Command::Configure(Setting::TimeLimitMs(ms))
         }
-        code::WATCH_PREFIX => Command::WatchPrefix { prefix: take_bytes(input)? },
         code::SUBSCRIBED => Command::Subscribed {
             replica: take_varint(input)?.try_into().ok()?,
             is_reset: take_bool(input)?,

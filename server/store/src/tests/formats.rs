@@ -4,7 +4,7 @@ use super::*;
 use crate::rdb::{self, Error};
 
 /// One command for each code that is no row of the table.
-fn others(items: Items<'_>) -> [Command<'_>; 13] {
+fn others(items: Items<'_>) -> [Command<'_>; 12] {
     let script = Script {
         sha: b"sha",
         source: Some(b"source"),
@@ -24,7 +24,6 @@ fn others(items: Items<'_>) -> [Command<'_>; 13] {
         Command::Initialize { hash_key: [1, 2], memory_max: 300 },
         Command::Configure(Setting::MemoryMax(300)),
         Command::Configure(Setting::TimeLimitMs(300)),
-        Command::WatchPrefix { prefix: b"prefix" },
         Command::Subscribed { replica: 300, is_reset: true, counts: items },
         Command::DiskLimit(DiskLimit { replica: 300, bytes: 5, tolerated: 2, is_shared: true }),
         Command::LastIds { keys: items },
