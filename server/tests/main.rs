@@ -5,6 +5,7 @@
 mod late_start;
 mod process;
 mod process_addresses;
+mod process_audit;
 mod process_backup;
 mod process_bad_input;
 mod process_cards;

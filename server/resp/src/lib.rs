@@ -10,6 +10,7 @@
 //! [`serve`] accepts connections; [`Connection`] serves one over any stream.
 #![forbid(unsafe_code)]
 
+mod audit;
 mod backend;
 mod batch;
 mod ceilings;

@@ -134,6 +134,7 @@ fn commands() -> Vec<Vec<u8>> {
             sha: key,
             source: None,
             user: key,
+            peer: b"",
             is_read_only: false,
             only_loads: false,
             key_count: 1,

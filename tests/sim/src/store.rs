@@ -117,6 +117,7 @@ fn draw_script(random: &mut Random, out: &mut BytesMut) {
         sha: b"",
         source: None,
         user: b"",
+        peer: b"",
         is_read_only,
         only_loads: false,
         // The milliseconds that it takes. Some end a log entry.

@@ -47,12 +47,13 @@ pub enum Parser {
 
 impl Parser {
     /// The command for a request of `user`. A command only borrows its data, so `buffer` holds what
-    /// is not in the request: the SHA-1 of a script and the name of its user.
+    /// is not in the request: the SHA-1 of a script, and the name and address of its caller.
     #[inline]
     pub(crate) fn parse<'a>(
         self,
         args: Args<'a>,
         user: &str,
+        peer: &str,
         buffer: &'a mut Vec<u8>,
     ) -> Result<Command<'a>, ErrorText> {
         match self {
@@ -62,7 +63,7 @@ impl Parser {
                 let seed = if operation.is_random { quorate::random() } else { 0 };
                 Ok(Command::Call { operation, seed, args: Items::Args(args.from(1)) })
             }
-            Parser::Script(form) => scripts::parse_call(form, args, user, buffer),
+            Parser::Script(form) => scripts::parse_call(form, args, user, peer, buffer),
             Parser::ScriptLoad => scripts::parse_load(args, buffer),
         }
     }

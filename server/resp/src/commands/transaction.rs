@@ -61,6 +61,8 @@ pub(crate) struct Transaction {
     pub(crate) user: Option<Arc<User>>,
     /// A request could not be queued, so `EXEC` must fail.
     pub(crate) aborted: bool,
+    /// The commands to log at `EXEC`, one per line (`audit.rs`).
+    pub(crate) audited: String,
 }
 
 impl Transaction {
@@ -72,7 +74,7 @@ impl Transaction {
     pub(crate) fn held_bytes(&self) -> usize {
         let bytes =
             self.bytes.max(self.commands.bytes()) + QUEUED_OVERHEAD_BYTES * self.queue.len();
-        if self.queue.is_empty() { 0 } else { bytes }
+        if self.queue.is_empty() { 0 } else { bytes + self.audited.len() }
     }
 
     /// Counts a request towards the limits. Beyond them the transaction is aborted and its memory

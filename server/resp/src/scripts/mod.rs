@@ -32,12 +32,13 @@ fn check_length(source: &[u8]) -> Result<(), ErrorText> {
     }
 }
 
-/// Parses `EVAL` and its relatives. The command borrows the SHA-1 and the name of the user from
-/// `buffer`. It carries that name because the leader authorizes each command of the script.
+/// Parses `EVAL` and its relatives. The command borrows the SHA-1, `user` and `peer` from `buffer`.
+/// The leader needs the last two to authorize and audit the commands of the script.
 pub(crate) fn parse_call<'a>(
     form: Form,
     args: Args<'a>,
     user: &str,
+    peer: &str,
     buffer: &'a mut Vec<u8>,
 ) -> Result<Command<'a>, ErrorText> {
     let key_count = parse_integer(args.at(2)).ok_or(NOT_AN_INTEGER)?;
@@ -53,13 +54,16 @@ pub(crate) fn parse_call<'a>(
         None => return Err(NO_SCRIPT.into()),
     };
     buffer.extend_from_slice(user.as_bytes());
-    let (sha, user) = buffer.split_at(SHA_BYTES);
+    buffer.extend_from_slice(peer.as_bytes());
+    let (sha, caller) = buffer.split_at(SHA_BYTES);
+    let (user, peer) = caller.split_at(user.len());
     let is_read_only = form.is_read_only;
     let arguments = Items::Args(args.from(3));
     Ok(Command::Eval(Script {
         sha,
         source,
         user,
+        peer,
         is_read_only,
         only_loads: false,
         key_count,
@@ -79,6 +83,7 @@ pub(crate) fn parse_load<'a>(
         sha: buffer,
         source: Some(source),
         user: b"",
+        peer: b"",
         is_read_only: true,
         only_loads: true,
         key_count: 0,

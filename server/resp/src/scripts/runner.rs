@@ -5,6 +5,7 @@
 //! has neither the table of commands nor the users.
 
 use super::NO_SCRIPT;
+use crate::audit;
 use crate::commands::info::REDIS_VERSION;
 use crate::commands::{Handler, published, resolve};
 use crate::pubsub::Broker;
@@ -15,6 +16,7 @@ use bytes::BytesMut;
 use quorate_scripts::{Meter, Worker};
 use quorate_store::category::{ADMIN, SCRIPTING};
 use quorate_store::{Aborted, Args, Command, Interpreter, Script, Token, Workspace};
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,11 +99,21 @@ impl Runner {
         let Some(user) = self.users.find(script.user) else {
             return Ok(Err("NOPERM the leader does not have this user: compare the users".into()));
         };
-        let mut caller = Caller { workspace, user: &user, is_read_only, broker: &self.broker };
+        let mut caller = Caller {
+            workspace,
+            user: &user,
+            is_read_only,
+            broker: &self.broker,
+            audited: BTreeSet::new(),
+        };
         let execute = |args: Args<'_>, reply: &mut BytesMut| {
             caller.execute(args, reply).map(|()| caller.workspace.time_left())
         };
-        worker.run(script, meter, execute, reply).map(Ok)
+        worker.run(script, meter, execute, reply)?;
+        for command in caller.audited {
+            audit::log(script.user, script.peer, &format!("{command} (script)"));
+        }
+        Ok(Ok(()))
     }
 
     /// Takes the worker, which is started if necessary.
@@ -169,6 +181,8 @@ struct Caller<'a, 'b> {
     user: &'a User,
     is_read_only: bool,
     broker: &'a Broker,
+    /// The names of the commands to log. A set, so that a loop cannot flood the log.
+    audited: BTreeSet<String>,
 }
 
 impl Caller<'_, '_> {
@@ -190,7 +204,7 @@ impl Caller<'_, '_> {
 
     /// The command for the store. For any other one, the reply is appended.
     fn parse<'a>(
-        &self,
+        &mut self,
         args: Args<'a>,
         buffer: &'a mut Vec<u8>,
         reply: &mut BytesMut,
@@ -206,10 +220,11 @@ impl Caller<'_, '_> {
 
         match (spec.handler, spec.name) {
             (Handler::Store(parser), _) if spec.categories & (ADMIN | SCRIPTING) == 0 => {
-                let command = parser.parse(args, "", buffer)?;
+                let command = parser.parse(args, "", "", buffer)?;
                 if self.is_read_only && command.is_write() {
                     return Err("ERR Write commands are not allowed from read-only scripts.".into());
                 }
+                self.audited.extend(audit::describe(spec, args.first(1)));
                 return Ok(Some(command));
             }
             (_, "time") => {

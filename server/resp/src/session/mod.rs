@@ -10,6 +10,7 @@
 
 mod login;
 
+use crate::audit;
 use crate::backend::{Backend, Freshness};
 use crate::batch::{Batch, Slot};
 use crate::clients::Client;
@@ -87,6 +88,8 @@ fn replies_later(local: Local, args: Args<'_>) -> bool {
 #[derive(Debug)]
 pub struct Session {
     pub(crate) client: Arc<Client>,
+    /// The address of the client for the audit log, formatted once because every script carries it.
+    peer: String,
     pub(crate) statistics: Arc<Statistics>,
     pub(crate) settings: Arc<Settings>,
     pub(crate) name: Vec<u8>,
@@ -129,6 +132,7 @@ impl Session {
         let client = statistics.clients.add(id, peer, login.user.as_deref().map_or("", User::name));
         let mut session = Session {
             client,
+            peer: peer.map_or_else(|| "unknown".into(), |peer| peer.to_string()),
             login,
             statistics,
             settings,
@@ -280,7 +284,11 @@ impl Session {
         }
         batch.match_steps += match_steps;
 
-        match spec.handler {
+        // Queued commands are logged at `EXEC`. Copy the user name now: the command may delete it.
+        let audited = audit::describe(spec, args)
+            .filter(|_| self.transaction.is_none())
+            .map(|command| (self.user_name().to_owned(), command));
+        let flow = match spec.handler {
             Handler::Control(control) => self.control(control, args, batch, backend),
             _ if self.transaction.is_some() => self.queue(spec, args, batch, backend),
             Handler::Store(Parser::Call(operation)) if operation.timeout.is_some() => {
@@ -305,7 +313,13 @@ impl Session {
                     Flow::Continue
                 }
             }
+        };
+        if let Some((user, command)) = audited
+            && !matches!(flow, Flow::Defer)
+        {
+            audit::log(user.as_bytes(), self.peer.as_bytes(), &command);
         }
+        flow
     }
 
     /// A batch is one submission to the replica, so it stays well below the limit of one.
@@ -326,7 +340,7 @@ impl Session {
         backend: &B,
     ) -> Flow {
         let mut buffer = Vec::new();
-        match parser.parse(args, self.user_name(), &mut buffer) {
+        match parser.parse(args, self.user_name(), &self.peer, &mut buffer) {
             // Each command carries its database, so a `SELECT` by itself never reaches the store.
             Ok(Command::Select { database }) => {
                 self.database = database;
@@ -575,6 +589,9 @@ impl Session {
             return self.answer(batch, |w| w.error(text));
         }
 
+        for command in transaction.audited.lines() {
+            audit::log(self.user_name().as_bytes(), self.peer.as_bytes(), command);
+        }
         let command = Command::Transaction {
             writes: transaction.writes,
             watches: watches.items(),
@@ -606,6 +623,11 @@ impl Session {
         }
 
         if !transaction.aborted
+            && let Some(command) = audit::describe(spec, args)
+        {
+            transaction.audited.extend([&command, "\n"]);
+        }
+        if !transaction.aborted
             && let Err(text) = self.push_queued(spec, args, backend)
         {
             return self.reject(batch, &text);
@@ -627,7 +649,7 @@ impl Session {
             }
             Handler::Local(local) => Queued::Local(local, OwnedArgs::new(args)),
             Handler::Store(parser) => {
-                match parser.parse(args, self.user_name(), &mut buffer) {
+                match parser.parse(args, self.user_name(), &self.peer, &mut buffer) {
                     Ok(command) => {
                         self.check_protocol(spec.name, &command, backend)?;
                         if let Some(transaction) = &mut self.transaction {

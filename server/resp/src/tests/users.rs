@@ -265,24 +265,28 @@ async fn the_categories_and_channel_patterns_of_redis_are_accepted() {
 
 #[tokio::test]
 async fn no_change_of_the_users_opens_an_exposed_port() {
-    let mut server = Server::new("user ops on >word ~* +@all\nuser default on nopass");
+    let mut server = Server::new("user ops on >word ~* +@all\nuser default off nopass");
     let path = server.directory.path().join("users");
     let open = || Users::open(&path, crate::commands::exists).expect("valid rules").exposed();
-    server.settings.users = Arc::new(open().expect("the user without a password may do nothing"));
+    server.settings.users = Arc::new(open().expect("the user without a password is disabled"));
     let mut c = server.connect();
     only(&mut c, "AUTH ops word", "+OK\r\n").await;
 
-    std::fs::write(&path, "user ops on >word ~* +@all\nuser any on nopass ~* +get")
-        .expect("writable");
-    assert!(open().is_err());
-    for command in ["ACL SETUSER default ~* +@read", "ACL SETUSER ops nopass", "ACL LOAD"] {
-        c.send(format!("{command}\r\n").as_bytes()).await;
-        let mut line = Vec::new();
-        while !line.ends_with(b"\r\n") {
-            c.stream.read_buf(&mut line).await.expect("open");
+    let empty_hash = "#e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
+    for rule in ["nopass", ">", empty_hash] {
+        let file = format!("user ops on >word ~* +@all\nuser any on >word {rule} -@all");
+        std::fs::write(&path, file).expect("writable");
+        assert!(open().is_err(), "{rule}");
+        for command in ["ACL SETUSER default on", &format!("ACL SETUSER ops {rule}"), "ACL LOAD"] {
+            c.send(format!("{command}\r\n").as_bytes()).await;
+            let mut line = Vec::new();
+            while !line.ends_with(b"\r\n") {
+                c.stream.read_buf(&mut line).await.expect("open");
+            }
+            assert!(String::from_utf8_lossy(&line).contains("open to its network"), "{command}");
         }
-        assert!(String::from_utf8_lossy(&line).contains("open to its network"), "{command}");
     }
+    only(&mut c, "ACL SETUSER default on >word", "+OK\r\n").await;
 }
 
 #[tokio::test]

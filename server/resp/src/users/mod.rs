@@ -125,9 +125,11 @@ impl User {
         Ok(())
     }
 
-    /// Whether a client can become this user without a password, and then has a permission.
+    /// Whether a client can become this user with no password or an empty one. Permissions do not
+    /// matter: even a user with `-@all` can read the status and hold connections.
     fn is_open(&self) -> bool {
-        self.is_enabled && self.needs_no_password && self.permissions.allows_something()
+        let empty: PasswordHash = Sha256::digest("").into();
+        self.is_enabled && (self.needs_no_password || self.passwords.contains(&empty))
     }
 
     /// Whether it may close the connections of others.
@@ -195,7 +197,7 @@ impl Users {
     /// The same users for a port that strangers can reach. No later change can open it to them.
     ///
     /// # Errors
-    /// If a user that needs no password has a permission.
+    /// If an enabled user has `nopass` or an empty password.
     pub fn exposed(self) -> Result<Self, String> {
         let users = Self { is_exposed: true, ..self };
         users.read().values().try_for_each(|user| users.check_exposure(user))?;
@@ -205,9 +207,9 @@ impl Users {
     fn check_exposure(&self, user: &User) -> Result<(), String> {
         if self.is_exposed && user.is_open() {
             return Err(format!(
-                "the user '{}' has permissions and `nopass`, so this replica would be open to its \
-                 network: give it a password or turn it off, or set `trusted_network = true` in \
-                 [replica]",
+                "the user '{}' has `nopass` or an empty password, so this replica would be open to \
+                 its network: give it a password or turn it off, or set `trusted_network = true` \
+                 in [replica]",
                 user.name
             ));
         }

@@ -143,11 +143,6 @@ impl Permissions {
         Ok(())
     }
 
-    /// Whether any rule allows a command.
-    pub(super) fn allows_something(&self) -> bool {
-        self.rules.iter().any(|(allows, _)| *allows)
-    }
-
     /// Checks the permission to call a command, whatever its keys.
     ///
     /// # Errors

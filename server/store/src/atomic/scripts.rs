@@ -82,6 +82,8 @@ pub struct Script<'a> {
     pub source: Option<&'a [u8]>,
     /// The name of the user whose permissions apply.
     pub user: &'a [u8],
+    /// The address of the client, for the audit log.
+    pub peer: &'a [u8],
     /// Whether the script must not write.
     pub is_read_only: bool,
     /// Whether it is only compiled and remembered (`SCRIPT LOAD`).

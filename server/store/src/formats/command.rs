@@ -238,6 +238,7 @@ impl<'a> Command<'a> {
                 put_bytes(out, script.sha);
                 script.source.into_iter().for_each(|source| put_bytes(out, source));
                 put_bytes(out, script.user);
+                put_bytes(out, script.peer);
                 put_varint(out, script.key_count);
                 script.arguments.encode(out);
             }
@@ -334,6 +335,7 @@ fn take_other<'a>(code: u8, input: &mut &'a [u8]) -> Option<Command<'a>> {
                 sha: take_bytes(input)?,
                 source: if has_source { Some(take_bytes(input)?) } else { None },
                 user: take_bytes(input)?,
+                peer: take_bytes(input)?,
                 key_count: take_varint(input)?,
                 arguments: Items::take(input)?,
             })

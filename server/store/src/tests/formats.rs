@@ -9,6 +9,7 @@ fn others(items: Items<'_>) -> [Command<'_>; 12] {
         sha: b"sha",
         source: Some(b"source"),
         user: b"user",
+        peer: b"peer",
         is_read_only: true,
         only_loads: false,
         key_count: 1,

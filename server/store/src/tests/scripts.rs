@@ -25,6 +25,7 @@ pub(super) const CALL: Script<'static> = Script {
     sha: b"",
     source: None,
     user: b"",
+    peer: b"",
     is_read_only: false,
     only_loads: false,
     key_count: 0,
