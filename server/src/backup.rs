@@ -18,13 +18,13 @@
 //!
 //! `replica/src/offline/restore.rs` describes the way back.
 
-use crate::node::machine::KvMachine;
 use crate::progress::{Progress, megabytes};
 use anyhow::{Context, Result, bail};
 use quorate::backup::{self, Source};
 use quorate::{Bytes, Handle};
 use quorate_cli::admin;
 use quorate_cli::arguments::BackupArgs;
+use quorate_machine::KvMachine;
 use quorate_resp::files;
 use quorate_store::{Limits, rdb};
 use std::fs::{self, File};

@@ -11,6 +11,7 @@ use crate::settings::SizeLimits;
 use bytes::Bytes;
 use quorate::front_end::Commands;
 use quorate::options::PROTOCOL_NEWEST;
+use quorate_machine::Memory;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -210,14 +211,6 @@ pub struct Topology {
     pub epoch: u64,
     /// Whether this replica executes or forwards writes, and can serve.
     pub accepts_writes: bool,
-}
-
-/// Bytes of keys and values, and their limit (0 for none).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[allow(missing_docs, reason = "named in the description of the type")]
-pub struct Memory {
-    pub used: u64,
-    pub max: u64,
 }
 
 /// A batch without a result. Every command of the batch gets this error.

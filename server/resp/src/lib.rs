@@ -35,7 +35,7 @@ pub mod tls;
 pub mod users;
 pub mod wire;
 
-pub use backend::{Backend, Freshness, Grace, Memory, SubmitError, Topology};
+pub use backend::{Backend, Freshness, Grace, SubmitError, Topology};
 pub use ceilings::Ceilings;
 pub use commands::cluster_protocol::ClusterProtocol;
 pub use commands::sentinel::announce_leader;
@@ -45,6 +45,7 @@ pub use connection::handshake::TLS_REQUIRED;
 pub use connection::listener::{Duplex, StreamListener, serve};
 pub use memory::BufferScale;
 pub use quorate::front_end::Commands;
+pub use quorate_machine::Memory;
 pub use session::Session;
 pub use settings::{Settings, SizeLimits, Tls};
 pub use statistics::Statistics;

@@ -5,7 +5,6 @@
 //! checks therefore need a recent write that has committed and is durable. If clients have sent
 //! none, they start one, a *probe*.
 
-use super::machine::Keyspace;
 use super::pause::Pauses;
 use bytes::BytesMut;
 use quorate::options::MediumKind;
@@ -15,6 +14,7 @@ use quorate_cli::advice;
 use quorate_cli::evidence::{
     EVIDENCE_INTERVAL, EVIDENCE_TIMEOUT, RECENT_MS, evidence_slot, missing_evidence,
 };
+use quorate_machine::Keyspace;
 use quorate_resp::Statistics;
 use quorate_resp::pubsub::Broker;
 use quorate_resp::tls::Certificates;

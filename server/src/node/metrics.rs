@@ -1,8 +1,8 @@
 //! The metrics of a server, for Prometheus.
 
 use crate::node::health::Health;
-use crate::node::machine::Keyspace;
 use quorate::metrics::{Kind, Page};
+use quorate_machine::Keyspace;
 use quorate_resp::Statistics;
 use quorate_resp::process_usage::ProcessUsage;
 use quorate_resp::tls::Certificates;

@@ -4,7 +4,6 @@ pub mod backend;
 mod disk;
 pub mod health;
 pub mod http;
-pub mod machine;
 pub mod metrics;
 mod pause;
 #[cfg(feature = "rdma")]

@@ -3,12 +3,12 @@
 use crate::node::backend::ReplicaBackend;
 use crate::node::health::{Checked, Health};
 use crate::node::http;
-use crate::node::machine::KvMachine;
 use crate::node::metrics::Monitored;
 use anyhow::{Context, Result, bail};
 use quorate::sockets::descriptors_for_clients;
 use quorate::{BytesMut, NodeId, Replica, Secret, random};
 use quorate_cli::config::{CONNECTIONS_MAX, ClientConfig, Config, ReplicaConfig, memory, network};
+use quorate_machine::KvMachine;
 use quorate_resp::pubsub::{self, Broker, Publisher};
 use quorate_resp::tls::{CertificateFiles, Certificates};
 use quorate_resp::users::Users;
@@ -166,7 +166,7 @@ async fn start(
         publisher.broker(),
         &[crate::SCRIPT_WORKER],
     ));
-    let machine = machine.with_publisher(publisher);
+    let machine = machine.with_observer(publisher);
     let keyspace = machine.keyspace();
     let client_certificates = settings.tls.iter().map(|tls| tls.certificates.clone());
     let mut checked = Checked {

@@ -1,11 +1,11 @@
 //! `quorate replay`: the state in a stopped replica's directory, as of a slot.
 
-use crate::node::machine::KvMachine;
 use crate::offline::log_command::value_kind_name;
 use anyhow::{Context, Result};
 use quorate::Slot;
 use quorate::replay::Replay;
 use quorate_cli::arguments::ReplayArgs;
+use quorate_machine::KvMachine;
 use quorate_resp::files;
 use quorate_store::{Item, Limits, Store};
 use serde_json::{Map, Value, json};

@@ -1,6 +1,5 @@
 //! `quorate restore`: creates a new cluster from a backup, or from an RDB file of Redis.
 
-use crate::node::machine::{KvMachine, checkpoint_view};
 use crate::progress::{Counted, Progress, megabytes};
 use anyhow::{Context, Result, bail};
 use quorate::options::MediumKind;
@@ -11,6 +10,7 @@ use quorate_cli::config::memory;
 use quorate_cli::local::cluster_directory::ClusterDirectory;
 use quorate_cli::local::manifest::{self, Manifest};
 use quorate_cli::shell::quoted;
+use quorate_machine::{KvMachine, checkpoint_view};
 use quorate_store::{Limits, Store, rdb};
 use sha2::{Digest, Sha256};
 use std::fs::File;

@@ -1,6 +1,6 @@
 //! The way of a command through the store: its turn, its budget, its execution and its cost.
 //!
-//! The server's state machine (`server/src/node/machine.rs`) enters here. It calls `Store::apply`
+//! The server's state machine (`server/machine/src/lib.rs`) enters here. It calls `Store::apply`
 //! on every replica for each command of the log, and `Store::query` on one replica for a read that
 //! bypasses the log. Both append exactly one reply, also for malformed input.
 //!

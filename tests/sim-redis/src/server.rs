@@ -2,13 +2,13 @@
 
 use quorate::{BytesMut, Handle, NodeId};
 use quorate_cli::config::OnFollower;
+use quorate_machine::{Keyspace, KvMachine};
 use quorate_resp::pubsub::{self, Broker, Dispatcher};
 use quorate_resp::scripts::Runner;
 use quorate_resp::users::Users;
 use quorate_resp::{Connection, Session, Settings, Statistics};
 use quorate_server::node::backend::ReplicaBackend;
 use quorate_server::node::health::{Checked, Health};
-use quorate_server::node::machine::{Keyspace, KvMachine};
 use quorate_sim::{Cluster, DynStateMachine};
 use quorate_store::{Command, Limits};
 use std::sync::Arc;
@@ -42,7 +42,7 @@ pub(crate) fn machine() -> (Box<dyn DynStateMachine>, Parts) {
     let runner = runner.with_clock(|_| Duration::from_millis(15));
     let statistics = Arc::<Statistics>::default();
     let machine =
-        KvMachine::new(Limits::default()).with_publisher(publisher).with_interpreter(runner);
+        KvMachine::new(Limits::default()).with_observer(publisher).with_interpreter(runner);
     let parts = Parts { keyspace: machine.keyspace(), broker, dispatcher, settings, statistics };
     (Box::new(machine), parts)
 }

@@ -19,6 +19,17 @@ use std::sync::{Arc, Mutex};
 pub trait Application: Send + Sync {
     /// Creates the state machine of a new replica.
     fn machine(&self) -> Box<dyn DynStateMachine>;
+
+    /// Applies a command to `machine`. Override it to add assertions: a panic fails the run.
+    fn apply(
+        &self,
+        machine: &mut dyn DynStateMachine,
+        context: &Context,
+        command: &[u8],
+        reply: &mut BytesMut,
+    ) {
+        machine.apply(context, command, reply);
+    }
 }
 
 /// Draws the requests of an application's clients in one run. All methods must be deterministic.
@@ -74,7 +85,7 @@ impl Instance {
         let name = || format!("slot {}, command {}", at.0, describe(command));
         let start = reply.len();
         let applied = attempt(|| {
-            self.machine.apply(context, command, reply);
+            self.application.apply(&mut *self.machine, context, command, reply);
             self.save_image();
         });
         if let Err(panic) = applied {

@@ -6,14 +6,12 @@
 use crate::application::{Application, Requests};
 use crate::random::Random;
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_replica::{CheckpointView, Context, DynStateMachine, StateMachine};
-use quorate_replica::{Extensions, Inspection, Resolution, Timers, Tuning};
+use quorate_machine::KvMachine;
+use quorate_replica::{Context, DynStateMachine};
 use quorate_store::{
     Aborted, Command, DiskLimit, Interpreter, Items, Limits, OPERATIONS, OwnedArgs, PackedItems,
-    Script, Setting, Store, Workspace,
+    Script, Setting, Workspace,
 };
-use std::cell::Cell;
-use std::io::{self, Read};
 use std::time::Duration;
 
 const KEYS: [&[u8]; 8] = [b"a", b"b", b"c", b"d", b"user:1", b"user:2", b"user:3", b""];
@@ -56,7 +54,35 @@ pub(crate) struct KeyValueStore;
 
 impl Application for KeyValueStore {
     fn machine(&self) -> Box<dyn DynStateMachine> {
-        Box::new(Machine(Store::new(LIMITS), Cell::default()))
+        Box::new(KvMachine::new(LIMITS).with_interpreter(Commands))
+    }
+
+    fn apply(
+        &self,
+        machine: &mut dyn DynStateMachine,
+        context: &Context,
+        command: &[u8],
+        reply: &mut BytesMut,
+    ) {
+        let mut versions = BytesMut::new();
+        let mut query = BytesMut::new();
+        with_versions(|command| command.encode(&mut query));
+        machine.query(context, &query, &mut versions);
+
+        // A replica shares only large commands. These are all small, so use each path for half.
+        let start = reply.len();
+        if command.len().is_multiple_of(2) {
+            machine.apply_shared(context, Bytes::copy_from_slice(command), reply);
+        } else {
+            machine.apply(context, command, reply);
+        }
+
+        // Rule S13.
+        if let Ok((_, Command::Effects { writes, .. })) = Command::decode_addressed(command)
+            && !writes.is_empty()
+        {
+            assert!(reply[start..] == versions, "S13: a script saw another state");
+        }
     }
 }
 
@@ -207,87 +233,4 @@ fn draw_transaction(random: &mut Random, out: &mut BytesMut) {
 
 fn draw_keys(random: &mut Random) -> OwnedArgs {
     (0..random.between(1, 4)).map(|_| random.pick(&KEYS)).collect()
-}
-
-/// The calls of the server's `KvMachine`, without its subscribers and its statistics. The simulator
-/// does not depend on the server, since it is compiled again for each mutation.
-struct Machine(Store, Cell<Duration>);
-
-impl StateMachine for Machine {
-    const EXTENSIONS: Extensions<Self> =
-        Extensions::NONE.timers().inspection().resolution().tuning();
-
-    fn apply(&mut self, context: &Context, command: &[u8], reply: &mut BytesMut) {
-        let mut versions = BytesMut::new();
-        let mut query = BytesMut::new();
-        with_versions(|command| command.encode(&mut query));
-        self.0.query(context.time_ms, &query, &mut versions);
-        let start = reply.len();
-        let cost = self.0.apply(context.time_ms, command, reply);
-        self.1.set(cost);
-
-        // Rule S13.
-        if let Ok((_, Command::Effects { writes, .. })) = Command::decode_addressed(command)
-            && !writes.is_empty()
-        {
-            assert!(reply[start..] == versions, "S13: a script saw another state");
-        }
-    }
-
-    fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
-        self.0.query(context.time_ms, query, reply);
-    }
-
-    fn checkpoint(&self) -> Option<CheckpointView> {
-        let view = self.0.freeze().into_view();
-        Some(CheckpointView::new(|out| view.write_to(out)))
-    }
-
-    fn restore(&mut self, image: &mut dyn Read) -> io::Result<()> {
-        self.0 = Store::restore_from(LIMITS, image).map_err(io::Error::other)?;
-        Ok(())
-    }
-}
-
-impl Timers for Machine {
-    fn next_deadline_ms(&self) -> Option<u64> {
-        self.0.next_deadline_ms()
-    }
-
-    fn advance(&mut self, time_ms: u64) -> io::Result<()> {
-        self.0.advance(time_ms);
-        Ok(())
-    }
-
-    fn set_time_back(&mut self, by_ms: u64) -> io::Result<()> {
-        self.0.set_time_back(by_ms);
-        Ok(())
-    }
-}
-
-impl Inspection for Machine {
-    fn checkpoint_format(&self) -> Option<u32> {
-        Some(quorate_store::IMAGE_FORMAT)
-    }
-}
-
-impl Resolution for Machine {
-    fn is_unresolved(command: &[u8]) -> bool {
-        quorate_store::is_unresolved(command)
-    }
-
-    fn resolve(
-        &mut self,
-        context: &Context,
-        commands: &[&[u8]],
-        room: usize,
-    ) -> Vec<Option<Bytes>> {
-        self.0.resolve(context.time_ms, commands, room, &mut Commands)
-    }
-}
-
-impl Tuning for Machine {
-    fn last_work(&self) -> Duration {
-        self.1.take()
-    }
 }

@@ -1,6 +1,7 @@
 //! The text of `INFO`. Tools parse it, such as `redis-cli --stat` and exporters for Prometheus.
 
-use crate::backend::{Backend, Memory};
+use crate::Memory;
+use crate::backend::Backend;
 use crate::commands::table;
 use crate::process_usage::ProcessUsage;
 use crate::pubsub::Kind;

@@ -47,8 +47,9 @@ pub(crate) use rounds::{Request, Round};
 pub(crate) use subscriber::Subscriber;
 pub(crate) use waiters::{Competitors, Waiter};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use mailbox::MailboxBytes;
+use quorate_machine::Observer;
 use quorate_store::{Event, Recorded, Store};
 use registry::Registry;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
@@ -240,22 +241,9 @@ impl Publisher {
     /// Applies a command with `apply`, and queues the events that have subscribers.
     #[inline]
     pub fn observe<R>(&self, store: &mut Store, apply: impl FnOnce(&mut Store) -> R) -> R {
-        // The dispatcher disconnects all subscribers and wakes all waiters when it reaches a gap.
-        // Until then no event needs to be recorded.
-        let is_complete = !self.broker.has_gap.load(Ordering::Acquire);
-        store.record(Recorded {
-            messages: is_complete && self.broker.records_messages.load(Ordering::Relaxed),
-            keys: is_complete && self.broker.records_keys.load(Ordering::Relaxed),
-            ready: is_complete && self.broker.blocked() > 0,
-        });
+        self.before_change(store);
         let result = apply(store);
-        self.broker.reports.update(store.subscriptions());
-        if store.has_events() {
-            match store.take_events() {
-                Ok(events) => self.publish(events),
-                Err(_) => self.skip(),
-            }
-        }
+        self.after_change(store);
         result
     }
 
@@ -275,6 +263,37 @@ impl Publisher {
     /// Disconnects all subscribers, because they miss events.
     pub fn skip(&self) {
         self.broker.disconnect_all();
+    }
+}
+
+impl Observer for Publisher {
+    fn before_change(&self, store: &mut Store) {
+        // The dispatcher disconnects all subscribers and wakes all waiters when it reaches a gap.
+        // Until then no event needs to be recorded.
+        let is_complete = !self.broker.has_gap.load(Ordering::Acquire);
+        store.record(Recorded {
+            messages: is_complete && self.broker.records_messages.load(Ordering::Relaxed),
+            keys: is_complete && self.broker.records_keys.load(Ordering::Relaxed),
+            ready: is_complete && self.broker.blocked() > 0,
+        });
+    }
+
+    fn after_change(&self, store: &mut Store) {
+        self.broker.reports.update(store.subscriptions());
+        if store.has_events() {
+            match store.take_events() {
+                Ok(events) => self.publish(events),
+                Err(_) => self.skip(),
+            }
+        }
+    }
+
+    fn after_restore(&self) {
+        self.skip();
+    }
+
+    fn query(&self, query: &[u8], reply: &mut BytesMut) -> bool {
+        self.broker.query(query, reply)
     }
 }
 

@@ -1,9 +1,11 @@
 //! The key-value store as a replicated state machine.
+//!
+//! This is a separate crate so that the simulator can run the server's state machine without
+//! building the Redis front end or the script interpreter.
+#![forbid(unsafe_code)]
 
 use quorate::extensions::{Inspection, Resolution, Timers, Tuning};
 use quorate::{Bytes, BytesMut, CheckpointView, Context, Extensions, NodeId, StateMachine};
-use quorate_resp::Memory;
-use quorate_resp::pubsub::{Broker, Publisher};
 use quorate_store::{DATABASES, Interpreter, Limits, Store};
 use std::cell::Cell;
 use std::io::{self, Read};
@@ -11,14 +13,27 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+/// Passes the events of the store to this replica's subscribers and blocked clients.
+pub trait Observer: Send {
+    /// Selects the events to record during the next change. Must not modify replicated state.
+    fn before_change(&self, store: &mut Store);
+
+    /// Takes the recorded events. Must not modify replicated state.
+    fn after_change(&self, store: &mut Store);
+
+    /// Called after a checkpoint replaced the state. The events in between are unknown.
+    fn after_restore(&self);
+
+    /// Answers a query meant for the observer. Returns `false` if it is for the store.
+    fn query(&self, query: &[u8], reply: &mut BytesMut) -> bool;
+}
+
 /// A [`Store`] as a [`StateMachine`].
 pub struct KvMachine {
     store: Store,
     keyspace: Arc<Keyspace>,
     /// Receives the events for subscribers.
-    publisher: Option<Publisher>,
-    /// The subscriptions of `publisher`.
-    broker: Option<Arc<Broker>>,
+    observer: Option<Box<dyn Observer>>,
     /// Runs scripts while this replica leads.
     interpreter: Box<dyn Interpreter + Send>,
     last_work: Cell<Duration>,
@@ -28,6 +43,15 @@ impl std::fmt::Debug for KvMachine {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("KvMachine").field("store", &self.store).finish_non_exhaustive()
     }
+}
+
+/// The memory usage of the store.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Memory {
+    /// Bytes of keys and values.
+    pub used: u64,
+    /// Their limit, or 0 for none.
+    pub max: u64,
 }
 
 /// The size of the store, for other threads.
@@ -48,7 +72,7 @@ pub struct Keyspace {
     low_disk: AtomicU16,
     low_disk_bytes: AtomicU64,
     /// See [`Store::smallest_disk`]; 0 for none.
-    pub(super) smallest_disk: AtomicU16,
+    pub smallest_disk: AtomicU16,
 }
 
 impl Keyspace {
@@ -105,8 +129,7 @@ impl KvMachine {
         Self {
             store,
             keyspace: Arc::default(),
-            publisher: None,
-            broker: None,
+            observer: None,
             interpreter: Box::new(()),
             last_work: Cell::default(),
         }
@@ -114,8 +137,8 @@ impl KvMachine {
 
     /// Sends events to the subscribers of this replica.
     #[must_use]
-    pub fn with_publisher(self, publisher: Publisher) -> Self {
-        Self { broker: Some(publisher.broker()), publisher: Some(publisher), ..self }
+    pub fn with_observer(self, observer: impl Observer + 'static) -> Self {
+        Self { observer: Some(Box::new(observer)), ..self }
     }
 
     /// Runs the scripts of the cluster while this replica leads. Without one they fail.
@@ -143,17 +166,21 @@ impl KvMachine {
     }
 
     fn change<T>(&mut self, with: impl FnOnce(&mut Store) -> T) -> T {
-        let result = match &self.publisher {
-            Some(publisher) => publisher.observe(&mut self.store, with),
-            None => with(&mut self.store),
-        };
+        if let Some(observer) = &self.observer {
+            observer.before_change(&mut self.store);
+        }
+        let result = with(&mut self.store);
+        if let Some(observer) = &self.observer {
+            observer.after_change(&mut self.store);
+        }
         self.keyspace.update(&self.store);
         result
     }
 }
 
 /// Freezes a store for a checkpoint.
-pub(crate) fn checkpoint_view(store: &Store) -> CheckpointView {
+#[must_use]
+pub fn checkpoint_view(store: &Store) -> CheckpointView {
     let view = store.freeze().into_view();
     CheckpointView::new(|out| view.write_to(out))
 }
@@ -167,8 +194,8 @@ impl StateMachine for KvMachine {
     }
 
     fn query(&self, context: &Context, query: &[u8], reply: &mut BytesMut) {
-        // The broker answers the query for a change of subscriptions.
-        if self.broker.as_ref().is_some_and(|broker| broker.query(query, reply)) {
+        // The observer answers the query for a change of subscriptions.
+        if self.observer.as_ref().is_some_and(|observer| observer.query(query, reply)) {
             return;
         }
         self.last_work.set(self.store.query(context.time_ms, query, reply));
@@ -188,8 +215,9 @@ impl StateMachine for KvMachine {
         let restored =
             restored.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
         self.change(|store| *store = restored);
-        // The events between both states are unknown.
-        self.publisher.iter().for_each(Publisher::skip);
+        if let Some(observer) = &self.observer {
+            observer.after_restore();
+        }
         Ok(())
     }
 }
