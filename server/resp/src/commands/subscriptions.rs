@@ -82,7 +82,7 @@ impl Session {
 
     /// `PUBSUB`: requests a read, after which this replica has the reports of the others.
     pub(crate) fn request_counts(&mut self, args: Args<'_>, batch: &mut Batch) -> Flow {
-        Command::NOTHING.encode_framed(batch.address(0), &mut batch.commands);
+        Command::NOTHING.encode_framed(0, &mut batch.commands);
         let muted = self.take_muted();
         let slot = Slot::PubSub { protocol: self.protocol, muted, args: OwnedArgs::new(args) };
         batch.push_command(slot, &Command::NOTHING);

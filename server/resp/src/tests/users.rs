@@ -2,7 +2,6 @@
 
 use super::*;
 use crate::users::Users;
-use quorate_support_server::client::encode;
 
 const FILE: &str = "\
 # Comment

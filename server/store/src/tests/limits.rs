@@ -69,7 +69,7 @@ fn a_transaction_pays_once_for_the_copy_of_a_string_that_it_changes() {
     let mut store = Store::default();
     run(&mut store, "setrange bits 4000000 x");
     let changes = exec(&[], &["setbit bits 7 1"; 1_000]);
-    let work = store.apply(1, &changes, &mut BytesMut::new()).work;
+    let work = store.apply(1, &changes, &mut BytesMut::new());
     assert!((4..8).contains(&work.as_millis()), "{work:?}");
 }
 

@@ -53,7 +53,7 @@ fn commit(store: &mut Store, batch: &[BytesMut], room: usize) -> Vec<String> {
         let cost =
             store.apply(1, replaced.next().flatten().as_deref().unwrap_or(command), &mut reply);
         replies.push(show(&reply));
-        if cost.work >= Duration::from_secs(1) {
+        if cost >= Duration::from_secs(1) {
             break;
         }
     }
