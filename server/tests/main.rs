@@ -28,6 +28,7 @@ mod process_partitions;
 mod process_queues;
 mod process_recover;
 mod process_replay;
+mod process_sentinel;
 mod process_service;
 mod process_space;
 mod process_status;

@@ -352,6 +352,7 @@ impl Parts {
     pub(super) fn check_requests(&mut self, core: Option<&Paxos>) {
         let now = self.env.now();
         self.pause_while_occupied(core);
+        self.clients.sessions.local.skip_process_pause(now);
         let seen = self.observe(core);
         let before = self.monitor.availability();
         if self.monitor.update(now, &seen) {

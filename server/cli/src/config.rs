@@ -209,6 +209,10 @@ pub struct ClientConfig {
     pub scripts: bool,
     /// The name of the service that clients of Sentinel ask for.
     pub sentinel_name: String,
+    /// Also listen on the client port plus this number, as a Sentinel that needs no login.
+    pub sentinel_port_offset: Option<u16>,
+    /// Memory for the buffered requests and unread replies of all connections.
+    pub buffer_bytes_max: Option<usize>,
     /// File of the replica's certificate; by default there is no TLS.
     pub tls_certificate: Option<PathBuf>,
     /// File of the certificate's private key.
@@ -360,6 +364,8 @@ impl Default for ClientConfig {
             idle_timeout_s: 0,
             scripts: true,
             sentinel_name: "mymaster".into(),
+            sentinel_port_offset: None,
+            buffer_bytes_max: None,
             users: None,
             tls_certificate: None,
             tls_key: None,

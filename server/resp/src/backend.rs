@@ -63,6 +63,12 @@ pub trait Backend: Clone + Send + Sync + 'static {
         false
     }
 
+    /// Whether this process has just resumed after a long pause. The backend holds writes back
+    /// meanwhile, so that connections can drop those of clients that have given up.
+    fn was_paused(&self) -> bool {
+        false
+    }
+
     /// Whether commands have a leader to go to.
     fn has_leader(&self) -> bool {
         true
@@ -263,6 +269,24 @@ pub enum SubmitError {
     /// The server is shutting down; nothing was executed.
     #[error("CLUSTERDOWN this server is shutting down, nothing was executed")]
     ShuttingDown,
+}
+
+impl SubmitError {
+    /// Whether nothing was executed, and the same commands can succeed on a new connection.
+    /// `is_outage` is whether this replica cannot serve. `-LOADING` does not count, because Redis
+    /// sends it too, and client libraries handle it.
+    pub(crate) fn is_temporary(&self, is_outage: bool) -> bool {
+        match self {
+            Self::Busy | Self::NoLeader | Self::Unavailable | Self::ShuttingDown => true,
+            Self::NotLeader { leader } => leader.is_none(),
+            Self::Rejected(_) => is_outage,
+            Self::Unknown(_)
+            | Self::NoCluster
+            | Self::Loading
+            | Self::TooLarge { .. }
+            | Self::DiskLow => false,
+        }
+    }
 }
 
 /// Clients of a Redis cluster follow `MOVED` automatically. The slot 0 has no meaning here. They

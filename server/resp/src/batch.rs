@@ -1,4 +1,4 @@
-//! The requests of one socket read: commands for the backend, and local replies.
+//! The requests that have arrived: commands for the backend, and local replies.
 //!
 //! The session fills a batch, the connection executes it, and `renderer.rs` writes its replies.
 //! Local replies exist at once, and those of the backend only later, so the `Slot`s record the

@@ -3,7 +3,7 @@
 //! The [`wire::parser`] splits the input into requests. The table in [`commands`] identifies each
 //! one. Most become an encoded [`Command`](quorate_store::Command); some are answered locally.
 //!
-//! The requests of one socket read form a batch: one backend call and one socket write. If a batch
+//! The requests that have arrived form a batch: one backend call and one socket write. If a batch
 //! contains a write, its reads pass through the log as well, in order. A mixed pipeline therefore
 //! takes one round trip, and a client observes its own order.
 //!
@@ -24,6 +24,7 @@ pub mod process_usage;
 pub mod pubsub;
 mod renderer;
 pub mod scripts;
+mod sentinel_port;
 mod sequel;
 mod session;
 mod settings;
@@ -46,6 +47,7 @@ pub use connection::listener::{Duplex, StreamListener, serve};
 pub use memory::BufferScale;
 pub use quorate::front_end::Commands;
 pub use quorate_machine::Memory;
+pub use sentinel_port::{SentinelPort, sentinel_address};
 pub use session::Session;
 pub use settings::{Settings, SizeLimits, Tls};
 pub use statistics::Statistics;

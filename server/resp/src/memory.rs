@@ -65,7 +65,11 @@ type Holders = BTreeMap<(Instant, u64), (usize, Arc<Notify>)>;
 
 impl ClientMemory {
     pub(crate) fn new(scale: BufferScale) -> Self {
-        let limit = scale.of(LIMIT_BYTES).max(LIMIT_BYTES_MIN);
+        Self::with_limit(scale.of(LIMIT_BYTES))
+    }
+
+    pub(crate) fn with_limit(bytes: usize) -> Self {
+        let limit = bytes.max(LIMIT_BYTES_MIN);
         Self { limit, used: AtomicUsize::new(0), holders: Mutex::default() }
     }
 
@@ -75,7 +79,11 @@ impl ClientMemory {
     /// counts for so much that only one such read is admitted at a time, and so little that other
     /// clients go on beside it.
     fn counted(&self, bytes: usize) -> usize {
-        if bytes <= UNCOUNTED_BYTES { 0 } else { bytes.min(self.limit / 8 * 5) }
+        if bytes <= UNCOUNTED_BYTES { 0 } else { bytes.min(self.connection_limit()) }
+    }
+
+    fn connection_limit(&self) -> usize {
+        self.limit / 8 * 5
     }
 
     /// What all connections may have with the replies to writes (`docs/memory.md`).
@@ -105,6 +113,8 @@ impl ClientMemory {
 pub(crate) struct Account {
     memory: Arc<ClientMemory>,
     connection: u64,
+    /// What the connection holds, and what that counts for.
+    held: usize,
     bytes: usize,
     /// Since when it has memory without giving back half of it, and the most that it has had in
     /// this time. A request that needs none, or another byte of a long one, does not end this.
@@ -119,6 +129,7 @@ impl Account {
         Self {
             memory,
             connection,
+            held: 0,
             bytes: 0,
             kept: None,
             holds_since: None,
@@ -149,6 +160,7 @@ impl Account {
     }
 
     fn count(&mut self, bytes: usize) {
+        self.held = bytes;
         let bytes = self.memory.counted(bytes);
         let before = std::mem::replace(&mut self.bytes, bytes);
         self.kept = self.kept.map(|(since, most)| (since, most.max(bytes)));
@@ -184,6 +196,32 @@ impl Account {
         let used = memory.used.load(Ordering::Relaxed) + more;
         let limit = if self.bytes > 0 { memory.limit } else { memory.limit / 4 * 3 };
         used <= limit
+    }
+
+    /// The connection has taken `bytes` more while the server works on it.
+    pub(crate) fn add(&mut self, bytes: usize) {
+        self.set(self.held + bytes);
+    }
+
+    /// Whether there is memory for optional buffers, which must never make another client wait.
+    pub(crate) fn is_plentiful(&self) -> bool {
+        self.memory.used.load(Ordering::Relaxed) < self.memory.limit / 4
+    }
+
+    /// Whether the connection may grow to `bytes` by reading requests that it cannot execute yet.
+    pub(crate) fn may_buffer(&self, bytes: usize) -> bool {
+        bytes <= self.memory.connection_limit() && self.fits(bytes)
+    }
+
+    /// Waits until the connection [may buffer](Account::may_buffer) `bytes`.
+    ///
+    /// # Errors
+    /// If no connection may have that much, or as [`Account::wait_for`].
+    pub(crate) async fn wait_to_buffer(&mut self, bytes: usize) -> std::io::Result<()> {
+        if bytes > self.memory.connection_limit() {
+            return Err(self.out_of_memory());
+        }
+        self.wait_for(bytes).await
     }
 
     /// Waits until `bytes` [fit](Account::fits).
@@ -224,11 +262,16 @@ impl Account {
             return std::future::pending().await;
         }
         self.evicted.notified().await;
+        self.out_of_memory()
+    }
+
+    fn out_of_memory(&self) -> std::io::Error {
         tracing::warn!(
             connection = self.connection,
             bytes = self.bytes,
-            "client disconnected: it held memory that others need, by unread replies, an \
-             incomplete request or an open transaction"
+            limit = self.memory.limit,
+            "client disconnected: its buffered requests and unread replies exceed the memory for \
+             clients. Use shorter pipelines, or raise `client.buffer_bytes_max`"
         );
         std::io::ErrorKind::OutOfMemory.into()
     }

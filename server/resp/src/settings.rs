@@ -37,7 +37,7 @@ impl Default for Settings {
     fn default() -> Settings {
         Settings {
             max_clients: 10_000,
-            max_batch_commands: 1_024,
+            max_batch_commands: 8_192,
             max_batch_bytes: 1 << 20,
             write_timeout: Duration::from_secs(30),
             idle_timeout: None,

@@ -60,6 +60,12 @@ pub struct Statistics {
 const WARNING_INTERVAL_SECONDS: u64 = 60;
 
 impl Statistics {
+    /// Limits what all connections together may buffer to `bytes`, but to at least 32 MiB.
+    #[must_use]
+    pub fn with_buffer_limit(self, bytes: usize) -> Self {
+        Self { memory: Arc::new(ClientMemory::with_limit(bytes)), ..self }
+    }
+
     /// `CONFIG RESETSTAT`.
     pub(crate) fn reset(&self, expired_keys: u64) {
         let connections = [&self.accepted, &self.rejected, &self.denied];

@@ -17,7 +17,7 @@ use std::fmt::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 /// The timeout of the requests of a membership change. After twice this time without progress the
 /// library states the obstacle, which is in time for [`CHANGE_TIME_MAX`].
@@ -55,6 +55,8 @@ pub struct ReplicaBackend {
     is_current: Arc<AtomicBool>,
     /// Whether a client has asked for the leader since the last announcement interval.
     is_leader_wanted: Arc<AtomicBool>,
+    /// The client address of the last announced leader, for the Sentinel port.
+    pub(super) announced: watch::Sender<String>,
 }
 
 impl ReplicaBackend {
@@ -76,6 +78,7 @@ impl ReplicaBackend {
             is_loaded: Arc::default(),
             is_current: Arc::default(),
             is_leader_wanted: Arc::default(),
+            announced: watch::Sender::default(),
         }
     }
 
@@ -215,6 +218,7 @@ impl ReplicaBackend {
             if old.as_ref() != Some(&new) {
                 let old = old.as_ref().unwrap_or(&new);
                 quorate_resp::announce_leader(&self.broker, name, old, &new);
+                self.announced.send_replace(new);
             }
         }
     }
@@ -239,7 +243,9 @@ impl ReplicaBackend {
             Failure::Rejected(Reason::Busy) => SubmitError::Busy,
             Failure::Rejected(Reason::NoCluster) => SubmitError::NoCluster,
             Failure::Rejected(Reason::NoLeader) => SubmitError::NoLeader,
-            Failure::Rejected(Reason::Unavailable) => SubmitError::Unavailable,
+            Failure::Rejected(Reason::Unavailable | Reason::Restoring | Reason::SessionClosed) => {
+                SubmitError::Unavailable
+            }
             Failure::Rejected(Reason::Stopped) => SubmitError::ShuttingDown,
             Failure::Rejected(Reason::TooLarge { length, limit }) => {
                 SubmitError::TooLarge { bytes: length, limit }
@@ -268,8 +274,8 @@ fn failure_code(reason: &Reason) -> &'static str {
 
 impl Backend for ReplicaBackend {
     async fn write(&self, count: usize, commands: Commands) -> Result<Bytes, SubmitError> {
-        if self.health.pauses.is_aftermath() {
-            return Err(SubmitError::Unavailable);
+        while self.was_paused() {
+            Box::pin(tokio::time::sleep(STATUS_INTERVAL)).await;
         }
         self.check_loaded().await?;
         self.check_leader()?;
@@ -314,7 +320,11 @@ impl Backend for ReplicaBackend {
     }
 
     fn is_unavailable(&self) -> bool {
-        self.handle.availability() == Availability::Unavailable || self.health.pauses.is_aftermath()
+        self.handle.availability() == Availability::Unavailable
+    }
+
+    fn was_paused(&self) -> bool {
+        self.health.pauses.is_aftermath()
     }
 
     fn has_leader(&self) -> bool {

@@ -2,6 +2,7 @@
 //!
 //! The deadline of a command counts from its arrival at the replica. After a pause the sockets hold
 //! commands that only seem to arrive, and whose clients have long written newer values elsewhere.
+//! So writes are held back briefly, and those whose connections turn out to be closed are dropped.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::time::Instant;
@@ -33,7 +34,9 @@ impl Pauses {
     pub(super) fn tick(&self) {
         let now = self.now();
         if now > self.tick_due.load(Ordering::Relaxed) {
-            tracing::warn!("this process has stood still: it rejects the writes that have waited");
+            tracing::warn!(
+                "this process was paused; dropping the writes of clients that have left"
+            );
             self.aftermath_until.store(now + AFTERMATH_MS, Ordering::Relaxed);
         }
         self.tick_due.store(now + PAUSE_MS, Ordering::Release);

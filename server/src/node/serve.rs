@@ -93,7 +93,12 @@ async fn run(config: &Config, stop_with_stdin: bool) -> Result<()> {
     let (publisher, dispatcher) = pubsub::new(config.limits.scale());
     let broker = publisher.broker();
     tokio::spawn(dispatcher.run());
-    let statistics = Arc::new(resp::Statistics::new(config.limits.scale()));
+    let mut statistics = resp::Statistics::new(config.limits.scale());
+    if let Some(bytes) = config.client.buffer_bytes_max {
+        statistics = statistics.with_buffer_limit(bytes);
+    }
+    let statistics = Arc::new(statistics);
+    let sentinel = listen_as_sentinel(config)?;
     let streams = listen_over_rdma(&config.client)?;
     let (listener, replica, health) =
         start(config, &settings, publisher, event_loop, &statistics).await?;
@@ -111,6 +116,17 @@ async fn run(config: &Config, stop_with_stdin: bool) -> Result<()> {
     tokio::spawn(
         backend.clone().run_background(settings.sentinel_name.clone(), initialize.freeze()),
     );
+    if let Some((listener, offset)) = sentinel {
+        let port = resp::SentinelPort {
+            leader: backend.announced.subscribe(),
+            backend: backend.clone(),
+            settings: Arc::clone(&settings),
+            statistics: Arc::clone(&statistics),
+            offset,
+            connections_max: settings.max_clients,
+        };
+        tokio::spawn(port.serve(listener));
+    }
     let mut signaled_at = Instant::now();
     let stop = async {
         tokio::select! {
@@ -235,6 +251,19 @@ fn listen(address: &str) -> io::Result<TcpListener> {
         }
     }
     Err(failure)
+}
+
+/// Opens the Sentinel port, if there is one. Also returns its offset from the client port.
+fn listen_as_sentinel(config: &Config) -> Result<Option<(TcpListener, u16)>> {
+    let own = config.member(config.replica.node);
+    let Some((offset, own)) = config.client.sentinel_port_offset.zip(own) else { return Ok(None) };
+    let client = config.client.listen.as_ref().unwrap_or(&own.client);
+    let address = resp::sentinel_address(client, offset).filter(|_| offset > 0);
+    let listener = address.context("that is no other valid port").and_then(|it| Ok(listen(&it)?));
+    let listener = listener.with_context(|| {
+        format!("cannot listen {offset} ports above {client}: change client.sentinel_port_offset")
+    })?;
+    Ok(Some((listener, offset)))
 }
 
 fn listen_over_rdma(_config: &ClientConfig) -> Result<Option<Box<dyn resp::StreamListener>>> {
@@ -410,8 +439,10 @@ fn front_end_settings(config: &Config, event_loop: &Arc<EventLoop>) -> Result<re
     let idle_timeout = Duration::from_secs(config.client.idle_timeout_s);
     let connections = config.client.connections_max;
     let connections = connections.unwrap_or(config.limits.scale().of(CONNECTIONS_MAX));
+    // The Sentinel port may have as many connections as the client port.
+    let ports = 1 + u64::from(config.client.sentinel_port_offset.is_some());
     Ok(resp::Settings {
-        max_clients: connections_max(connections, descriptors_for_clients()),
+        max_clients: connections_max(connections, descriptors_for_clients() / ports),
         max_batch_bytes: config.node_options().batch_bytes_max,
         idle_timeout: Some(idle_timeout).filter(|timeout| !timeout.is_zero()),
         users,

@@ -20,7 +20,8 @@ pub enum Event {
     /// A change of a key, with its name in Redis' keyspace notifications, such as `set`.
     Key { name: &'static str, database: u8, key: Bytes },
     /// A key has received elements for which a blocked client may wait.
-    Ready { database: u8, key: Bytes },
+    /// At most `count` blocked pops can succeed because of it.
+    Ready { database: u8, key: Bytes, count: usize },
 }
 
 impl Event {

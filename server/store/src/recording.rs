@@ -41,11 +41,11 @@ impl Store {
         }
     }
 
-    /// Records that a collection has received elements.
-    pub(crate) fn notify_ready(&mut self, key: &[u8]) {
+    /// Records that a collection has received up to `count` elements.
+    pub(crate) fn notify_ready(&mut self, key: &[u8], count: usize) {
         if self.events.recorded.ready {
             let key = Bytes::copy_from_slice(key);
-            self.events.push(Event::Ready { database: self.selected, key });
+            self.events.push(Event::Ready { database: self.selected, key, count });
         }
     }
 

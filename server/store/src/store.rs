@@ -389,20 +389,21 @@ impl Store {
         self.notify(event, key);
         // No command blocks on a hash or a set.
         if len > old_len && !matches!(kind, Kind::Hash | Kind::Set) {
-            self.notify_ready(key);
+            self.notify_ready(key, len - old_len);
         }
         Ok(())
     }
 
     /// Replaces any value by a collection, or removes the key if that is empty.
     pub(crate) fn replace(&mut self, key: &[u8], event: &'static str, collection: Collection) {
-        if collection.len() == 0 {
+        let len = collection.len();
+        if len == 0 {
             self.delete(key);
             return;
         }
         self.put_until(key, NewValue::Moved(Value::Collection(Arc::new(collection))), 0);
         self.notify(event, key);
-        self.notify_ready(key);
+        self.notify_ready(key, len);
     }
 
     /// Sets a value and keeps the deadline.

@@ -5,8 +5,8 @@
 //! ```
 //!
 //! One store receives random commands of up to 8 MiB, the limit of the server. A large command may
-//! take long, but the store must notice that: its count of work ends the log entry, and has its
-//! payer charged. So the search looks at the time beyond [`ERROR_FACTOR`] times that count, and
+//! take long, but the store must notice that: its count of work ends the log entry.
+//! So the search looks at the time beyond [`ERROR_FACTOR`] times that count, and
 //! varies the commands that have most of it. The time is processor time of this thread: what other
 //! threads free does not count. A command above the limit is repeated, and reported if it stays
 //! above.

@@ -50,6 +50,10 @@ const BYTES_MAX: usize = 32 << 20;
 const COMMAND_OVERHEAD_BYTES: usize = 1 << 10;
 /// Time without progress before the first probe.
 const PROBE_AFTER: Nanos = Nanos::from_millis(250);
+/// A longer time between two checks means that the process was paused.
+const PROCESS_PAUSE_MIN: Nanos = Nanos::from_millis(2_000);
+/// After such a pause, a relay gets this long to notice that its client has gone.
+const RESEND_DELAY: Nanos = Nanos::from_millis(200);
 /// More than a jumbo frame.
 const PROBE_BYTES_MAX: usize = 10 << 10;
 /// Single commands share a group, and with it the earliest deadline, if theirs are this close.
@@ -158,6 +162,9 @@ pub(crate) struct LocalSession {
     answered_at: Option<Nanos>,
     /// The last reply, probe or resend.
     progressed_at: Nanos,
+    checked_at: Nanos,
+    /// Lost commands are not sent again before this time.
+    resend_from: Nanos,
     probe_timeout: RetryTimeout,
     request_timeout: Nanos,
 }
@@ -186,6 +193,8 @@ impl LocalSession {
             silent_since: None,
             answered_at: None,
             progressed_at: Nanos(0),
+            checked_at: Nanos(0),
+            resend_from: Nanos(0),
             probe_timeout: RetryTimeout::new(PROBE_AFTER),
             request_timeout,
         }
@@ -518,7 +527,8 @@ impl LocalSession {
     pub(crate) fn on_gap(&mut self, group: &GroupHeader, now: Nanos) {
         let is_probe = group.count == 0
             && group.first_sequence == self.sent_end()
-            && group.deadline_ms >= self.probes_from_ms;
+            && group.deadline_ms >= self.probes_from_ms
+            && now >= self.resend_from;
         self.is_doubted &= !is_probe;
         match self.delivery {
             Delivery::Trusted => self.probe(now),
@@ -670,6 +680,22 @@ impl LocalSession {
     pub(crate) fn pause(&mut self, time: Nanos, now: Nanos) {
         self.submissions.iter_mut().for_each(|it| it.terms.pause(time));
         self.silent_since = self.silent_since.map(|since| now.min(since + time));
+    }
+
+    /// Precedes each periodic check. If the process was paused since the last one, that time does
+    /// not count for relayed commands in flight (rule S17). Their clients may still be waiting, and
+    /// would take an unknown outcome for a failure, although the real one is moments away.
+    pub(crate) fn skip_process_pause(&mut self, now: Nanos) {
+        let time = now.since(std::mem::replace(&mut self.checked_at, now));
+        if time < PROCESS_PAUSE_MIN {
+            return;
+        }
+        let in_flight = self.submissions.range_mut(..self.sent);
+        for Submission { terms, .. } in in_flight.filter(|it| it.terms.is_relayed) {
+            terms.pause(time.min(now.since(terms.arrived_at)));
+            self.silent_since = Some(now);
+            self.resend_from = now + RESEND_DELAY;
+        }
     }
 
     /// Gives up the commands that have expired, and probes for those that seem lost.

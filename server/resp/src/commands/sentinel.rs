@@ -3,9 +3,10 @@
 //! Clients are sent to the leader, where a write saves a hop. A former leader keeps forwarding for
 //! as long as it can serve, and closes the connection when it cannot.
 //!
-//! A replica that has no leader or cannot serve has no answer that it could vouch for. It acts as a
-//! Sentinel that does not monitor the service, so that the client asks the next one. The flag
-//! `s_down` would need an address to go with it, and `get-master-addr-by-name` has no flags.
+//! A replica that has no leader or cannot serve does not know the answer. A real Sentinel would
+//! name the last master, but ours may be cut off for good. So it answers `-IDONTKNOW`, which Redis'
+//! Sentinel client specification defines as "ask the next Sentinel". Nil would mean that the name
+//! is wrong, and Predis gives up on that.
 
 use crate::backend::{Backend, Topology};
 use crate::pubsub::Broker;
@@ -14,8 +15,8 @@ use crate::wire::writer::Writer;
 use quorate_store::Args;
 use sha1::{Digest, Sha1};
 
-/// The error while no leader can be named. It begins with the text of a real Sentinel.
-const NO_MASTER: &str = "ERR No such master with that name: this replica has no leader or cannot serve, ask another Sentinel";
+/// The error while no leader can be named.
+const NO_MASTER: &str = "IDONTKNOW this replica has no leader or cannot serve: ask another one";
 const OTHER_NAME: &str = "ERR No such master with that name";
 
 /// The host, without the brackets of IPv6, and the port of an address.
@@ -55,7 +56,7 @@ pub(crate) fn run(name: &str, args: Args<'_>, topology: &Topology, writer: &mut 
     };
     match args.at(1) {
         word if is(word, "get-master-addr-by-name") => {
-            let Some((host, port)) = primary.map(split) else { return writer.nil_array() };
+            let Some((host, port)) = primary.map(split) else { return writer.error(NO_MASTER) };
             writer.array(2);
             writer.bulk(host.as_bytes());
             writer.bulk(port.as_bytes());
@@ -86,17 +87,46 @@ fn put_instance(
     writer: &mut Writer<'_>,
 ) {
     let (host, port) = split(address);
-    let fields = [
+    let run_id = crate::hex::encode(&Sha1::digest(address));
+    let epoch = topology.epoch.to_string();
+    let others = topology.others.len().to_string();
+    let quorum = (topology.others.len().div_ceil(2) + 1).to_string();
+
+    // The fields of a real Sentinel, in its order: Predis reads them by position. Those about its
+    // own monitoring have no meaning here, and have the values of an idle default Sentinel.
+    let mut fields = vec![
         ("ip", host),
         ("port", port),
-        ("runid", &crate::hex::encode(&Sha1::digest(address))),
+        ("runid", &run_id),
         ("flags", flags),
-        ("role-reported", flags),
-        ("num-slaves", "0"),
-        ("num-other-sentinels", &topology.others.len().to_string()),
-        ("quorum", &(topology.others.len().div_ceil(2) + 1).to_string()),
-        ("config-epoch", &topology.epoch.to_string()),
+        ("link-pending-commands", "0"),
+        ("link-refcount", "1"),
+        ("last-ping-sent", "0"),
+        ("last-ok-ping-reply", "0"),
+        ("last-ping-reply", "0"),
+        ("down-after-milliseconds", "30000"),
     ];
+    let name = if flags == "master" {
+        fields.extend([
+            ("info-refresh", "0"),
+            ("role-reported", flags),
+            ("role-reported-time", "0"),
+            ("config-epoch", &epoch),
+            ("num-slaves", "0"),
+            ("num-other-sentinels", &others),
+            ("quorum", &quorum),
+            ("failover-timeout", "180000"),
+            ("parallel-syncs", "1"),
+        ]);
+        name
+    } else {
+        fields.extend([
+            ("last-hello-message", "0"),
+            ("voted-leader", "?"),
+            ("voted-leader-epoch", "0"),
+        ]);
+        run_id.as_bytes()
+    };
     writer.map(fields.len() + 1);
     writer.bulk(b"name");
     writer.bulk(name);
@@ -133,13 +163,19 @@ pub(crate) fn is_reserved(channel: &[u8]) -> bool {
     is_failover_step || EVENTS.contains(&event)
 }
 
-/// Sends `+switch-master` to the subscribers of this replica, and before it `+sdown` for a former
-/// leader. That one is for node-redis, which misses the switch because it subscribes to
+/// The channels and messages for a new leader: `+switch-master`, and before it `+sdown` for a
+/// former leader. That one is for node-redis, which misses the switch because it subscribes to
 /// `switch-master` without the sign.
-pub fn announce_leader(broker: &Broker, name: &str, old: &str, new: &str) {
+pub(crate) fn leader_events(name: &str, old: &str, new: &str) -> Vec<(&'static str, String)> {
     let ((old_host, old_port), (host, port)) = (split(old), split(new));
-    if old != new {
-        broker.announce("+sdown", format!("master {name} {old_host} {old_port}"));
+    let down = (old != new).then(|| ("+sdown", format!("master {name} {old_host} {old_port}")));
+    let switch = ("+switch-master", format!("{name} {old_host} {old_port} {host} {port}"));
+    down.into_iter().chain([switch]).collect()
+}
+
+/// Announces a new leader to the subscribers on this replica's client port.
+pub fn announce_leader(broker: &Broker, name: &str, old: &str, new: &str) {
+    for (channel, message) in leader_events(name, old, new) {
+        broker.announce(channel, message);
     }
-    broker.announce("+switch-master", format!("{name} {old_host} {old_port} {host} {port}"));
 }

@@ -4,7 +4,7 @@
 //! of it to lose. A replica that cannot serve wakes all waiters, and rejects their next attempt.
 
 use super::Connection;
-use super::calls::{Call, INPUT_BYTES_MAX, Outcome};
+use super::calls::{Call, Outcome};
 use crate::backend::{Backend, SubmitError};
 use crate::pubsub::{Competitors, Waiter};
 use crate::sequel::Blocking;
@@ -15,7 +15,7 @@ use quorate_store::{Command, Items, Timeout, Token};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, sleep_until};
 
 /// A longer timeout is shortened to this one, about 30 years.
@@ -35,6 +35,10 @@ impl Outcome {
         std::iter::from_fn(move || Token::take(&mut reply))
     }
 
+    pub(super) fn is_nil(&self) -> bool {
+        matches!(self.tokens().next(), Some(Token::Nil | Token::NilArray))
+    }
+
     fn of(token: Token<'_>) -> Self {
         let mut reply = BytesMut::new();
         put_framed(&mut reply, |out| token.encode(out));
@@ -50,6 +54,7 @@ where
     /// Executes a blocking command, the only request of its batch.
     pub(super) async fn block(&mut self, blocking: Blocking) -> io::Result<Outcome> {
         let Blocking { spec, operation, args, timeout_ms } = blocking;
+        self.write_output().await?;
         self.session.update_client(std::time::Instant::now());
         self.session.client.state().is_blocked = true;
         let timeout = Some(Duration::from_millis(timeout_ms)).filter(|it| !it.is_zero());
@@ -103,8 +108,10 @@ where
         drop(words);
         let call = if operation.is_write() { Call::Pop } else { Call::Reads };
         loop {
-            let outcome = self.call(call, 1, &command).await?;
-            if !matches!(outcome.tokens().next(), Some(Token::Nil | Token::NilArray)) {
+            // The next waiter starts once this attempt is queued, so the oldest is served first.
+            let attempt = self.call(call, 1, &command);
+            let outcome = tokio::join!(biased; attempt, async { waiter.pass_on() }).0?;
+            if !outcome.is_nil() {
                 return Ok(outcome);
             }
             drop(outcome);
@@ -143,10 +150,14 @@ where
             due.await;
             tokio::task::yield_now().await;
         });
-        // Further requests beyond this length end the wait as a timeout does: the connection could
-        // no longer notice that its client has gone.
-        while self.input.len() < INPUT_BYTES_MAX {
-            let held = self.held_bytes() + bytes;
+        loop {
+            if self.io.has_ended {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            // We must keep reading, since the end of the stream comes behind all further requests.
+            let wanted = self.io.next_read_bytes();
+            let held = self.held_bytes() + bytes + wanted;
+            self.account.wait_to_buffer(held).await?;
             self.account.hold(held);
             tokio::select! {
                 biased;
@@ -154,11 +165,7 @@ where
                     return Ok(Some(Err(SubmitError::ShuttingDown).into()));
                 }
                 error = self.account.is_evicted() => return Err(error),
-                count = self.stream.read_buf(&mut self.input) => {
-                    if count? == 0 {
-                        return Err(io::ErrorKind::UnexpectedEof.into());
-                    }
-                }
+                read = self.io.read(wanted) => read?,
                 () = sleep_until(deadline) => break,
                 () = &mut due => {
                     self.account.set(held);

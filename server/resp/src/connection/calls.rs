@@ -1,11 +1,13 @@
 //! The calls of a connection to its backend.
 //!
-//! A connection has no rule of its own for outages. The replica rejects a command that has not left
-//! it, and voids one that comes too late. All that the connection adds is to give up a command
-//! whose client has gone: a pop that waited for an election would take a job that nobody receives.
+//! While a call is in flight, the connection reads the requests for its next batch. It also gives
+//! up a command whose client has gone: a pop that waited for an election would take a job that no
+//! worker receives.
 
 use super::Connection;
+use super::duplex::Duplex;
 use crate::backend::{Backend, SubmitError};
+use crate::memory::Account;
 use bytes::Bytes;
 use quorate::front_end::Commands;
 use quorate_store::Token;
@@ -13,26 +15,24 @@ use quorate_store::frame::take_bytes;
 use std::io;
 use std::pin::pin;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::{Instant, sleep, timeout};
 
 /// Interval at which a connection that waits for a write looks for the end of its stream.
 const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// A stream that ends after this much silence was abandoned, and not just closed for writing.
 const ABANDON_TIME: Duration = Duration::from_millis(500);
-/// A connection that waits keeps reading, since it sees the end of its stream only behind all
-/// requests. It stops when its input has this length.
-pub(super) const INPUT_BYTES_MAX: usize = 1 << 20;
 
 /// The replies to a batch, or the error in their place.
 pub(super) struct Outcome {
     pub(super) replies: Bytes,
-    pub(super) error: Option<String>,
+    /// With its text, which each command of the batch gets.
+    pub(super) error: Option<(SubmitError, String)>,
 }
 
 impl From<Result<Bytes, SubmitError>> for Outcome {
     fn from(result: Result<Bytes, SubmitError>) -> Self {
-        let error = result.as_ref().err().map(SubmitError::to_string);
+        let error = result.as_ref().err().map(|error| (error.clone(), error.to_string()));
         Self { replies: result.unwrap_or_default(), error }
     }
 }
@@ -62,6 +62,23 @@ pub(super) enum Call {
     Pop,
 }
 
+/// Reads ahead once, unless the input already fills a batch of `batch_bytes` or memory is scarce.
+/// Otherwise it never resolves. Cancel safe.
+async fn read_ahead<S>(
+    io: &mut Duplex<S>,
+    account: &mut Account,
+    batch_bytes: usize,
+) -> io::Result<()>
+where
+    S: AsyncRead + AsyncWrite + Unpin,
+{
+    let before = io.input.len();
+    let may_read = before == 0 || (before < batch_bytes && account.is_plentiful());
+    io.read(if may_read { io.next_read_bytes() } else { 0 }).await?;
+    account.add(io.input.len() - before);
+    Ok(())
+}
+
 impl<S, B> Connection<S, B>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
@@ -89,6 +106,13 @@ where
                 self.write(call, count, commands.clone().into()).await?
             };
 
+            // A request that has expired during a pause of this process gets another attempt.
+            let is_rejected = outcome.error.as_ref().is_some_and(|(it, _)| it.is_temporary(false));
+            if is_rejected && self.backend.was_paused() {
+                sleep(WATCH_INTERVAL).await;
+                continue;
+            }
+
             // The leader postpones a script for which a log entry has no time or room left.
             let Some(offset) = first_postponed(&outcome.replies) else {
                 return Ok(outcome);
@@ -100,15 +124,30 @@ where
         }
     }
 
+    /// Proposes commands, and notes whether they may have had an effect.
+    async fn write(&mut self, call: Call, count: usize, commands: Commands) -> io::Result<Outcome> {
+        let outcome = self.propose(call, count, commands).await?;
+        let was_executed = matches!(outcome.error, None | Some((SubmitError::Unknown(_), _)));
+        if was_executed && !(call == Call::Pop && outcome.is_nil()) {
+            self.resend.on_write();
+        }
+        Ok(outcome)
+    }
+
     /// Proposes commands, and waits for their outcome.
     ///
     /// The wait has up to three phases. Most writes end in the first, which ignores the socket. A
-    /// slow one then also reads from the socket, to notice the end of the stream. After that end,
-    /// the last phase decides whether the client still expects the reply.
+    /// slow or pipelined one then reads ahead, and so notices the end of the stream. After that
+    /// end, the last phase decides whether the client still expects the reply.
     ///
     /// # Errors
     /// If the client has gone meanwhile. Dropping the call then gives the commands up.
-    async fn write(&mut self, call: Call, count: usize, commands: Commands) -> io::Result<Outcome> {
+    async fn propose(
+        &mut self,
+        call: Call,
+        count: usize,
+        commands: Commands,
+    ) -> io::Result<Outcome> {
         let mut written = pin!(self.backend.write(count, commands));
         // One timer serves many writes: to start one for each would cost every batch a lock.
         let timer = self.watch_timer.get_or_insert_with(|| Box::pin(sleep(WATCH_INTERVAL)));
@@ -117,7 +156,7 @@ where
         }
         // Without a leader a pop has not left yet, and can still be withdrawn.
         let is_held_pop = || call == Call::Pop && !self.backend.has_leader();
-        if !is_held_pop() {
+        if !is_held_pop() && !self.io.has_more_input {
             tokio::select! {
                 biased;
                 result = &mut written => return Ok(result.into()),
@@ -126,24 +165,28 @@ where
         }
 
         let mut heard_at = Instant::now();
-        loop {
-            if self.input.len() >= INPUT_BYTES_MAX {
-                return Ok(written.await.into());
-            }
+        let batch_bytes = self.settings.max_batch_bytes;
+        while !self.io.has_ended {
             tokio::select! {
                 biased;
                 result = &mut written => return Ok(result.into()),
-                count = self.stream.read_buf(&mut self.input) => match count {
-                    Ok(1..) => heard_at = Instant::now(),
-                    Ok(0) | Err(_) => break,
+                read = read_ahead(&mut self.io, &mut self.account, batch_bytes) => {
+                    self.io.has_ended |= read.is_err();
                 }
+            }
+            if !self.io.has_ended {
+                heard_at = Instant::now();
             }
         }
 
+        // After a pause of this process, we cannot tell how long ago the client has given up.
+        if self.backend.was_paused() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
         // A client that closes long after its last request has met its timeout, and would not take
         // the job that its command pops. Requests behind this call are still owed their execution,
         // except behind a blocking pop: Redis drops those with the client, too.
-        let is_last = call == Call::Pop || self.input.is_empty();
+        let is_last = call == Call::Pop || self.io.input.is_empty();
         if is_last && heard_at.elapsed() >= ABANDON_TIME {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -169,7 +212,20 @@ where
         let freshness = self.session.freshness;
         let mut starts = Some(self.backend.broker().starts());
         loop {
-            let result = self.backend.read(count, queries.clone(), freshness).await;
+            let mut answered = pin!(self.backend.read(count, queries.clone(), freshness));
+            let result = loop {
+                if !self.io.has_more_input {
+                    break answered.await;
+                }
+                let batch_bytes = self.settings.max_batch_bytes;
+                tokio::select! {
+                    biased;
+                    result = &mut answered => break result,
+                    read = read_ahead(&mut self.io, &mut self.account, batch_bytes) => {
+                        self.io.has_ended |= read.is_err();
+                    }
+                }
+            };
             if let Some(starts) = starts.take()
                 && result.is_ok()
                 && self.backend.broker().has_overtaken(starts).await

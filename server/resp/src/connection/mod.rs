@@ -1,8 +1,8 @@
 //! The request loop of one connection.
 //!
-//! The requests of one socket read are parsed into one [`Batch`], which usually takes one backend
-//! call and one socket write. The connection parses nothing further in the meantime, so a client
-//! that does not read its replies occupies the memory of one batch and its replies.
+//! The requests that have arrived are parsed into one [`Batch`], which usually takes one backend
+//! call and one socket write. The connection keeps reading in the meantime (`duplex.rs`), within
+//! the memory limit for clients (`memory.rs`).
 //!
 //! `serve_while` is the loop: `fill_batch` passes each request to the session, `execute_batch`
 //! calls the backend (`calls.rs`) and renders the replies, and a `Sequel` states what follows. Only
@@ -10,12 +10,14 @@
 
 mod blocking;
 mod calls;
+mod duplex;
 pub(crate) mod event_loop;
 pub(crate) mod handshake;
 pub(crate) mod listener;
+mod outage;
 mod tally;
 
-use crate::backend::{Backend, Freshness, skip_frames};
+use crate::backend::{Backend, Freshness, SubmitError, skip_frames};
 use crate::batch::{Batch, Slot};
 use crate::commands::{local, quorate_command};
 use crate::connection::event_loop::Socket;
@@ -27,6 +29,8 @@ use crate::settings::Settings;
 use crate::wire::parser::Parser;
 use bytes::{Buf, BytesMut};
 use calls::Call;
+use duplex::{BUSY_READ_BYTES, Duplex, IDLE_READ_BYTES, Progress};
+use outage::Resend;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -38,10 +42,9 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
-/// Read buffer of an idle connection.
-const IDLE_BUFFER_BYTES: usize = 2 * 1024;
-/// Read buffer of a connection whose reads fill the idle buffer.
-const BUSY_BUFFER_BYTES: usize = 64 * 1024;
+/// A client that has accepted no reply for this long, while we cannot buffer more of its requests,
+/// is presumably blocked in a write of its own.
+const STALL_TIME: Duration = Duration::from_secs(2);
 /// Maximum length of a request before `AUTH`.
 const UNAUTHENTICATED_BYTES_MAX: usize = 16 * 1024;
 /// A connection yields its thread after local commands that took this long.
@@ -57,18 +60,15 @@ const ARGUMENT_BYTES: usize = 16;
 /// One client connection.
 #[derive(Debug)]
 pub struct Connection<S, B> {
-    stream: S,
+    io: Duplex<S>,
     backend: B,
     session: Session,
     settings: Arc<Settings>,
     parser: Parser,
-    input: BytesMut,
-    output: BytesMut,
     batch: Batch,
     tally: Tally,
     account: Account,
-    /// Whether the last read filled the buffer, so that more input is likely.
-    has_more_input: bool,
+    resend: Resend,
     /// Ends the time in which a write does not look for the end of the stream.
     watch_timer: Option<Pin<Box<Sleep>>>,
     shutdown: watch::Receiver<bool>,
@@ -103,17 +103,15 @@ where
     pub fn new(stream: S, backend: B, session: Session, shutdown: watch::Receiver<bool>) -> Self {
         let settings = Arc::clone(&session.settings);
         Connection {
-            stream,
+            io: Duplex::new(stream),
             parser: Parser::new(backend.size_limits().parser_limits()),
             backend,
             account: Account::new(Arc::clone(&session.statistics.memory), session.client.id),
             settings,
             session,
-            input: BytesMut::new(),
-            output: BytesMut::new(),
             batch: Batch::default(),
             tally: Tally::default(),
-            has_more_input: false,
+            resend: Resend::default(),
             watch_timer: None,
             shutdown,
         }
@@ -133,23 +131,23 @@ where
         let mut must_give_way = false;
         while condition(&self.batch) {
             // Without input a subscriber has woken for its messages, which must not wait.
-            if must_give_way && !self.input.is_empty() {
+            if must_give_way && !self.io.input.is_empty() {
                 tokio::task::yield_now().await;
             }
 
             // A request takes more memory once it is parsed.
             self.account.wait_for_room().await?;
             let started = Instant::now();
-            let received = self.input.len();
+            let received = self.io.input.len();
             let sequel = self.fill_batch();
             self.session.check_login();
             // A batch with store commands gives way when it calls the backend. Any other would keep
             // the thread for as long as its client sends.
             must_give_way = !self.batch.has_commands()
-                && self.input.len() < received
-                && (started.elapsed() >= TIME_SLICE || self.has_more_input);
+                && self.io.input.len() < received
+                && (started.elapsed() >= TIME_SLICE || self.io.has_more_input);
 
-            let unparsed = self.input.len();
+            let unparsed = self.io.input.len();
             let is_blocking = matches!(sequel, Sequel::Block(_));
             if self.batch.has_commands() && self.session.subscriber.is_none() {
                 self.batch.extend_streak();
@@ -161,24 +159,24 @@ where
                     Box::pin(self.send_confirmations()).await?;
                 }
             }
-            let sequel = self.execute_batch(sequel).await?;
+            let continues = outage::may_continue(received - unparsed, unparsed);
+            self.resend.begin_batch(started);
+            let sequel = self.execute_batch(sequel, continues).await?;
+            self.resend.end_batch(continues, !self.io.input.is_empty());
             self.tally.finish(&mut self.session, (!is_blocking).then_some(started));
 
             // Boxed, since every connection would otherwise take the memory of the rare sequels.
             let is_open = match sequel {
-                // A slow write may have read further requests.
-                Sequel::ReadInput if self.input.len() == unparsed => {
-                    self.send_replies().await?;
-                    self.shrink();
-                    let has_input = self.read_input().await?;
+                Sequel::ReadInput => {
+                    self.send_replies_until(unparsed.max(self.parser.expected_bytes())).await?;
+                    // More requests may have arrived during the batch or its replies.
+                    let has_input = self.io.input.len() > unparsed || self.read_input().await?;
                     if !has_input {
                         Box::pin(self.send_confirmations()).await?;
                     }
                     has_input
                 }
-                Sequel::ReadInput | Sequel::NextBatch => {
-                    self.send_replies().await.map(|()| true)?
-                }
+                Sequel::NextBatch => self.send_replies_until(0).await.map(|()| true)?,
                 sequel => Box::pin(self.carry_out(sequel)).await?,
             };
             if !is_open {
@@ -190,7 +188,8 @@ where
 
     /// Carries out a sequel, and sends the replies. Returns whether the connection is still open.
     async fn carry_out(&mut self, sequel: Sequel) -> io::Result<bool> {
-        let Self { session, backend, output, .. } = self;
+        let Self { session, backend, io, .. } = self;
+        let output = &mut io.output.bytes;
         match sequel {
             Sequel::NextBatch | Sequel::ReadInput | Sequel::Block(_) => {}
             Sequel::AwaitReport => backend.broker().reported().await,
@@ -201,7 +200,7 @@ where
             Sequel::SendBackup(mut pieces) => {
                 self.send_replies().await?;
                 while let Some(piece) = pieces.recv().await {
-                    self.output.extend_from_slice(&piece);
+                    self.io.output.bytes.extend_from_slice(&piece);
                     self.write_output().await?;
                 }
                 self.close().await;
@@ -224,8 +223,15 @@ where
     /// # Errors
     /// Also if the subscriber would miss messages. The connection is closed then.
     async fn send_replies(&mut self) -> io::Result<()> {
-        let is_subscribed = self.session.put_messages(&mut self.output);
-        self.write_output().await?;
+        self.send_replies_until(usize::MAX).await
+    }
+
+    /// As [`Connection::send_replies`], but may return early as [`Connection::write_until`] does.
+    async fn send_replies_until(&mut self, input_bytes: usize) -> io::Result<()> {
+        // A subscriber's messages have their own limit, which they must not escape.
+        let input_bytes = if self.session.subscriber.is_some() { usize::MAX } else { input_bytes };
+        let is_subscribed = self.session.put_messages(&mut self.io.output.bytes);
+        self.write_until(input_bytes).await?;
         if is_subscribed.is_err() {
             Box::pin(self.close()).await;
         }
@@ -233,8 +239,8 @@ where
     }
 
     async fn close(&mut self) {
-        self.input = BytesMut::new();
-        close(&mut self.stream, self.backend.size_limits().max_request_bytes).await;
+        self.io.input = duplex::Buffer::default();
+        close(&mut self.io.stream, self.backend.size_limits().max_request_bytes).await;
     }
 
     /// Waits until all changes of the subscriptions are confirmed, and sends messages meanwhile.
@@ -251,17 +257,15 @@ where
     /// The same connection over another type of stream.
     fn convert<T>(self, convert: impl FnOnce(S) -> io::Result<T>) -> io::Result<Connection<T, B>> {
         Ok(Connection {
-            stream: convert(self.stream)?,
+            io: self.io.convert(convert)?,
             backend: self.backend,
             session: self.session,
             settings: self.settings,
             parser: self.parser,
-            input: self.input,
-            output: self.output,
             batch: self.batch,
             tally: self.tally,
             account: self.account,
-            has_more_input: self.has_more_input,
+            resend: self.resend,
             watch_timer: self.watch_timer,
             shutdown: self.shutdown,
         })
@@ -277,7 +281,7 @@ where
                 break Sequel::NextBatch;
             }
 
-            let input = &self.input[consumed..];
+            let input = &self.io.input.bytes[consumed..];
             let length = match parser.next(input) {
                 Ok(Some(length)) => length,
                 Ok(None) => {
@@ -297,6 +301,7 @@ where
                 consumed += length;
                 if let Some(spec) = session.command {
                     self.tally.add(spec, args);
+                    self.resend.on_command(spec.name);
                 }
             }
             match flow {
@@ -306,14 +311,11 @@ where
             }
         };
 
-        self.input.advance(consumed);
+        self.io.input.advance(consumed);
         parser.shrink();
         session.statistics.commands.fetch_add(batch.requests as u64, Ordering::Relaxed);
         session.statistics.input_bytes.fetch_add(consumed as u64, Ordering::Relaxed);
-        if consumed > self.kept_bytes().max(IDLE_BUFFER_BYTES) && self.input.len() < consumed {
-            // The unparsed rest is copied, since it would keep the whole large buffer allocated.
-            self.input = BytesMut::from(&self.input[..]);
-        }
+        self.io.input.compact(self.kept_bytes().max(IDLE_READ_BYTES));
         sequel
     }
 
@@ -322,8 +324,8 @@ where
     ///
     /// The backend ends a call when its replies are long or its work is large, and has not executed
     /// the commands behind them. These follow in another call, after the client has received the
-    /// replies so far.
-    async fn execute_batch(&mut self, mut sequel: Sequel) -> io::Result<Sequel> {
+    /// replies so far. `continues` is whether the client's pipeline may go on after this batch.
+    async fn execute_batch(&mut self, mut sequel: Sequel, continues: bool) -> io::Result<Sequel> {
         let Batch { count, through_writes, .. } = self.batch;
         let mut commands = self.batch.commands.split().freeze();
         let request_bytes = commands.len()
@@ -334,6 +336,7 @@ where
         self.account.set(self.held_bytes() + request_bytes);
         let call_from = |first| if first < through_writes { Call::Writes } else { Call::Reads };
         let is_blocking = matches!(sequel, Sequel::Block(_));
+        let may_resend_pop = is_blocking && !self.resend.has_written();
         let mut outcome = if let Sequel::Block(blocking) = sequel {
             sequel = Sequel::NextBatch;
             // Boxed, since every connection would otherwise take the memory of this future.
@@ -354,29 +357,34 @@ where
                     drop(outcome);
                     self.write_output().await?;
                     commands = skip_frames(&commands, next - first);
-                    outcome = self.call(call_from(next), count - next, &commands).await?;
+                    // What is not executed goes through the log in vain, so we offer only twice as
+                    // much as the last call has taken.
+                    let offered = (count - next).min(2 * (next - first));
+                    let length = commands.len() - skip_frames(&commands, offered).len();
+                    outcome =
+                        self.call(call_from(next), offered, &commands.slice(..length)).await?;
                     first = next;
                 }
                 next += 1;
             }
 
-            let start = self.output.len();
+            let start = self.io.output.len();
             let is_command = slot.is_command();
             if is_command && outcome.error.is_some() {
                 first_failure.get_or_insert(start);
             }
             let mut renderer = Renderer {
                 replies: &outcome.replies,
-                error: outcome.error.as_deref(),
+                error: outcome.error.as_ref().map(|(_, text)| text.as_str()),
                 session: &mut self.session,
                 backend: &self.backend,
-                out: &mut self.output,
+                out: &mut self.io.output.bytes,
             };
             if let Some(later) = renderer.slot(slot, &mut self.batch.locals).await {
                 sequel = sequel.and(later);
             }
             outcome.replies.advance(outcome.replies.len() - renderer.replies.len());
-            errors += u64::from(is_command && self.output.get(start) == Some(&b'-'));
+            errors += u64::from(is_command && self.io.output.bytes.get(start) == Some(&b'-'));
         }
 
         self.session.statistics.errors.fetch_add(errors, Ordering::Relaxed);
@@ -384,81 +392,114 @@ where
         self.batch.clear();
         self.batch.shrink(self.kept_bytes());
 
-        // Rule S16. Stock clients look for another master only when their connection ends. One that
-        // has asked for stale reads can still use this replica.
-        let has_failed = outcome.error.is_some() && self.session.freshness != Freshness::Stale;
-        if has_failed && (self.backend.is_unavailable() || *self.shutdown.borrow()) {
-            if let Some(start) = first_failure.filter(|_| self.would_end_worker(is_blocking)) {
-                self.output.truncate(start);
-            }
-            return Ok(sequel.and(Sequel::CLOSE));
+        // A client that has asked for stale reads can still use this replica.
+        let failure = outcome.error.filter(|_| self.session.freshness != Freshness::Stale);
+        let Some(((error, _), start)) = failure.zip(first_failure) else { return Ok(sequel) };
+        let is_outage = self.backend.is_unavailable() || *self.shutdown.borrow();
+        let should_resend = match error {
+            // A worker issues its blocking pop again whatever the outcome was.
+            SubmitError::Unknown(_) => may_resend_pop,
+            error => error.is_temporary(is_outage) && !self.resend.has_written(),
+        };
+        let is_silent = should_resend && self.resend.is_established();
+        if is_silent {
+            self.io.output.bytes.truncate(start);
         }
-        Ok(sequel)
-    }
 
-    /// Whether an error about an outage should be left out, so that the client sees only the end of
-    /// its connection.
-    ///
-    /// The workers of Celery and RQ connect again after that, but exit after any error reply. They
-    /// mostly wait in a blocking command. Their other commands can be recognized only by the name
-    /// of their library. Other clients get the error: ioredis would repeat a write with an unknown
-    /// outcome. Before there is a cluster all clients get it, since waiting does not help then.
-    fn would_end_worker(&self, is_blocking: bool) -> bool {
-        let is_redis_py = self.session.library[0].starts_with(b"redis-py");
-        (is_blocking || is_redis_py) && self.backend.knows_settings()
+        // Rule S16: stock clients look for another master only when their connection ends. But a
+        // pipeline that has written gets all its replies first (`outage.rs`).
+        let must_finish = continues && self.resend.has_written();
+        let closes = is_silent || (is_outage && !must_finish);
+        Ok(if closes { sequel.and(Sequel::CLOSE) } else { sequel })
     }
 
     /// What the connection holds between two batches.
     fn held_bytes(&self) -> usize {
-        self.input.len()
+        self.io.input.held_bytes()
             + self.parser.held_bytes()
-            + self.output.len()
+            + self.io.output.held_bytes()
             + self.session.queued_bytes()
     }
 
     /// The size of the empty buffers that a connection may keep.
     fn kept_bytes(&self) -> usize {
         let connected = self.session.statistics.connected.load(Ordering::Relaxed);
-        if connected > BUFFERED_CONNECTIONS_MAX { 0 } else { BUSY_BUFFER_BYTES }
+        if connected > BUFFERED_CONNECTIONS_MAX { 0 } else { BUSY_READ_BYTES }
     }
 
-    /// Sends the replies. Fails if the client accepts no byte within the write timeout.
+    /// Sends all replies.
     async fn write_output(&mut self) -> io::Result<()> {
-        let write_timeout = self.settings.write_timeout;
-        let is_large = self.output.len() > BUSY_BUFFER_BYTES;
-        self.session.statistics.output_bytes.fetch_add(self.output.len() as u64, Ordering::Relaxed);
-        self.account.hold(self.held_bytes());
-        while !self.output.is_empty() {
-            let written = tokio::select! {
+        self.write_until(usize::MAX).await
+    }
+
+    /// Sends replies, and reads while the client accepts none.
+    ///
+    /// Returns early if the input is then longer than both `input_bytes` and the output, so that
+    /// the caller executes it. A client that does not read thus costs the smaller of its requests
+    /// and its replies, twice: a bulk load has short replies, and a bulk read has short requests.
+    ///
+    /// # Errors
+    /// If the client makes no progress within the write timeout, or exceeds the memory limit.
+    async fn write_until(&mut self, input_bytes: usize) -> io::Result<()> {
+        let unsent = self.io.output.len();
+        let mut stalled = Duration::ZERO;
+        loop {
+            let held = self.held_bytes();
+            self.account.hold(held);
+            let wanted = self.io.next_read_bytes();
+            let is_logged_in = self.session.user().is_some();
+            let may_read = is_logged_in && self.account.may_buffer(held + wanted);
+            let should_execute =
+                is_logged_in && self.io.input.len() > input_bytes.max(self.io.output.len());
+
+            let patience = STALL_TIME.min(self.settings.write_timeout);
+            let read_bytes = if may_read && !should_execute { wanted } else { 0 };
+            let progress = tokio::select! {
                 biased;
-                written = timeout(write_timeout, self.stream.write(&self.output)) => written,
+                progress = self.io.transfer(read_bytes) => Some(progress?),
                 error = self.session.is_disconnected() => return Err(error),
                 error = self.account.is_evicted() => return Err(error),
+                () = std::future::ready(()), if should_execute => break,
+                () = async { sleep(patience).await } => None,
             };
-            match written?? {
-                0 => return Err(io::ErrorKind::WriteZero.into()),
-                count => self.output.advance(count),
+            match progress {
+                Some(Progress::Flushed) => break,
+                Some(Progress::Wrote | Progress::Read) => stalled = Duration::ZERO,
+                None if stalled + patience >= self.settings.write_timeout => {
+                    let peer = self.session.client.peer;
+                    tracing::warn!(?peer, "client disconnected: it has stopped reading replies");
+                    return Err(io::ErrorKind::TimedOut.into());
+                }
+                None if is_logged_in
+                    && !may_read
+                    && self.io.has_more_input
+                    && !self.io.input.is_empty() =>
+                {
+                    self.account.wait_to_buffer(held + wanted).await?
+                }
+                None => stalled += patience,
             }
         }
-        if is_large {
-            self.output = BytesMut::new();
-        }
+
+        let sent = unsent - self.io.output.len();
+        self.session.statistics.output_bytes.fetch_add(sent as u64, Ordering::Relaxed);
+        self.io.output.compact(BUSY_READ_BYTES);
         self.account.set(self.held_bytes());
-        // A TLS stream buffers its last records until it is flushed.
-        timeout(write_timeout, self.stream.flush()).await?
+        Ok(())
     }
 
     /// Reads more input, or waits for messages. Returns `false` at the end of the stream and at
     /// shutdown.
     async fn read_input(&mut self) -> io::Result<bool> {
-        let expected = self.parser.expected_bytes().saturating_sub(self.input.len());
-        let is_busy = self.has_more_input && !self.input.is_empty();
-        let expected = expected.max(if is_busy { BUSY_BUFFER_BYTES } else { 0 });
-        let needed = self.held_bytes() + expected;
+        if self.io.has_ended {
+            return Ok(false);
+        }
+        self.shrink();
+        let expected = self.parser.expected_bytes().saturating_sub(self.io.input.len());
+        let wanted = expected.max(self.io.next_read_bytes());
+        let needed = self.held_bytes() + wanted;
         self.account.wait_for(needed).await?;
         self.account.hold(needed);
-        self.input.reserve(expected.max(IDLE_BUFFER_BYTES));
-        let free_bytes = self.input.capacity() - self.input.len();
 
         let idle = async {
             match self.settings.idle_timeout {
@@ -466,28 +507,27 @@ where
                 _ => std::future::pending().await,
             }
         };
-        let count = tokio::select! {
+        tokio::select! {
             biased;
             _ = self.shutdown.wait_for(|down| *down) => return Ok(false),
             error = self.account.is_evicted() => return Err(error),
-            count = self.stream.read_buf(&mut self.input) => count?,
+            read = self.io.read(wanted) => read?,
             () = self.session.has_messages() => return Ok(true),
             () = idle => return Err(io::ErrorKind::TimedOut.into()),
-        };
+        }
 
-        self.has_more_input = count == free_bytes;
         self.account.set(self.held_bytes());
-        Ok(count > 0)
+        Ok(!self.io.has_ended)
     }
 
     /// Releases large buffers before the connection idles.
     fn shrink(&mut self) {
         let kept = self.kept_bytes();
-        if self.input.is_empty() && self.input.capacity() > kept.max(IDLE_BUFFER_BYTES) {
-            self.input = BytesMut::new();
+        if self.io.input.is_empty() && self.io.input.bytes.capacity() > kept.max(IDLE_READ_BYTES) {
+            self.io.input.bytes = BytesMut::new();
         }
-        if self.output.capacity() > kept {
-            self.output = BytesMut::new();
+        if self.io.output.bytes.capacity() > kept {
+            self.io.output.bytes = BytesMut::new();
         }
     }
 }
@@ -497,7 +537,7 @@ where
 pub(crate) async fn close(stream: &mut (impl AsyncRead + AsyncWrite + Unpin), bytes_max: usize) {
     let drained = async {
         stream.shutdown().await?;
-        let mut input = BytesMut::with_capacity(BUSY_BUFFER_BYTES);
+        let mut input = BytesMut::with_capacity(BUSY_READ_BYTES);
         let mut left = bytes_max;
         while left > 0 {
             input.clear();

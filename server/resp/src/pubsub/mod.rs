@@ -346,7 +346,9 @@ impl Dispatcher {
                     let selected = self.broker.notifications();
                     registry().notify(position, (name, database, key), selected, mailbox_bytes);
                 }
-                Event::Ready { database, key } => self.broker.waiters().wake(&(database, key)),
+                Event::Ready { database, key, count } => {
+                    self.broker.waiters().wake(&(database, key), count)
+                }
             }
         }
     }

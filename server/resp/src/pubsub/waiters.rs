@@ -1,14 +1,15 @@
 //! Blocked commands that wait for elements of a key.
 //!
-//! They need no replicated state. When this replica applies a push, the first of its own waiters
-//! repeats its command, and competes in the log with those of other replicas. A waiter that was
-//! woken wakes the next one when it leaves, since more elements may be left.
+//! They need no replicated state. When this replica applies a push of N elements, its N oldest
+//! waiters repeat their commands, and compete in the log with those of other replicas. Each wakes
+//! the next as soon as its own attempt is queued, so they keep their order and share a commit.
+//! A waiter that was woken also wakes the next one when it leaves, since elements may be left.
 
 use super::Broker;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
 /// A key with its database.
@@ -39,10 +40,27 @@ struct Signal {
     is_pending: AtomicBool,
     /// Whether it was ever woken. If so, it wakes the next competitor when it leaves.
     was_woken: AtomicBool,
+    /// How many younger competitors it must wake, for each key.
+    to_wake: Mutex<BTreeMap<Key, usize>>,
     notify: Notify,
 }
 
 impl Signal {
+    fn to_wake(&self) -> MutexGuard<'_, BTreeMap<Key, usize>> {
+        self.to_wake.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Wakes this waiter as the first of `count`. Returns `false` if it is awake already.
+    fn wake_for(&self, key: &Key, count: usize) -> bool {
+        // The lock makes the count visible before the woken task looks for it.
+        let mut to_wake = self.to_wake();
+        let was_asleep = self.wake();
+        if was_asleep && count > 1 && self.competitors.is_some() {
+            to_wake.insert(key.clone(), count - 1);
+        }
+        was_asleep
+    }
+
     /// Returns `false` if it is awake already.
     fn wake(&self) -> bool {
         self.was_woken.store(true, Ordering::Relaxed);
@@ -52,12 +70,12 @@ impl Signal {
 }
 
 impl Waiters {
-    /// Wakes all waiters that only read the key, and the first sleeping one among competitors.
-    pub(super) fn wake(&self, key: &Key) {
+    /// Wakes all waiters that only read the key, and `count` sleeping ones among competitors.
+    pub(super) fn wake(&self, key: &Key, count: usize) {
         let mut served = BTreeSet::new();
         for signal in self.by_key.get(key).into_iter().flat_map(BTreeMap::values) {
             let competitors = signal.competitors.as_ref();
-            if !competitors.is_some_and(|it| served.contains(it)) && signal.wake() {
+            if !competitors.is_some_and(|it| served.contains(it)) && signal.wake_for(key, count) {
                 served.extend(competitors);
             }
         }
@@ -100,6 +118,21 @@ impl Waiter {
         Self { broker, number, keys, signal }
     }
 
+    /// Wakes the next waiter, if the push that woke this one had more elements.
+    pub(crate) fn pass_on(&self) {
+        let to_wake = std::mem::take(&mut *self.signal.to_wake());
+        for (key, count) in to_wake {
+            let waiters = self.broker.waiters();
+            let younger =
+                waiters.by_key.get(&key).into_iter().flat_map(|all| all.range(self.number + 1..));
+            for (_, next) in younger {
+                if next.competitors == self.signal.competitors && next.wake_for(&key, count) {
+                    break;
+                }
+            }
+        }
+    }
+
     /// Resolves when another attempt may succeed.
     pub(crate) async fn woken(&self) {
         self.signal.notify.notified().await;
@@ -109,6 +142,7 @@ impl Waiter {
 
 impl Drop for Waiter {
     fn drop(&mut self) {
+        self.pass_on();
         let mut waiters = self.broker.waiters();
         let competitors = &self.signal.competitors;
         let passes_on = competitors.is_some() && self.signal.was_woken.load(Ordering::Relaxed);

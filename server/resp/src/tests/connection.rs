@@ -135,7 +135,6 @@ async fn modified_watched_key_cancels_the_transaction() {
 #[tokio::test]
 async fn backend_error_is_the_reply_to_every_command_of_the_batch() {
     let backend = Single::new(1);
-    let mut c = Client::connect(&backend);
     let leader = Some("10.0.0.2:6379".to_owned());
     let cases = [
         (SubmitError::Busy, "TRYAGAIN"),
@@ -153,28 +152,12 @@ async fn backend_error_is_the_reply_to_every_command_of_the_batch() {
         let line = format!("-{failure}\r\n");
         assert!(line[1..].starts_with(prefix), "{line}");
         backend.fail_with(Some(failure));
+        let mut c = Client::connect(&backend);
         c.send(b"SET k v\r\nPING\r\nGET k\r\nMULTI\r\nINCR n\r\nEXEC\r\nWATCH k\r\n").await;
         c.expect(&format!("{line}+PONG\r\n{line}+OK\r\n+QUEUED\r\n{line}{line}")).await;
     }
     backend.fail_with(None);
-    c.check("EXISTS k n", ":0\r\n").await;
-}
-
-#[tokio::test]
-async fn an_outage_ends_the_connection_of_a_worker_without_an_error() {
-    let backend = Single::new(1);
-    backend.fail_with(Some(SubmitError::Unavailable));
-    let error = format!("-{}\r\n", SubmitError::Unavailable);
-    let cases = [
-        ("PING\r\nSET k v\r\n", format!("+PONG\r\n{error}")),
-        ("PING\r\nBRPOP jobs 0\r\n", "+PONG\r\n".into()),
-        ("CLIENT SETINFO LIB-NAME redis-py\r\nSET k v\r\nPING\r\n", "+OK\r\n".into()),
-    ];
-    for (requests, replies) in cases {
-        let mut c = Client::connect(&backend);
-        c.send(requests.as_bytes()).await;
-        assert_eq!(String::from_utf8_lossy(&c.read_to_end().await), replies);
-    }
+    Client::connect(&backend).check("EXISTS k n", ":0\r\n").await;
 }
 
 /// Every command is newer than protocol version 0, so today's commands can play the later ones.

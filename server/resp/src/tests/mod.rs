@@ -8,6 +8,7 @@ mod differential;
 mod exchange;
 mod limits;
 mod operators;
+mod pipelines;
 mod random_scripts;
 mod scripts;
 mod subscriptions;

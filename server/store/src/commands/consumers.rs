@@ -151,7 +151,7 @@ pub(super) fn administer(store: &mut Store, call: &mut Call<'_>) -> Outcome {
         true
     })?;
     // A blocked reader may find entries now, or no group.
-    store.notify_ready(key);
+    store.notify_ready(key, usize::MAX);
     call.finish(reply)
 }
 

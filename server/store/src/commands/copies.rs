@@ -24,7 +24,7 @@ fn parse_database(text: &[u8]) -> Outcome<u8> {
 fn place(store: &mut Store, key: &[u8], (value, deadline_ms): (Value, u64), event: &'static str) {
     store.put_until(key, NewValue::Moved(value), deadline_ms);
     store.notify(event, key);
-    store.notify_ready(key);
+    store.notify_ready(key, usize::MAX);
 }
 
 /// Shares a value with a key of some database. Returns whether it did.

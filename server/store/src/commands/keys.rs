@@ -169,7 +169,7 @@ fn move_value(store: &mut Store, from: &[u8], to: &[u8]) -> Outcome<bool> {
     store.notify("rename_from", from);
     store.put_until(to, NewValue::Moved(value), deadline_ms);
     store.notify("rename_to", to);
-    store.notify_ready(to);
+    store.notify_ready(to, usize::MAX);
     Ok(true)
 }
 

@@ -277,3 +277,19 @@ fn a_relayed_command_is_not_reported_as_unknown_before_its_deadline() {
         assert_eq!(sent.try_recv().unwrap(), Err(Failure::Unknown(reason)));
     }
 }
+
+// Rule S17.
+#[test]
+fn a_pause_of_the_process_does_not_expire_a_relayed_command_in_flight() {
+    let mut session = open_session();
+    let (proposal, mut relayed) = fixtures::proposal(&["a"]);
+    session.submit(proposal, Terms { is_relayed: true, ..Terms::new(TIMEOUT) }, Nanos(0));
+    let mut own = submit(&mut session, &["b"], 100);
+    send(&mut session, 0);
+
+    session.skip_process_pause(Nanos::from_millis(7_000));
+    pass(&mut session, 7_000);
+    assert_eq!(own.try_recv().unwrap(), UNKNOWN);
+    apply(&mut session, 1, &["A"]);
+    assert_eq!(relayed.try_recv().unwrap().unwrap(), items(&["A"]));
+}

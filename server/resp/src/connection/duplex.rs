@@ -1,0 +1,141 @@
+//! The socket of a connection, its two buffers, and the one place that reads from it.
+//!
+//! Many clients send a whole pipeline before they read any reply. If we stopped reading while
+//! replies wait, both sides would block on full socket buffers. So a connection also reads while it
+//! writes, and while it waits for the backend.
+
+use bytes::{Buf, BufMut, BytesMut};
+use std::future::poll_fn;
+use std::io;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
+
+/// Size of a read at an idle connection.
+pub(super) const IDLE_READ_BYTES: usize = 2 << 10;
+/// Size of a read while the client keeps sending.
+pub(super) const BUSY_READ_BYTES: usize = 64 << 10;
+
+/// A byte queue that also counts the consumed bytes which its allocation may still hold.
+#[derive(Debug, Default)]
+pub(super) struct Buffer {
+    pub(super) bytes: BytesMut,
+    consumed: usize,
+}
+
+impl Buffer {
+    pub(super) fn len(&self) -> usize {
+        self.bytes.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.bytes.is_empty()
+    }
+
+    pub(super) fn held_bytes(&self) -> usize {
+        self.consumed + self.len()
+    }
+
+    pub(super) fn advance(&mut self, count: usize) {
+        self.bytes.advance(count);
+        self.consumed += count;
+    }
+
+    /// Frees the consumed part if it is longer than both the rest and `kept_bytes`.
+    pub(super) fn compact(&mut self, kept_bytes: usize) {
+        if self.consumed > self.len().max(kept_bytes) {
+            *self = Self { bytes: BytesMut::from(&self.bytes[..]), consumed: 0 };
+        } else if self.is_empty() {
+            self.consumed = 0;
+        }
+    }
+}
+
+/// What [`Duplex::transfer`] has done.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Progress {
+    /// All output is sent.
+    Flushed,
+    /// A part of the output is sent.
+    Wrote,
+    /// The client accepts no output at the moment, but it has sent input or closed its half.
+    Read,
+}
+
+#[derive(Debug)]
+pub(super) struct Duplex<S> {
+    pub(super) stream: S,
+    pub(super) input: Buffer,
+    pub(super) output: Buffer,
+    /// Whether the last read was so long that more input is likely.
+    pub(super) has_more_input: bool,
+    /// Whether the client has closed its half.
+    pub(super) has_ended: bool,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Duplex<S> {
+    pub(super) fn new(stream: S) -> Self {
+        let (input, output) = Default::default();
+        Self { stream, input, output, has_more_input: false, has_ended: false }
+    }
+
+    /// The same buffers over another type of stream.
+    pub(super) fn convert<T>(
+        self,
+        convert: impl FnOnce(S) -> io::Result<T>,
+    ) -> io::Result<Duplex<T>> {
+        let Self { stream, input, output, has_more_input, has_ended } = self;
+        Ok(Duplex { stream: convert(stream)?, input, output, has_more_input, has_ended })
+    }
+
+    /// How much memory the next read should get.
+    pub(super) fn next_read_bytes(&self) -> usize {
+        if self.has_more_input && !self.input.is_empty() {
+            BUSY_READ_BYTES
+        } else {
+            IDLE_READ_BYTES
+        }
+    }
+
+    /// Makes room for `bytes`, and reads once. Never resolves for 0 bytes, or after the client has
+    /// closed its half. Cancel safe.
+    pub(super) async fn read(&mut self, bytes: usize) -> io::Result<()> {
+        poll_fn(|context| self.poll_read(context, bytes)).await
+    }
+
+    fn poll_read(&mut self, context: &mut Context<'_>, bytes: usize) -> Poll<io::Result<()>> {
+        if bytes == 0 || self.has_ended {
+            return Poll::Pending;
+        }
+        // A buffer that was kept from earlier reads may have more room.
+        self.input.bytes.reserve(bytes);
+        let mut room = (&mut self.input.bytes).limit(bytes.max(BUSY_READ_BYTES));
+        let count = ready!(pin!(self.stream.read_buf(&mut room)).poll(context))?;
+        self.has_more_input = count >= IDLE_READ_BYTES;
+        self.has_ended = count == 0;
+        Poll::Ready(Ok(()))
+    }
+
+    /// Writes output, or reads as [`Duplex::read`] does if the client accepts none. Cancel safe.
+    pub(super) async fn transfer(&mut self, read_bytes: usize) -> io::Result<Progress> {
+        poll_fn(|context| match self.poll_write(context) {
+            Poll::Pending => self.poll_read(context, read_bytes).map_ok(|()| Progress::Read),
+            written => written,
+        })
+        .await
+    }
+
+    fn poll_write(&mut self, context: &mut Context<'_>) -> Poll<io::Result<Progress>> {
+        if !self.output.is_empty() {
+            match ready!(Pin::new(&mut self.stream).poll_write(context, &self.output.bytes))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                count => self.output.advance(count),
+            }
+            if !self.output.is_empty() {
+                return Poll::Ready(Ok(Progress::Wrote));
+            }
+        }
+        // A TLS stream buffers its last records until it is flushed.
+        Pin::new(&mut self.stream).poll_flush(context).map_ok(|()| Progress::Flushed)
+    }
+}

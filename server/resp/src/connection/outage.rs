@@ -1,0 +1,71 @@
+//! What a client sees when its command meets a temporary server condition (rule S16).
+//!
+//! Client libraries take an error reply for the command's own failure: BullMQ fails the job, and a
+//! Celery worker exits. A closed connection makes them reconnect and retry. So a command that was
+//! certainly not executed ends with its connection, without a reply. There are two exceptions:
+//!
+//! - The first command of a connection gets the error. A new connection evidently does not help,
+//!   and this is what a person with `redis-cli` sends.
+//! - A command in a pipeline that may already have written gets the error, because redis-py and
+//!   go-redis resend a whole pipeline after a close, including the commands that were answered.
+
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Clients send a pipeline in writes of at least this size, except for its end.
+const CHUNK_BYTES_MIN: usize = 4 << 10;
+/// A client that has sent nothing for this long has finished its pipeline.
+const GAP_MAX: Duration = Duration::from_secs(1);
+
+/// Commands that only set a connection up, and so do not count as its first one.
+fn is_setup(command: &str) -> bool {
+    matches!(command, "auth" | "hello" | "select") || command.starts_with("command")
+}
+
+/// Tracks whether a client may safely be made to reconnect and resend.
+#[derive(Debug, Default)]
+pub(super) struct Resend {
+    /// Whether a batch with more than setup commands has been answered.
+    is_established: bool,
+    /// Whether such a command has arrived.
+    has_command: bool,
+    /// Whether the current pipeline may have executed a write.
+    has_written: bool,
+    /// When the last batch ended, if no input was waiting but its pipeline may continue.
+    idle_since: Option<Instant>,
+}
+
+impl Resend {
+    #[inline]
+    pub(super) fn on_command(&mut self, command: &str) {
+        self.has_command = self.has_command || !is_setup(command);
+    }
+
+    pub(super) fn on_write(&mut self) {
+        self.has_written = true;
+    }
+
+    pub(super) fn begin_batch(&mut self, now: Instant) {
+        self.has_written &= self.idle_since.take().is_none_or(|since| now - since < GAP_MAX);
+    }
+
+    pub(super) fn end_batch(&mut self, continues: bool, has_input: bool) {
+        self.is_established = self.has_command;
+        self.has_written &= continues;
+        self.idle_since = (self.has_written && !has_input).then(Instant::now);
+    }
+
+    pub(super) fn is_established(&self) -> bool {
+        self.is_established
+    }
+
+    pub(super) fn has_written(&self) -> bool {
+        self.has_written
+    }
+}
+
+/// Whether the requests after a batch may belong to the same pipeline. RESP does not mark the end
+/// of one, so we go by the bytes that the batch has consumed, and those that it has left.
+pub(super) fn may_continue(consumed: usize, left: usize) -> bool {
+    left > 0 || consumed >= CHUNK_BYTES_MIN
+}

@@ -1,0 +1,274 @@
+//! The optional port on which a replica is only a Sentinel.
+//!
+//! The client port answers `SENTINEL` too, but it must call itself a standalone server and demand a
+//! login. StackExchange.Redis rejects the first, and Predis 1 cannot do the second.
+//!
+//! Like a default Sentinel, this port needs no login. So it shares no session code with the client
+//! port: it has no way to the store or to the messages of clients, and reveals only addresses.
+
+use crate::backend::Backend;
+use crate::commands::info::REDIS_VERSION;
+use crate::commands::{resolve, sentinel};
+use crate::connection::handshake::{self, Accepted};
+use crate::connection::listener::Duplex;
+use crate::settings::Settings;
+use crate::statistics::Statistics;
+use crate::wire::parser::{Parser, ParserLimits};
+use crate::wire::writer::{Protocol, Writer};
+use bytes::{Buf, BytesMut};
+use quorate_store::{Args, glob};
+use std::collections::{BTreeSet, VecDeque};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+const LIMITS: ParserLimits = ParserLimits { max_bulk_bytes: 1 << 10, max_request_bytes: 2 << 10 };
+/// The subscriptions of one connection, and the length of each name. Event names are short.
+const SUBSCRIPTIONS_MAX: usize = 64;
+const NAME_BYTES_MAX: usize = 64;
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// What the connections of a Sentinel port share.
+#[derive(Debug)]
+pub struct SentinelPort<B> {
+    /// The replica.
+    pub backend: B,
+    /// The client port's settings, for the service name and TLS.
+    pub settings: Arc<Settings>,
+    /// The client port's statistics, for failed TLS handshakes.
+    pub statistics: Arc<Statistics>,
+    /// The distance from each member's client port to its Sentinel port.
+    pub offset: u16,
+    /// Beyond this many connections, a new one closes the oldest. Refusing new ones would let
+    /// anybody block discovery with idle sockets.
+    pub connections_max: usize,
+    /// The client address of the last known leader; empty before the first.
+    pub leader: watch::Receiver<String>,
+}
+
+/// Adds `offset` to the port of a `host:port` address. Returns `None` if the result is no port.
+#[must_use]
+pub fn sentinel_address(client_address: &str, offset: u16) -> Option<String> {
+    let (host, port) = client_address.rsplit_once(':')?;
+    Some(format!("{host}:{}", port.parse::<u16>().ok()?.checked_add(offset)?))
+}
+
+impl<B: Backend> SentinelPort<B> {
+    /// Accepts connections for as long as it is polled. Each one is a tokio task.
+    pub async fn serve(self, listener: TcpListener) {
+        let port = Arc::new(self);
+        let mut tasks: VecDeque<JoinHandle<io::Result<()>>> = VecDeque::new();
+        for id in 1.. {
+            let Ok((stream, _)) = listener.accept().await else {
+                sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
+            };
+            tasks.retain(|task| !task.is_finished());
+            if tasks.len() >= port.connections_max
+                && let Some(oldest) = tasks.pop_front()
+            {
+                oldest.abort();
+                // Its descriptor is free only when the task has ended.
+                let _ = oldest.await;
+            }
+            tasks.push_back(tokio::spawn(Arc::clone(&port).serve_client(stream, id)));
+        }
+    }
+
+    async fn serve_client(self: Arc<Self>, stream: TcpStream, id: i64) -> io::Result<()> {
+        stream.set_nodelay(true)?;
+        let mut stream: Box<dyn Duplex> =
+            match handshake::accept(stream, &self.settings, &self.statistics).await? {
+                Accepted::Plaintext(stream) => Box::new(stream),
+                Accepted::Encrypted(stream) => Box::new(stream),
+            };
+        let mut client = Client {
+            id,
+            protocol: Protocol::Resp2,
+            subscriptions: BTreeSet::new(),
+            output: BytesMut::new(),
+        };
+        let mut leaders = self.leader.clone();
+        let mut leader = leaders.borrow_and_update().clone();
+        let mut parser = Parser::new(LIMITS);
+        let mut input = BytesMut::new();
+
+        let mut is_open = true;
+        while is_open && input.len() <= 4 * LIMITS.max_request_bytes {
+            if let Some(length) = parser.next(&input).map_err(io::Error::other)? {
+                is_open = self.answer(&mut client, parser.args(&input));
+                input.advance(length);
+            } else {
+                tokio::select! {
+                    count = stream.read_buf(&mut input) => is_open = count? > 0,
+                    Ok(()) = leaders.changed() => {
+                        let old = std::mem::replace(&mut leader, leaders.borrow().clone());
+                        let old = if old.is_empty() { &leader } else { &old };
+                        client.announce(&self.settings.sentinel_name, old, &leader);
+                    }
+                }
+            }
+            let sent = async {
+                stream.write_all_buf(&mut client.output).await?;
+                stream.flush().await
+            };
+            timeout(self.settings.write_timeout, sent).await??;
+        }
+        Ok(())
+    }
+
+    /// Answers one request. Returns whether the connection stays open.
+    fn answer(&self, client: &mut Client, args: Args<'_>) -> bool {
+        if args.get(0).is_none() {
+            return true;
+        }
+        let name = &self.settings.sentinel_name;
+        let mut writer = Writer::new(&mut client.output, client.protocol);
+        let command = match resolve(args) {
+            Ok(spec) => spec.name,
+            Err(error) => {
+                writer.error(&error);
+                return true;
+            }
+        };
+        match command {
+            // Lettuce asks only the first Sentinel whose handshake succeeds.
+            "hello" if self.backend.is_unavailable() => return false,
+            "hello" => client.hello(args),
+            // Some clients send their data credentials to Sentinels too.
+            "auth" | "client|setname" | "client|setinfo" | "quit" => writer.ok(),
+            "client|id" => writer.int(client.id),
+            "ping" if client.protocol == Protocol::Resp2 && !client.subscriptions.is_empty() => {
+                writer.array(2);
+                writer.bulk(b"pong");
+                writer.bulk(args.get(1).unwrap_or_default());
+            }
+            "ping" if args.len() > 1 => writer.bulk(args.at(1)),
+            "ping" => writer.simple("PONG"),
+            "info" => writer.verbatim(&self.info()),
+            "role" => {
+                writer.array(2);
+                writer.bulk(b"sentinel");
+                writer.array(1);
+                writer.bulk(name.as_bytes());
+            }
+            "subscribe" | "psubscribe" | "unsubscribe" | "punsubscribe" => {
+                client.change_subscriptions(command, args.from(1))
+            }
+            _ if command.starts_with("sentinel") => {
+                let mut topology = self.backend.topology();
+                let others = topology.others.iter();
+                topology.others =
+                    others.filter_map(|it| sentinel_address(it, self.offset)).collect();
+                sentinel::run(name, args, &topology, &mut writer);
+            }
+            _ => writer.error(&format!("ERR unknown command '{command}' on the Sentinel port")),
+        }
+        command != "quit"
+    }
+
+    fn info(&self) -> String {
+        let topology = self.backend.topology();
+        let mut text = format!(
+            "# Server\r\nredis_version:{REDIS_VERSION}\r\nredis_mode:sentinel\r\n\r\n\
+             # Sentinel\r\nsentinel_masters:{}\r\nsentinel_tilt:0\r\n",
+            u8::from(topology.leader.is_some())
+        );
+        if let Some(leader) = topology.leader {
+            text += &format!(
+                "master0:name={},status=ok,address={leader},slaves=0,sentinels={}\r\n",
+                self.settings.sentinel_name,
+                topology.others.len() + 1
+            );
+        }
+        text
+    }
+}
+
+struct Client {
+    id: i64,
+    protocol: Protocol,
+    /// Whether it is a pattern, and the name.
+    subscriptions: BTreeSet<(bool, Vec<u8>)>,
+    output: BytesMut,
+}
+
+impl Client {
+    fn hello(&mut self, args: Args<'_>) {
+        self.protocol = match args.get(1) {
+            None => self.protocol,
+            Some(b"2") => Protocol::Resp2,
+            Some(b"3") => Protocol::Resp3,
+            Some(_) => {
+                return Writer::new(&mut self.output, self.protocol)
+                    .error("NOPROTO unsupported protocol version");
+            }
+        };
+        let mut writer = Writer::new(&mut self.output, self.protocol);
+        writer.map(6);
+        for word in ["server", "redis", "version", REDIS_VERSION, "proto"] {
+            writer.bulk(word.as_bytes());
+        }
+        writer.int(if self.protocol == Protocol::Resp3 { 3 } else { 2 });
+        writer.bulk(b"id");
+        writer.int(self.id);
+        for word in ["mode", "sentinel", "modules"] {
+            writer.bulk(word.as_bytes());
+        }
+        writer.array(0);
+    }
+
+    fn change_subscriptions(&mut self, command: &str, names: Args<'_>) {
+        let is_pattern = command.starts_with('p');
+        let mut names: Vec<_> = names.iter().map(|name| (is_pattern, name.to_vec())).collect();
+        if names.is_empty() {
+            names.extend(self.subscriptions.iter().filter(|it| it.0 == is_pattern).cloned());
+        }
+
+        let mut writer = Writer::new(&mut self.output, self.protocol);
+        // Unsubscribing from nothing has one reply too.
+        for name in names.iter().map(Some).chain(names.is_empty().then_some(None)) {
+            match name {
+                None => {}
+                Some(name) if command.contains("unsub") => drop(self.subscriptions.remove(name)),
+                Some((_, name))
+                    if name.len() > NAME_BYTES_MAX
+                        || self.subscriptions.len() >= SUBSCRIPTIONS_MAX =>
+                {
+                    return writer.error("ERR too many or too long subscriptions for a Sentinel");
+                }
+                Some(name) => drop(self.subscriptions.insert(name.clone())),
+            }
+            writer.push(3);
+            writer.bulk(command.as_bytes());
+            match name {
+                Some((_, name)) => writer.bulk(name),
+                None => writer.nil(),
+            }
+            writer.int(self.subscriptions.len() as i64);
+        }
+    }
+
+    fn announce(&mut self, service: &str, old: &str, new: &str) {
+        let mut writer = Writer::new(&mut self.output, self.protocol);
+        for (channel, message) in sentinel::leader_events(service, old, new) {
+            let (channel, message) = (channel.as_bytes(), message.as_bytes());
+            for (is_pattern, name) in &self.subscriptions {
+                let words: &[&[u8]] = match is_pattern {
+                    true if glob::matches(name, channel, false) => {
+                        &[b"pmessage", name, channel, message]
+                    }
+                    false if name == channel => &[b"message", channel, message],
+                    _ => continue,
+                };
+                writer.push(words.len());
+                words.iter().for_each(|word| writer.bulk(word));
+            }
+        }
+    }
+}

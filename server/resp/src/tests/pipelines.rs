@@ -1,0 +1,93 @@
+//! Long pipelines, many waiters, and what clients see of an outage.
+
+use super::*;
+
+/// Sends everything before it reads, through socket buffers of 64 KiB and with the least memory.
+async fn send_without_reading(backend: &Single, requests: &str) -> (Client, bool) {
+    let statistics = Statistics::default().with_buffer_limit(0);
+    let session = Session::new(1, None, statistics.into(), Settings::default().into());
+    let mut c = Client::connect_as(backend, session, 64 << 10);
+    let is_sent = c.stream.write_all(requests.as_bytes()).await.is_ok();
+    (c, is_sent)
+}
+
+fn set(value: &str) -> String {
+    format!("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n${}\r\n{value}\r\n", value.len())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_may_send_a_long_pipeline_before_it_reads() {
+    let value = "v".repeat(10_000);
+    let requests = (set(&value) + "GET k\r\nINCR n\r\n").repeat(300);
+    let (mut c, is_sent) = send_without_reading(&Single::new(1), &requests).await;
+    assert!(is_sent);
+    for count in 1..=300 {
+        c.expect(&format!("+OK\r\n$10000\r\n{value}\r\n:{count}\r\n")).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_pipeline_whose_requests_and_replies_both_exceed_the_memory_is_closed() {
+    let value = "v".repeat(100_000);
+    let bulk_load = set(&value) + "GET k\r\n" + &set(&value).repeat(400);
+    let (mut c, is_sent) = send_without_reading(&Single::new(1), &bulk_load).await;
+    assert!(is_sent);
+    c.expect(&format!("+OK\r\n$100000\r\n{value}\r\n{}", "+OK\r\n".repeat(400))).await;
+
+    let both = (set(&value) + "GET k\r\n").repeat(400);
+    let (c, is_sent) = send_without_reading(&Single::new(1), &both).await;
+    assert!(!is_sent);
+    assert_eq!(c.ended().await.unwrap_err().kind(), std::io::ErrorKind::OutOfMemory);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_push_wakes_as_many_waiters_as_it_has_elements_before_any_has_finished() {
+    use crate::pubsub::{Competitors, Waiter};
+    let backend = Single::new(1);
+    let waiters = [(); 5].map(|()| {
+        Waiter::new(Arc::clone(backend.broker()), 0, &[b"jobs"], Some(Competitors::Pops))
+    });
+    Client::connect(&backend).check("RPUSH jobs a b c", ":3\r\n").await;
+    for (index, waiter) in waiters.iter().enumerate() {
+        let woken = tokio::time::timeout(Duration::from_secs(1), waiter.woken()).await;
+        assert_eq!(woken.is_ok(), index < 3, "waiter {index}");
+        waiter.pass_on();
+    }
+}
+
+// Rule S16.
+#[tokio::test]
+async fn an_outage_closes_an_established_connection_and_is_reported_on_a_new_one() {
+    let backend = Single::new(1);
+    backend.fail_with(Some(SubmitError::Unavailable));
+    let error = format!("-{}\r\n", SubmitError::Unavailable);
+    for (first, expected) in [("SELECT 1", &*error), ("CLIENT SETNAME any", "")] {
+        for command in ["SET k v\r\n", "GET k\r\n", "BRPOP jobs 0\r\n"] {
+            let mut c = Client::connect(&backend);
+            c.check(first, "+OK\r\n").await;
+            c.send(command.as_bytes()).await;
+            assert_eq!(c.read_to_end().await, expected.as_bytes(), "{first}; {command}");
+        }
+    }
+}
+
+// Rule S16.
+#[tokio::test]
+async fn an_outage_never_invites_a_client_to_resend_an_executed_write() {
+    let backend = Single::new(1);
+    let [mut single, mut pipelined] = [(); 2].map(|()| Client::connect(&backend));
+    single.check("INCR n", ":1\r\n").await;
+    pipelined.send(b"INCR n\r\nINCR").await;
+    pipelined.expect(":2\r\n").await;
+
+    let unknown = SubmitError::Unknown("timed out".into());
+    backend.fail_with(Some(unknown.clone()));
+    single.check("INCR n", &format!("-{unknown}\r\n")).await;
+
+    backend.fail_with(Some(SubmitError::Unavailable));
+    for rest in [" n\r\nINCR", " n\r\n"] {
+        pipelined.send(rest.as_bytes()).await;
+        pipelined.expect(&format!("-{}\r\n", SubmitError::Unavailable)).await;
+    }
+    assert!(pipelined.read_to_end().await.is_empty());
+}
