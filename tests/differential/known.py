@@ -1,0 +1,26 @@
+"""Accepted differences from Valkey.
+
+`cases` is a regular expression for whole case names. Every matching case must differ from Valkey,
+and the `repr` of its outcome on Quorate must contain a match for `outcome`.
+"""
+
+import collections
+
+Known = collections.namedtuple("Known", "cases outcome reason")
+
+KNOWN = [
+    Known(r"sentinel/.*/client-port/predis", r"NOAUTH",
+          "Predis 1.1 cannot log in to a Sentinel, so it needs the Sentinel port."),
+    Known(r"sentinel/(electing|partitioned|removed)/.*/address", r"-IDONTKNOW",
+          "This sends clients to the next Sentinel. A stale address would not, nor would nil "
+          "in Predis."),
+    Known(r"sentinel/(electing|partitioned|removed)/.*/master", r"-IDONTKNOW",
+          "node-redis tries the next Sentinel after an error, but not after an s_down flag."),
+    Known(r"sentinel/(electing|partitioned)/.*/masters", r"^\[\]$",
+          "There is no leader to describe. redis-py treats an empty list like an s_down flag."),
+    Known(r"sentinel/electing/.*/ckquorum", r"-NOQUORUM",
+          "The replicas are the Sentinels, so an election only lasts if they have no quorum."),
+    Known(r"sentinel/removed/.*/(replicas|sentinels|ckquorum)", r"^\[\]$|'shape'|-NOQUORUM",
+          "A removed replica still knows the service name, and answers like a partitioned one. "
+          "Predis would not try the next Sentinel after ERR."),
+]
