@@ -18,9 +18,9 @@ KNOWN = [
           "node-redis tries the next Sentinel after an error, but not after an s_down flag."),
     Known(r"sentinel/(electing|partitioned)/.*/masters", r"^\[\]$",
           "There is no leader to describe. redis-py treats an empty list like an s_down flag."),
-    Known(r"sentinel/electing/.*/ckquorum", r"-NOQUORUM",
-          "The replicas are the Sentinels, so an election only lasts if they have no quorum."),
-    Known(r"sentinel/removed/.*/(replicas|sentinels|ckquorum)", r"^\[\]$|'shape'|-NOQUORUM",
+    Known(r"sentinel/.*/myid|sentinel/(?!removed).*/ckquorum", r"-ERR",
+          "These are for operators, who have `quorate status`. No tested client sends them."),
+    Known(r"sentinel/removed/.*/(replicas|sentinels)", r"^\[\]$|'shape'",
           "A removed replica still knows the service name, and answers like a partitioned one. "
           "Predis would not try the next Sentinel after ERR."),
 ]

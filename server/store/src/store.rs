@@ -3,7 +3,7 @@
 //! `execution.rs` has the way of a command, and `commands` what each one does.
 //!
 //! Commands change keys only through the methods here, which end in `insert`, `remove_entry` or
-//! `change`. These three record the old entry for an open savepoint, and keep the index of
+//! `edit_entry`. These three record the old entry for an open savepoint, and keep the index of
 //! deadlines and the count of memory in step with the table. A flush replaces all of a database at
 //! once (`atomic/journal.rs`).
 
@@ -11,15 +11,16 @@ use crate::atomic::journal::Journal;
 use crate::commands::Outcome;
 use crate::data::collection::{Collection, Kind};
 use crate::data::database::Database;
+use crate::data::editor::{Edit, Editor};
+use crate::data::packed::Packed;
 use crate::data::page::{Entry, NewValue, Value};
 use crate::data::table::{HashKey, Table};
 use crate::events::Events;
-use crate::limits::budget::{Limits, TIME_LIMIT_DEFAULT_MS};
+use crate::limits::budget::{Budget, Limits, TIME_LIMIT_DEFAULT_MS};
 use crate::limits::disks::Disks;
 use crate::subscriptions::Subscriptions;
 use bytes::{Bytes, BytesMut};
 use siphasher::sip::SipHasher13;
-use std::borrow::Cow;
 use std::hash::Hasher;
 use std::sync::Arc;
 use std::time::Duration;
@@ -309,8 +310,10 @@ impl Store {
         let entries =
             databases.flat_map(|(number, it)| it.table.entries().map(move |e| (number, e)));
         entries.fold(0u64, |sum, (database, entry)| {
-            let Entry { key, value, is_packed, collection, deadline_ms, .. } = entry;
-            let mut hasher = SipHasher13::new_with_keys(database, is_packed.into());
+            // The encoding of a collection depends on its history, so the digest uses the tree.
+            let Entry { key, deadline_ms, .. } = entry;
+            let (value, collection) = (entry.string().unwrap_or_default(), entry.unpacked());
+            let mut hasher = SipHasher13::new_with_keys(database, 0);
             for part in [&(key.len() as u64).to_le_bytes(), key, value, &deadline_ms.to_le_bytes()]
             {
                 hasher.write(part);
@@ -336,6 +339,23 @@ impl Store {
     /// `change` returns whether the key counts as modified. If not, the key keeps its version and
     /// has no event. A change to a packed or absent collection is then lost, but one to a tree
     /// remains. Consumer groups rely on that, since a stream is never packed.
+    ///
+    /// Copies and conversions are charged to `budget` afterwards. That work is bounded, and cannot
+    /// fail the command, which may already have changed another key.
+    pub(crate) fn edit(
+        &mut self,
+        key: &[u8],
+        kind: Kind,
+        event: &'static str,
+        budget: &mut Budget,
+        change: impl FnOnce(&mut Editor<'_>) -> bool,
+    ) -> Outcome {
+        let work = self.edit_entry(key, kind, event, change)?;
+        budget.work = budget.work.saturating_sub(work);
+        Ok(())
+    }
+
+    /// Like [`Store::edit`], but with direct access to the tree. Meant for streams.
     pub(crate) fn change(
         &mut self,
         key: &[u8],
@@ -343,37 +363,38 @@ impl Store {
         event: &'static str,
         change: impl FnOnce(&mut Collection) -> bool,
     ) -> Outcome {
+        self.edit_entry(key, kind, event, |editor| change(editor.tree())).map(drop)
+    }
+
+    /// Returns the work spent on copies and conversions.
+    fn edit_entry(
+        &mut self,
+        key: &[u8],
+        kind: Kind,
+        event: &'static str,
+        change: impl FnOnce(&mut Editor<'_>) -> bool,
+    ) -> Outcome<u64> {
         let entry = self.entry_of(key, kind)?;
         let deadline_ms = entry.map_or(0, |entry| entry.deadline_ms);
-        let is_tree = entry.is_some_and(|entry| entry.collection.is_some());
-        let mut unpacked;
         let next_version = self.modifications + 1;
-        let (collection, version) = if is_tree {
-            self.record_entry(key);
-            self.selected_mut().table.collection_mut(key).expect("found above")
+        let edit = if entry.is_none_or(|entry| entry.is_packed) {
+            let packed = entry.map_or(Packed::empty(kind), |entry| Packed::new(entry.value));
+            Editor::of_packed(packed).run(change)
         } else {
-            let old = entry.and_then(|entry| entry.unpacked());
-            unpacked = (Arc::new(old.map_or(Collection::new(kind), Cow::into_owned)), 0);
-            (&mut unpacked.0, &mut unpacked.1)
+            self.record_entry(key);
+            let Database { table, memory_bytes, .. } = self.selected_mut();
+            let (tree, version) = table.collection_mut(key).expect("found above");
+            *memory_bytes -= tree.bytes();
+            let edit = Editor::of_tree(Arc::make_mut(tree)).run(change);
+            *memory_bytes += tree.bytes();
+            if edit.is_changed {
+                *version = next_version;
+            }
+            edit
         };
-
-        let old_len = collection.len();
-        let old_bytes = collection.bytes();
-        let is_changed = change(Arc::make_mut(collection));
-        let len = collection.len();
-        let bytes = collection.bytes();
-        // A tree has changed inside the table. The collection must be stored again only if it was a
-        // temporary copy, or has become small enough to be packed.
-        let moved = (!is_tree || collection.is_small()).then(|| Arc::clone(collection));
-        if is_changed {
-            *version = next_version;
-        }
-        if is_tree {
-            let memory_bytes = &mut self.selected_mut().memory_bytes;
-            *memory_bytes = *memory_bytes + bytes - old_bytes;
-        }
+        let Edit { is_changed, old_len, len, value, work } = edit;
         if !is_changed {
-            return Ok(());
+            return Ok(work);
         }
 
         self.modifications = next_version;
@@ -381,17 +402,17 @@ impl Store {
             self.take(key);
             self.notify(event, key);
             self.notify("del", key);
-            return Ok(());
+            return Ok(work);
         }
-        if let Some(moved) = moved {
-            self.insert(key, NewValue::Moved(Value::Collection(moved)), deadline_ms, next_version);
+        if let Some(value) = value {
+            self.insert(key, NewValue::Moved(value), deadline_ms, next_version);
         }
         self.notify(event, key);
         // No command blocks on a hash or a set.
         if len > old_len && !matches!(kind, Kind::Hash | Kind::Set) {
             self.notify_ready(key, len - old_len);
         }
-        Ok(())
+        Ok(work)
     }
 
     /// Replaces any value by a collection, or removes the key if that is empty.
@@ -401,7 +422,7 @@ impl Store {
             self.delete(key);
             return;
         }
-        self.put_until(key, NewValue::Moved(Value::Collection(Arc::new(collection))), 0);
+        self.put_until(key, NewValue::Moved(collection.into()), 0);
         self.notify(event, key);
         self.notify_ready(key, len);
     }
@@ -511,11 +532,7 @@ impl Store {
         version: u64,
     ) {
         self.record_entry(key);
-        let packed = value.collection().and_then(|collection| collection.pack());
-        let value = match &packed {
-            Some(packed) => NewValue::Packed(packed),
-            None => self.share(value.bytes()).map(Value::String).map_or(value, NewValue::Moved),
-        };
+        let value = self.share(value.bytes()).map(Value::String).map_or(value, NewValue::Moved);
         let Database { table, deadlines, memory_bytes, .. } = self.selected_mut();
         *memory_bytes += entry_bytes(key, value.bytes(), value.collection());
         let mut old_ms = 0;

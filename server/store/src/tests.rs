@@ -4,6 +4,7 @@ mod collections;
 mod disks;
 mod formats;
 mod limits;
+mod packed;
 mod scripts;
 
 use super::*;

@@ -49,7 +49,7 @@ async fn a_push_wakes_as_many_waiters_as_it_has_elements_before_any_has_finished
     });
     Client::connect(&backend).check("RPUSH jobs a b c", ":3\r\n").await;
     for (index, waiter) in waiters.iter().enumerate() {
-        let woken = tokio::time::timeout(Duration::from_secs(1), waiter.woken()).await;
+        let woken = timeout(Duration::from_secs(1), waiter.woken()).await;
         assert_eq!(woken.is_ok(), index < 3, "waiter {index}");
         waiter.pass_on();
     }

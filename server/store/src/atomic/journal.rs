@@ -225,7 +225,7 @@ mod tests {
                 5 => drop(store.remove(&key)),
                 // Two of these members are too long to be packed.
                 _ => {
-                    let member = [random.below(256) as u8; 300];
+                    let member = [random.below(256) as u8; 5_000];
                     store.change(&key, Kind::Set, "sadd", |set| set.put(&member, b"")).unwrap();
                 }
             }
@@ -236,7 +236,7 @@ mod tests {
     fn journal_keeps_no_value_that_came_and_went_since_the_savepoint() {
         let mut store = Store::default();
         let add = |store: &mut Store, has_version| {
-            let member = [store.modifications as u8; 500];
+            let member = [store.modifications as u8; 9_000];
             let put = |set: &mut Collection| set.put(&member, b"") && has_version;
             store.change(b"key", Kind::Set, "sadd", put).unwrap();
             Arc::downgrade(store.entry(b"key").unwrap().collection.unwrap())

@@ -8,12 +8,11 @@ use super::call::{Call, Outcome, SYNTAX, at_least, integer, is};
 use super::members;
 use crate::data::collection::{Collection, Kind, score_of};
 use crate::data::database::Database;
-use crate::data::tree::Element;
+use crate::data::view::{Member, View};
 use crate::formats::reply::Token;
 use crate::limits::budget::TOO_MUCH_SCRATCH;
 use crate::number::parse_double;
 use crate::store::Store;
-use std::borrow::Cow;
 
 const OPERANDS_MAX: usize = 50_000;
 
@@ -26,19 +25,19 @@ pub(super) enum Algebra {
 
 /// An operand: an absent key is empty.
 struct Source<'a> {
-    collection: Option<Cow<'a, Collection>>,
+    collection: Option<View<'a>>,
     weight: f64,
 }
 
 impl Source<'_> {
     fn len(&self) -> usize {
-        self.collection.as_deref().map_or(0, Collection::len)
+        self.collection.map_or(0, View::len)
     }
 
     /// The weighted score of a member. In a set each one has the score 1.
-    fn score(&self, member: &Element) -> f64 {
-        let is_sorted = self.collection.as_ref().is_some_and(|it| it.kind == Kind::SortedSet);
-        self.weight * if is_sorted { score_of(member) } else { 1.0 }
+    fn score(&self, member: Member<'_>) -> f64 {
+        let is_sorted = self.collection.is_some_and(|it| it.kind() == Kind::SortedSet);
+        self.weight * if is_sorted { member.score() } else { 1.0 }
     }
 }
 
@@ -63,14 +62,12 @@ fn zero_for_nan(score: f64) -> f64 {
 impl<'a> Calculation<'a> {
     /// A calculation with a result of this kind. The operands of a sorted one may be sets.
     fn new(store: &'a Database, algebra: Algebra, kind: Kind, keys: &[&[u8]]) -> Outcome<Self> {
-        // A packed operand is unpacked for the whole command, which takes some kilobytes that the
-        // budget does not count. The number of operands bounds that memory instead.
+        // The budget does not count the memory for the operands, so their number is limited.
         if keys.len() > OPERANDS_MAX {
             return Err(TOO_MUCH_SCRATCH);
         }
         let source = |key: &&[u8]| {
-            let collection =
-                store.collection(key, kind).or_else(|_| store.collection(key, Kind::Set))?;
+            let collection = store.view(key, kind).or_else(|_| store.view(key, Kind::Set))?;
             Ok(Source { collection, weight: 1.0 })
         };
         let sources = keys.iter().map(source).collect::<Outcome<_>>()?;
@@ -146,7 +143,7 @@ impl<'a> Calculation<'a> {
 
         let mut result = Collection::new(self.kind);
         for source in visited {
-            for member in source.collection.iter().flat_map(|it| it.elements().iter()) {
+            for member in source.collection.iter().flat_map(|it| it.iter()) {
                 let score = zero_for_nan(source.score(member));
                 if let Some(score) = self.probe(call, probed, member.name(), score)? {
                     call.spend_changes(if self.kind == Kind::Set { 1 } else { 2 })?;
@@ -175,7 +172,7 @@ impl<'a> Calculation<'a> {
         for other in others {
             call.spend_changes(1)?;
             call.spend_visit(member.len())?;
-            match (other.collection.as_ref().and_then(|it| it.find(member)), self.algebra) {
+            match (other.collection.and_then(|it| it.find(member)), self.algebra) {
                 (Some(found), Algebra::Intersection) => {
                     score = (self.aggregate)(score, other.score(found));
                 }
@@ -213,7 +210,7 @@ pub(super) fn sorted(store: &Database, call: &mut Call<'_>, algebra: Algebra) ->
     let mut parsed = Calculation::parse_sorted(store, (call.name, call.args), algebra, &options)?;
     let result = parsed.result(call)?;
     call.put(members::header(result.len(), parsed.with_scores));
-    let mut members = result.ranked().iter();
+    let mut members = View::Tree(&result).iter();
     members.try_for_each(|member| members::put(call, Kind::SortedSet, member, parsed.with_scores))
 }
 

@@ -1,7 +1,7 @@
 //! The commands on lists. The left end is the front, and the right end the back.
 //!
-//! A list is a tree that is accessed by rank, the position from the front. No stored list is empty:
-//! `Store::change` removes the key with its last element.
+//! A list is accessed by rank, the position from the front. No stored list is empty:
+//! `Store::edit` removes the key with its last element.
 //!
 //! Nothing blocks here. A command such as `BLPOP` only validates its timeout, makes one attempt,
 //! and replies with nil if it finds no element. The front end waits and repeats it
@@ -12,16 +12,17 @@ use super::call::{
     ranks, timeout_ms,
 };
 use super::members::Trim;
-use crate::data::collection::Collection;
 use crate::data::collection::Kind::List;
 use crate::data::database::Database;
+use crate::data::editor::Editor;
 use crate::data::tree::Element;
+use crate::data::view::{Member, View};
 use crate::formats::reply::Token;
 use crate::store::Store;
 
 const ENDS: [&str; 2] = ["left", "right"];
 
-fn push_element(list: &mut Collection, element: Element, is_back: bool) {
+fn push_element(list: &mut Editor<'_>, element: Element, is_back: bool) {
     list.insert_at(if is_back { list.len() } else { 0 }, element);
 }
 
@@ -30,10 +31,8 @@ fn push_event(is_back: bool) -> &'static str {
 }
 
 /// Removes `count` elements from one end. The list must have them.
-fn remove_end(list: &mut Collection, count: usize, is_back: bool) {
-    for _ in 0..count {
-        list.remove_at(if is_back { list.len() - 1 } else { 0 });
-    }
+fn remove_end(list: &mut Editor<'_>, count: usize, is_back: bool) {
+    list.remove_range(end_ranks(list.len(), count, is_back));
 }
 
 /// Appends up to `count` elements of one end to the reply, and removes them. Without a `count` the
@@ -46,7 +45,7 @@ fn pop_into_reply(
     count: Option<usize>,
     is_back: bool,
 ) -> Outcome {
-    let Some(list) = store.collection(key, List)? else {
+    let Some(list) = store.view(key, List)? else {
         return call.finish(count.map_or(Token::Nil, |_| Token::NilArray));
     };
     let ranks = end_ranks(list.len(), count.unwrap_or(1), is_back);
@@ -55,9 +54,9 @@ fn pop_into_reply(
     if count.is_some() {
         call.array(popped);
     }
-    list.elements().range(ranks, is_back).try_for_each(|element| call.bulk(element.name()))?;
+    list.range(ranks, is_back).try_for_each(|element| call.bulk(element.name()))?;
 
-    store.change(key, List, if is_back { "rpop" } else { "lpop" }, |list| {
+    store.edit(key, List, if is_back { "rpop" } else { "lpop" }, call.budget, |list| {
         remove_end(list, popped, is_back);
         popped > 0
     })
@@ -65,7 +64,7 @@ fn pop_into_reply(
 
 pub(super) fn push(store: &mut Store, call: &mut Call<'_>, is_back: bool) -> Outcome {
     let mut len = 0;
-    store.change(call.key(), List, push_event(is_back), |list| {
+    store.edit(call.key(), List, push_event(is_back), call.budget, |list| {
         for element in &call.args[1..] {
             push_element(list, Element::new(0, element, b""), is_back);
         }
@@ -76,7 +75,7 @@ pub(super) fn push(store: &mut Store, call: &mut Call<'_>, is_back: bool) -> Out
 }
 
 pub(super) fn push_if_present(store: &mut Store, call: &mut Call<'_>, is_back: bool) -> Outcome {
-    match store.collection(call.key(), List)? {
+    match store.view(call.key(), List)? {
         Some(_) => push(store, call, is_back),
         None => call.count(0),
     }
@@ -135,19 +134,19 @@ fn ends_of_move(args: &[&[u8]]) -> Outcome<(bool, bool)> {
 pub(super) fn move_element(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let (from_back, to_back) = ends_of_move(call.args)?;
     let (from, to) = (call.args[0], call.args[1]);
-    let Some(source) = store.collection(from, List)? else { return call.finish(Token::Nil) };
-    store.collection(to, List)?;
-    let element = source.elements().get(if from_back { source.len() - 1 } else { 0 }).cloned();
+    let Some(source) = store.view(from, List)? else { return call.finish(Token::Nil) };
+    store.view(to, List)?;
+    let element = source.list_element(if from_back { source.len() - 1 } else { 0 });
     let element = element.expect("no list is empty");
     call.bulk(element.name())?;
 
     // The push precedes the pop. Otherwise a list that rotates its only element would be removed in
     // between, and lose its deadline.
-    store.change(to, List, push_event(to_back), |list| {
+    store.edit(to, List, push_event(to_back), call.budget, |list| {
         push_element(list, element, to_back);
         true
     })?;
-    store.change(from, List, if from_back { "rpop" } else { "lpop" }, |list| {
+    store.edit(from, List, if from_back { "rpop" } else { "lpop" }, call.budget, |list| {
         remove_end(list, 1, from_back);
         true
     })
@@ -162,7 +161,7 @@ pub(super) fn blocking_move(store: &mut Store, call: &mut Call<'_>) -> Outcome {
 }
 
 /// The rank of an index. A negative one counts from the end.
-fn rank_of(list: &Collection, index: &[u8]) -> Outcome<Option<usize>> {
+fn rank_of(list: View<'_>, index: &[u8]) -> Outcome<Option<usize>> {
     let index = integer(index)?;
     let rank = if index < 0 { index + list.len() as i64 } else { index };
     Ok(usize::try_from(rank).ok().filter(|rank| *rank < list.len()))
@@ -170,15 +169,15 @@ fn rank_of(list: &Collection, index: &[u8]) -> Outcome<Option<usize>> {
 
 pub(super) fn index(store: &Database, call: &mut Call<'_>) -> Outcome {
     // As in Redis, an absent key gives nil even if the index is no number.
-    let Some(list) = store.collection(call.key(), List)? else { return call.finish(Token::Nil) };
-    let element = rank_of(&list, call.args[1])?.and_then(|rank| list.elements().get(rank));
-    call.bulk_or_nil(element.map(Element::name))
+    let Some(list) = store.view(call.key(), List)? else { return call.finish(Token::Nil) };
+    let element = rank_of(list, call.args[1])?.and_then(|rank| list.get(rank));
+    call.bulk_or_nil(element.as_ref().map(Member::name))
 }
 
 pub(super) fn set(store: &mut Store, call: &mut Call<'_>) -> Outcome {
-    let list = store.collection(call.key(), List)?.ok_or("ERR no such key")?;
-    let rank = rank_of(&list, call.args[1])?.ok_or("ERR index out of range")?;
-    store.change(call.key(), List, "lset", |list| {
+    let list = store.view(call.key(), List)?.ok_or("ERR no such key")?;
+    let rank = rank_of(list, call.args[1])?.ok_or("ERR index out of range")?;
+    store.edit(call.key(), List, "lset", call.budget, |list| {
         list.remove_at(rank);
         list.insert_at(rank, Element::new(0, call.args[2], b""));
         true
@@ -188,20 +187,20 @@ pub(super) fn set(store: &mut Store, call: &mut Call<'_>) -> Outcome {
 
 pub(super) fn range(store: &Database, call: &mut Call<'_>) -> Outcome {
     let (start, stop) = (integer(call.args[1])?, integer(call.args[2])?);
-    let Some(list) = store.collection(call.key(), List)? else {
+    let Some(list) = store.view(call.key(), List)? else {
         return call.finish(Token::Array(0));
     };
     let ranks = ranks(start, stop, list.len());
     call.array(ranks.len());
-    list.elements().range(ranks, false).try_for_each(|element| call.bulk(element.name()))
+    list.range(ranks, false).try_for_each(|element| call.bulk(element.name()))
 }
 
 pub(super) fn trim(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let (start, stop) = (integer(call.args[1])?, integer(call.args[2])?);
-    let Some(list) = store.collection(call.key(), List)? else { return call.finish(Token::Ok) };
+    let Some(list) = store.view(call.key(), List)? else { return call.finish(Token::Ok) };
     let trim = Trim::keeping(ranks(start, stop, list.len()), list.len());
     call.spend_changes(trim.changes())?;
-    trim.apply(store, call.key(), List, "ltrim")?;
+    trim.apply(store, call, List, "ltrim")?;
     call.finish(Token::Ok)
 }
 
@@ -209,13 +208,13 @@ pub(super) fn trim(store: &mut Store, call: &mut Call<'_>) -> Outcome {
 /// search begins at one end, and examines at most `among` elements.
 fn search(
     call: &mut Call<'_>,
-    list: &Collection,
+    list: View<'_>,
     wanted: &[u8],
     (count, among): (usize, usize),
     is_back: bool,
 ) -> Outcome<Vec<usize>> {
     let mut found = Vec::new();
-    let elements = list.elements().range(end_ranks(list.len(), among, is_back), is_back);
+    let elements = list.range(end_ranks(list.len(), among, is_back), is_back);
     for (distance, element) in elements.enumerate() {
         // Only an element of the same length is compared byte by byte.
         call.spend_visit(if element.bytes() == wanted.len() { wanted.len() / 8 } else { 0 })?;
@@ -231,12 +230,12 @@ fn search(
 
 pub(super) fn insert(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let is_after = choose(call.args[1], ["before", "after"])?;
-    let Some(list) = store.collection(call.key(), List)? else { return call.count(0) };
+    let Some(list) = store.view(call.key(), List)? else { return call.count(0) };
     let len = list.len();
-    let [pivot] = search(call, &list, call.args[2], (1, len), false)?[..] else {
+    let [pivot] = search(call, list, call.args[2], (1, len), false)?[..] else {
         return call.finish(Token::Int(-1));
     };
-    store.change(call.key(), List, "linsert", |list| {
+    store.edit(call.key(), List, "linsert", call.budget, |list| {
         list.insert_at(pivot + usize::from(is_after), Element::new(0, call.args[3], b""));
         true
     })?;
@@ -245,15 +244,15 @@ pub(super) fn insert(store: &mut Store, call: &mut Call<'_>) -> Outcome {
 
 pub(super) fn remove(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let count = integer(call.args[1])?;
-    let Some(list) = store.collection(call.key(), List)? else { return call.count(0) };
+    let Some(list) = store.view(call.key(), List)? else { return call.count(0) };
     let limits = (count.unsigned_abs() as usize, list.len());
-    let mut found = search(call, &list, call.args[2], limits, count < 0)?;
+    let mut found = search(call, list, call.args[2], limits, count < 0)?;
     call.spend_changes(found.len())?;
 
     // Removing from the back keeps the remaining ranks valid.
     found.sort_unstable();
-    store.change(call.key(), List, "lrem", |list| {
-        found.iter().rev().for_each(|rank| drop(list.remove_at(*rank)));
+    store.edit(call.key(), List, "lrem", call.budget, |list| {
+        found.iter().rev().for_each(|rank| list.remove_at(*rank));
         !found.is_empty()
     })?;
     call.count(found.len())
@@ -285,8 +284,8 @@ pub(super) fn position(store: &Database, call: &mut Call<'_>) -> Outcome {
     let or_all = |limit| if limit == 0 { usize::MAX } else { limit };
     let skipped = rank.unsigned_abs() as usize - 1;
     let limits = (or_all(count.unwrap_or(1)).saturating_add(skipped), or_all(among));
-    let found = match store.collection(call.key(), List)? {
-        Some(list) => search(call, &list, call.args[1], limits, rank < 0)?,
+    let found = match store.view(call.key(), List)? {
+        Some(list) => search(call, list, call.args[1], limits, rank < 0)?,
         None => Vec::new(),
     };
     let found = found.get(skipped..).unwrap_or_default();

@@ -2,14 +2,14 @@
 //! members, and the scans of one key.
 //!
 //! The row of each command in `table.rs` passes the `Kind` that its key must have. A *member* here
-//! is also a field of a hash, and a *rank* is a position in the tree of a collection.
+//! is also a field of a hash, and a *rank* is a position in a collection.
 
 use super::call::{Call, Outcome, SYNTAX, integer, is};
 use super::scans::HASHES_PER_CURSOR;
-use crate::data::collection::{Collection, Kind, score_of};
+use crate::data::collection::{Kind, hash};
 use crate::data::database::Database;
 use crate::data::page::Value;
-use crate::data::tree::Element;
+use crate::data::view::{Member, View};
 use crate::formats::reply::Token;
 use crate::number::format_double;
 use crate::store::Store;
@@ -24,11 +24,11 @@ const SCAN_BYTES_MAX: usize = 1 << 20;
 const SMALL_LEN: usize = 128;
 
 pub(super) fn len(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome {
-    call.count(store.collection(call.key(), kind)?.map_or(0, |it| it.len()))
+    call.count(store.view(call.key(), kind)?.map_or(0, |it| it.len()))
 }
 
 pub(super) fn contains(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome {
-    let collection = store.collection(call.key(), kind)?;
+    let collection = store.view(call.key(), kind)?;
     call.count(collection.is_some_and(|it| it.find(call.args[1]).is_some()).into())
 }
 
@@ -39,7 +39,7 @@ pub(super) fn remove(
     event: &'static str,
 ) -> Outcome {
     let mut count = 0;
-    store.change(call.key(), kind, event, |collection| {
+    store.edit(call.key(), kind, event, call.budget, |collection| {
         count = call.args[1..].iter().filter(|name| collection.remove(name)).count();
         count > 0
     })?;
@@ -80,24 +80,25 @@ impl Trim {
     }
 
     /// The length of those elements.
-    pub(super) fn bytes(&self, collection: &Collection) -> usize {
-        collection.in_ranges(&self.ranges).map(Element::bytes).sum()
+    pub(super) fn bytes(&self, collection: View<'_>) -> usize {
+        let members = self.ranges.iter().flat_map(|ranks| collection.range(ranks.clone(), false));
+        members.map(|member| member.bytes()).sum()
     }
 
-    /// Changes an existing key. The caller has spent the work.
+    /// Changes the call's key, which must exist. The caller has spent the work.
     pub(super) fn apply(
         self,
         store: &mut Store,
-        key: &[u8],
+        call: &mut Call<'_>,
         kind: Kind,
         event: &'static str,
     ) -> Outcome {
         let mut old = None;
-        store.change(key, kind, event, |collection| {
+        store.edit(call.key(), kind, event, call.budget, |collection| {
             if self.keeps_ranges {
-                old = Some(std::mem::replace(collection, collection.with_ranges(&self.ranges)));
+                old = collection.keep_ranges(&self.ranges);
             } else {
-                collection.remove_ranges(&self.ranges);
+                self.ranges.into_iter().rev().for_each(|ranks| collection.remove_range(ranks));
             }
             true
         })?;
@@ -107,13 +108,18 @@ impl Trim {
 }
 
 /// Appends a member, and with `with_value` as a pair with its value or score.
-pub(super) fn put(call: &mut Call<'_>, kind: Kind, member: &Element, with_value: bool) -> Outcome {
+pub(super) fn put(
+    call: &mut Call<'_>,
+    kind: Kind,
+    member: Member<'_>,
+    with_value: bool,
+) -> Outcome {
     if !with_value {
         return call.bulk(member.name());
     }
     call.put(Token::Pair);
     call.bulk(member.name())?;
-    if kind == Kind::SortedSet { call.score(score_of(member)) } else { call.bulk(member.value()) }
+    if kind == Kind::SortedSet { call.score(member.score()) } else { call.bulk(member.value()) }
 }
 
 /// The header of a list of members that [`put`] appends.
@@ -144,7 +150,7 @@ pub(super) fn random(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outco
         [count, word] if is(word, option) => (Some(integer(count)?), true),
         [count, ..] => return integer(count).and(Err(SYNTAX.into())),
     };
-    let Some(collection) = store.collection(call.key(), kind)? else {
+    let Some(collection) = store.view(call.key(), kind)? else {
         return call.finish(count.map_or(Token::Nil, |_| Token::Array(0)));
     };
 
@@ -161,7 +167,7 @@ pub(super) fn random(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outco
     if count.is_some() {
         call.put(header(ranks.len(), with_values));
     }
-    let mut members = ranks.into_iter().filter_map(|rank| collection.elements().get(rank));
+    let mut members = ranks.into_iter().filter_map(|rank| collection.get(rank));
     members.try_for_each(|member| put(call, kind, member, with_values))
 }
 
@@ -170,7 +176,7 @@ pub(super) fn scan(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome
     let cursor = std::str::from_utf8(call.args[1]).ok().and_then(|text| text.parse::<u64>().ok());
     let first = cursor.ok_or("ERR invalid cursor")?.saturating_mul(HASHES_PER_CURSOR);
     // As in Redis, an absent key ends the scan even if the options are invalid.
-    let Some(collection) = store.collection(call.key(), kind)? else {
+    let Some(collection) = store.view(call.key(), kind)? else {
         return put_step(call, 0, kind, &[]);
     };
     let mut count = 10;
@@ -183,7 +189,20 @@ pub(super) fn scan(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome
         }
     }
 
-    let elements = collection.elements();
+    let View::Tree(tree) = collection else {
+        // As in Redis, one step returns all of a packed collection. If the scan began on a tree,
+        // the elements before the cursor have been returned already.
+        let mut found = Vec::new();
+        for member in collection.iter() {
+            call.spend_visit(member.name().len())?;
+            if hash(member.name()) >= first && matches(call, pattern, member.name())? {
+                found.push(member);
+            }
+        }
+        return put_step(call, 0, kind, &found);
+    };
+
+    let elements = tree.elements();
     let count = if elements.len() <= SMALL_LEN { SMALL_LEN } else { count as usize };
     let start = elements.rank(first, b"");
     let mut found = Vec::new();
@@ -194,12 +213,9 @@ pub(super) fn scan(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome
         if cursor > last_cursor {
             return put_step(call, cursor, kind, &found);
         }
-        let glob =
-            |steps: &mut u64| crate::glob::matches_within(pattern, element.name(), false, steps);
-        if call.budget.spend_steps(glob) {
-            found.push(element);
+        if matches(call, pattern, element.name())? {
+            found.push(element.into());
         }
-        call.spend_visit(0)?;
 
         // A cursor cannot point between elements whose hashes have the same leading bits. So a step
         // that is full still takes the remaining elements with this cursor.
@@ -211,7 +227,13 @@ pub(super) fn scan(store: &Database, call: &mut Call<'_>, kind: Kind) -> Outcome
     put_step(call, 0, kind, &found)
 }
 
-fn put_step(call: &mut Call<'_>, cursor: u64, kind: Kind, found: &[&Element]) -> Outcome {
+fn matches(call: &mut Call<'_>, pattern: &[u8], name: &[u8]) -> Outcome<bool> {
+    let glob = |steps: &mut u64| crate::glob::matches_within(pattern, name, false, steps);
+    let is_match = call.budget.spend_steps(glob);
+    call.spend_visit(0).map(|()| is_match)
+}
+
+fn put_step(call: &mut Call<'_>, cursor: u64, kind: Kind, found: &[Member<'_>]) -> Outcome {
     call.array(2);
     call.bulk(cursor.to_string().as_bytes())?;
     call.array(if kind == Kind::Set { found.len() } else { 2 * found.len() });
@@ -219,7 +241,7 @@ fn put_step(call: &mut Call<'_>, cursor: u64, kind: Kind, found: &[&Element]) ->
         call.bulk(element.name())?;
         match kind {
             Kind::Hash => call.bulk(element.value())?,
-            Kind::SortedSet => call.bulk(format_double(score_of(element), 17).as_bytes())?,
+            Kind::SortedSet => call.bulk(format_double(element.score(), 17).as_bytes())?,
             _ => {}
         }
     }

@@ -1,7 +1,7 @@
 //! The commands that only sets have. `members.rs` has those that they share with other types, such
 //! as `SREM`, and `algebra.rs` the unions, intersections and differences.
 //!
-//! A set is a tree of members with empty values, in the order of their hashes. That order is the
+//! A set consists of members with empty values, in the order of their hashes. That order is the
 //! same on all replicas, so `SPOP` removes the same members everywhere from the seed in the log.
 
 use super::call::{Call, NOT_POSITIVE, Outcome, SYNTAX, at_least};
@@ -13,7 +13,7 @@ use crate::store::Store;
 
 pub(super) fn add(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let mut added = 0;
-    store.change(call.key(), Set, "sadd", |set| {
+    store.edit(call.key(), Set, "sadd", call.budget, |set| {
         added = call.args[1..].iter().filter(|member| set.put(member, b"")).count();
         added > 0
     })?;
@@ -21,28 +21,28 @@ pub(super) fn add(store: &mut Store, call: &mut Call<'_>) -> Outcome {
 }
 
 pub(super) fn members(store: &Database, call: &mut Call<'_>) -> Outcome {
-    let Some(set) = store.collection(call.key(), Set)? else { return call.finish(Token::Set(0)) };
+    let Some(set) = store.view(call.key(), Set)? else { return call.finish(Token::Set(0)) };
     call.put(Token::Set(set.len() as u64));
-    set.elements().iter().try_for_each(|member| call.bulk(member.name()))
+    set.iter().try_for_each(|member| call.bulk(member.name()))
 }
 
 pub(super) fn contains_many(store: &Database, call: &mut Call<'_>) -> Outcome {
-    let set = store.collection(call.key(), Set)?;
+    let set = store.view(call.key(), Set)?;
     let members = &call.args[1..];
     call.array(members.len());
-    let mut found = members.iter().map(|member| set.as_ref()?.find(member));
+    let mut found = members.iter().map(|member| set?.find(member));
     found.try_for_each(|found| call.count(found.is_some().into()))
 }
 
 pub(super) fn move_member(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let (from, to, member) = (call.args[0], call.args[1], call.args[2]);
-    let Some(source) = store.collection(from, Set)? else { return call.count(0) };
+    let Some(source) = store.view(from, Set)? else { return call.count(0) };
     // The type of the destination is checked before the removal, or an error would lose the member.
-    store.collection(to, Set)?;
+    store.view(to, Set)?;
     let is_member = source.find(member).is_some();
     if is_member && from != to {
-        store.change(from, Set, "srem", |set| set.remove(member))?;
-        store.change(to, Set, "sadd", |set| set.put(member, b""))?;
+        store.edit(from, Set, "srem", call.budget, |set| set.remove(member))?;
+        store.edit(to, Set, "sadd", call.budget, |set| set.put(member, b""))?;
     }
     call.count(is_member.into())
 }
@@ -53,7 +53,7 @@ pub(super) fn pop(store: &mut Store, call: &mut Call<'_>) -> Outcome {
         [count] => Some(at_least(count, 0, NOT_POSITIVE)?),
         _ => return Err(SYNTAX.into()),
     };
-    let Some(set) = store.collection(call.key(), Set)? else {
+    let Some(set) = store.view(call.key(), Set)? else {
         return call.finish(count.map_or(Token::Nil, |_| Token::Set(0)));
     };
 
@@ -62,12 +62,11 @@ pub(super) fn pop(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     if count.is_some() {
         call.put(Token::Set(ranks.len() as u64));
     }
-    let mut popped = ranks.iter().filter_map(|rank| set.elements().get(*rank));
+    let mut popped = ranks.iter().filter_map(|rank| set.get(*rank));
     popped.try_for_each(|member| call.bulk(member.name()))?;
-    drop(popped);
-    store.change(call.key(), Set, "spop", |set| {
+    store.edit(call.key(), Set, "spop", call.budget, |set| {
         // Removing from the back keeps the remaining ranks valid.
-        ranks.iter().rev().for_each(|rank| drop(set.remove_at(*rank)));
+        ranks.iter().rev().for_each(|rank| set.remove_at(*rank));
         !ranks.is_empty()
     })
 }

@@ -11,6 +11,7 @@ use super::call::{Call, Outcome, SYNTAX, WRONG_TYPE, integer, is};
 use crate::data::collection::{Collection, Kind, score_order};
 use crate::data::database::Database;
 use crate::data::tree::Element;
+use crate::data::view::Member;
 use crate::number::parse_double;
 use crate::store::Store;
 
@@ -73,11 +74,8 @@ fn look_up(
     let arrow = suffix.windows(2).position(|pair| pair == b"->").filter(|at| at + 2 < suffix.len());
     let key = [&pattern[..star], element, &suffix[..arrow.unwrap_or(suffix.len())]].concat();
 
-    let hash = arrow.and_then(|_| store.collection(&key, Kind::Hash).ok()?);
-    let value = match arrow {
-        Some(at) => hash.as_ref().and_then(|it| it.find(&suffix[at + 2..])).map(Element::value),
-        None => store.value(&key),
-    };
+    let field = arrow.and_then(|at| store.view(&key, Kind::Hash).ok()??.find(&suffix[at + 2..]));
+    let value = if arrow.is_some() { field.as_ref().map(Member::value) } else { store.value(&key) };
     call.spend_visit(value.map_or(0, <[u8]>::len))?;
     call.budget.hold(value.map_or(0, <[u8]>::len))?;
     Ok(value.map(Into::into))
@@ -90,8 +88,7 @@ fn ordered<'a>(
     collection: &'a Collection,
     options: &Options<'_>,
 ) -> Outcome<Vec<&'a [u8]>> {
-    let is_sorted_set = collection.kind == Kind::SortedSet;
-    let tree = if is_sorted_set { collection.ranked() } else { collection.elements() };
+    let tree = collection.by_rank();
     let count = options.count.unwrap_or(usize::MAX);
     // A pattern without a star, such as `BY nosort`, keeps the order of the collection. As in
     // Redis, a set is still sorted by its bytes if the result is stored.
@@ -134,8 +131,13 @@ fn sorted(
     options: &Options<'_>,
 ) -> Outcome<Vec<Option<Vec<u8>>>> {
     let Some(entry) = store.entry(call.key()) else { return Ok(Vec::new()) };
-    let collection = entry.unpacked().filter(|it| !matches!(it.kind, Kind::Hash | Kind::Stream));
-    let collection = collection.ok_or(WRONG_TYPE)?;
+    if matches!(entry.kind(), Kind::Hash | Kind::Stream) {
+        return Err(WRONG_TYPE.into());
+    }
+    let collection = entry.unpacked().ok_or(WRONG_TYPE)?;
+    if entry.is_packed {
+        call.spend_changes(collection.len())?;
+    }
 
     let patterns = if options.gets.is_empty() { &[&b"#"[..]][..] } else { &options.gets };
     let mut values = Vec::new();

@@ -1,15 +1,15 @@
 //! Ranges of sorted sets, by rank, score or name.
 //!
 //! This has `ZRANGE` with its older forms, `ZRANGESTORE`, and the commands that count or remove a
-//! range. Each first turns its limits into ranks in the tree that is ordered by score. So counting
+//! range. Each first turns its limits into ranks in the order of scores. So counting
 //! a range, and skipping the offset of `LIMIT`, visit no members.
 
 use super::call::{Call, Outcome, SYNTAX, integer, is, ranks};
 use super::members::{self, Trim};
 use crate::data::collection::Kind::SortedSet;
-use crate::data::collection::{Collection, score_of, score_order};
+use crate::data::collection::{Collection, score_order};
 use crate::data::database::Database;
-use crate::data::tree::Tree;
+use crate::data::view::View;
 use crate::formats::reply::Token;
 use crate::number::parse_double;
 use crate::store::Store;
@@ -51,14 +51,16 @@ impl<'a> Cut<'a> {
         }
     }
 
-    fn rank(self, members: &Tree) -> usize {
+    fn rank(self, members: View<'_>) -> usize {
         match self {
             Cut::Score(order) => members.rank(order, b""),
             // Names are sorted only among equal scores. With others, Redis leaves the result open,
             // but here it must not depend on the shape of the tree: the lowest score counts.
             Cut::Name(name, is_behind) => {
-                let order = members.get(0).map_or(0, |first| first.order);
-                members.search(order, name).map_or_else(|at| at, |at| at + usize::from(is_behind))
+                let order = members.get(0).map_or(0, |first| score_order(first.score()));
+                let rank = members.rank(order, name);
+                let next = members.get(rank).filter(|it| score_order(it.score()) == order);
+                rank + usize::from(is_behind && next.is_some_and(|it| it.name() == name))
             }
         }
     }
@@ -82,12 +84,12 @@ impl<'a> Limits<'a> {
         })
     }
 
-    fn ranks(&self, set: &Collection) -> Range<usize> {
+    fn ranks(&self, set: View<'_>) -> Range<usize> {
         match *self {
             Limits::Indexes(start, stop) => ranks(start, stop, set.len()),
             Limits::Cuts(min, max) => {
-                let start = min.rank(set.ranked());
-                start..max.rank(set.ranked()).max(start)
+                let start = min.rank(set);
+                start..max.rank(set).max(start)
             }
         }
     }
@@ -139,7 +141,7 @@ impl<'a> Query<'a> {
         Ok(Self { limits, is_reversed, with_scores, offset, count })
     }
 
-    fn ranks(&self, set: &Collection) -> Range<usize> {
+    fn ranks(&self, set: View<'_>) -> Range<usize> {
         let all = self.limits.ranks(set);
         // A negative number stands for all members. As in Redis, such an offset leaves none.
         let at_most = |number: i64, max: usize| usize::try_from(number).unwrap_or(max).min(max);
@@ -152,12 +154,12 @@ impl<'a> Query<'a> {
 
 pub(super) fn range(store: &Database, call: &mut Call<'_>, form: Option<(By, bool)>) -> Outcome {
     let query = Query::parse(&call.args[1..], form, true)?;
-    let Some(set) = store.collection(call.key(), SortedSet)? else {
+    let Some(set) = store.view(call.key(), SortedSet)? else {
         return call.finish(Token::Array(0));
     };
-    let ranks = query.ranks(&set);
+    let ranks = query.ranks(set);
     call.put(members::header(ranks.len(), query.with_scores));
-    let mut members = set.ranked().range(ranks, query.is_reversed);
+    let mut members = set.range(ranks, query.is_reversed);
     members.try_for_each(|member| members::put(call, SortedSet, member, query.with_scores))
 }
 
@@ -165,13 +167,13 @@ pub(super) fn range(store: &Database, call: &mut Call<'_>, form: Option<(By, boo
 pub(super) fn store(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     let query = Query::parse(&call.args[2..], None, false)?;
     let mut result = Collection::new(SortedSet);
-    if let Some(set) = store.collection(call.args[1], SortedSet)? {
-        let ranks = query.ranks(&set);
+    if let Some(set) = store.view(call.args[1], SortedSet)? {
+        let ranks = query.ranks(set);
         call.spend_changes(2 * ranks.len())?;
-        for member in set.ranked().range(ranks, false) {
+        for member in set.range(ranks, false) {
             call.spend_visit(member.bytes())?;
             let before = result.bytes();
-            result.put_score(member.name(), score_of(member));
+            result.put_score(member.name(), member.score());
             call.reserve(result.bytes() - before)?;
         }
     }
@@ -182,21 +184,21 @@ pub(super) fn store(store: &mut Store, call: &mut Call<'_>) -> Outcome {
 
 pub(super) fn count(store: &Database, call: &mut Call<'_>, by: By) -> Outcome {
     let limits = Limits::parse(by, call.args[1], call.args[2], false)?;
-    call.count(store.collection(call.key(), SortedSet)?.map_or(0, |set| limits.ranks(&set).len()))
+    call.count(store.view(call.key(), SortedSet)?.map_or(0, |set| limits.ranks(set).len()))
 }
 
 pub(super) fn remove(store: &mut Store, call: &mut Call<'_>, by: By) -> Outcome {
     let limits = Limits::parse(by, call.args[1], call.args[2], false)?;
-    let Some(set) = store.collection(call.key(), SortedSet)? else { return call.count(0) };
-    let ranks = limits.ranks(&set);
+    let Some(set) = store.view(call.key(), SortedSet)? else { return call.count(0) };
+    let ranks = limits.ranks(set);
     let count = ranks.len();
     if count > 0 {
         let trim = Trim::removing(ranks, set.len());
         // Each member is in two trees.
         call.spend_changes(2 * trim.changes())?;
         // To find a member in the tree by name, its whole name is hashed.
-        call.spend_visit(trim.bytes(&set))?;
-        trim.apply(store, call.key(), SortedSet, call.name)?;
+        call.spend_visit(trim.bytes(set))?;
+        trim.apply(store, call, SortedSet, call.name)?;
     }
     call.count(count)
 }

@@ -1,6 +1,6 @@
 //! Sorted sets: adding, scores, ranks and pops.
 //!
-//! A sorted set has each member in two trees, one to find it by name and one in the order of scores
+//! A large sorted set has each member in two trees, one ordered by name hash and one by score
 //! (`data/collection.rs`). That is why a pop counts two changes for each member. Ranges are in
 //! `sorted_ranges.rs`. As for lists, the blocking pops make one attempt, and the front end waits.
 
@@ -8,9 +8,9 @@ use super::call::{
     Call, NOT_POSITIVE, Outcome, SYNTAX, at_least, end_ranks, is, parse_pop_many, timeout_ms,
 };
 use crate::data::collection::Kind::SortedSet;
-use crate::data::collection::{Collection, score_of, score_order};
+use crate::data::collection::score_order;
 use crate::data::database::Database;
-use crate::data::tree::Element;
+use crate::data::view::{Member, View};
 use crate::formats::reply::Token;
 use crate::number::parse_double;
 use crate::store::Store;
@@ -80,8 +80,8 @@ pub(super) fn add(store: &mut Store, call: &mut Call<'_>, increments: bool) -> O
 
     // The reply to an increment precedes the change, since it can fail.
     if options.increments {
-        let set = store.collection(call.key(), SortedSet)?;
-        let old = set.and_then(|set| set.find(pairs[0][1]).map(score_of));
+        let set = store.view(call.key(), SortedSet)?;
+        let old = set.and_then(|set| set.find(pairs[0][1]).map(Member::score));
         match options.next_score(old, scores[0]) {
             Some(new) if new.is_nan() => {
                 return Err("ERR resulting score is not a number (NaN)".into());
@@ -93,9 +93,9 @@ pub(super) fn add(store: &mut Store, call: &mut Call<'_>, increments: bool) -> O
 
     let (mut added, mut changed) = (0, 0);
     let event = if options.increments { "zincr" } else { "zadd" };
-    store.change(call.key(), SortedSet, event, |set| {
+    store.edit(call.key(), SortedSet, event, call.budget, |set| {
         for ([_, member], score) in pairs.iter().zip(scores) {
-            let old = set.find(member).map(score_of);
+            let old = set.view().find(member).map(Member::score);
             if let Some(new) = options.next_score(old, score).filter(|new| Some(*new) != old) {
                 added += usize::from(set.put_score(member, new));
                 changed += 1;
@@ -109,46 +109,31 @@ pub(super) fn add(store: &mut Store, call: &mut Call<'_>, increments: bool) -> O
     }
 }
 
-fn put_score(call: &mut Call<'_>, set: Option<&Collection>, member: &[u8]) -> Outcome {
+fn put_score(call: &mut Call<'_>, set: Option<View<'_>>, member: &[u8]) -> Outcome {
     match set.and_then(|set| set.find(member)) {
-        Some(member) => call.score(score_of(member)),
+        Some(member) => call.score(member.score()),
         None => call.finish(Token::Nil),
     }
 }
 
 pub(super) fn score(store: &Database, call: &mut Call<'_>) -> Outcome {
-    put_score(call, store.collection(call.key(), SortedSet)?.as_deref(), call.args[1])
+    put_score(call, store.view(call.key(), SortedSet)?, call.args[1])
 }
 
 pub(super) fn scores(store: &Database, call: &mut Call<'_>) -> Outcome {
-    let set = store.collection(call.key(), SortedSet)?;
+    let set = store.view(call.key(), SortedSet)?;
     let members = &call.args[1..];
     call.array(members.len());
-    members.iter().try_for_each(|member| put_score(call, set.as_deref(), member))
+    members.iter().try_for_each(|member| put_score(call, set, member))
 }
 
 pub(super) fn rank(store: &Database, call: &mut Call<'_>, is_reversed: bool) -> Outcome {
-    let rank = store.collection(call.key(), SortedSet)?.and_then(|set| {
+    let rank = store.view(call.key(), SortedSet)?.and_then(|set| {
         let member = set.find(call.args[1])?;
-        let rank = set.ranked().search(score_order(score_of(member)), member.name()).ok()?;
+        let rank = set.rank(score_order(member.score()), member.name());
         Some(if is_reversed { set.len() - 1 - rank } else { rank })
     });
     call.finish(rank.map_or(Token::Nil, |rank| Token::Int(rank as i64)))
-}
-
-/// Removes members, after it has spent the work.
-fn remove_members(
-    store: &mut Store,
-    call: &mut Call<'_>,
-    key: &[u8],
-    event: &'static str,
-    members: &[Element],
-) -> Outcome {
-    // To find a member, its whole name is hashed.
-    call.spend_visit(members.iter().map(Element::bytes).sum())?;
-    store.change(key, SortedSet, event, |set| {
-        members.iter().filter(|member| set.remove(member.name())).count() > 0
-    })
 }
 
 /// Pops up to `count` members, and appends each with its score. Every command nests this reply
@@ -160,18 +145,22 @@ fn pop_into_reply(
     header: impl FnOnce(u64) -> Option<Token<'static>>,
     each: Option<Token<'static>>,
 ) -> Outcome {
-    let Some(set) = store.collection(key, SortedSet)? else { return call.finish(Token::Array(0)) };
+    let Some(set) = store.view(key, SortedSet)? else { return call.finish(Token::Array(0)) };
     let ranks = end_ranks(set.len(), count, is_max);
     call.spend_changes(2 * ranks.len())?;
-    let members: Vec<Element> = set.ranked().range(ranks, is_max).cloned().collect();
 
-    header(members.len() as u64).into_iter().for_each(|token| call.put(token));
-    for member in &members {
+    header(ranks.len() as u64).into_iter().for_each(|token| call.put(token));
+    for member in set.range(ranks.clone(), is_max) {
         each.into_iter().for_each(|token| call.put(token));
         call.bulk(member.name())?;
-        call.score(score_of(member))?;
+        call.score(member.score())?;
+        // Removing a member from a tree hashes its whole name.
+        call.spend(member.bytes() as u64)?;
     }
-    remove_members(store, call, key, if is_max { "zpopmax" } else { "zpopmin" }, &members)
+    store.edit(key, SortedSet, if is_max { "zpopmax" } else { "zpopmin" }, call.budget, |set| {
+        set.remove_range(ranks.clone());
+        !ranks.is_empty()
+    })
 }
 
 pub(super) fn pop(store: &mut Store, call: &mut Call<'_>, is_max: bool) -> Outcome {

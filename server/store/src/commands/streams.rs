@@ -244,7 +244,7 @@ pub(super) fn add(store: &mut Store, call: &mut Call<'_>) -> Outcome {
         true
     })?;
     if excess > 0 {
-        trim.apply(store, call.key(), Stream, "xtrim")?;
+        trim.apply(store, call, Stream, "xtrim")?;
     }
     Ok(())
 }
@@ -260,7 +260,7 @@ pub(super) fn trim(store: &mut Store, call: &mut Call<'_>) -> Outcome {
     if excess > 0 {
         let trim = Trim::removing(0..excess, stream.len());
         call.spend_changes(trim.changes())?;
-        trim.apply(store, call.key(), Stream, "xtrim")?;
+        trim.apply(store, call, Stream, "xtrim")?;
     }
     call.count(excess)
 }

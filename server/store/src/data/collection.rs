@@ -12,12 +12,12 @@
 //! Unlike that of the table, this hash function needs no secret key: a tree orders equal hashes by
 //! name, so a client that chooses colliding names still gets searches in O(log n).
 //!
-//! The store keeps a small collection packed, like a string, and a command unpacks it. Trees would
-//! take five times the memory.
+//! Small collections are stored in a compact encoding instead (`packed.rs`). Commands use `View`
+//! and `Editor`, which work on both.
 
 use crate::data::tree::{Element, Tree};
-use crate::formats::frame::{frames, put_bytes, take_bytes};
-use bytes::{BufMut, BytesMut};
+use crate::formats::frame::{frames, put_bytes};
+use bytes::BytesMut;
 use siphasher::sip::SipHasher13;
 use std::hash::Hasher;
 use std::ops::Range;
@@ -26,9 +26,6 @@ use std::ops::Range;
 pub(crate) const ELEMENT_OVERHEAD_BYTES: usize = 64;
 /// What a collection counts for besides its elements.
 const OVERHEAD_BYTES: usize = 256;
-/// Limits of a packed collection: its elements, and their bytes.
-const PACKED_LEN_MAX: usize = 16;
-const PACKED_BYTES_MAX: usize = 400;
 
 /// The type of a key. The numbers are part of the formats of checkpoints and commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,32 +106,6 @@ impl Collection {
         [self.last_id.0, self.last_id.1, self.deleted_id.0, self.deleted_id.1, self.added]
     }
 
-    /// Whether the store keeps it packed. That depends only on the content, so all replicas count
-    /// the same memory.
-    pub(crate) fn is_small(&self) -> bool {
-        self.kind != Kind::Stream
-            && self.len() <= PACKED_LEN_MAX
-            && self.elements.iter().map(Element::bytes).sum::<usize>() <= PACKED_BYTES_MAX
-    }
-
-    /// The kind, followed by the names and values as frames. `None` unless the collection is small.
-    pub(crate) fn pack(&self) -> Option<BytesMut> {
-        let pairs = self.elements.iter().map(|element| [element.name(), element.value()]);
-        self.is_small().then(|| pack(self.kind, pairs))
-    }
-
-    /// The reverse of [`Collection::pack`]; `None` for other bytes.
-    pub(crate) fn unpack(packed: &[u8]) -> Option<Self> {
-        let (kind, mut rest) = packed.split_first()?;
-        let mut collection = Self::new(*Kind::ALL.get(usize::from(*kind))?);
-        while !rest.is_empty() {
-            let name = take_bytes(&mut rest)?;
-            let order = if collection.kind == Kind::List { 0 } else { hash(name) };
-            collection.push(Element::new(order, name, take_bytes(&mut rest)?)).then_some(())?;
-        }
-        (collection.len() > 0).then_some(collection)
-    }
-
     /// The type.
     pub fn kind(&self) -> Kind {
         self.kind
@@ -182,8 +153,14 @@ impl Collection {
         &self.elements
     }
 
-    pub(crate) fn ranked(&self) -> &Tree {
-        &self.ranked
+    /// The elements in the order that commands rank them: by score for a sorted set.
+    pub(crate) fn by_rank(&self) -> &Tree {
+        if self.kind == Kind::SortedSet { &self.ranked } else { &self.elements }
+    }
+
+    /// The total length of the names and values.
+    pub(crate) fn content_bytes(&self) -> usize {
+        self.element_bytes - self.len() * self.element_overhead()
     }
 
     pub(crate) fn groups(&self) -> &Tree {
@@ -252,15 +229,9 @@ impl Collection {
         element
     }
 
-    /// The elements in these ranges of ranks. Those of a sorted set are ranked by score.
-    pub(crate) fn in_ranges(&self, ranges: &[Range<usize>]) -> impl Iterator<Item = &Element> {
-        let tree = if self.kind == Kind::SortedSet { &self.ranked } else { &self.elements };
-        ranges.iter().flat_map(|ranks| tree.range(ranks.clone(), false))
-    }
-
-    /// Removes the elements of [`Collection::in_ranges`], for ascending ranges.
-    pub(crate) fn remove_ranges(&mut self, ranges: &[Range<usize>]) {
-        for rank in ranges.iter().cloned().flatten().rev() {
+    /// Removes these ranks of [`Collection::by_rank`].
+    pub(crate) fn remove_range(&mut self, ranks: Range<usize>) {
+        for rank in ranks.rev() {
             // Only a sorted set has this tree. Its ranks are not those that `remove_at` takes.
             if let Some(member) = self.ranked.get(rank).cloned() {
                 self.remove(member.name());
@@ -270,7 +241,7 @@ impl Collection {
         }
     }
 
-    /// This collection with only the elements of [`Collection::in_ranges`], for ascending ranges.
+    /// This collection with only these ascending ranges of [`Collection::by_rank`].
     pub(crate) fn with_ranges(&self, ranges: &[Range<usize>]) -> Self {
         let mut rest = Self {
             elements: Tree::default(),
@@ -278,7 +249,7 @@ impl Collection {
             element_bytes: 0,
             ..self.clone()
         };
-        for element in self.in_ranges(ranges) {
+        for element in ranges.iter().flat_map(|ranks| self.by_rank().range(ranks.clone(), false)) {
             if self.kind == Kind::SortedSet {
                 let member = element.with_order(hash(element.name()));
                 rest.insert_at(rest.elements.rank(member.order, member.name()), member);
@@ -314,52 +285,17 @@ impl Collection {
     }
 
     fn bytes_of(&self, element: &Element) -> usize {
+        self.element_overhead() + element.bytes()
+    }
+
+    fn element_overhead(&self) -> usize {
         // A member of a sorted set also has a place in `ranked`, which shares its bytes.
         let second_place = if self.kind == Kind::SortedSet { size_of::<[u64; 5]>() } else { 0 };
-        ELEMENT_OVERHEAD_BYTES + second_place + element.bytes()
+        ELEMENT_OVERHEAD_BYTES + second_place
     }
 }
 
-fn pack<'a>(kind: Kind, pairs: impl Iterator<Item = Pair<'a>>) -> BytesMut {
-    let mut packed = BytesMut::with_capacity(1 + PACKED_BYTES_MAX + 4 * PACKED_LEN_MAX);
-    packed.put_u8(kind as u8);
-    pairs.flatten().for_each(|text| put_bytes(&mut packed, text));
-    packed
-}
-
-/// The elements of a packed collection. It allocates nothing, unlike unpacking.
-pub(crate) fn packed_pairs(packed: &[u8]) -> impl Iterator<Item = Pair<'_>> {
-    let mut rest = packed.get(1..).unwrap_or_default();
-    std::iter::from_fn(move || Some([take_bytes(&mut rest)?, take_bytes(&mut rest)?]))
-}
-
-/// Sets fields of a packed hash, or of a new one if `packed` is empty. Returns the packed result
-/// and the number of new fields, or `None` if the result may not be small.
-///
-/// A queue changes the hash of each job several times, and unpacking allocates for every field.
-pub(crate) fn put_packed(packed: &[u8], pairs: &[Pair<'_>]) -> Option<(BytesMut, usize)> {
-    let is_small = |pairs: &[Pair<'_>]| {
-        pairs.len() <= PACKED_LEN_MAX
-            && pairs.iter().flatten().map(|text| text.len()).sum::<usize>() <= PACKED_BYTES_MAX
-    };
-    if !is_small(pairs) {
-        return None;
-    }
-
-    let mut fields = Vec::with_capacity(PACKED_LEN_MAX);
-    fields.extend(packed_pairs(packed));
-    let old_len = fields.len();
-    for &[name, value] in pairs {
-        match fields.binary_search_by_key(&(hash(name), name), |[name, _]| (hash(name), name)) {
-            Ok(rank) => fields[rank] = [name, value],
-            Err(rank) => fields.insert(rank, [name, value]),
-        }
-    }
-    let added = fields.len() - old_len;
-    is_small(&fields).then(|| (pack(Kind::Hash, fields.into_iter()), added))
-}
-
-fn hash(name: &[u8]) -> u64 {
+pub(crate) fn hash(name: &[u8]) -> u64 {
     SipHasher13::new().hash(name)
 }
 
@@ -378,7 +314,12 @@ pub(crate) fn score_order(score: f64) -> u64 {
 
 /// The score of a member of a sorted set.
 pub(crate) fn score_of(member: &Element) -> f64 {
-    let order = number(member.value());
+    decode_score(member.value())
+}
+
+/// The score in the value of a member of a sorted set.
+pub(crate) fn decode_score(value: &[u8]) -> f64 {
+    let order = number(value);
     f64::from_bits(if order >> 63 == 1 { order & !(1 << 63) } else { !order })
 }
 

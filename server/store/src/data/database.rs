@@ -9,6 +9,7 @@ use crate::data::collection::{Collection, Kind};
 use crate::data::deadlines::Deadlines;
 use crate::data::page::Entry;
 use crate::data::table::Table;
+use crate::data::view::View;
 use std::borrow::Cow;
 
 /// The number of databases, as by default in Redis.
@@ -98,6 +99,11 @@ impl Database {
     }
 
     /// The collection of a key; `None` if the key is absent. Fails if it has another kind.
+    pub(crate) fn view(&self, key: &[u8], kind: Kind) -> Outcome<Option<View<'_>>> {
+        Ok(self.entry_of(key, kind)?.and_then(|entry| entry.view()))
+    }
+
+    /// Like [`Database::view`], but returns a tree. Meant for streams, which are never packed.
     pub(crate) fn collection(
         &self,
         key: &[u8],

@@ -1,9 +1,12 @@
-//! The data structures: databases, their hash table, and the trees of collections.
+//! The data structures: databases, their hash table, and the encodings of collections.
 
 pub(crate) mod collection;
 pub(crate) mod database;
 pub(crate) mod deadlines;
+pub(crate) mod editor;
 pub(crate) mod groups;
+pub(crate) mod packed;
 pub(crate) mod page;
 pub(crate) mod table;
 pub(crate) mod tree;
+pub(crate) mod view;

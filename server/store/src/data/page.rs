@@ -9,6 +9,8 @@
 //! an entry in the data and, in its lowest byte, eight bits of the key's hash.
 
 use crate::data::collection::{Collection, Kind};
+use crate::data::packed::{Packed, pack};
+use crate::data::view::View;
 use bytes::Bytes;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -45,7 +47,7 @@ pub(crate) struct Entry<'a> {
     pub(crate) key: &'a [u8],
     /// A string or a packed collection. Empty for any other collection.
     pub(crate) value: &'a [u8],
-    /// Whether `value` is a collection: see [`Collection::pack`].
+    /// Whether `value` is a collection: see [`Packed`].
     pub(crate) is_packed: bool,
     pub(crate) collection: Option<&'a Arc<Collection>>,
     /// Milliseconds since the Unix epoch; 0 for none.
@@ -99,12 +101,19 @@ impl<'a> Entry<'a> {
     }
 
     /// The value, if it is a collection.
-    pub(crate) fn unpacked(&self) -> Option<Cow<'a, Collection>> {
+    pub(crate) fn view(&self) -> Option<View<'a>> {
         match self.collection {
-            Some(collection) => Some(Cow::Borrowed(collection)),
-            None if self.is_packed => Collection::unpack(self.value).map(Cow::Owned),
-            None => None,
+            Some(collection) => Some(View::Tree(collection)),
+            None => self.is_packed.then(|| View::Packed(Packed::new(self.value))),
         }
+    }
+
+    /// The collection as a tree. For a packed one, this allocates every element.
+    pub(crate) fn unpacked(&self) -> Option<Cow<'a, Collection>> {
+        Some(match self.view()? {
+            View::Tree(collection) => Cow::Borrowed(collection),
+            View::Packed(packed) => Cow::Owned(packed.unpack()),
+        })
     }
 
     /// The value of an entry without a shared collection.
@@ -119,6 +128,16 @@ pub(crate) enum Value {
     String(Bytes),
     Packed(Bytes),
     Collection(Arc<Collection>),
+}
+
+/// Packs the collection if it is small enough.
+impl From<Collection> for Value {
+    fn from(collection: Collection) -> Self {
+        match pack(&collection) {
+            Some(bytes) => Value::Packed(bytes.into()),
+            None => Value::Collection(Arc::new(collection)),
+        }
+    }
 }
 
 impl Value {

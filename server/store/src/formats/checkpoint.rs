@@ -4,7 +4,9 @@
 //! write to it. The image is written meanwhile. It has a header and frames of about 4 KiB with the
 //! entries in the order of the table, and depends only on the state.
 //!
-//! Collections follow the strings, in pieces. A piece is an entry with the version 0. Its value has
+//! A packed collection is stored like a string, with a flag in its version.
+//!
+//! Trees follow those entries, in pieces. A piece is an entry with the version 0. Its value has
 //! the real version, the kind, the counters of a stream, and some elements or records of consumer
 //! groups. The scripts, the limits of the disks and the subscriptions come first, as hashes whose
 //! real version is 0. Only the first piece of a collection has its key and its deadline: a long key
@@ -260,7 +262,7 @@ fn end_full_frame(frame: &mut BytesMut, out: &mut BytesMut) {
     }
 }
 
-fn put_entry(out: &mut BytesMut, entry: &Entry<'_>) {
+pub(super) fn put_entry(out: &mut BytesMut, entry: &Entry<'_>) {
     put_bytes(out, entry.key);
     put_bytes(out, entry.value);
     put_varint(out, entry.deadline_ms);

@@ -8,16 +8,18 @@
 //! an error or another valid state, and never panics.
 
 use self::CheckpointError::Damaged;
-use crate::data::collection::{Collection, Kind};
+use crate::data::collection::{Collection, Kind, hash};
 use crate::data::database::DATABASES;
+use crate::data::packed;
 use crate::data::page::{Entry, NewValue, Page, Value};
 use crate::data::table::Table;
 use crate::data::tree::Element;
-use crate::formats::checkpoint::{CONTINUED, LEGACY_MAGIC, MAGIC};
+use crate::formats::checkpoint::{CONTINUED, LEGACY_MAGIC, MAGIC, put_entry};
 use crate::formats::frame::{take_byte, take_bytes, take_varint};
 use crate::limits::budget::{Limits, TIME_LIMIT_RANGE_MS};
 use crate::store::{MODIFICATIONS_MAX, Settings, Store, entry_bytes};
 use crate::subscriptions::SubscriptionKind;
+use bytes::BytesMut;
 use std::io::Read;
 use std::sync::Arc;
 use std::thread;
@@ -159,7 +161,7 @@ impl Store {
         }
 
         let mut len = len;
-        while store.restore_database(input, len)? {
+        while store.restore_database(input, len, is_legacy)? {
             let mut number = || read_varint(input)?.ok_or(Damaged("a database ends early"));
             let database = u8::try_from(number()?).unwrap_or(DATABASES);
             if !(store.selected + 1..DATABASES).contains(&database) {
@@ -177,6 +179,7 @@ impl Store {
         &mut self,
         input: &mut dyn Read,
         len: u64,
+        is_legacy: bool,
     ) -> Result<bool, CheckpointError> {
         self.selected_mut().table = Table::with_room(self.table.hash_key(), len);
         let threads = thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
@@ -189,6 +192,9 @@ impl Store {
             for part in &mut parts {
                 part.clear();
                 has_next = has_next || read_part(input, part)?;
+                if is_legacy {
+                    *part = upgrade_part(part).ok_or(Damaged("a legacy entry is invalid"))?;
+                }
             }
             if parts[0].is_empty() {
                 break;
@@ -201,7 +207,7 @@ impl Store {
             self.selected_mut().table.spread();
         }
         self.selected_mut().deadlines = deadlines.into();
-        collections.into_iter().try_for_each(|piece| self.adopt_collection(piece))?;
+        collections.into_iter().try_for_each(|piece| self.adopt_collection(piece, is_legacy))?;
 
         if self.table.len() as u64 != len {
             return Err(Damaged("the number of keys differs from the header's"));
@@ -243,7 +249,7 @@ impl Store {
                 continue;
             }
 
-            if entry.is_packed && entry.unpacked().and_then(|it| it.pack()).is_none() {
+            if entry.is_packed && !packed::is_valid(entry.value) {
                 return Err(Damaged("a packed collection is invalid"));
             }
 
@@ -266,7 +272,7 @@ impl Store {
 
     /// Stores a complete collection. One with the version 0 is part of the store's own state, and
     /// the length of its key identifies which (`FrozenStore::into_view`).
-    fn adopt_collection(&mut self, piece: Piece) -> Result<(), CheckpointError> {
+    fn adopt_collection(&mut self, piece: Piece, is_legacy: bool) -> Result<(), CheckpointError> {
         let Piece { key, deadline_ms, version, collection, .. } = piece;
         if version == 0 && collection.kind == Kind::Hash {
             match *key {
@@ -282,8 +288,11 @@ impl Store {
         } else if version == 0 || self.table.get(&key).is_some() {
             return Err(TWICE);
         } else {
-            let value = NewValue::Moved(Value::Collection(Arc::new(collection)));
-            self.insert(&key, value, deadline_ms, version);
+            // A tree must remain a tree, as on the replica that wrote the image. Legacy images are
+            // only restored from backups, and have trees for collections that can now be packed.
+            let value =
+                if is_legacy { collection.into() } else { Value::Collection(Arc::new(collection)) };
+            self.insert(&key, NewValue::Moved(value), deadline_ms, version);
         }
         Ok(())
     }
@@ -305,6 +314,32 @@ impl Part {
         }
         Ok(())
     }
+}
+
+/// Converts the packed entries in a part of a legacy image to the current encoding.
+fn upgrade_part(mut input: &[u8]) -> Option<Vec<u8>> {
+    let mut out = BytesMut::with_capacity(input.len());
+    while !input.is_empty() {
+        let entry = take_entry(&mut input)?;
+        if entry.is_packed {
+            let value = packed::pack(&unpack_legacy(entry.value)?)?;
+            put_entry(&mut out, &Entry { value: &value, ..entry });
+        } else {
+            put_entry(&mut out, &entry);
+        }
+    }
+    Some(out.into())
+}
+
+/// Decodes a legacy packed collection: the kind, then each name and value as a frame.
+fn unpack_legacy(mut input: &[u8]) -> Option<Collection> {
+    let mut collection = Collection::new(*Kind::ALL.get(usize::from(take_byte(&mut input)?))?);
+    while !input.is_empty() {
+        let name = take_bytes(&mut input)?;
+        let order = if collection.kind == Kind::List { 0 } else { hash(name) };
+        collection.restore(Element::new(order, name, take_bytes(&mut input)?)).then_some(())?;
+    }
+    Some(collection)
 }
 
 /// Appends frames to `part`, until it has the length of a part or the database ends. Returns `true`

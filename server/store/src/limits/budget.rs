@@ -37,6 +37,10 @@ pub(crate) const READ_WORK: u64 = 400;
 pub(crate) const WRITE_WORK: u64 = 800;
 /// Work for searching, adding or removing an element of a collection.
 pub(crate) const CHANGE_WORK: u64 = 350;
+/// Work for packing an element of a tree, and freeing it.
+pub(crate) const PACK_WORK: u64 = 60;
+/// Bytes of a packed collection that a change searches and copies for one unit of work.
+pub(crate) const PACKED_BYTES_PER_WORK: u64 = 8;
 /// Work for a key that `KEYS`, `SCAN` or `RANDOMKEY` visits.
 const VISIT_WORK: u64 = 160;
 /// Work for sorting the first page of a range of hashes. With the help of `SCAN`, a client can

@@ -25,7 +25,10 @@
 
 use super::budget::Budget;
 use super::disks::DISK_LOW;
+use crate::commands::category::{HASH, LIST, SET, SORTEDSET};
 use crate::commands::{Failure, Outcome};
+use crate::data::collection::ELEMENT_OVERHEAD_BYTES;
+use crate::data::packed;
 use crate::formats::command::Command;
 use crate::store::Store;
 use bytes::BytesMut;
@@ -43,9 +46,11 @@ pub(crate) const NO_DISK_SPACE: Failure = Failure::ceiling(
 
 /// Most bytes that a write adds for each argument besides its length: a key with a collection.
 const ARGUMENT_BYTES: u64 = 384;
-/// Most bytes that a write adds whatever its arguments: the longest result of `INCRBYFLOAT`, or the
-/// trees of collections that were packed.
+/// Most bytes that a write adds whatever its arguments: the longest result of `INCRBYFLOAT`.
 const WRITE_BYTES: u64 = 16 << 10;
+/// Most bytes added by converting a packed collection to a tree, which a write does at most once.
+/// The worst case is a full list of integers such as -10000, which become six bytes of text.
+const UNPACK_BYTES: u64 = (packed::LEN_MAX * (ELEMENT_OVERHEAD_BYTES + 6)) as u64;
 
 /// The working memory of a command is this much, and this part of the room. A script holds about
 /// ten copies of it on the way from the interpreter to its client. The formula reserves three
@@ -121,7 +126,13 @@ pub(crate) struct Size([u64; 2]);
 
 /// The most that a write of `length` bytes adds without taking it from its [`Room`].
 fn own_bytes(command: &Command<'_>, length: usize) -> u64 {
-    WRITE_BYTES + length as u64 + ARGUMENT_BYTES * command.argument_count() as u64
+    let unpack_bytes = match command {
+        Command::Call { operation, .. } if operation.has(HASH | LIST | SET | SORTEDSET) => {
+            UNPACK_BYTES
+        }
+        _ => 0,
+    };
+    WRITE_BYTES + unpack_bytes + length as u64 + ARGUMENT_BYTES * command.argument_count() as u64
 }
 
 impl Store {

@@ -76,10 +76,10 @@ fn checkpoint_has_databases_groups_and_subscriptions() {
 }
 
 #[test]
-fn memory_of_a_collection_does_not_depend_on_its_history() {
+fn collection_that_shrinks_is_packed_again() {
     let [mut small, mut shrunk] = [Store::default(), Store::default()];
     run(&mut small, "sadd s a");
-    let many: String = (0..40).map(|number| format!(" {number}")).collect();
+    let many: String = (0..600).map(|number| format!(" {number}")).collect();
     run(&mut shrunk, &format!("sadd s a{many}"));
     run(&mut shrunk, &format!("srem s{many}"));
     assert_eq!((shrunk.digest(), shrunk.memory_bytes()), (small.digest(), small.memory_bytes()));

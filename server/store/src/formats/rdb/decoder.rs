@@ -15,7 +15,6 @@ use crate::limits::budget::CHANGE_WORK;
 use crate::number::{parse_double, parse_integer};
 use std::collections::BTreeMap;
 use std::io::Read;
-use std::sync::Arc;
 
 type Result<T> = std::result::Result<T, Error>;
 /// Opens a listpack, a ziplist or an intset.
@@ -174,7 +173,7 @@ impl<R: Read> Decoder<R> {
             _ => return Err(Error::Unsupported(self.skip_value(tag)?)),
         };
         let exists = collection.len() > 0 || collection.kind == Kind::Stream;
-        Ok(exists.then(|| Value::Collection(Arc::new(collection))))
+        Ok(exists.then(|| collection.into()))
     }
 
     /// Reads a value of a type that the store lacks, and returns what it is.
