@@ -225,10 +225,11 @@ fn a_sentinel_without_a_leader_names_no_master() {
     let assert_names_none = |cluster: &Cluster, node| {
         let mut sentinel = Client::new(&cluster.address(node));
         cluster.wait("no leader", || cluster.report(node).filter(|it| it.leader.is_none()));
-        assert_eq!(sentinel.reply("SENTINEL get-master-addr-by-name mymaster"), Reply::Array(None));
+        let address = format!("{:?}", sentinel.words("SENTINEL get-master-addr-by-name mymaster"));
+        assert!(address.contains("IDONTKNOW"), "{address}");
         assert_eq!(sentinel.reply("SENTINEL MASTERS"), Reply::Array(Some(Vec::new())));
         let master = format!("{:?}", sentinel.words("SENTINEL MASTER mymaster"));
-        assert!(master.contains("No such master"), "{master}");
+        assert!(master.contains("IDONTKNOW"), "{master}");
         // Its role changes only when the outage has lasted longer than an election.
         cluster.wait("another role", || {
             let Reply::Array(Some(role)) = sentinel.reply("ROLE") else { panic!() };

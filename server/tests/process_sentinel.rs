@@ -26,6 +26,9 @@ fn the_sentinel_port_names_the_leader_and_reaches_no_data() {
     cluster.wait("the leader's address", || {
         format!("{:?}", sentinel.words(ask)).contains(&format!("{leader_port:?}")).then_some(())
     });
+    for command in ["CLIENT SETNAME web", "CLIENT SETINFO lib-name any"] {
+        assert!(sentinel.reply(command).is_ok());
+    }
     for command in ["GET key", "PUBLISH +switch-master forged", "QUORATE STATUS"] {
         assert!(format!("{:?}", sentinel.words(command)).contains("unknown command"));
     }

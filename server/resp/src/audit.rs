@@ -48,11 +48,11 @@ fn redact(spec: &Spec, args: Args<'_>) -> String {
 /// The number of leading words that cannot be secrets.
 fn public_words(spec: &Spec, args: Args<'_>) -> usize {
     match spec.name {
-        // Any rule may be a mistyped password. If the user name was forgotten, a rule is first.
-        "acl" if is(args.at(1), "setuser") => match args.at(2).first() {
-            Some(b'>' | b'<' | b'#' | b'!') => 2,
-            _ => 3,
-        },
+        // Any rule may be a mistyped password. If the user name was forgotten, a rule is first,
+        // and with misplaced quotes the name contains the rules.
+        "acl" if is(args.at(1), "setuser") => {
+            if args.at(2).iter().any(|byte| b"><#! ".contains(byte)) { 2 } else { 3 }
+        }
         "config" | "config|set" => {
             let is_public = |name: &&[u8]| PUBLIC_SETTINGS.iter().any(|known| is(name, known));
             2 + 2 * args.from(2).iter().step_by(2).take_while(is_public).count()
@@ -102,6 +102,7 @@ mod tests {
     fn arguments_are_redacted_escaped_and_truncated() {
         for (request, expected) in [
             ("acl setuser app on >secret", "ACL SETUSER app ..."),
+            ("acl setuser app>secret", "ACL SETUSER ..."),
             ("acl setuser >secret", "ACL SETUSER ..."),
             ("config set requirepass secret", "CONFIG SET ..."),
             ("config set maxmemory 1gb masterauth secret", "CONFIG SET maxmemory 1gb ..."),

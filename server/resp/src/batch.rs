@@ -52,6 +52,8 @@ pub(crate) struct Batch {
     pub(crate) commands: BytesMut,
     /// A large `SET` instead of `commands`, in the buffer that becomes its log entry.
     pub(crate) large: Option<Commands>,
+    /// The length at which `commands` is full.
+    pub(crate) bytes_max: usize,
     /// The number of frames in both.
     pub(crate) count: usize,
     /// The number of frames up to the last write. The reads behind them can be repeated.

@@ -6,6 +6,10 @@
 //! memory is short, the connections that have held theirs longest without the server owing them
 //! anything are therefore closed. So are those with unsent replies or half a request, whatever
 //! their age, if replies to writes take the total beyond its ceiling.
+//!
+//! A long pipeline or transaction frees nothing until all of it has arrived. Many at once could
+//! fill the memory with halves, none of which can finish. So the last five eighths go to one such
+//! connection at a time, and the others pause their reading ([`Account::may_grow`]).
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,7 +25,13 @@ const LIMIT_BYTES_MIN: usize = 32 << 20;
 const UNCOUNTED_BYTES: usize = 16 << 10;
 /// For this long a client may keep memory that others wait for.
 const PATIENCE: Duration = Duration::from_secs(1);
-const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Added to that if the client awaits the replies to writes, which it would resend after a close.
+const PATIENCE_AFTER_WRITE: Duration = Duration::from_secs(4);
+/// Up to this size, a connection never pauses for another one's long pipeline.
+const SHORT_BYTES_MAX: usize = 256 << 10;
+/// Nobody pauses for a connection that has had priority for longer: its client may have stalled.
+const PRIORITY_TIME_MAX: Duration = Duration::from_secs(3);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The memory of a replica, in proportion to which its buffers shrink (`docs/memory.md`). With the
 /// default they have their full sizes.
@@ -59,6 +69,8 @@ pub(crate) struct ClientMemory {
     /// The accounts that wait for their clients or for more memory, by since when and by
     /// connection.
     holders: Mutex<Holders>,
+    /// Since when a connection has priority, if one has.
+    priority: Mutex<Option<Instant>>,
 }
 
 type Holders = BTreeMap<(Instant, u64), (usize, Arc<Notify>)>;
@@ -70,7 +82,12 @@ impl ClientMemory {
 
     pub(crate) fn with_limit(bytes: usize) -> Self {
         let limit = bytes.max(LIMIT_BYTES_MIN);
-        Self { limit, used: AtomicUsize::new(0), holders: Mutex::default() }
+        Self {
+            limit,
+            used: AtomicUsize::new(0),
+            holders: Mutex::default(),
+            priority: Mutex::default(),
+        }
     }
 
     /// What a connection that holds `bytes` counts for.
@@ -93,6 +110,10 @@ impl ClientMemory {
 
     fn holders(&self) -> MutexGuard<'_, Holders> {
         self.holders.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn priority(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.priority.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Closes the oldest holders, of at least this age, until they have `bytes` together.
@@ -122,6 +143,9 @@ pub(crate) struct Account {
     /// Its key among the holders.
     holds_since: Option<Instant>,
     evicted: Arc<Notify>,
+    has_priority: bool,
+    /// Whether it has executed a write since it last held nothing.
+    has_written: bool,
 }
 
 impl Account {
@@ -134,6 +158,8 @@ impl Account {
             kept: None,
             holds_since: None,
             evicted: Arc::default(),
+            has_priority: false,
+            has_written: false,
         }
     }
 
@@ -153,6 +179,7 @@ impl Account {
             return;
         }
         let (since, _) = *self.kept.get_or_insert_with(|| (Instant::now(), self.bytes));
+        let since = if self.has_written { since + PATIENCE_AFTER_WRITE } else { since };
         self.holds_since = Some(since);
         self.memory
             .holders()
@@ -165,6 +192,11 @@ impl Account {
         let before = std::mem::replace(&mut self.bytes, bytes);
         self.kept = self.kept.map(|(since, most)| (since, most.max(bytes)));
         self.kept.take_if(|(_, most)| bytes <= *most / 2);
+        self.has_written &= bytes > 0;
+        if self.has_priority && bytes <= SHORT_BYTES_MAX / 2 {
+            self.has_priority = false;
+            *self.memory.priority() = None;
+        }
         if bytes < before {
             self.memory.used.fetch_sub(before - bytes, Ordering::Relaxed);
         } else if bytes > before {
@@ -201,6 +233,26 @@ impl Account {
     /// The connection has taken `bytes` more while the server works on it.
     pub(crate) fn add(&mut self, bytes: usize) {
         self.set(self.held + bytes);
+    }
+
+    pub(crate) fn on_write(&mut self) {
+        self.has_written = true;
+    }
+
+    /// Whether the connection may read more requests now, or should let another long pipeline
+    /// finish first. Takes the priority if that is needed and free.
+    pub(crate) fn may_grow(&mut self) -> bool {
+        let memory = &self.memory;
+        if self.bytes <= SHORT_BYTES_MAX
+            || self.has_priority
+            || memory.used.load(Ordering::Relaxed) + memory.connection_limit() <= memory.limit
+        {
+            return true;
+        }
+        let mut priority = memory.priority();
+        self.has_priority = priority.is_none();
+        priority.get_or_insert_with(Instant::now).elapsed() >= PRIORITY_TIME_MAX
+            || self.has_priority
     }
 
     /// Whether there is memory for optional buffers, which must never make another client wait.
@@ -269,9 +321,10 @@ impl Account {
         tracing::warn!(
             connection = self.connection,
             bytes = self.bytes,
+            all_clients_bytes = self.memory.used.load(Ordering::Relaxed),
             limit = self.memory.limit,
-            "client disconnected: its buffered requests and unread replies exceed the memory for \
-             clients. Use shorter pipelines, or raise `client.buffer_bytes_max`"
+            "client disconnected: there is not enough memory for its buffered requests and unread \
+             replies. Use shorter pipelines, or raise `client.buffer_bytes_max`"
         );
         std::io::ErrorKind::OutOfMemory.into()
     }

@@ -13,6 +13,7 @@ use crate::connection::handshake::{self, Accepted};
 use crate::connection::listener::Duplex;
 use crate::settings::Settings;
 use crate::statistics::Statistics;
+use crate::wire::keyword::is;
 use crate::wire::parser::{Parser, ParserLimits};
 use crate::wire::writer::{Protocol, Writer};
 use bytes::{Buf, BytesMut};
@@ -141,8 +142,9 @@ impl<B: Backend> SentinelPort<B> {
             "hello" if self.backend.is_unavailable() => return false,
             "hello" => client.hello(args),
             // Some clients send their data credentials to Sentinels too.
-            "auth" | "client|setname" | "client|setinfo" | "quit" => writer.ok(),
-            "client|id" => writer.int(client.id),
+            "auth" | "quit" => writer.ok(),
+            "client" if is(args.at(1), "setname") || is(args.at(1), "setinfo") => writer.ok(),
+            "client" if is(args.at(1), "id") => writer.int(client.id),
             "ping" if client.protocol == Protocol::Resp2 && !client.subscriptions.is_empty() => {
                 writer.array(2);
                 writer.bulk(b"pong");

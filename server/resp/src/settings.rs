@@ -17,6 +17,9 @@ pub struct Settings {
     pub max_batch_commands: usize,
     /// Maximum bytes of encoded commands per batch. A longer command forms its own batch.
     pub max_batch_bytes: usize,
+    /// A connection's batches grow only while one is replicated within this time, so that a slow
+    /// link does not make them time out.
+    pub batch_time: Duration,
     /// Close a connection after this time without progress in sending a reply.
     pub write_timeout: Duration,
     /// Close a connection after this time without a request; `None` disables the timeout.
@@ -38,7 +41,8 @@ impl Default for Settings {
         Settings {
             max_clients: 10_000,
             max_batch_commands: 8_192,
-            max_batch_bytes: 1 << 20,
+            max_batch_bytes: 4 << 20,
+            batch_time: Duration::from_secs(1),
             write_timeout: Duration::from_secs(30),
             idle_timeout: None,
             users: Arc::default(),
@@ -59,11 +63,18 @@ pub struct SizeLimits {
     pub max_request_bytes: usize,
     /// Maximum length of an encoded command. A transaction is one command.
     pub max_command_bytes: usize,
+    /// Maximum length of one backend call at the moment. It is lower on a small disk.
+    pub max_call_bytes: usize,
 }
 
 impl Default for SizeLimits {
     fn default() -> Self {
-        Self { max_bulk_bytes: 8 << 20, max_request_bytes: 16 << 20, max_command_bytes: 8 << 20 }
+        Self {
+            max_bulk_bytes: 8 << 20,
+            max_request_bytes: 16 << 20,
+            max_command_bytes: 8 << 20,
+            max_call_bytes: usize::MAX,
+        }
     }
 }
 

@@ -57,8 +57,8 @@ impl Default for SlowLog {
 /// Replaces `short` by what an entry shows of a request to `command`.
 pub(crate) fn shorten(command: &str, request: Args<'_>, short: &mut OwnedArgs) {
     short.clear();
-    if matches!(command, "acl" | "auth" | "hello") {
-        // They contain passwords.
+    if matches!(command, "acl" | "auth" | "hello" | "config" | "config|set") {
+        // They may contain passwords.
         short.push(request.at(0));
         return short.push(b"(redacted)");
     }

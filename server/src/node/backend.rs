@@ -1,6 +1,6 @@
 //! Connects the Redis front end to the replica in the same process.
 
-use crate::node::disk::{is_too_long, only_add_data};
+use crate::node::disk::{call_bytes_max, only_add_data};
 use crate::node::health::Health;
 use quorate::front_end::Commands;
 use quorate::members::{INIT_GRACE, ReconfigurationError};
@@ -282,7 +282,7 @@ impl Backend for ReplicaBackend {
         if !self.knows_settings() {
             Box::pin(self.catch_up()).await?;
         }
-        if is_too_long(commands.len(), self.health.disk_limit.load(Ordering::Relaxed)) {
+        if commands.len() > call_bytes_max(self.health.disk_limit.load(Ordering::Relaxed)) {
             return Err(SubmitError::DiskLow);
         }
         if self.health.keyspace.low_disk().is_some() && only_add_data(&commands) {
@@ -465,6 +465,7 @@ impl Backend for ReplicaBackend {
             max_bulk_bytes: value_bytes,
             max_request_bytes: 2 * value_bytes,
             max_command_bytes: command_bytes.saturating_sub(FRAMING_BYTES),
+            max_call_bytes: call_bytes_max(self.health.disk_limit.load(Ordering::Relaxed)),
         }
     }
 

@@ -171,10 +171,10 @@ async fn report(health: &Health, limit: DiskLimit) -> bool {
     health.replica.propose(&command).await.is_ok()
 }
 
-/// Whether a submission of `length` bytes is too long for a disk with this limit. The log takes
-/// each record whole, also one that adds no data, so that it could take the room of a checkpoint.
-pub(super) fn is_too_long(length: usize, limit: u64) -> bool {
-    length as u64 > DiskLimit::command_bytes_max(limit)
+/// The longest submission for a disk with this limit. The log takes each record whole, even one
+/// that adds no data, so a longer one could take a checkpoint's room.
+pub(super) fn call_bytes_max(limit: u64) -> usize {
+    usize::try_from(DiskLimit::command_bytes_max(limit)).unwrap_or(usize::MAX)
 }
 
 /// Whether a full store would reject each of these framed commands.

@@ -443,7 +443,7 @@ fn front_end_settings(config: &Config, event_loop: &Arc<EventLoop>) -> Result<re
     let ports = 1 + u64::from(config.client.sentinel_port_offset.is_some());
     Ok(resp::Settings {
         max_clients: connections_max(connections, descriptors_for_clients() / ports),
-        max_batch_bytes: config.node_options().batch_bytes_max,
+        batch_time: config.node_options().request_timeout / 5,
         idle_timeout: Some(idle_timeout).filter(|timeout| !timeout.is_zero()),
         users,
         allows_scripts: config.client.scripts,

@@ -89,7 +89,12 @@ impl Single {
 impl Backend for Single {
     fn size_limits(&self) -> quorate_resp::SizeLimits {
         let ParserLimits { max_bulk_bytes, max_request_bytes } = LIMITS;
-        quorate_resp::SizeLimits { max_bulk_bytes, max_request_bytes, max_command_bytes: 4096 }
+        quorate_resp::SizeLimits {
+            max_bulk_bytes,
+            max_request_bytes,
+            max_command_bytes: 4096,
+            ..Default::default()
+        }
     }
 
     async fn write(&self, count: usize, commands: Commands) -> Result<Bytes, SubmitError> {

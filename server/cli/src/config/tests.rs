@@ -151,6 +151,8 @@ fn documented_example_parses() {
             listen,
             connections_max: Some(CONNECTIONS_MAX),
             value_bytes_max: Some(16 << 20),
+            buffer_bytes_max: Some(256 << 20),
+            sentinel_port_offset: Some(20_000),
             ..files
         }
     );

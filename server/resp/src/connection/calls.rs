@@ -23,6 +23,11 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// A stream that ends after this much silence was abandoned, and not just closed for writing.
 const ABANDON_TIME: Duration = Duration::from_millis(500);
 
+/// The size of a connection's first batch, and the lower bound of later ones.
+pub(super) const FIRST_BATCH_BYTES: usize = 128 << 10;
+/// A batch is at most this many times as large as the last one, in case that was unusually fast.
+const GROWTH_MAX: f64 = 8.0;
+
 /// The replies to a batch, or the error in their place.
 pub(super) struct Outcome {
     pub(super) replies: Bytes,
@@ -84,6 +89,18 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send,
     B: Backend,
 {
+    /// Reads what has already arrived, up to a batch, without waiting.
+    pub(super) async fn read_arrived(&mut self) -> io::Result<()> {
+        while self.io.has_more_input {
+            tokio::select! {
+                biased;
+                read = read_ahead(&mut self.io, &mut self.account, self.batch_bytes) => read?,
+                () = std::future::ready(()) => break,
+            }
+        }
+        Ok(())
+    }
+
     /// Passes `count` commands of the batch to the backend. The outcome has the replies to the
     /// first ones, at least one.
     pub(super) async fn call(
@@ -126,10 +143,19 @@ where
 
     /// Proposes commands, and notes whether they may have had an effect.
     async fn write(&mut self, call: Call, count: usize, commands: Commands) -> io::Result<Outcome> {
+        let bytes = commands.len();
+        let started = (bytes >= FIRST_BATCH_BYTES / 4).then(Instant::now);
         let outcome = self.propose(call, count, commands).await?;
+        if let Some(started) = started {
+            let growth = self.settings.batch_time.div_duration_f64(started.elapsed());
+            let next = (bytes as f64 * growth.min(GROWTH_MAX)) as usize;
+            self.batch_bytes = next.max(FIRST_BATCH_BYTES).min(self.settings.max_batch_bytes);
+        }
+
         let was_executed = matches!(outcome.error, None | Some((SubmitError::Unknown(_), _)));
         if was_executed && !(call == Call::Pop && outcome.is_nil()) {
             self.resend.on_write();
+            self.account.on_write();
         }
         Ok(outcome)
     }
@@ -217,7 +243,7 @@ where
                 if !self.io.has_more_input {
                     break answered.await;
                 }
-                let batch_bytes = self.settings.max_batch_bytes;
+                let batch_bytes = 2 * self.batch_bytes;
                 tokio::select! {
                     biased;
                     result = &mut answered => break result,

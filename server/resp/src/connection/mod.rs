@@ -21,7 +21,7 @@ use crate::backend::{Backend, Freshness, SubmitError, skip_frames};
 use crate::batch::{Batch, Slot};
 use crate::commands::{local, quorate_command};
 use crate::connection::event_loop::Socket;
-use crate::memory::Account;
+use crate::memory::{Account, POLL_INTERVAL};
 use crate::renderer::Renderer;
 use crate::sequel::Sequel;
 use crate::session::{Flow, Session};
@@ -66,6 +66,8 @@ pub struct Connection<S, B> {
     settings: Arc<Settings>,
     parser: Parser,
     batch: Batch,
+    /// The size of the next batch, from the speed of the last ones.
+    batch_bytes: usize,
     tally: Tally,
     account: Account,
     resend: Resend,
@@ -107,6 +109,7 @@ where
             parser: Parser::new(backend.size_limits().parser_limits()),
             backend,
             account: Account::new(Arc::clone(&session.statistics.memory), session.client.id),
+            batch_bytes: calls::FIRST_BATCH_BYTES.min(settings.max_batch_bytes),
             settings,
             session,
             batch: Batch::default(),
@@ -159,10 +162,9 @@ where
                     Box::pin(self.send_confirmations()).await?;
                 }
             }
-            let continues = outage::may_continue(received - unparsed, unparsed);
-            self.resend.begin_batch(started);
-            let sequel = self.execute_batch(sequel, continues).await?;
-            self.resend.end_batch(continues, !self.io.input.is_empty());
+            self.resend.begin_batch(started, received - unparsed, self.batch.requests);
+            let sequel = self.execute_batch(sequel).await?;
+            self.resend.end_batch(!self.io.input.is_empty());
             self.tally.finish(&mut self.session, (!is_blocking).then_some(started));
 
             // Boxed, since every connection would otherwise take the memory of the rare sequels.
@@ -263,6 +265,7 @@ where
             settings: self.settings,
             parser: self.parser,
             batch: self.batch,
+            batch_bytes: self.batch_bytes,
             tally: self.tally,
             account: self.account,
             resend: self.resend,
@@ -274,7 +277,11 @@ where
     /// Parses the input into the batch. Returns what has ended it.
     fn fill_batch(&mut self) -> Sequel {
         let Connection { session, batch, parser, backend, .. } = self;
-        parser.set_limits(backend.size_limits().parser_limits());
+        let limits = backend.size_limits();
+        parser.set_limits(limits.parser_limits());
+        // A batch is one submission to the replica, so it stays well below the limit of one.
+        batch.bytes_max =
+            self.batch_bytes.min(limits.max_command_bytes.min(limits.max_call_bytes) / 2);
         let mut consumed = 0;
         let sequel = loop {
             if batch.requests >= self.settings.max_batch_commands {
@@ -324,8 +331,8 @@ where
     ///
     /// The backend ends a call when its replies are long or its work is large, and has not executed
     /// the commands behind them. These follow in another call, after the client has received the
-    /// replies so far. `continues` is whether the client's pipeline may go on after this batch.
-    async fn execute_batch(&mut self, mut sequel: Sequel, continues: bool) -> io::Result<Sequel> {
+    /// replies so far.
+    async fn execute_batch(&mut self, mut sequel: Sequel) -> io::Result<Sequel> {
         let Batch { count, through_writes, .. } = self.batch;
         let mut commands = self.batch.commands.split().freeze();
         let request_bytes = commands.len()
@@ -395,6 +402,7 @@ where
         // A client that has asked for stale reads can still use this replica.
         let failure = outcome.error.filter(|_| self.session.freshness != Freshness::Stale);
         let Some(((error, _), start)) = failure.zip(first_failure) else { return Ok(sequel) };
+        self.resend.on_failure();
         let is_outage = self.backend.is_unavailable() || *self.shutdown.borrow();
         let should_resend = match error {
             // A worker issues its blocking pop again whatever the outcome was.
@@ -408,7 +416,8 @@ where
 
         // Rule S16: stock clients look for another master only when their connection ends. But a
         // pipeline that has written gets all its replies first (`outage.rs`).
-        let must_finish = continues && self.resend.has_written();
+        let must_finish =
+            self.resend.has_written() && self.resend.may_continue(!self.io.input.is_empty());
         let closes = is_silent || (is_outage && !must_finish);
         Ok(if closes { sequel.and(Sequel::CLOSE) } else { sequel })
     }
@@ -448,7 +457,8 @@ where
             self.account.hold(held);
             let wanted = self.io.next_read_bytes();
             let is_logged_in = self.session.user().is_some();
-            let may_read = is_logged_in && self.account.may_buffer(held + wanted);
+            let is_paused = self.io.has_more_input && !self.account.may_grow();
+            let may_read = is_logged_in && !is_paused && self.account.may_buffer(held + wanted);
             let should_execute =
                 is_logged_in && self.io.input.len() > input_bytes.max(self.io.output.len());
 
@@ -460,6 +470,7 @@ where
                 error = self.session.is_disconnected() => return Err(error),
                 error = self.account.is_evicted() => return Err(error),
                 () = std::future::ready(()), if should_execute => break,
+                () = async { sleep(POLL_INTERVAL).await }, if is_paused => continue,
                 () = async { sleep(patience).await } => None,
             };
             match progress {
@@ -495,6 +506,9 @@ where
             return Ok(false);
         }
         self.shrink();
+        while !self.account.may_grow() {
+            Box::pin(sleep(POLL_INTERVAL)).await;
+        }
         let expected = self.parser.expected_bytes().saturating_sub(self.io.input.len());
         let wanted = expected.max(self.io.next_read_bytes());
         let needed = self.held_bytes() + wanted;
@@ -517,7 +531,11 @@ where
         }
 
         self.account.set(self.held_bytes());
-        Ok(!self.io.has_ended)
+        let is_open = !self.io.has_ended;
+        if self.io.has_more_input && self.session.user().is_some() {
+            self.read_arrived().await?;
+        }
+        Ok(is_open)
     }
 
     /// Releases large buffers before the connection idles.

@@ -31,6 +31,8 @@ pub(super) struct Resend {
     has_command: bool,
     /// Whether the current pipeline may have executed a write.
     has_written: bool,
+    /// Whether the current batch looks like a part of a longer pipeline.
+    is_chunk: bool,
     /// When the last batch ended, if no input was waiting but its pipeline may continue.
     idle_since: Option<Instant>,
 }
@@ -41,17 +43,31 @@ impl Resend {
         self.has_command = self.has_command || !is_setup(command);
     }
 
+    /// A connection that has only seen errors still counts as new.
+    pub(super) fn on_failure(&mut self) {
+        self.has_command = self.is_established;
+    }
+
     pub(super) fn on_write(&mut self) {
         self.has_written = true;
     }
 
-    pub(super) fn begin_batch(&mut self, now: Instant) {
+    /// A batch has taken `requests` requests of `bytes` bytes from the input.
+    pub(super) fn begin_batch(&mut self, now: Instant, bytes: usize, requests: usize) {
         self.has_written &= self.idle_since.take().is_none_or(|since| now - since < GAP_MAX);
+        // One long request, such as a job with a payload, does not start a pipeline.
+        self.is_chunk = bytes >= CHUNK_BYTES_MIN && (requests > 1 || self.has_written);
     }
 
-    pub(super) fn end_batch(&mut self, continues: bool, has_input: bool) {
+    /// Whether the requests after this batch may belong to the same pipeline. RESP does not mark
+    /// the end of one, so we go by the batch's size, and by whether input has arrived behind it.
+    pub(super) fn may_continue(&self, has_input: bool) -> bool {
+        has_input || self.is_chunk
+    }
+
+    pub(super) fn end_batch(&mut self, has_input: bool) {
         self.is_established = self.has_command;
-        self.has_written &= continues;
+        self.has_written &= self.may_continue(has_input);
         self.idle_since = (self.has_written && !has_input).then(Instant::now);
     }
 
@@ -62,10 +78,4 @@ impl Resend {
     pub(super) fn has_written(&self) -> bool {
         self.has_written
     }
-}
-
-/// Whether the requests after a batch may belong to the same pipeline. RESP does not mark the end
-/// of one, so we go by the bytes that the batch has consumed, and those that it has left.
-pub(super) fn may_continue(consumed: usize, left: usize) -> bool {
-    left > 0 || consumed >= CHUNK_BYTES_MIN
 }

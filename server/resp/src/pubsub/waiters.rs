@@ -151,12 +151,11 @@ impl Drop for Waiter {
             others.remove(&self.number);
             if others.is_empty() {
                 waiters.by_key.remove(key);
-            } else if passes_on {
-                for next in others.values().filter(|it| it.competitors == *competitors) {
-                    if next.wake() {
-                        break;
-                    }
-                }
+            } else if passes_on
+                && let Some(next) = others.values().find(|it| it.competitors == *competitors)
+            {
+                // If it is awake already, a younger one must not overtake it.
+                next.wake();
             }
         }
         self.broker.blocked.fetch_sub(1, Ordering::SeqCst);

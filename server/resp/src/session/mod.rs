@@ -322,11 +322,6 @@ impl Session {
         flow
     }
 
-    /// A batch is one submission to the replica, so it stays well below the limit of one.
-    fn max_batch_bytes(&self, backend: &impl Backend) -> usize {
-        self.settings.max_batch_bytes.min(backend.size_limits().max_command_bytes / 2)
-    }
-
     fn user_name(&self) -> &str {
         self.login.user.as_deref().map_or("", User::name)
     }
@@ -455,7 +450,7 @@ impl Session {
 
         // A transaction cannot be deferred here, since it has left the session. `exec` has checked
         // before that it fits the batch.
-        let is_full = start > 0 && start + length > self.max_batch_bytes(backend);
+        let is_full = start > 0 && start + length > batch.bytes_max;
         if is_full && queue.is_none() {
             batch.commands.truncate(start);
             return Flow::Defer;
@@ -572,7 +567,7 @@ impl Session {
         let has_local = transaction.has_local();
         let bytes =
             transaction.commands.bytes() + self.watches.bytes() + TRANSACTION_OVERHEAD_BYTES;
-        let is_full = batch.commands.len() + bytes > self.max_batch_bytes(backend);
+        let is_full = batch.commands.len() + bytes > batch.bytes_max;
         if batch.has_commands() && (is_full || has_local) {
             return Flow::Defer;
         }

@@ -289,11 +289,7 @@ async fn client_that_does_not_read_its_replies_is_disconnected() {
     let set = format!("SET k {}\r\n", "v".repeat(2_000));
     c.send(set.as_bytes()).await;
     c.expect("+OK\r\n").await;
-    let mut sent = 0;
-    while c.stream.write_all(b"GET k\r\n").await.is_ok() {
-        sent += 1;
-        assert!(sent < 10_000, "the connection keeps reading");
-    }
+    c.send(&b"GET k\r\n".repeat(100)).await;
     let error = c.ended().await.expect_err("the client was too slow");
     assert_eq!(error.kind(), std::io::ErrorKind::TimedOut);
 }

@@ -64,7 +64,8 @@ async fn an_outage_closes_an_established_connection_and_is_reported_on_a_new_one
     for (first, expected) in [("SELECT 1", &*error), ("CLIENT SETNAME any", "")] {
         for command in ["SET k v\r\n", "GET k\r\n", "BRPOP jobs 0\r\n"] {
             let mut c = Client::connect(&backend);
-            c.check(first, "+OK\r\n").await;
+            c.send(format!("{first}\r\n").as_bytes()).await;
+            c.expect("+OK\r\n").await;
             c.send(command.as_bytes()).await;
             assert_eq!(c.read_to_end().await, expected.as_bytes(), "{first}; {command}");
         }
@@ -90,4 +91,50 @@ async fn an_outage_never_invites_a_client_to_resend_an_executed_write() {
         pipelined.expect(&format!("-{}\r\n", SubmitError::Unavailable)).await;
     }
     assert!(pipelined.read_to_end().await.is_empty());
+}
+
+#[tokio::test]
+async fn batches_grow_unless_replication_is_slow() {
+    let pipeline = format!("SET k {}\r\n", "v".repeat(1_000)).repeat(5_000);
+    for (batch_time, expected) in [(DEADLINE, 3..=5), (Duration::from_millis(1), 38..=45)] {
+        let backend = Single::new(1);
+        backend.0.write_delay_ms.store(5, Ordering::SeqCst);
+        let settings = Settings { batch_time, ..Settings::default() };
+        let mut c = Client::connect_with(&backend, settings, 8 << 20);
+        c.send(pipeline.as_bytes()).await;
+        c.expect(&"+OK\r\n".repeat(5_000)).await;
+        let (writes, _) = backend.take_calls();
+        assert!(expected.contains(&writes), "{writes} batches");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn concurrent_pipelines_that_exceed_the_memory_together_all_complete() {
+    let backend = Single::new(1);
+    let statistics = Arc::new(Statistics::default().with_buffer_limit(0));
+    let value = "v".repeat(50_000);
+    let mut clients = tokio::task::JoinSet::new();
+    for id in 1..=12 {
+        let session = Session::new(id, None, Arc::clone(&statistics), Arc::default());
+        let mut c = Client::connect_as(&backend, session, 64 << 10);
+        let (pair, replies) = (set(&value) + "GET k\r\n", format!("+OK\r\n$50000\r\n{value}\r\n"));
+        clients.spawn(async move {
+            c.send(pair.repeat(120).as_bytes()).await;
+            c.expect(&replies.repeat(120)).await;
+        });
+    }
+    clients.join_all().await;
+}
+
+// Rule S16.
+#[tokio::test]
+async fn one_long_write_is_not_mistaken_for_a_pipeline() {
+    let backend = Single::new(1);
+    let mut c = Client::connect(&backend);
+    let request = set(&"v".repeat(5_000));
+    c.send(request.as_bytes()).await;
+    c.expect("+OK\r\n").await;
+    backend.fail_with(Some(SubmitError::Unavailable));
+    c.send(request.as_bytes()).await;
+    assert_eq!(c.read_to_end().await, b"");
 }
