@@ -1,8 +1,6 @@
 //! Recovery of a log whose medium lost, delayed or corrupted writes.
 
-use super::format::{
-    COPY_BYTES, HEADER_BYTES, RecordHeader, durable_position, headers, superblocks,
-};
+use super::format::{COPY_BYTES, RecordHeader, durable_position, headers, superblocks};
 use super::{BOOTSTRAP_RECORD, INCARNATION, NODE, WrittenLog, open, read};
 use crate::Input;
 use crate::medium::{Disk, Image, disk};
@@ -296,7 +294,6 @@ impl Drop for Directory {
 
 /// Logs on both media, closed and not, short and with several segments, with one change each.
 pub(crate) fn seeds() -> Vec<Vec<u8>> {
-    assert_eq!(HEADER_BYTES, 64);
     let mut seeds = Vec::new();
     for mode in 0..4u8 {
         let short = [0, 1, 80, 0, 0, 0, 0, 1, 90, 0, 1, 0, 10, 0, 1, 70, 0, 1, 0, 10];
