@@ -115,6 +115,7 @@ where
                 return Ok(outcome);
             }
             drop(outcome);
+            self.resend.on_blocked();
             if let Some(outcome) = self.wait(waiter.woken(), deadline, bytes).await? {
                 return Ok(outcome);
             }

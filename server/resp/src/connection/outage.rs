@@ -43,6 +43,11 @@ impl Resend {
         self.has_command = self.has_command || !is_setup(command);
     }
 
+    /// A worker that has begun to wait has had a working connection, even without a reply.
+    pub(super) fn on_blocked(&mut self) {
+        self.is_established = true;
+    }
+
     /// A connection that has only seen errors still counts as new.
     pub(super) fn on_failure(&mut self) {
         self.has_command = self.is_established;
