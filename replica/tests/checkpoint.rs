@@ -451,16 +451,25 @@ fn the_backup_after_one_that_found_damage_succeeds_without_a_write_between_them(
     let replicas: Vec<_> = (1..=3).map(|node| cluster.start(node, Appender::default())).collect();
     let handle = replicas[0].handle();
     write(&handle, 0, 10);
-    let mut intact = Vec::new();
-    let slot = handle.backup(&mut intact).unwrap().slot;
 
-    damage(&cluster.directory(1), slot);
-    let error = handle.backup(Vec::new()).unwrap_err().to_string();
-    assert!(error.contains("is damaged") && error.contains("repeat the backup"), "{error}");
+    // The cluster also commits entries of its own, for example after an election. A backup then
+    // takes a newer checkpoint, so the scenario is retried until the slot stays the same.
+    until("three backups of one slot", || {
+        let mut intact = Vec::new();
+        let slot = handle.backup(&mut intact).unwrap().slot;
 
-    let mut repeated = Vec::new();
-    assert_eq!(handle.backup(&mut repeated).unwrap().slot, slot);
-    assert_eq!(repeated, intact);
+        damage(&cluster.directory(1), slot);
+        let error = match handle.backup(Vec::new()) {
+            Ok(newer) if newer.slot > slot => return false,
+            outcome => outcome.unwrap_err().to_string(),
+        };
+        assert!(error.contains("is damaged") && error.contains("repeat the backup"), "{error}");
+
+        let mut repeated = Vec::new();
+        let is_same_slot = handle.backup(&mut repeated).unwrap().slot == slot;
+        assert!(!is_same_slot || repeated == intact);
+        is_same_slot
+    });
 }
 
 // Rule K5.
