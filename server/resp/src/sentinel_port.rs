@@ -108,7 +108,7 @@ impl<B: Backend> SentinelPort<B> {
                 tokio::select! {
                     count = stream.read_buf(&mut input) => is_open = count? > 0,
                     Ok(()) = leaders.changed() => {
-                        let old = std::mem::replace(&mut leader, leaders.borrow().clone());
+                        let old = std::mem::replace(&mut leader, leaders.borrow_and_update().clone());
                         let old = if old.is_empty() { &leader } else { &old };
                         client.announce(&self.settings.sentinel_name, old, &leader);
                     }
@@ -238,6 +238,7 @@ impl Client {
             match name {
                 None => {}
                 Some(name) if command.contains("unsub") => drop(self.subscriptions.remove(name)),
+                Some(name) if self.subscriptions.contains(name) => {}
                 Some((_, name))
                     if name.len() > NAME_BYTES_MAX
                         || self.subscriptions.len() >= SUBSCRIPTIONS_MAX =>

@@ -54,7 +54,8 @@ impl<'a> Editor<'a> {
         Self { state: State::Stored(tree), copies: 0, work: 0 }
     }
 
-    /// Runs `change`, which returns whether the key counts as modified.
+    /// Runs `change`, which returns whether the key counts as modified. It must return `true` if
+    /// it changed anything; otherwise a packed collection loses that change.
     #[inline]
     pub(crate) fn run(mut self, change: impl FnOnce(&mut Self) -> bool) -> Edit {
         let old_len = self.len();
