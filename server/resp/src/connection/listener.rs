@@ -7,6 +7,7 @@
 use crate::backend::Backend;
 use crate::connection::Connection;
 use crate::connection::handshake::{self, Accepted};
+use crate::connection::stream::Stream;
 use crate::session::Session;
 use crate::settings::Settings;
 use crate::statistics::Statistics;
@@ -150,7 +151,9 @@ async fn serve_client<B: Backend>(
         Incoming::Socket(stream) => stream,
         Incoming::Stream(stream) => {
             // An error only ends this connection, which its client notices.
-            let _ = Box::pin(Connection::new(stream, backend, session, stopped).serve()).await;
+            let _ =
+                Box::pin(Connection::new(Stream::Other(stream), backend, session, stopped).serve())
+                    .await;
             return;
         }
     };
@@ -167,11 +170,12 @@ async fn serve_client<B: Backend>(
     // An error only ends this connection, which its client notices.
     let _: io::Result<()> = match accepted {
         Ok(Accepted::Plaintext(stream)) => {
-            Connection::new(stream, backend, session, stopped).serve_plaintext().await
+            Connection::new(Stream::Tcp(stream), backend, session, stopped).serve_plaintext().await
         }
         // Boxed, since a plaintext connection would otherwise take the memory of both.
         Ok(Accepted::Encrypted(stream)) => {
-            Box::pin(Connection::new(stream, backend, session, stopped).serve()).await
+            Box::pin(Connection::new(Stream::Other(stream), backend, session, stopped).serve())
+                .await
         }
         Err(error) => Err(error),
     };

@@ -15,12 +15,12 @@ pub(crate) mod event_loop;
 pub(crate) mod handshake;
 pub(crate) mod listener;
 mod outage;
+mod stream;
 mod tally;
 
 use crate::backend::{Backend, Freshness, SubmitError, skip_frames};
 use crate::batch::{Batch, Slot};
 use crate::commands::{local, quorate_command};
-use crate::connection::event_loop::Socket;
 use crate::memory::{Account, POLL_INTERVAL};
 use crate::renderer::Renderer;
 use crate::sequel::Sequel;
@@ -36,9 +36,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use stream::Stream;
 use tally::Tally;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
@@ -76,20 +76,21 @@ pub struct Connection<S, B> {
     shutdown: watch::Receiver<bool>,
 }
 
-impl<B: Backend> Connection<TcpStream, B> {
+impl<B: Backend> Connection<Stream, B> {
     /// The same as [`Connection::serve`], but on the replica's thread while the client sends only
     /// store commands.
     pub(crate) async fn serve_plaintext(mut self) -> io::Result<()> {
         let Some(event_loop) = self.settings.event_loop.clone() else { return self.serve().await };
 
         while self.serve_while(|batch| !batch.has_streak()).await? {
-            let mut moved = self.convert(|stream| event_loop.adopt(stream))?;
+            self.io = self.io.convert(|stream| stream.switch_threads(&event_loop))?;
             let served = event_loop.executor.spawn(async move {
-                let is_open = moved.serve_while(Batch::has_streak).await?;
-                io::Result::Ok(is_open.then_some(moved))
+                let is_open = self.serve_while(Batch::has_streak).await?;
+                io::Result::Ok(is_open.then_some(self))
             });
             let Some(moved) = served.await? else { break };
-            self = moved.convert(Socket::release)?;
+            self = moved;
+            self.io = self.io.convert(|stream| stream.switch_threads(&event_loop))?;
         }
         Ok(())
     }
@@ -254,24 +255,6 @@ where
             }
         }
         Ok(())
-    }
-
-    /// The same connection over another type of stream.
-    fn convert<T>(self, convert: impl FnOnce(S) -> io::Result<T>) -> io::Result<Connection<T, B>> {
-        Ok(Connection {
-            io: self.io.convert(convert)?,
-            backend: self.backend,
-            session: self.session,
-            settings: self.settings,
-            parser: self.parser,
-            batch: self.batch,
-            batch_bytes: self.batch_bytes,
-            tally: self.tally,
-            account: self.account,
-            resend: self.resend,
-            watch_timer: self.watch_timer,
-            shutdown: self.shutdown,
-        })
     }
 
     /// Parses the input into the batch. Returns what has ended it.
